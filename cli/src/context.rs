@@ -52,19 +52,12 @@ impl Context {
             Some(token) => config.token(token),
             None => config,
         };
-        Client::connect(config)
-            .await
-            .map_err(|error| CliError::client("cannot connect", &error))
+        Client::connect(config).await.map_err(|error| CliError::client("cannot connect", &error))
     }
 
     /// Returns the authentication token from the token file, if one is configured, else from the environment.
     fn token(&self) -> Result<Option<Token>, CliError> {
-        let token = match self
-            .global
-            .token_file
-            .as_deref()
-            .filter(|path| !path.as_os_str().is_empty())
-        {
+        let token = match self.global.token_file.as_deref().filter(|path| !path.as_os_str().is_empty()) {
             Some(path) => Token::from_file(path).map(Some),
             None => Token::from_env(),
         };
@@ -77,10 +70,8 @@ impl Context {
         let Some(authority) = &global.tls_ca else {
             let others = global.tls_cert.is_some() || global.tls_key.is_some() || global.tls_server_name.is_some();
             return match others {
-                true => Err(
-                    CliError::usage("invalid encryption options", "the other --tls options require --tls-ca")
-                        .remedy("add --tls-ca FILE"),
-                ),
+                true => Err(CliError::usage("invalid encryption options", "the other --tls options require --tls-ca")
+                    .remedy("add --tls-ca FILE")),
                 false => Ok(config),
             };
         };
@@ -96,9 +87,7 @@ impl Context {
         if let Some(name) = &global.tls_server_name {
             tls = tls.server_name(name);
         }
-        config
-            .tls(tls)
-            .map_err(|error| CliError::client("cannot set up encryption", &error))
+        config.tls(tls).map_err(|error| CliError::client("cannot set up encryption", &error))
     }
 
     /// Returns a client handle for the keyspace `name`, and the session file. If a session file is configured, the
@@ -199,8 +188,7 @@ impl KeyArgs {
     pub fn bytes(&self) -> Result<Bytes, CliError> {
         let encoding = if self.hex_key { Encoding::Hex } else { Encoding::Text };
         let key = encoding.decode(&self.key);
-        key.map(Bytes::from)
-            .map_err(|why| CliError::usage(format!("invalid key '{}'", self.key), why))
+        key.map(Bytes::from).map_err(|why| CliError::usage(format!("invalid key '{}'", self.key), why))
     }
 
     /// Describes the key and its keyspace, for messages.
@@ -214,9 +202,7 @@ impl KeyArgs {
 pub fn value_from(text: &str, encoding: Encoding) -> Result<Bytes, CliError> {
     if text != "-" {
         let value = encoding.decode(text);
-        return value
-            .map(Bytes::from)
-            .map_err(|why| CliError::usage("invalid value", why));
+        return value.map(Bytes::from).map_err(|why| CliError::usage("invalid value", why));
     }
     let mut read = Vec::new();
     let limit = 4 * fulcrum_common::limits::MAX_VALUE_BYTES as u64;
@@ -227,9 +213,7 @@ pub fn value_from(text: &str, encoding: Encoding) -> Result<Bytes, CliError> {
     }
     let text = String::from_utf8_lossy(&read);
     let value = encoding.decode(text.trim());
-    value
-        .map(Bytes::from)
-        .map_err(|why| CliError::usage("invalid value on standard input", why))
+    value.map(Bytes::from).map_err(|why| CliError::usage("invalid value on standard input", why))
 }
 
 /// The session file. It stores the session token as one line of text.
@@ -242,10 +226,7 @@ pub struct SessionFile {
 impl SessionFile {
     fn open(path: Option<&Path>) -> Result<Self, CliError> {
         let Some(path) = path else {
-            return Ok(SessionFile {
-                path: None,
-                session: None,
-            });
+            return Ok(SessionFile { path: None, session: None });
         };
         let session = match std::fs::read_to_string(path) {
             // An empty file starts a new session, so that a file created by `mktemp` works.
@@ -257,10 +238,7 @@ impl SessionFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Session::new(),
             Err(error) => return Err(CliError::file(format!("cannot read {}", path.display()), error)),
         };
-        Ok(SessionFile {
-            path: Some(path.to_owned()),
-            session: Some(session),
-        })
+        Ok(SessionFile { path: Some(path.to_owned()), session: Some(session) })
     }
 
     /// Returns the session, if a file is configured.
@@ -299,11 +277,7 @@ mod tests {
 
     #[test]
     fn keys_and_values_are_decoded() {
-        let key = KeyArgs {
-            keyspace: "k".into(),
-            key: "6g".into(),
-            hex_key: true,
-        };
+        let key = KeyArgs { keyspace: "k".into(), key: "6g".into(), hex_key: true };
         assert_eq!(key.bytes().unwrap_err().exit, Exit::Usage);
         assert_eq!(value_from("Zm9v", Encoding::Base64).unwrap(), "foo");
         assert_eq!(value_from("zz", Encoding::Hex).unwrap_err().exit, Exit::Usage);

@@ -56,10 +56,7 @@ pub fn surviving_logs(
             }
         }
         let last = group.replicas.iter().map(|replica| replica.last_index).max();
-        let log = SurvivingLog {
-            starts,
-            last: last.unwrap_or_default(),
-        };
+        let log = SurvivingLog { starts, last: last.unwrap_or_default() };
         logs.insert(group.id, log);
     }
     logs

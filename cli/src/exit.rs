@@ -73,13 +73,7 @@ pub struct CliError {
 impl CliError {
     /// Creates a failure. The other constructors cover the common cases.
     pub fn new(exit: Exit, code: &str, what: impl Into<String>, why: impl ToString) -> Self {
-        CliError {
-            exit,
-            code: code.to_owned(),
-            what: what.into(),
-            why: why.to_string(),
-            remedy: None,
-        }
+        CliError { exit, code: code.to_owned(), what: what.into(), why: why.to_string(), remedy: None }
     }
 
     /// Creates the error for an invalid argument.
@@ -117,9 +111,9 @@ impl CliError {
             _ if matches!(error, Error::Request(RequestError::Unfinished { .. })) => {
                 failure.remedy(format!("run `{shown_by}` to see when the change is complete"))
             }
-            Exit::Unknown => failure.remedy(format!(
-                "run `{shown_by}` to see whether the change was applied; if not, repeat it"
-            )),
+            Exit::Unknown => {
+                failure.remedy(format!("run `{shown_by}` to see whether the change was applied; if not, repeat it"))
+            }
             _ => failure,
         }
     }
@@ -264,37 +258,23 @@ mod tests {
     fn exit_codes_follow_the_error_action() {
         assert_eq!(exit(RequestError::DeadlineExceeded), Exit::Unreachable);
         assert_eq!(exit(RequestError::Unknown { reason: "r".into() }), Exit::Unknown);
-        assert_eq!(
-            exit(RequestError::UnknownKeyspace { keyspace: "k".into() }),
-            Exit::Failed
-        );
+        assert_eq!(exit(RequestError::UnknownKeyspace { keyspace: "k".into() }), Exit::Failed);
         assert_eq!(exit(RequestError::Overloaded), Exit::Failed);
-        let unreachable = Error::Unreachable {
-            reason: "refused".into(),
-        };
+        let unreachable = Error::Unreachable { reason: "refused".into() };
         assert_eq!(CliError::client("x", &unreachable).exit, Exit::Unreachable);
     }
 
     #[test]
     fn failed_transactions_have_the_exit_code_of_their_error() {
         let id: TransactionId = "5-6-7".parse().unwrap();
-        let last = RequestError::Aborted {
-            id,
-            cause: AbortCause::Conflict { with: id },
-        };
+        let last = RequestError::Aborted { id, cause: AbortCause::Conflict { with: id } };
         let gave_up = CliError::client("x", &Error::GaveUp { attempts: 3, last });
         assert_eq!((gave_up.exit, gave_up.code.as_str()), (Exit::Aborted, "ABORTED"));
         assert!(gave_up.remedy.unwrap().contains("fewer transactions"));
-        let last = RequestError::Aborted {
-            id,
-            cause: AbortCause::NotPrepared { group: GroupId(1) },
-        };
+        let last = RequestError::Aborted { id, cause: AbortCause::NotPrepared { group: GroupId(1) } };
         let no_quorum = CliError::client("x", &Error::GaveUp { attempts: 3, last });
         assert!(no_quorum.remedy.unwrap().contains("fulcrum status"));
-        let unknown = Error::UnknownTransaction {
-            reason: "lost".into(),
-            transaction: id.into(),
-        };
+        let unknown = Error::UnknownTransaction { reason: "lost".into(), transaction: id.into() };
         let unknown = CliError::client("x", &unknown);
         assert_eq!(unknown.exit, Exit::Unknown);
         assert_eq!(unknown.remedy.as_deref(), Some("fulcrum txn show 5-6-7"));
@@ -305,15 +285,9 @@ mod tests {
         let failure = CliError::client("cannot put 'a' in 'k'", &Error::Request(RequestError::DeadlineExceeded));
         let text = failure.to_string();
         assert!(text.starts_with("cannot put 'a' in 'k': "), "{text}");
-        assert!(
-            text.ends_with("\n  try: use a longer --deadline, or check `fulcrum status`"),
-            "{text}"
-        );
+        assert!(text.ends_with("\n  try: use a longer --deadline, or check `fulcrum status`"), "{text}");
         let json = failure.to_json();
-        assert_eq!(
-            (&json["error"]["code"], &json["error"]["exit"]),
-            (&json!("DEADLINE_EXCEEDED"), &json!(6))
-        );
+        assert_eq!((&json["error"]["code"], &json["error"]["exit"]), (&json!("DEADLINE_EXCEEDED"), &json!(6)));
     }
 
     #[test]
@@ -322,24 +296,14 @@ mod tests {
         let failure = CliError::change("cannot create keyspace 'a'", &lost, "fulcrum keyspace list");
         assert_eq!(failure.exit, Exit::Unknown);
         let text = failure.to_string();
-        assert!(
-            text.contains("try: run `fulcrum keyspace list` to see") && !text.contains("idempotency"),
-            "{text}"
-        );
-        let taken = Error::Request(RequestError::Invalid {
-            reason: "it exists".into(),
-        });
+        assert!(text.contains("try: run `fulcrum keyspace list` to see") && !text.contains("idempotency"), "{text}");
+        let taken = Error::Request(RequestError::Invalid { reason: "it exists".into() });
         assert_eq!(CliError::change("x", &taken, "fulcrum keyspace list").remedy, None);
-        let begun = Error::Request(RequestError::Unfinished {
-            reason: "the routers continue the drop".into(),
-        });
+        let begun = Error::Request(RequestError::Unfinished { reason: "the routers continue the drop".into() });
         let failure = CliError::change("cannot drop keyspace 'a'", &begun, "fulcrum keyspace list");
         assert_eq!((failure.exit, failure.code.as_str()), (Exit::Unknown, "UNFINISHED"));
         let text = failure.to_string();
-        assert!(
-            text.contains("`fulcrum keyspace list`") && !text.contains("repeat"),
-            "{text}"
-        );
+        assert!(text.contains("`fulcrum keyspace list`") && !text.contains("repeat"), "{text}");
     }
 
     #[test]

@@ -31,10 +31,7 @@ impl CommandSpan {
         }
         match ending {
             Ok(_) => self.0.end(None),
-            Err(failure) => self.0.end_badly(Failed {
-                code: "COMMAND_FAILED",
-                reason: failure.to_string(),
-            }),
+            Err(failure) => self.0.end_badly(Failed { code: "COMMAND_FAILED", reason: failure.to_string() }),
         }
     }
 }

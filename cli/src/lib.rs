@@ -56,11 +56,7 @@ pub fn main() -> ExitCode {
             // clap also returns `--help` and `--version` as errors. Ignore a print failure: if the terminal is closed,
             // there is no way to report it.
             let _ = error.print();
-            return ExitCode::from(if error.use_stderr() {
-                Exit::Usage as u8
-            } else {
-                Exit::Ok as u8
-            });
+            return ExitCode::from(if error.use_stderr() { Exit::Usage as u8 } else { Exit::Ok as u8 });
         }
     };
     let global = cli.global.clone();
@@ -146,9 +142,5 @@ fn telemetry_config(cli: &Cli) -> TelemetryConfig {
         (2, _) => "info",
         (_, _) => "debug,h2=info,hyper=info,tower=info",
     };
-    TelemetryConfig {
-        filter: filter.to_owned(),
-        otlp_endpoint: cli.global.trace.clone(),
-        ..TelemetryConfig::default()
-    }
+    TelemetryConfig { filter: filter.to_owned(), otlp_endpoint: cli.global.trace.clone(), ..TelemetryConfig::default() }
 }

@@ -136,11 +136,7 @@ pub async fn load(
         // Workers neither panic nor are cancelled, so this is always `Ok`.
         let Ok(written) = ended else { continue };
         loaded.written += written.count;
-        let drained: Vec<RejectedRecord> = refused
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .drain(..)
-            .collect();
+        let drained: Vec<RejectedRecord> = refused.lock().unwrap_or_else(PoisonError::into_inner).drain(..).collect();
         stopped |= drained.iter().any(&stop);
         loaded.refused.extend(drained);
         if !stopped && !written.at_end {
@@ -319,24 +315,18 @@ async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
 async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
     let mut written = keyspace.batch_write(batch.iter().map(put)).blind().await?;
     let all = batch.iter().zip(&mut written.items);
-    let beyond: Vec<_> = all
-        .filter(|(_, item)| **item == Err(RequestError::TooManySiblings))
-        .collect();
+    let beyond: Vec<_> = all.filter(|(_, item)| **item == Err(RequestError::TooManySiblings)).collect();
     if beyond.is_empty() {
         return Ok(written);
     }
     let context = WriteOp::restore_context(Version(0));
-    let puts = beyond
-        .iter()
-        .map(|(record, _)| put(record).with_context(context.clone()));
+    let puts = beyond.iter().map(|(record, _)| put(record).with_context(context.clone()));
     let again = keyspace.batch_write(puts).await;
     for (place, (_, item)) in beyond.into_iter().enumerate() {
         *item = match &again {
             Ok(again) => again.items[place].clone(),
             Err(Error::Request(error)) => Err(error.clone()),
-            Err(other) => Err(RequestError::Unknown {
-                reason: other.to_string(),
-            }),
+            Err(other) => Err(RequestError::Unknown { reason: other.to_string() }),
         };
     }
     Ok(written)
@@ -389,12 +379,7 @@ async fn write(
             WriteKind::SetCounters => set_counters(keyspace, &batch).await,
         };
         let ended = SystemClock.now().mono;
-        observe(&BatchAttempt {
-            began,
-            ended,
-            records: &batch,
-            answer: &answer,
-        });
+        observe(&BatchAttempt { began, ended, records: &batch, answer: &answer });
         let sent = batch.len() as u64;
         let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind == WriteKind::Replace);
         count += sent - (again.len() + lost.len()) as u64;
@@ -423,11 +408,7 @@ fn sort_out(
     may_repeat: bool,
 ) -> (Vec<NumberedRecord>, Vec<RejectedRecord>) {
     let answers: Vec<Result<WriteOutcome, Error>> = match answer {
-        Ok(written) => written
-            .items
-            .into_iter()
-            .map(|item| item.map_err(Error::Request))
-            .collect(),
+        Ok(written) => written.items.into_iter().map(|item| item.map_err(Error::Request)).collect(),
         Err(error) => batch.iter().map(|_| Err(error.clone())).collect(),
     };
     let (mut again, mut lost) = (Vec::new(), Vec::new());
@@ -435,10 +416,7 @@ fn sort_out(
         match answer {
             Ok(_) => {}
             Err(error) if may_repeat && worth_repeating(&error) => again.push(numbered),
-            Err(error) => lost.push(RejectedRecord {
-                line: numbered.line,
-                error,
-            }),
+            Err(error) => lost.push(RejectedRecord { line: numbered.line, error }),
         }
     }
     (again, lost)
@@ -456,10 +434,7 @@ fn worth_repeating(error: &Error) -> bool {
                     | RequestError::NoQuorum { .. }
             )
         )
-        && matches!(
-            error.action(),
-            ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome
-        )
+        && matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome)
 }
 
 #[cfg(test)]
@@ -469,11 +444,7 @@ mod tests {
     fn numbered(line: u64, size: usize) -> NumberedRecord {
         NumberedRecord {
             line,
-            record: KeyValueRecord {
-                key: format!("k{line}").into(),
-                value: vec![0; size].into(),
-                expires_at_ms: 0,
-            },
+            record: KeyValueRecord { key: format!("k{line}").into(), value: vec![0; size].into(), expires_at_ms: 0 },
         }
     }
 
@@ -512,10 +483,7 @@ mod tests {
         let (first, second) = (batches.next().await, batches.next().await);
         assert_eq!((lines(&first), lines(&second)), (vec![1, 2, 2], vec![3]));
         let mut third = std::pin::pin!(batches.next());
-        assert!(
-            futures::poll!(&mut third).is_pending(),
-            "the first batch is still writing k1"
-        );
+        assert!(futures::poll!(&mut third).is_pending(), "the first batch is still writing k1");
         batches.release(&keys(&second));
         assert!(futures::poll!(&mut third).is_pending());
         batches.release(&keys(&first));
@@ -529,10 +497,7 @@ mod tests {
             sender.send(numbered(line, 1)).await.unwrap();
         }
         drop(sender);
-        let batches = Batches {
-            keeps_siblings: true,
-            ..Batches::new(records, 2)
-        };
+        let batches = Batches { keeps_siblings: true, ..Batches::new(records, 2) };
         let sent = requests(batches.next().await, LoadedValues::Siblings, &mut Vec::new());
         let sizes: Vec<_> = sent.iter().map(|(kind, records)| (*kind, records.len())).collect();
         let added = (WriteKind::AddSiblings, 1);
@@ -546,15 +511,10 @@ mod tests {
         let answer = || {
             Ok(BatchWriteResult {
                 items: vec![
-                    Ok(WriteOutcome::Applied {
-                        version: fulcrum_types::Version(1),
-                        existed: false,
-                    }),
+                    Ok(WriteOutcome::Applied { version: fulcrum_types::Version(1), existed: false }),
                     Err(RequestError::Overloaded),
                     Err(RequestError::Unknown { reason: "r".into() }),
-                    Err(RequestError::Invalid {
-                        reason: "too long".into(),
-                    }),
+                    Err(RequestError::Invalid { reason: "too long".into() }),
                 ],
                 receipts: Vec::new(),
                 unfinished: Vec::new(),
@@ -567,9 +527,7 @@ mod tests {
         let (again, lost) = sort_out(batch(), answer(), false);
         assert!(again.is_empty());
         assert_eq!(lines(&lost), [2, 3, 4]);
-        let gone = Err(Error::Unreachable {
-            reason: "refused".into(),
-        });
+        let gone = Err(Error::Unreachable { reason: "refused".into() });
         assert_eq!(sort_out(batch(), gone, true).1.len(), 4);
     }
 }

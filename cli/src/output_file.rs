@@ -46,10 +46,7 @@ impl OutputFile {
         }
         let mut options = File::options();
         options.write(true).create_new(true).mode(mode.unwrap_or(0o666));
-        let file = Self {
-            file: options.open(&unfinished)?,
-            unfinished: Some((unfinished, path)),
-        };
+        let file = Self { file: options.open(&unfinished)?, unfinished: Some((unfinished, path)) };
         if let (None, Some(present)) = (mode, present) {
             file.file.set_permissions(present.permissions())?;
         }
@@ -136,9 +133,7 @@ mod tests {
 
     fn names(folder: &Path) -> Vec<String> {
         let entries = fs::read_dir(folder).unwrap();
-        let mut names: Vec<String> = entries
-            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-            .collect();
+        let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }

@@ -50,12 +50,7 @@ impl ProgressDisplay {
     #[must_use]
     pub fn of_file(label: &str, bytes: Option<u64>) -> Self {
         match bytes {
-            Some(_) => Self::with(
-                label,
-                "{prefix} {bar:40.cyan/dim} {bytes}/{total_bytes} {msg} {eta}",
-                bytes,
-                true,
-            ),
+            Some(_) => Self::with(label, "{prefix} {bar:40.cyan/dim} {bytes}/{total_bytes} {msg} {eta}", bytes, true),
             None => Self::start(label, None),
         }
     }
@@ -69,11 +64,7 @@ impl ProgressDisplay {
             bar,
             beside,
             began: now,
-            state: Mutex::new(ProgressState {
-                done: 0,
-                total,
-                last_line: now,
-            }),
+            state: Mutex::new(ProgressState { done: 0, total, last_line: now }),
         }
     }
 
@@ -89,9 +80,7 @@ impl ProgressDisplay {
         let now = SystemClock.now().mono;
         if now.since(state.last_line) >= LINE_EVERY {
             state.last_line = now;
-            let of = state
-                .total
-                .map_or(String::new(), |total| format!(" of {}", count(total)));
+            let of = state.total.map_or(String::new(), |total| format!(" of {}", count(total)));
             let speed = rate(state.done, now.since(self.began));
             // Ignore the error: if standard error is closed, there is no way to report it.
             let _ = writeln!(io::stderr(), "{}: {}{of} ({speed}/s)", self.label, count(state.done));

@@ -131,10 +131,7 @@ impl LostKey {
         let action = match after {
             after if after == before => return ReplayAction::Same,
             None => ReplayAction::Delete,
-            Some(value) => ReplayAction::Put {
-                expires_at_ms: value.expires_at_ms,
-                value: value.value,
-            },
+            Some(value) => ReplayAction::Put { expires_at_ms: value.expires_at_ms, value: value.value },
         };
         let tombstones_gone =
             now_ms.saturating_sub(self.since_ms) > tombstones.as_millis().try_into().unwrap_or(u64::MAX);
@@ -192,19 +189,11 @@ mod tests {
     const COMMON: u64 = 10;
 
     fn position(index: u64) -> LogPosition {
-        LogPosition {
-            epoch: Epoch(1),
-            index: Index(index),
-        }
+        LogPosition { epoch: Epoch(1), index: Index(index) }
     }
 
     fn op(condition: Condition, mutation: Mutation) -> WriteOp {
-        WriteOp {
-            key: "k".into(),
-            condition,
-            mutation,
-            context: Default::default(),
-        }
+        WriteOp { key: "k".into(), condition, mutation, context: Default::default() }
     }
 
     fn put(value: &'static str) -> WriteOp {
@@ -212,10 +201,7 @@ mod tests {
     }
 
     fn set(value: &'static str, ttl: Option<Duration>) -> Mutation {
-        Mutation::Put {
-            value: value.into(),
-            ttl,
-        }
+        Mutation::Put { value: value.into(), ttl }
     }
 
     fn key(sequence: u64) -> Option<IdempotencyKey> {
@@ -256,11 +242,7 @@ mod tests {
     }
 
     fn value(value: &'static str, version: u64) -> Versioned {
-        Versioned {
-            value: value.into(),
-            version: Version(version),
-            expires_at_ms: 0,
-        }
+        Versioned { value: value.into(), version: Version(version), expires_at_ms: 0 }
     }
 
     fn action(
@@ -275,10 +257,7 @@ mod tests {
     }
 
     fn becomes(value: &'static str) -> ReplayAction {
-        ReplayAction::Put {
-            value: value.into(),
-            expires_at_ms: 0,
-        }
+        ReplayAction::Put { value: value.into(), expires_at_ms: 0 }
     }
 
     #[test]
@@ -286,10 +265,7 @@ mod tests {
         let writes = || vec![(None, put("a")), (None, put("b"))];
         assert_eq!(action(writes(), None, 5000), becomes("b"));
         assert_eq!(action(writes(), Some(&value("old", COMMON)), 5000), becomes("b"));
-        assert_eq!(
-            action(writes(), Some(&value("new", COMMON + 1)), 5000),
-            ReplayAction::WrittenSince
-        );
+        assert_eq!(action(writes(), Some(&value("new", COMMON + 1)), 5000), ReplayAction::WrittenSince);
     }
 
     #[test]
@@ -301,11 +277,7 @@ mod tests {
         // The second write depends on the first. Its condition expects the version that the first write had in the lost
         // history.
         let next = |version, value| op(Condition::VersionIs(Version(version)), set(value, None));
-        let chain = vec![
-            (None, next(7, "1")),
-            (None, next(COMMON + 1, "2")),
-            (None, next(7, "3")),
-        ];
+        let chain = vec![(None, next(7, "1")), (None, next(COMMON + 1, "2")), (None, next(7, "3"))];
         assert_eq!(action(chain, Some(&old), 5000), becomes("2"));
     }
 
@@ -347,16 +319,9 @@ mod tests {
         assert_eq!(action(vec![(None, delete())], Some(&old), 5000), ReplayAction::Delete);
         assert_eq!(action(vec![(None, delete())], None, 5000), ReplayAction::Same);
         let short = || op(Condition::None, set("x", Some(Duration::from_secs(10))));
-        let left = ReplayAction::Put {
-            value: "x".into(),
-            expires_at_ms: 11_000,
-        };
+        let left = ReplayAction::Put { value: "x".into(), expires_at_ms: 11_000 };
         assert_eq!(action(vec![(None, short())], Some(&old), 5000), left);
-        assert_eq!(
-            action(vec![(None, short())], None, 12_000),
-            left,
-            "the group judges expiry"
-        );
+        assert_eq!(action(vec![(None, short())], None, 12_000), left, "the group judges expiry");
     }
 
     #[test]
@@ -364,10 +329,7 @@ mod tests {
         let late = 1000 + 60_001;
         let would = Box::new(becomes("a"));
         assert_eq!(action(vec![(None, put("a"))], None, late), ReplayAction::Absent(would));
-        assert_eq!(
-            action(vec![(None, put("a"))], Some(&value("old", 7)), late),
-            becomes("a")
-        );
+        assert_eq!(action(vec![(None, put("a"))], Some(&value("old", 7)), late), becomes("a"));
     }
 
     #[test]

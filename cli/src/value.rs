@@ -50,10 +50,7 @@ fn from_hex(text: &str) -> Result<Vec<u8>, String> {
         return Err("not hexadecimal: only 0-9 and a-f are allowed".to_owned());
     };
     if !digits.len().is_multiple_of(2) {
-        return Err(format!(
-            "not hexadecimal: {} digits, but each byte needs two",
-            digits.len()
-        ));
+        return Err(format!("not hexadecimal: {} digits, but each byte needs two", digits.len()));
     }
     let bytes = digits.chunks_exact(2).map(|pair| (pair[0] * 16 + pair[1]) as u8);
     Ok(bytes.collect())
@@ -105,22 +102,14 @@ mod tests {
 
     #[test]
     fn encodings_match_the_examples_of_rfc_4648() {
-        for (plain, coded) in [
-            ("", ""),
-            ("f", "Zg=="),
-            ("fo", "Zm8="),
-            ("foo", "Zm9v"),
-            ("foob", "Zm9vYg=="),
-            ("foobar", "Zm9vYmFy"),
-        ] {
+        for (plain, coded) in
+            [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg=="), ("foobar", "Zm9vYmFy")]
+        {
             assert_eq!(Encoding::Base64.encode(plain.as_bytes()), coded);
             assert_eq!(Encoding::Base64.decode(coded).as_deref(), Ok(plain.as_bytes()));
         }
         assert_eq!(Encoding::Hex.encode(b"foobar"), "666f6f626172");
-        assert_eq!(
-            Encoding::Hex.decode("666F6f626172").as_deref(),
-            Ok(b"foobar".as_slice())
-        );
+        assert_eq!(Encoding::Hex.decode("666F6f626172").as_deref(), Ok(b"foobar".as_slice()));
     }
 
     #[test]

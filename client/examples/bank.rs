@@ -20,9 +20,7 @@ enum TransferError {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), TransferError> {
-    let router = std::env::args()
-        .nth(1)
-        .unwrap_or_else(|| "http://127.0.0.1:7400".into());
+    let router = std::env::args().nth(1).unwrap_or_else(|| "http://127.0.0.1:7400".into());
     let client = Client::connect(Config::new(router)).await?;
     open_accounts(&client).await?;
 
@@ -40,10 +38,7 @@ async fn main() -> Result<(), TransferError> {
         other => println!("unexpected result: {other:?}"),
     }
 
-    let balances = client
-        .transactions()
-        .snapshot(ACCOUNTS.map(|name| ("bank", name)))
-        .await?;
+    let balances = client.transactions().snapshot(ACCOUNTS.map(|name| ("bank", name))).await?;
     let mut total = 0;
     for (name, found) in ACCOUNTS.iter().zip(&balances.values) {
         let balance = number(name, found.as_ref().map(|found| found.value.as_ref()))?;
@@ -81,14 +76,12 @@ async fn open_accounts(client: &Client) -> Result<(), Error> {
         admin.create_keyspace("bank", KeyspaceSpec::default()).await?;
     }
     let opening = client.commit();
-    let opening = ACCOUNTS.iter().fold(opening, |opening, name| {
-        opening.put("bank", *name, OPENING_BALANCE.to_string())
-    });
+    let opening =
+        ACCOUNTS.iter().fold(opening, |opening, name| opening.put("bank", *name, OPENING_BALANCE.to_string()));
     opening.await.map(drop)
 }
 
 fn number(account: &str, value: Option<&[u8]>) -> Result<u64, TransferError> {
     let text = value.and_then(|value| std::str::from_utf8(value).ok());
-    text.and_then(|text| text.parse().ok())
-        .ok_or_else(|| TransferError::NotANumber(account.to_owned()))
+    text.and_then(|text| text.parse().ok()).ok_or_else(|| TransferError::NotANumber(account.to_owned()))
 }

@@ -5,9 +5,7 @@ use fulcrum_client::{Client, Config, Error, KeyspaceSpec, RequestError, Session,
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
-    let router = std::env::args()
-        .nth(1)
-        .unwrap_or_else(|| "http://127.0.0.1:7400".into());
+    let router = std::env::args().nth(1).unwrap_or_else(|| "http://127.0.0.1:7400".into());
     let client = Client::connect(Config::new(router)).await?;
     for keyspace in ["stock", "orders"] {
         make(&client, keyspace).await?;
@@ -29,11 +27,7 @@ async fn main() -> Result<(), Error> {
     // This read uses the session, so any replica that has applied the write of `order/1` can serve it.
     let orders = client.keyspace("orders").in_session(&session);
     let found = orders.get("order/1").at(fulcrum_client::Level::Session).await?;
-    println!(
-        "{} returned {:?}",
-        found.receipt.replica,
-        found.value.map(|found| found.value)
-    );
+    println!("{} returned {:?}", found.receipt.replica, found.value.map(|found| found.value));
     Ok(())
 }
 

@@ -6,9 +6,7 @@ use futures::TryStreamExt;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
-    let router = std::env::args()
-        .nth(1)
-        .unwrap_or_else(|| "http://127.0.0.1:7400".into());
+    let router = std::env::args().nth(1).unwrap_or_else(|| "http://127.0.0.1:7400".into());
     let client = Client::connect(Config::new(router)).await?;
 
     let admin = client.admin();
@@ -22,20 +20,11 @@ async fn main() -> Result<(), Error> {
 
     let fruit = client.keyspace("quickstart");
     let written = fruit.put("fruit:apple", "3").await?;
-    println!(
-        "written at index {}, durable on {} nodes",
-        written.receipt.index,
-        written.receipt.acknowledged_by.len()
-    );
+    println!("written at index {}, durable on {} nodes", written.receipt.index, written.receipt.acknowledged_by.len());
 
     let got = fruit.get("fruit:apple").await?;
     if let Some(found) = got.value {
-        println!(
-            "{} apples, read at level {} from {}",
-            text(&found.value),
-            got.receipt.achieved,
-            got.receipt.replica
-        );
+        println!("{} apples, read at level {} from {}", text(&found.value), got.receipt.achieved, got.receipt.replica);
         let won = fruit.compare_and_set("fruit:apple", found.version, "4").await?;
         println!("compare-and-set applied: {}", won.applied());
     }

@@ -5,9 +5,7 @@ use fulcrum_client::{Client, Config, Error, Level, Session};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let router = std::env::args()
-        .nth(1)
-        .unwrap_or_else(|| "http://127.0.0.1:7400".into());
+    let router = std::env::args().nth(1).unwrap_or_else(|| "http://127.0.0.1:7400".into());
     let writer = Client::connect(Config::new(router.as_str())).await?;
     let session = Session::new();
     let profiles = writer.keyspace("quickstart").in_session(&session).at(Level::Session);

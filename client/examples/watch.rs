@@ -9,9 +9,7 @@ const TOKEN_FILE: &str = "watch.token";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let router = std::env::args()
-        .nth(1)
-        .unwrap_or_else(|| "http://127.0.0.1:7400".into());
+    let router = std::env::args().nth(1).unwrap_or_else(|| "http://127.0.0.1:7400".into());
     let client = Client::connect(Config::new(router)).await?;
     let watch = client.keyspace("quickstart").watch();
     // The first run reports all current values. Later runs report only changes.

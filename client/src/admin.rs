@@ -160,11 +160,7 @@ impl GroupStatus {
     #[must_use]
     pub fn data(&self) -> DataSize {
         let order = |replica: &&ReplicaStatus| (Some(replica.node) == self.primary, replica.applied_index);
-        let newest = self
-            .replicas
-            .iter()
-            .filter(|replica| replica.reachable)
-            .max_by_key(order);
+        let newest = self.replicas.iter().filter(|replica| replica.reachable).max_by_key(order);
         newest.map_or(DataSize::default(), |replica| replica.data)
     }
 
@@ -279,10 +275,7 @@ impl Admin {
     /// # Errors
     /// The name is taken, the options contradict each other, or there are too few nodes.
     pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
-        let request = v1::CreateKeyspaceRequest {
-            name: name.to_owned(),
-            spec: Some(spec.into()),
-        };
+        let request = v1::CreateKeyspaceRequest { name: name.to_owned(), spec: Some(spec.into()) };
         keyspace(self.call(request).await?)
     }
 
@@ -293,10 +286,7 @@ impl Admin {
     /// # Errors
     /// The options contradict each other or cannot be changed, or there are too few nodes.
     pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
-        let request = v1::AlterKeyspaceRequest {
-            name: name.to_owned(),
-            spec: Some(spec.into()),
-        };
+        let request = v1::AlterKeyspaceRequest { name: name.to_owned(), spec: Some(spec.into()) };
         keyspace(self.call(request).await?)
     }
 
@@ -348,9 +338,7 @@ impl Admin {
     /// # Errors
     /// No router can be reached. Unreachable nodes are not an error: the response lists them.
     pub async fn status(&self, keyspace: Option<&str>) -> Result<ClusterStatus, Error> {
-        let request = v1::StatusRequest {
-            keyspace: keyspace.unwrap_or_default().to_owned(),
-        };
+        let request = v1::StatusRequest { keyspace: keyspace.unwrap_or_default().to_owned() };
         status(self.call(request).await?)
     }
 
@@ -374,10 +362,7 @@ impl Admin {
     /// # Errors
     /// No router can be reached. Unreachable nodes are not an error: the response lists them.
     pub async fn failover_report(&self, group: Option<GroupId>, with_entries: bool) -> Result<FailoverReport, Error> {
-        let request = v1::FailoverReportRequest {
-            group: group.map_or(0, |group| group.0),
-            with_entries,
-        };
+        let request = v1::FailoverReportRequest { group: group.map_or(0, |group| group.0), with_entries };
         let answer = self.call(request).await?;
         let certificates = answer.certificates.into_iter().map(certificate);
         Ok(FailoverReport {
@@ -402,15 +387,9 @@ impl Admin {
     /// # Errors
     /// The replica is not in sync, the group has no primary, or the change did not complete before the deadline.
     pub async fn promote(&self, group: GroupId, node: Option<NodeId>) -> Result<GroupPrimary, Error> {
-        let request = v1::PromoteRequest {
-            group: group.0,
-            node: node.map_or(0, |node| node.0),
-        };
+        let request = v1::PromoteRequest { group: group.0, node: node.map_or(0, |node| node.0) };
         let led = self.call(request).await?;
-        Ok(GroupPrimary {
-            node: NodeId(led.node),
-            epoch: Epoch(led.epoch),
-        })
+        Ok(GroupPrimary { node: NodeId(led.node), epoch: Epoch(led.epoch) })
     }
 
     /// Starts a group from the data of one node. Every member of the in-sync set must have lost its data or be on a
@@ -420,10 +399,7 @@ impl Admin {
     /// # Errors
     /// The group still has data, the node cannot be reached, or the node did not become primary before the deadline.
     pub async fn force_start(&self, group: GroupId, node: NodeId) -> Result<GroupPrimary, Error> {
-        let request = v1::ForceStartRequest {
-            group: group.0,
-            node: node.0,
-        };
+        let request = v1::ForceStartRequest { group: group.0, node: node.0 };
         let epoch = Epoch(self.call(request).await?.epoch);
         Ok(GroupPrimary { node, epoch })
     }
@@ -496,10 +472,7 @@ fn status(wire: v1::StatusResponse) -> Result<ClusterStatus, Error> {
         metadata_problem: Some(node.metadata_problem).filter(|problem| !problem.is_empty()),
         draining: node.draining,
         failover_pauses: node.failover_pauses.map(Into::into),
-        disk: node.disk.map(|disk| DiskSpace {
-            free: disk.free_bytes,
-            size: disk.size_bytes,
-        }),
+        disk: node.disk.map(|disk| DiskSpace { free: disk.free_bytes, size: disk.size_bytes }),
     });
     let unreadable = wire.unreadable_keyspaces.into_iter();
     Ok(ClusterStatus {
@@ -525,10 +498,7 @@ fn group(wire: v1::status_response::Group) -> Result<GroupStatus, Error> {
         lag: Duration::from_millis(replica.lag_ms),
         staleness: replica.staleness_us.map(Duration::from_micros),
         reachable: replica.reachable,
-        data: DataSize {
-            keys: replica.keys,
-            bytes: replica.data_bytes,
-        },
+        data: DataSize { keys: replica.keys, bytes: replica.data_bytes },
         traffic: replica.traffic.as_ref().map(Traffic::from).unwrap_or_default(),
     });
     Ok(GroupStatus {
@@ -575,18 +545,10 @@ fn lost_entry(wire: v1::failover_report_response::LostEntry) -> Result<LostEntry
         _ => key.try_into().map(Some),
     };
     Ok(LostEntry {
-        idempotency: wire
-            .idempotency
-            .into_iter()
-            .map(key)
-            .collect::<Result<_, Malformed>>()?,
+        idempotency: wire.idempotency.into_iter().map(key).collect::<Result<_, Malformed>>()?,
         position: position.into(),
         acknowledged: wire.acknowledged,
         time_ms: wire.time_ms,
-        writes: wire
-            .writes
-            .into_iter()
-            .map(TryInto::try_into)
-            .collect::<Result<_, _>>()?,
+        writes: wire.writes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
     })
 }

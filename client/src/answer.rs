@@ -102,11 +102,7 @@ pub struct WriteResult {
 impl WriteResult {
     pub(crate) fn from_wire(wire: v1::WriteResponse, idempotency: IdempotencyKey) -> Result<Self, Error> {
         let outcome = wire.outcome.ok_or_else(|| Malformed::missing("outcome"))?;
-        Ok(Self {
-            outcome: outcome.try_into()?,
-            receipt: receipt(wire.receipt)?,
-            idempotency,
-        })
+        Ok(Self { outcome: outcome.try_into()?, receipt: receipt(wire.receipt)?, idempotency })
     }
 
     /// Whether the write was applied.
@@ -213,10 +209,7 @@ impl BatchSiblingsResult {
             };
             Ok(Ok(siblings_from_wire(value, siblings, item.context)))
         });
-        Ok(Self {
-            items: items.collect::<Result<_, Malformed>>()?,
-            receipts: receipts(wire.receipts)?,
-        })
+        Ok(Self { items: items.collect::<Result<_, Malformed>>()?, receipts: receipts(wire.receipts)? })
     }
 }
 
@@ -248,21 +241,14 @@ impl BatchWriteResult {
         let items = items.collect::<Result<Vec<Result<WriteOutcome, RequestError>>, _>>()?;
         let receipts = receipts(wire.receipts)?;
         let is_leaderless = receipts.iter().any(|receipt| !receipt.mode.is_ordered());
-        let in_doubt = items
-            .iter()
-            .zip(keys)
-            .filter(|(item, _)| matches!(item, Err(RequestError::Unknown { .. })));
+        let in_doubt = items.iter().zip(keys).filter(|(item, _)| matches!(item, Err(RequestError::Unknown { .. })));
         let unfinished = in_doubt.map(|(_, key)| UnfinishedWrite {
             keyspace: keyspace.to_owned(),
             key,
             key_guard: key_guard.clone(),
             is_leaderless,
         });
-        Ok(Self {
-            unfinished: unfinished.collect(),
-            items,
-            receipts,
-        })
+        Ok(Self { unfinished: unfinished.collect(), items, receipts })
     }
 }
 

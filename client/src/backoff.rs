@@ -16,9 +16,7 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new() -> Self {
-        Self {
-            state: AtomicU64::new(random_u64()),
-        }
+        Self { state: AtomicU64::new(random_u64()) }
     }
 
     /// Returns the pause after `failed` failed attempts: a random time between half the backoff limit and the full

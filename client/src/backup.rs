@@ -64,10 +64,7 @@ impl Client {
     /// # Errors
     /// See [`Client::cut`].
     pub async fn cut_as(&self, name: CutId, keyspaces: &[String]) -> Result<Cut, Error> {
-        let request = v1::BeginCutRequest {
-            keyspaces: keyspaces.to_vec(),
-            id: name.0,
-        };
+        let request = v1::BeginCutRequest { keyspaces: keyspaces.to_vec(), id: name.0 };
         // Do not retry here: each attempt pauses all groups. The caller that makes the backup limits the number of
         // attempts.
         let inner = &self.inner;
@@ -82,10 +79,7 @@ impl Client {
     /// # Errors
     /// No router can be reached. The replicas then discard the cut within 60 s.
     pub async fn end_cut(&self, name: CutId) -> Result<(), Error> {
-        let cut = Some(v1::Cut {
-            id: name.0,
-            ..v1::Cut::default()
-        });
+        let cut = Some(v1::Cut { id: name.0, ..v1::Cut::default() });
         self.admin().call(v1::EndCutRequest { cut }).await.map(drop)
     }
 }
@@ -93,11 +87,8 @@ impl Client {
 impl Cut {
     fn new(client: Client, wire: v1::Cut) -> Result<Self, Error> {
         let keyspaces: Vec<KeyspaceInfo> = wire.keyspaces.iter().cloned().map(keyspace).collect::<Result<_, _>>()?;
-        let asked = |group: &&v1::cut::Group| {
-            keyspaces
-                .iter()
-                .any(|keyspace| keyspace.groups.contains(&GroupId(group.id)))
-        };
+        let asked =
+            |group: &&v1::cut::Group| keyspaces.iter().any(|keyspace| keyspace.groups.contains(&GroupId(group.id)));
         let group = |group: &v1::cut::Group| {
             Ok(CutGroup {
                 keyspace: KeyspaceId(group.keyspace),
@@ -126,12 +117,7 @@ impl Cut {
     /// Reads one group in key order, starting at `start`.
     #[must_use]
     pub fn pages(&self, group: GroupId, start: Bytes) -> CutPages {
-        CutPages {
-            pages: Pages::new(self.client.inner.until(None)),
-            cut: self.clone(),
-            group,
-            start: Some(start),
-        }
+        CutPages { pages: Pages::new(self.client.inner.until(None)), cut: self.clone(), group, start: Some(start) }
     }
 
     /// Extends the lifetime of the cut to 60 s from now.
@@ -175,11 +161,8 @@ impl CutPages {
         let inner = &self.cut.client.inner;
         self.pages.renew(inner.until(None));
         let open = |router, _| {
-            let request = v1::ReadCutRequest {
-                cut: Some(self.cut.wire.clone()),
-                group: self.group.0,
-                start: start.clone(),
-            };
+            let request =
+                v1::ReadCutRequest { cut: Some(self.cut.wire.clone()), group: self.group.0, start: start.clone() };
             async move { rpc::backup(router).read(request).await }
         };
         let page = self.pages.next(inner, open).await?;

@@ -167,12 +167,7 @@ impl<K: Calls> CallStream<K> {
         let _unanswered = self.unanswered.clone();
         let reply = Reply { caller, _unanswered };
         let until = Instant::now() + left;
-        let queued = QueuedCall {
-            call,
-            until,
-            trace,
-            reply,
-        };
+        let queued = QueuedCall { call, until, trace, reply };
         let queue = self.queue(server);
         let exchange = async move {
             if queue.send(queued).await.is_err() {
@@ -292,8 +287,7 @@ impl<K: Calls> CallConnection<K> {
         let left = u32::try_from(left.as_micros().div_ceil(1000).max(1)).unwrap_or(u32::MAX);
         self.last_id += 1;
         self.waiting += 1;
-        self.message
-            .push(&K::request(self.last_id, queued.call, left, queued.trace));
+        self.message.push(&K::request(self.last_id, queued.call, left, queued.trace));
         match self.message.remove_oversized() {
             Some(error) => queued.reply.send(Err(AttemptError::Rejected(error.into()))),
             None => self.in_flight.insert(self.last_id, queued.reply),
@@ -325,7 +319,5 @@ impl<K: Calls> CallConnection<K> {
 
 /// The error for a response of the wrong type. The outcome of the call is then unknown.
 pub(crate) fn unexpected_response() -> AttemptError {
-    AttemptError::Rejected(RequestError::Unknown {
-        reason: "unexpected response type".into(),
-    })
+    AttemptError::Rejected(RequestError::Unknown { reason: "unexpected response type".into() })
 }

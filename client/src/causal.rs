@@ -155,14 +155,7 @@ impl KnownContexts {
 
 /// Whether a write failed because the client chose an outdated context. Such a write was not applied.
 pub(crate) fn is_wrong_guess(error: &RequestError) -> bool {
-    matches!(
-        error,
-        RequestError::TooManySiblings
-            | RequestError::NotInMode {
-                feature: Feature::CausalContexts,
-                ..
-            }
-    )
+    matches!(error, RequestError::TooManySiblings | RequestError::NotInMode { feature: Feature::CausalContexts, .. })
 }
 
 /// Fails if a leaderless keyspace has stored a put or delete that the client sent for an ordered one.
@@ -199,17 +192,13 @@ impl Keyspace {
             None => {
                 let name = self.name.clone();
                 let found = inner.call(v1::GetKeyspaceRequest { name }, until).await?;
-                found
-                    .options
-                    .and_then(|options| KeyspaceOptions::try_from(options).ok())
+                found.options.and_then(|options| KeyspaceOptions::try_from(options).ok())
             }
         };
         if let Some(options) = options {
             let known = &self.options.contexts;
             known.is_leaderless.store(!options.mode.is_ordered(), Ordering::Relaxed);
-            known
-                .misses_late_attempts
-                .store(!options.recognises_late_attempts(), Ordering::Relaxed);
+            known.misses_late_attempts.store(!options.recognises_late_attempts(), Ordering::Relaxed);
         }
         Ok(())
     }

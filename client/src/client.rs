@@ -77,11 +77,7 @@ impl Client {
         }
         let routers = Arc::new(Routers::new(&config)?);
         let until = Instant::now() + config.default_deadline();
-        let smart = if smart {
-            Some(SmartRouting::start(&config, routers.clone(), until).await?)
-        } else {
-            None
-        };
+        let smart = if smart { Some(SmartRouting::start(&config, routers.clone(), until).await?) } else { None };
         let inner = ClientInner {
             config,
             routers,
@@ -134,12 +130,7 @@ impl Client {
             idempotency: Some(write.key_guard.key.into()),
         };
         let until = Instant::now() + self.inner.config.default_deadline();
-        Outcome::from_wire(
-            self.inner
-                .call(request, until)
-                .await
-                .map_err(|final_error| final_error.error())?,
-        )
+        Outcome::from_wire(self.inner.call(request, until).await.map_err(|final_error| final_error.error())?)
     }
 }
 
@@ -300,9 +291,7 @@ impl ClientInner {
     pub(crate) fn node_channel(&self, node: NodeId) -> Result<Transport, AttemptError> {
         match &self.smart {
             Some(smart) => Ok(smart.link(node)?.transport.clone()),
-            None => Err(AttemptError::NotSent(
-                "this client sends requests only to routers".into(),
-            )),
+            None => Err(AttemptError::NotSent("this client sends requests only to routers".into())),
         }
     }
 

@@ -52,11 +52,7 @@ impl Tls {
     /// Trusts servers whose certificates were issued by this authority.
     #[must_use]
     pub fn by(authority: impl Into<PathBuf>) -> Self {
-        Self(ClientFiles {
-            ca: authority.into(),
-            identity: None,
-            server_name: None,
-        })
+        Self(ClientFiles { ca: authority.into(), identity: None, server_name: None })
     }
 
     /// Presents this certificate to servers that request one.
@@ -96,9 +92,7 @@ impl Config {
     /// # Errors
     /// A file cannot be read or has invalid contents, or the certificate has expired.
     pub fn tls(mut self, tls: Tls) -> Result<Self, Error> {
-        let opened = ClientTls::open(tls.0).map_err(|error| Error::Config {
-            reason: error.to_string(),
-        })?;
+        let opened = ClientTls::open(tls.0).map_err(|error| Error::Config { reason: error.to_string() })?;
         self.tls = Some(Arc::new(opened));
         Ok(self)
     }
@@ -197,27 +191,14 @@ mod tests {
     fn a_token_is_sent_unencrypted_only_over_loopback() {
         let token = Token::new(&format!("fulcrum_00000000000000ff_{}", "0".repeat(64))).unwrap();
         let config = Config::new("").token(token);
-        for here in [
-            "http://127.0.0.1:1",
-            "http://[::1]:1",
-            "http://localhost:1",
-            "http://127.8.9.1:1",
-        ] {
+        for here in ["http://127.0.0.1:1", "http://[::1]:1", "http://localhost:1", "http://127.8.9.1:1"] {
             assert!(config.transport(here).is_ok(), "{here}");
         }
-        for elsewhere in [
-            "http://10.0.0.1:1",
-            "http://db.example:1",
-            "http://localhost.example:1",
-            "http://[::2]:1",
-        ] {
+        for elsewhere in ["http://10.0.0.1:1", "http://db.example:1", "http://localhost.example:1", "http://[::2]:1"] {
             let error = config.transport(elsewhere).unwrap_err().to_string();
             assert!(error.contains("token_in_clear") && error.contains(elsewhere), "{error}");
             assert!(config.clone().token_in_clear(true).transport(elsewhere).is_ok());
-            assert!(
-                Config::new("").transport(elsewhere).is_ok(),
-                "without a token, any address is allowed"
-            );
+            assert!(Config::new("").transport(elsewhere).is_ok(), "without a token, any address is allowed");
         }
     }
 

@@ -43,12 +43,7 @@ struct Numbers {
 
 impl ClientIdentity {
     pub(crate) fn new(client: ClientId, issued_at_ms: u64) -> Arc<Self> {
-        Arc::new(Self {
-            client,
-            issued_at_ms,
-            opened: now(),
-            numbers: Mutex::default(),
-        })
+        Arc::new(Self { client, issued_at_ms, opened: now(), numbers: Mutex::default() })
     }
 
     pub(crate) fn aged(&self, now: Mono) -> bool {
@@ -62,12 +57,7 @@ impl ClientIdentity {
         numbers.unfinished.insert(sequence);
         let low_water = numbers.unfinished.first().copied().unwrap_or(sequence);
         IdempotencyKeyGuard {
-            key: IdempotencyKey {
-                client: self.client,
-                sequence,
-                issued_at_ms: self.issued_at_ms,
-                low_water,
-            },
+            key: IdempotencyKey { client: self.client, sequence, issued_at_ms: self.issued_at_ms, low_water },
             identity: self.clone(),
         }
     }
@@ -109,10 +99,7 @@ impl IdempotencyKeyGuard {
     /// mark, so that a group reports a write that it may have forgotten as expired.
     pub(crate) fn elsewhere(mut key: IdempotencyKey) -> Self {
         key.low_water = key.sequence;
-        IdempotencyKeyGuard {
-            identity: ClientIdentity::new(key.client, key.issued_at_ms),
-            key,
-        }
+        IdempotencyKeyGuard { identity: ClientIdentity::new(key.client, key.issued_at_ms), key }
     }
 }
 

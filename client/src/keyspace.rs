@@ -179,11 +179,7 @@ impl Keyspace {
 
     /// Reads a key. If the key has siblings, the request fails with [`Error::Conflict`]. See [`Get::siblings`].
     pub fn get(&self, key: impl IntoBytes) -> Get<'_> {
-        Get {
-            keyspace: self,
-            options: self.options.clone(),
-            key: key.into_bytes(),
-        }
+        Get { keyspace: self, options: self.options.clone(), key: key.into_bytes() }
     }
 
     /// Sets the value of a key.

@@ -27,19 +27,12 @@ impl Link {
         let runtime = Handle::current().id();
         let mut links = LINKS.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|link| link.strong_count() > 0);
-        let mut here = links
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter(|link| link.runtime == runtime);
+        let mut here = links.iter().filter_map(Weak::upgrade).filter(|link| link.runtime == runtime);
         if let Some(link) = here.find(|link| link.transport.has_settings_of(&transport)) {
             return link;
         }
-        let link = Arc::new(Self {
-            runtime,
-            transport,
-            keys: CallStream::default(),
-            transactions: CallStream::default(),
-        });
+        let link =
+            Arc::new(Self { runtime, transport, keys: CallStream::default(), transactions: CallStream::default() });
         links.push(Arc::downgrade(&link));
         link
     }

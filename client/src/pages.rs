@@ -25,12 +25,7 @@ pub(crate) struct Pages<T> {
 impl<T> Pages<T> {
     /// Creates a reader that has no stream yet. `until` is the deadline for the first page.
     pub(crate) fn new(until: Instant) -> Self {
-        Self {
-            until,
-            retries: Retries::new(false),
-            stream: None,
-            span: Span::none(),
-        }
+        Self { until, retries: Retries::new(false), stream: None, span: Span::none() }
     }
 
     /// Attaches a span that covers all pages, from the first to the last.
@@ -79,13 +74,11 @@ impl<T> Pages<T> {
         let out_of_time = |_| AttemptError::Lost("no page before the deadline".into());
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => tokio::time::timeout_at(self.until, begin(inner, self.until, open))
-                .await
-                .map_err(out_of_time)??,
+            None => {
+                tokio::time::timeout_at(self.until, begin(inner, self.until, open)).await.map_err(out_of_time)??
+            }
         };
-        let message = tokio::time::timeout_at(self.until, stream.message())
-            .await
-            .map_err(out_of_time)?;
+        let message = tokio::time::timeout_at(self.until, stream.message()).await.map_err(out_of_time)?;
         let page = message.map_err(|status| rpc::failure(&status))?;
         self.stream = Some(stream);
         page.ok_or_else(|| AttemptError::Lost("the stream ended before its last page".into()))
@@ -124,14 +117,11 @@ where
     F: Future<Output = Result<Response<Streaming<T>>, Status>>,
 {
     let chosen = inner.routers.choose();
-    open(chosen.link.transport.clone(), until)
-        .await
-        .map(Response::into_inner)
-        .map_err(|status| {
-            let failure = rpc::failure(&status);
-            if !matches!(failure, AttemptError::Rejected(_)) {
-                inner.routers.failed(&chosen);
-            }
-            failure
-        })
+    open(chosen.link.transport.clone(), until).await.map(Response::into_inner).map_err(|status| {
+        let failure = rpc::failure(&status);
+        if !matches!(failure, AttemptError::Rejected(_)) {
+            inner.routers.failed(&chosen);
+        }
+        failure
+    })
 }

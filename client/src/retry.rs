@@ -53,26 +53,17 @@ pub(crate) struct Retries {
 
 impl Retries {
     pub(crate) fn new(write: bool) -> Self {
-        Self {
-            write,
-            ..Self::default()
-        }
+        Self { write, ..Self::default() }
     }
 
     pub(crate) fn of(request: &impl Unary) -> Self {
-        Self {
-            is_unrepeatable: !request.is_repeatable(),
-            ..Self::new(request.is_write())
-        }
+        Self { is_unrepeatable: !request.is_repeatable(), ..Self::new(request.is_write()) }
     }
 
     /// Creates the state for a request that is sent at most once, such as a cut request. Each attempt is expensive for
     /// the cluster, and the request's id is single-use. The client retries only attempts that could not be sent.
     pub(crate) fn once() -> Self {
-        Self {
-            once: true,
-            ..Self::default()
-        }
+        Self { once: true, ..Self::default() }
     }
 
     pub(crate) fn failed(&self) -> u32 {
@@ -171,10 +162,7 @@ mod tests {
         assert_eq!(cut.after(lost()), RetryDecision::Fail(unknown));
         let mut cut = Retries::once();
         let rejected = FinalError::Rejected(RequestError::NotReady);
-        assert_eq!(
-            cut.after(AttemptError::Rejected(RequestError::NotReady)),
-            RetryDecision::Fail(rejected)
-        );
+        assert_eq!(cut.after(AttemptError::Rejected(RequestError::NotReady)), RetryDecision::Fail(rejected));
     }
 
     #[test]
@@ -182,19 +170,13 @@ mod tests {
         let mut read = Retries::new(false);
         assert_eq!(read.after(lost()), ELSEWHERE);
         let error = RequestError::UnknownKeyspace { keyspace: "x".into() };
-        assert_eq!(
-            read.after(AttemptError::Rejected(error.clone())),
-            RetryDecision::Fail(FinalError::Rejected(error))
-        );
+        assert_eq!(read.after(AttemptError::Rejected(error.clone())), RetryDecision::Fail(FinalError::Rejected(error)));
     }
 
     #[test]
     fn a_write_with_a_lost_response_stays_in_doubt_after_later_errors() {
         let mut write = Retries::new(true);
-        assert_eq!(
-            write.after(AttemptError::NotSent("connection refused".into())),
-            ELSEWHERE
-        );
+        assert_eq!(write.after(AttemptError::NotSent("connection refused".into())), ELSEWHERE);
         assert!(!write.in_doubt);
         assert_eq!(write.after(lost()), ELSEWHERE);
         assert_eq!(write.after(AttemptError::Rejected(RequestError::Overloaded)), AGAIN);
@@ -207,10 +189,7 @@ mod tests {
     fn an_abort_settles_a_transaction_in_doubt() {
         let mut commit = Retries::new(true);
         commit.after(lost());
-        let aborted = RequestError::Aborted {
-            id: TransactionId::default(),
-            cause: AbortCause::Abandoned,
-        };
+        let aborted = RequestError::Aborted { id: TransactionId::default(), cause: AbortCause::Abandoned };
         let next = commit.after(AttemptError::Rejected(aborted.clone()));
         assert_eq!(next, RetryDecision::Fail(FinalError::Rejected(aborted)));
     }
@@ -224,18 +203,11 @@ mod tests {
         assert_eq!(after(RequestError::Unknown { reason: "r".into() }), ELSEWHERE);
         for permanent in [
             RequestError::NotEnoughReplicas { have: 1, need: 2 },
-            RequestError::NoMajority {
-                group: GroupId(4),
-                have: 1,
-                need: 2,
-            },
+            RequestError::NoMajority { group: GroupId(4), have: 1, need: 2 },
             RequestError::NoDataLeft,
             RequestError::Invalid { reason: "r".into() },
         ] {
-            assert_eq!(
-                after(permanent.clone()),
-                RetryDecision::Fail(FinalError::Rejected(permanent))
-            );
+            assert_eq!(after(permanent.clone()), RetryDecision::Fail(FinalError::Rejected(permanent)));
         }
     }
 
@@ -243,9 +215,7 @@ mod tests {
     fn a_single_use_request_is_retried_only_if_it_was_not_sent() {
         let mut cut = Retries::once();
         assert_eq!(cut.after(AttemptError::NotSent("no route".into())), ELSEWHERE);
-        let error = RequestError::Unreachable {
-            reason: "group 1 was not paused".into(),
-        };
+        let error = RequestError::Unreachable { reason: "group 1 was not paused".into() };
         let reported = RetryDecision::Fail(FinalError::Rejected(error.clone()));
         assert_eq!(cut.after(AttemptError::Rejected(error)), reported);
     }

@@ -34,12 +34,8 @@ pub(crate) struct ChosenRouter {
 
 impl Routers {
     pub(crate) fn new(config: &Config) -> Result<Self, Error> {
-        let router = |address: &String| {
-            Ok(Router {
-                address: address.clone(),
-                link: Link::shared(config.transport(address)?),
-            })
-        };
+        let router =
+            |address: &String| Ok(Router { address: address.clone(), link: Link::shared(config.transport(address)?) });
         Ok(Self {
             routers: config.routers().iter().map(router).collect::<Result<_, Error>>()?,
             current: AtomicUsize::new(0),
@@ -49,18 +45,13 @@ impl Routers {
     pub(crate) fn choose(&self) -> ChosenRouter {
         let at = self.current.load(Ordering::Relaxed);
         let router = &self.routers[at % self.routers.len()];
-        ChosenRouter {
-            link: router.link.clone(),
-            at,
-        }
+        ChosenRouter { link: router.link.clone(), at }
     }
 
     /// Switches to the next router, unless another task has already done so.
     pub(crate) fn failed(&self, chosen: &ChosenRouter) {
         let next = chosen.at.wrapping_add(1);
-        let _ = self
-            .current
-            .compare_exchange(chosen.at, next, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.current.compare_exchange(chosen.at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     pub(crate) fn addresses(&self) -> String {

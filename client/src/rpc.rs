@@ -80,12 +80,7 @@ pub(crate) struct OneKey<'a> {
 
 impl<'a> OneKey<'a> {
     fn write(keyspace: &'a str, key: &'a [u8], session: Option<&'a v1::SessionToken>) -> Self {
-        Self {
-            keyspace,
-            key,
-            level: None,
-            session,
-        }
+        Self { keyspace, key, level: None, session }
     }
 }
 
@@ -248,10 +243,9 @@ pub(crate) async fn accepted<T>(
 ) -> Result<T, AttemptError> {
     match tokio::time::timeout(limit, opening).await {
         Ok(opened) => opened.map(Response::into_inner).map_err(|status| not_opened(&status)),
-        Err(_) => Err(AttemptError::NotSent(format!(
-            "the server did not accept the stream within {} s",
-            limit.as_secs()
-        ))),
+        Err(_) => {
+            Err(AttemptError::NotSent(format!("the server did not accept the stream within {} s", limit.as_secs())))
+        }
     }
 }
 
@@ -310,10 +304,7 @@ mod tests {
     #[test]
     fn reading_the_placement_settings_is_not_a_write() {
         let read = v1::PlacementRequest::default();
-        let change = v1::PlacementRequest {
-            rebuilds: Some(2),
-            ..read
-        };
+        let change = v1::PlacementRequest { rebuilds: Some(2), ..read };
         assert_eq!((read.is_write(), change.is_write()), (false, true));
     }
 }

@@ -38,29 +38,19 @@ impl Range {
     /// All keys from `start` on.
     #[must_use]
     pub fn from(start: impl IntoBytes) -> Self {
-        Self {
-            start: start.into_bytes(),
-            ..Self::default()
-        }
+        Self { start: start.into_bytes(), ..Self::default() }
     }
 
     /// All keys from `start` (inclusive) to `end` (exclusive).
     #[must_use]
     pub fn between(start: impl IntoBytes, end: impl IntoBytes) -> Self {
-        Self {
-            start: start.into_bytes(),
-            end: end.into_bytes(),
-            prefix: Bytes::new(),
-        }
+        Self { start: start.into_bytes(), end: end.into_bytes(), prefix: Bytes::new() }
     }
 
     /// All keys with this prefix.
     #[must_use]
     pub fn prefix(prefix: impl IntoBytes) -> Self {
-        Self {
-            prefix: prefix.into_bytes(),
-            ..Self::default()
-        }
+        Self { prefix: prefix.into_bytes(), ..Self::default() }
     }
 }
 
@@ -80,12 +70,7 @@ pub struct Row {
 impl Row {
     pub(crate) fn from_wire(key: Bytes, value: Option<v1::Value>) -> Result<Self, Malformed> {
         let value = value.ok_or_else(|| Malformed::missing("row.value"))?.into();
-        Ok(Self {
-            key,
-            value,
-            siblings: 1,
-            context: Bytes::new(),
-        })
+        Ok(Self { key, value, siblings: 1, context: Bytes::new() })
     }
 }
 
@@ -107,10 +92,7 @@ impl Page {
             let siblings = u32::try_from(row.siblings.len()).unwrap_or(u32::MAX);
             if siblings == 0 {
                 let context = row.context;
-                rows.push(Row {
-                    context,
-                    ..Row::from_wire(row.key, row.value)?
-                });
+                rows.push(Row { context, ..Row::from_wire(row.key, row.value)? });
                 continue;
             }
             rows.extend(row.siblings.into_iter().map(|value| Row {
@@ -156,13 +138,7 @@ impl Scan {
     deadline!();
 
     pub(crate) fn new(keyspace: Keyspace, range: Range) -> Self {
-        Self {
-            options: keyspace.options.clone(),
-            keyspace,
-            range,
-            limit: None,
-            resume: Bytes::new(),
-        }
+        Self { options: keyspace.options.clone(), keyspace, range, limit: None, resume: Bytes::new() }
     }
 
     /// Returns the rows of at most this many keys.
@@ -179,9 +155,7 @@ impl Scan {
 
     /// Returns the rows in key order. The deadline applies to each page, not to the whole scan.
     pub fn rows(self) -> impl Stream<Item = Result<Row, Error>> + Send + 'static {
-        self.pages()
-            .map_ok(|page| stream::iter(page.rows.into_iter().map(Ok)))
-            .try_flatten()
+        self.pages().map_ok(|page| stream::iter(page.rows.into_iter().map(Ok))).try_flatten()
     }
 
     /// Returns the pages, with their receipts and resume tokens. The deadline applies to each page, not to the whole

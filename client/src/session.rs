@@ -36,9 +36,7 @@ impl Session {
     /// Creates a session from the token of another one.
     #[must_use]
     pub fn from_token(token: SessionToken) -> Self {
-        Self {
-            token: Arc::new(Mutex::new(token)),
-        }
+        Self { token: Arc::new(Mutex::new(token)) }
     }
 
     /// Returns the positions seen so far.
@@ -68,11 +66,7 @@ impl Session {
                 entries.push(format!("{}={}.{}", group.0, position.epoch.0, position.index.0));
             }
             for (group, clock) in &token.clocks {
-                entries.extend(
-                    clock
-                        .iter()
-                        .map(|dot| format!("{}={}:{}", group.0, dot.actor.0, dot.counter)),
-                );
+                entries.extend(clock.iter().map(|dot| format!("{}={}:{}", group.0, dot.actor.0, dot.counter)));
             }
             format!("1;{};{}", token.map_version.0, entries.join(","))
         })
@@ -83,9 +77,7 @@ impl Session {
     /// # Errors
     /// The text is not an exported session.
     pub fn import(text: &str) -> Result<Self, NotASession> {
-        parse(text)
-            .map(Self::from_token)
-            .ok_or_else(|| NotASession(text.to_owned()))
+        parse(text).map(Self::from_token).ok_or_else(|| NotASession(text.to_owned()))
     }
 
     pub(crate) fn wire(&self) -> v1::SessionToken {
@@ -100,10 +92,7 @@ impl Session {
 fn parse(text: &str) -> Option<SessionToken> {
     let mut parts = text.trim().strip_prefix("1;")?.splitn(2, ';');
     let map_version = MapVersion(parts.next()?.parse().ok()?);
-    let mut token = SessionToken {
-        map_version,
-        ..SessionToken::default()
-    };
+    let mut token = SessionToken { map_version, ..SessionToken::default() };
     for entry in parts.next()?.split(',').filter(|entry| !entry.is_empty()) {
         let (group, position) = entry.split_once('=')?;
         let group = GroupId(group.parse().ok()?);
@@ -127,10 +116,7 @@ mod tests {
     fn an_exported_session_can_be_imported() {
         let session = Session::new();
         assert_eq!(Session::import(&session.export()).unwrap().token(), session.token());
-        let mut token = SessionToken {
-            map_version: MapVersion(9),
-            ..SessionToken::default()
-        };
+        let mut token = SessionToken { map_version: MapVersion(9), ..SessionToken::default() };
         for group in 1..4 {
             let position = LogPosition::new(2, group * 10);
             token.observe(GroupId(group), position);
@@ -150,17 +136,7 @@ mod tests {
 
     #[test]
     fn invalid_text_is_rejected() {
-        for text in [
-            "",
-            "1;",
-            "2;1;",
-            "1;x;",
-            "1;1;a=1.1",
-            "1;1;1=1",
-            "1;1;1=1.1.1",
-            "1;1;=,",
-            "1;1;1=1:",
-        ] {
+        for text in ["", "1;", "2;1;", "1;x;", "1;1;a=1.1", "1;1;1=1", "1;1;1=1.1.1", "1;1;=,", "1;1;1=1:"] {
             assert!(Session::import(text).is_err(), "{text:?}");
         }
     }

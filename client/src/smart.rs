@@ -103,19 +103,13 @@ impl SmartRouting {
         let keyspace = view.map.keyspace_by_name(wanted.keyspace)?;
         let group = keyspace.group_of(wanted.key);
         let kind = if Q::WRITE {
-            RequestKind::Write {
-                idempotent: request.is_repeatable(),
-            }
+            RequestKind::Write { idempotent: request.is_repeatable() }
         } else {
             let level = wanted.level.unwrap_or(keyspace.options.default_level);
             let seen = wanted.session.and_then(|session| session.groups.get(&group.0));
             RequestKind::of_read(level, seen.copied().map(Into::into))
         };
-        Some(Route {
-            group,
-            kind,
-            is_leaderless: keyspace.is_leaderless(),
-        })
+        Some(Route { group, kind, is_leaderless: keyspace.is_leaderless() })
     }
 
     /// The options of a keyspace, according to the client's cluster map.
@@ -276,10 +270,7 @@ type MapStream = (RoutingView, Streaming<v1::ClusterMap>);
 async fn watch(routers: &Routers) -> Result<MapStream, Status> {
     let chosen = routers.choose();
     let begun = async {
-        let mut maps = rpc::admin(chosen.link.transport.clone())
-            .watch_map(v1::WatchMapRequest {})
-            .await?
-            .into_inner();
+        let mut maps = rpc::admin(chosen.link.transport.clone()).watch_map(v1::WatchMapRequest {}).await?.into_inner();
         let first = next_map(&mut maps).await?;
         Ok((first, maps))
     };

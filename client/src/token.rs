@@ -62,11 +62,9 @@ impl Token {
     /// # Errors
     /// The text is not a token. The error does not repeat the text.
     pub fn new(text: &str) -> Result<Self, Error> {
-        shown(text)
-            .map(|shown| Self(TokenSource::Text(shown)))
-            .ok_or_else(|| Error::Config {
-                reason: "invalid token; expected fulcrum_<id>_<secret>, as printed by `fulcrum token create`".into(),
-            })
+        shown(text).map(|shown| Self(TokenSource::Text(shown))).ok_or_else(|| Error::Config {
+            reason: "invalid token; expected fulcrum_<id>_<secret>, as printed by `fulcrum token create`".into(),
+        })
     }
 
     /// Reads a token from a file, now and whenever the file changes. Replacing the token needs no restart.
@@ -76,11 +74,7 @@ impl Token {
     pub fn from_file(path: impl Into<PathBuf>) -> Result<Self, Error> {
         let path = path.into();
         let (shown, changed) = read(&path).map_err(|reason| Error::Config { reason })?;
-        let read = Mutex::new(LoadedToken {
-            shown,
-            changed,
-            looked_at: Instant::now(),
-        });
+        let read = Mutex::new(LoadedToken { shown, changed, looked_at: Instant::now() });
         Ok(Self(TokenSource::File(Arc::new(TokenFile { path, read }))))
     }
 
@@ -193,8 +187,7 @@ mod tests {
         let replace = |text: &str, at: u64| {
             std::fs::write(&path, text).unwrap();
             let file = std::fs::File::options().write(true).open(&path).unwrap();
-            file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(at))
-                .unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(at)).unwrap();
         };
         replace(&text('a'), 1);
         let token = Token::from_file(&path).unwrap();

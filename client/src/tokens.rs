@@ -34,9 +34,7 @@ pub struct NewToken {
 
 impl fmt::Debug for NewToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NewToken")
-            .field("info", &self.info)
-            .finish_non_exhaustive()
+        f.debug_struct("NewToken").field("info", &self.info).finish_non_exhaustive()
     }
 }
 
@@ -59,10 +57,7 @@ impl Admin {
         };
         let made = self.call(request).await?;
         let token = made.token.ok_or_else(|| Malformed::missing("token"))?;
-        Ok(NewToken {
-            info: token.try_into()?,
-            text: made.text,
-        })
+        Ok(NewToken { info: token.try_into()?, text: made.text })
     }
 
     /// Lists all tokens.
@@ -81,10 +76,8 @@ impl Admin {
     /// # Errors
     /// The token does not exist, or the rights are invalid.
     pub async fn set_token_rights(&self, token: &str, rights: &[Grant]) -> Result<TokenInfo, Error> {
-        let request = v1::SetTokenRightsRequest {
-            token: token.to_owned(),
-            rights: rights.iter().map(Into::into).collect(),
-        };
+        let request =
+            v1::SetTokenRightsRequest { token: token.to_owned(), rights: rights.iter().map(Into::into).collect() };
         Ok(self.call(request).await?.try_into()?)
     }
 

@@ -67,14 +67,10 @@ impl Transport {
         let invalid = |why: &str| Error::Config {
             reason: format!("invalid address '{address}': {why}; use {expected}://host:port"),
         };
-        let uri: Uri = address
-            .parse()
-            .map_err(|error: http::uri::InvalidUri| invalid(&error.to_string()))?;
+        let uri: Uri = address.parse().map_err(|error: http::uri::InvalidUri| invalid(&error.to_string()))?;
         match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTPS && tls.is_none() => {
-                return Err(invalid(
-                    "https requires a trusted certificate authority (`Config::tls`, `--tls-ca`)",
-                ));
+                return Err(invalid("https requires a trusted certificate authority (`Config::tls`, `--tls-ca`)"));
             }
             Some(scheme) if *scheme != expected => {
                 return Err(invalid(&format!("this client is configured to use {expected}")));
@@ -90,10 +86,7 @@ impl Transport {
             connecting: tokio::sync::Mutex::default(),
             attempts: AtomicU64::new(0),
         };
-        Ok(Self {
-            server: Arc::new(server),
-            token: None,
-        })
+        Ok(Self { server: Arc::new(server), token: None })
     }
 
     /// Returns the same connection, set to send `token` with every call.

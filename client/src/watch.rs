@@ -98,13 +98,7 @@ pub struct Watch {
 
 impl Watch {
     pub(crate) fn new(keyspace: Keyspace) -> Self {
-        Self {
-            keyspace,
-            selection: Selection::All,
-            from: None,
-            include_current: false,
-            stall_timeout: STALL_TIMEOUT,
-        }
+        Self { keyspace, selection: Selection::All, from: None, include_current: false, stall_timeout: STALL_TIMEOUT }
     }
 
     /// Watches only this key.
@@ -155,10 +149,7 @@ impl Watch {
             let event = watching.next().await?;
             Ok(Some((event, watching)))
         });
-        WatchEvents {
-            events: Box::pin(events),
-            token,
-        }
+        WatchEvents { events: Box::pin(events), token }
     }
 
     fn request(&self, token: Option<WatchToken>) -> v1::WatchRequest {
@@ -362,10 +353,7 @@ fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed>
 
 fn behind(change: &Change, position: &WatchPosition) -> WatchPosition {
     WatchPosition {
-        cursor: Cursor {
-            position: change.position,
-            part: Some(change.ordinal + 1),
-        },
+        cursor: Cursor { position: change.position, part: Some(change.ordinal + 1) },
         loading: position.loading.clone(),
     }
 }

@@ -59,12 +59,7 @@ impl<'a> Write<'a> {
     write_quorum!();
 
     pub(crate) fn new(keyspace: &'a Keyspace, op: WriteOp) -> Self {
-        Self {
-            keyspace,
-            options: keyspace.options.clone(),
-            op,
-            has_context: false,
-        }
+        Self { keyspace, options: keyspace.options.clone(), op, has_context: false }
     }
 
     /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
@@ -201,14 +196,7 @@ impl<'a> Write<'a> {
                 });
             }
             &Mutation::Increment { by } => {
-                return Op::Increment(v1::IncrementRequest {
-                    keyspace,
-                    key,
-                    by,
-                    idempotency,
-                    session,
-                    write_quorum,
-                });
+                return Op::Increment(v1::IncrementRequest { keyspace, key, by, idempotency, session, write_quorum });
             }
         };
         Op::Put(v1::PutRequest {
@@ -291,12 +279,7 @@ impl<'a> BatchWrite<'a> {
     write_quorum!();
 
     pub(crate) fn new(keyspace: &'a Keyspace, ops: Vec<WriteOp>) -> Self {
-        Self {
-            keyspace,
-            options: keyspace.options.clone(),
-            ops,
-            is_blind: false,
-        }
+        Self { keyspace, options: keyspace.options.clone(), ops, is_blind: false }
     }
 
     /// Sends the writes as they are, without reading contexts first. See [`Write::blind`].
@@ -352,11 +335,7 @@ impl<'a> BatchWrite<'a> {
             true => BatchWriteResult::default(),
             false => self.send_ops(&sent, until).await?,
         };
-        let item = |(place, op)| {
-            places[&sender(place, op)]
-                .clone()
-                .and_then(|at| written.items[at].clone())
-        };
+        let item = |(place, op)| places[&sender(place, op)].clone().and_then(|at| written.items[at].clone());
         written.items = numbered.map(item).collect();
         Ok(written)
     }

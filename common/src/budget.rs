@@ -31,10 +31,7 @@ impl Budget {
     /// Creates a budget of `most` bytes.
     #[must_use]
     pub fn new(most: usize) -> Self {
-        Self {
-            held: Arc::default(),
-            most,
-        }
+        Self { held: Arc::default(), most }
     }
 
     /// Counts `bytes` as in use, even above the limit, because they have already been received. Check
@@ -42,10 +39,7 @@ impl Budget {
     #[must_use]
     pub fn take(&self, bytes: usize) -> Share {
         self.held.fetch_add(bytes, Ordering::Relaxed);
-        Share {
-            held: self.held.clone(),
-            bytes,
-        }
+        Share { held: self.held.clone(), bytes }
     }
 
     /// Returns whether the limit is reached.

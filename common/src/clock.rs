@@ -22,10 +22,7 @@ impl Clock for SystemClock {
     fn now(&self) -> Now {
         let mono = mono();
         let wall = clock_gettime(ClockId::Realtime);
-        Now {
-            mono,
-            wall_ms: nanos(wall.tv_sec, wall.tv_nsec) / 1_000_000,
-        }
+        Now { mono, wall_ms: nanos(wall.tv_sec, wall.tv_nsec) / 1_000_000 }
     }
 }
 
@@ -46,10 +43,7 @@ impl Anchor {
             let wall = clock_gettime(ClockId::Realtime);
             let after = mono();
             let since_1970 = Duration::from_nanos(nanos(wall.tv_sec, wall.tv_nsec));
-            let anchor = Self {
-                mono: before,
-                wall: SystemTime::UNIX_EPOCH + since_1970,
-            };
+            let anchor = Self { mono: before, wall: SystemTime::UNIX_EPOCH + since_1970 };
             (after.since(before), anchor)
         };
         // If the two clock readings were too far apart, the thread was probably preempted. Retry up to 3 times and keep
@@ -83,11 +77,7 @@ impl Anchor {
     /// Returns the wall time of a moment before or after the anchor.
     #[must_use]
     pub fn at(&self, moment: Mono) -> SystemTime {
-        if moment >= self.mono {
-            self.wall + moment.since(self.mono)
-        } else {
-            self.wall - self.mono.since(moment)
-        }
+        if moment >= self.mono { self.wall + moment.since(self.mono) } else { self.wall - self.mono.since(moment) }
     }
 }
 
@@ -99,9 +89,7 @@ fn mono() -> Mono {
 /// Converts a time to nanoseconds. Times before 1970 become 0.
 fn nanos(seconds: i64, nanos: i64) -> u64 {
     let seconds = u64::try_from(seconds).unwrap_or(0);
-    seconds
-        .saturating_mul(1_000_000_000)
-        .saturating_add(u64::try_from(nanos).unwrap_or(0))
+    seconds.saturating_mul(1_000_000_000).saturating_add(u64::try_from(nanos).unwrap_or(0))
 }
 
 /// A fake clock for tests. It moves only when a test sets or advances it.
@@ -115,10 +103,7 @@ impl ManualClock {
     /// Creates a clock that shows `now`.
     #[must_use]
     pub fn new(now: Now) -> Self {
-        Self {
-            mono_ns: AtomicU64::new(now.mono.0),
-            wall_ms: AtomicU64::new(now.wall_ms),
-        }
+        Self { mono_ns: AtomicU64::new(now.mono.0), wall_ms: AtomicU64::new(now.wall_ms) }
     }
 
     /// Sets the wall clock to any time, like a correction of the system clock.
@@ -128,19 +113,14 @@ impl ManualClock {
 
     /// Moves both clocks forward.
     pub fn advance(&self, by: Duration) {
-        self.mono_ns
-            .fetch_add(u64::try_from(by.as_nanos()).unwrap_or(u64::MAX), Ordering::SeqCst);
-        self.wall_ms
-            .fetch_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX), Ordering::SeqCst);
+        self.mono_ns.fetch_add(u64::try_from(by.as_nanos()).unwrap_or(u64::MAX), Ordering::SeqCst);
+        self.wall_ms.fetch_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX), Ordering::SeqCst);
     }
 }
 
 impl Clock for ManualClock {
     fn now(&self) -> Now {
-        Now {
-            mono: Mono(self.mono_ns.load(Ordering::SeqCst)),
-            wall_ms: self.wall_ms.load(Ordering::SeqCst),
-        }
+        Now { mono: Mono(self.mono_ns.load(Ordering::SeqCst)), wall_ms: self.wall_ms.load(Ordering::SeqCst) }
     }
 }
 
@@ -169,17 +149,8 @@ mod tests {
 
     #[test]
     fn a_manual_clock_moves_only_on_request() {
-        let clock = ManualClock::new(Now {
-            mono: Mono(5),
-            wall_ms: 7,
-        });
+        let clock = ManualClock::new(Now { mono: Mono(5), wall_ms: 7 });
         clock.advance(Duration::from_millis(2));
-        assert_eq!(
-            clock.now(),
-            Now {
-                mono: Mono(2_000_005),
-                wall_ms: 9
-            }
-        );
+        assert_eq!(clock.now(), Now { mono: Mono(2_000_005), wall_ms: 9 });
     }
 }

@@ -62,10 +62,7 @@ pub trait Validate {
 
 /// Creates the error for an invalid value.
 pub fn invalid(key: impl Into<String>, reason: impl Into<String>) -> ConfigError {
-    ConfigError::Value {
-        key: key.into(),
-        reason: reason.into(),
-    }
+    ConfigError::Value { key: key.into(), reason: reason.into() }
 }
 
 /// Values from command-line flags, by key (`section.key`).
@@ -93,9 +90,7 @@ where
         if !key.to_ascii_uppercase().starts_with(&prefix) {
             continue;
         }
-        let value = value
-            .into_string()
-            .map_err(|_| invalid(key.clone(), "the value is not UTF-8"))?;
+        let value = value.into_string().map_err(|_| invalid(key.clone(), "the value is not UTF-8"))?;
         environment.push((key, value));
     }
     load_from(file, environment, overrides)
@@ -117,18 +112,12 @@ where
     let mut merged = Config::try_from(&T::default()).map_err(|e| layer("defaults", e))?;
     let mut settings: T = merged.clone().try_deserialize().map_err(|e| layer("defaults", e))?;
     if let Some(path) = file {
-        let unreadable = |reason: String| ConfigError::File {
-            path: path.to_owned(),
-            reason,
-        };
+        let unreadable = |reason: String| ConfigError::File { path: path.to_owned(), reason };
         let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
         let source = File::from_str(&text, FileFormat::Toml);
         let over = Config::builder().add_source(merged).add_source(source);
         merged = over.build().map_err(|e| unreadable(e.to_string()))?;
-        settings = merged
-            .clone()
-            .try_deserialize()
-            .map_err(|e| layer(&format!("file {}", path.display()), e))?;
+        settings = merged.clone().try_deserialize().map_err(|e| layer(&format!("file {}", path.display()), e))?;
     }
     for (name, value) in environment {
         let origin = format!("environment variable {name}");
@@ -143,9 +132,7 @@ where
     for (key, value) in &overrides.0 {
         let origin = format!("flag for {key}");
         let over = Config::builder().add_source(merged).set_override(key, value.as_str());
-        merged = over
-            .and_then(|builder| builder.build())
-            .map_err(|e| layer(&origin, e))?;
+        merged = over.and_then(|builder| builder.build()).map_err(|e| layer(&origin, e))?;
         settings = merged.clone().try_deserialize().map_err(|e| layer(&origin, e))?;
     }
     settings.validate()?;
@@ -201,13 +188,7 @@ pub mod duration {
     use std::time::Duration;
 
     /// Units in milliseconds, the largest first.
-    const UNITS: [(u64, &str); 5] = [
-        (86_400_000, "d"),
-        (3_600_000, "h"),
-        (60_000, "m"),
-        (1000, "s"),
-        (1, "ms"),
-    ];
+    const UNITS: [(u64, &str); 5] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
 
     /// Writes a duration in the largest unit that divides it.
     pub fn serialize<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
@@ -218,9 +199,7 @@ pub mod duration {
     #[must_use]
     pub fn format(time: Duration) -> String {
         let ms = time.as_millis();
-        let unit = UNITS
-            .iter()
-            .find(|(size, _)| ms > 0 && ms.is_multiple_of((*size).into()));
+        let unit = UNITS.iter().find(|(size, _)| ms > 0 && ms.is_multiple_of((*size).into()));
         let (size, name) = unit.unwrap_or(&(1, "ms"));
         format!("{}{name}", ms / u128::from(*size))
     }
@@ -260,11 +239,7 @@ pub fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D
     }
     Ok(match Written::deserialize(deserializer)? {
         Written::List(list) => list,
-        Written::Text(text) => text
-            .split(',')
-            .map(|one| one.trim().to_owned())
-            .filter(|one| !one.is_empty())
-            .collect(),
+        Written::Text(text) => text.split(',').map(|one| one.trim().to_owned()).filter(|one| !one.is_empty()).collect(),
     })
 }
 
@@ -294,21 +269,13 @@ mod tests {
     impl Default for TestSettings {
         fn default() -> Self {
             let listen = SocketAddr::from(([127, 0, 0, 1], 7400));
-            Self {
-                listen,
-                insecure_listen: false,
-                data_dir: None,
-                limits: Limits::default(),
-            }
+            Self { listen, insecure_listen: false, data_dir: None, limits: Limits::default() }
         }
     }
 
     impl Default for Limits {
         fn default() -> Self {
-            Self {
-                queue: 100,
-                deadline: Duration::from_secs(2),
-            }
+            Self { queue: 100, deadline: Duration::from_secs(2) }
         }
     }
 
@@ -338,13 +305,7 @@ mod tests {
 
         let file = "data_dir = '/tmp/x'\n[limits]\nqueue = 7\ndeadline = '250ms'\n";
         let settings = loaded(file, &[], &[]).unwrap();
-        assert_eq!(
-            settings.limits,
-            Limits {
-                queue: 7,
-                deadline: Duration::from_millis(250)
-            }
-        );
+        assert_eq!(settings.limits, Limits { queue: 7, deadline: Duration::from_millis(250) });
         assert_eq!(settings.data_dir, Some(PathBuf::from("/tmp/x")));
         assert_eq!(settings.listen, TestSettings::default().listen);
 
@@ -367,32 +328,12 @@ mod tests {
         };
         refused("colour = 1", &[], &[], &["fulcrum.toml", "colour"]);
         refused("[limits]\ndepth = 1", &[], &[], &["fulcrum.toml", "depth"]);
-        refused(
-            "[limits]\nqueue = 'many'",
-            &[],
-            &[],
-            &["fulcrum.toml", "limits.queue", "many"],
-        );
-        refused(
-            "[limits]\ndeadline = '5'",
-            &[],
-            &[],
-            &["fulcrum.toml", "'5' is not a duration"],
-        );
+        refused("[limits]\nqueue = 'many'", &[], &[], &["fulcrum.toml", "limits.queue", "many"]);
+        refused("[limits]\ndeadline = '5'", &[], &[], &["fulcrum.toml", "'5' is not a duration"]);
         refused("listen = ", &[], &[], &["fulcrum.toml"]);
         refused("", &[("FULCRUM__COLOUR", "1")], &[], &["FULCRUM__COLOUR", "colour"]);
-        refused(
-            "",
-            &[("FULCRUM__LIMITS__DEPTH", "1")],
-            &[],
-            &["FULCRUM__LIMITS__DEPTH", "depth"],
-        );
-        refused(
-            "",
-            &[("FULCRUM__LIMITS__QUEUE", "-1")],
-            &[],
-            &["FULCRUM__LIMITS__QUEUE"],
-        );
+        refused("", &[("FULCRUM__LIMITS__DEPTH", "1")], &[], &["FULCRUM__LIMITS__DEPTH", "depth"]);
+        refused("", &[("FULCRUM__LIMITS__QUEUE", "-1")], &[], &["FULCRUM__LIMITS__QUEUE"]);
         refused("", &[], &[("colour", "1")], &["flag for colour"]);
         refused("", &[], &[("limits.queue", "0")], &["limits.queue", "use 1 or more"]);
         let missing = load_from::<TestSettings>(Some(Path::new("/no/such.toml")), [], &Overrides::default());
@@ -401,19 +342,13 @@ mod tests {
 
     #[test]
     fn other_environment_variables_are_ignored() {
-        assert_eq!(
-            loaded("", &[("FULCRUM_COLOUR", "1"), ("HOME", "/")], &[]).unwrap(),
-            TestSettings::default()
-        );
+        assert_eq!(loaded("", &[("FULCRUM_COLOUR", "1"), ("HOME", "/")], &[]).unwrap(), TestSettings::default());
     }
 
     #[test]
     fn listening_for_other_machines_without_encryption_must_be_allowed() {
         let message = loaded("listen = '0.0.0.0:7400'", &[], &[]).unwrap_err();
-        assert!(
-            message.contains("listen") && message.contains("insecure_listen = true"),
-            "{message}"
-        );
+        assert!(message.contains("listen") && message.contains("insecure_listen = true"), "{message}");
         assert!(loaded("listen = '0.0.0.0:7400'\ninsecure_listen = true", &[], &[]).is_ok());
         assert!(loaded("listen = '[::1]:7400'", &[], &[]).is_ok());
     }

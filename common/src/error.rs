@@ -103,26 +103,15 @@ impl StartError {
     pub fn file(action: &'static str, path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StartError::DiskFull { path: path.to_owned() },
-            _ => StartError::Io {
-                action,
-                target: path.display().to_string(),
-                source,
-            },
+            _ => StartError::Io { action, target: path.display().to_string(), source },
         }
     }
 
     /// Converts the error of a failed socket bind to a `StartError` that names the address.
     pub fn bind(what: &str, address: impl ToString, source: io::Error) -> Self {
         match source.kind() {
-            io::ErrorKind::AddrInUse => StartError::PortInUse {
-                address: address.to_string(),
-                what: what.to_owned(),
-            },
-            _ => StartError::Io {
-                action: "listen on",
-                target: address.to_string(),
-                source,
-            },
+            io::ErrorKind::AddrInUse => StartError::PortInUse { address: address.to_string(), what: what.to_owned() },
+            _ => StartError::Io { action: "listen on", target: address.to_string(), source },
         }
     }
 }

@@ -48,10 +48,7 @@ impl FailoverPauses {
     /// pause on either node.
     #[must_use]
     pub fn or_longer(self, other: Self) -> Self {
-        Self {
-            first: self.first.max(other.first),
-            longest: self.longest.max(other.longest),
-        }
+        Self { first: self.first.max(other.first), longest: self.longest.max(other.longest) }
     }
 }
 
@@ -82,13 +79,7 @@ impl Phase {
 #[must_use]
 pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
     let timing = options.timing;
-    let wait = |phase, what, setting, least, most| Wait {
-        phase,
-        what,
-        setting,
-        least,
-        most,
-    };
+    let wait = |phase, what, setting, least, most| Wait { phase, what, setting, least, most };
     let voting = options.mode.is_voting();
     // The number of other backups that can campaign if the first candidate has also failed. The number is lower in
     // `raft` and `paxos` than in the other modes, because a majority must stay alive.
@@ -104,13 +95,7 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
             timing.grace.saturating_sub(timing.heartbeat),
             timing.grace,
         ),
-        wait(
-            Phase::Detect,
-            "the backup checks its timers",
-            Some("heartbeat"),
-            Duration::ZERO,
-            timing.heartbeat / 4,
-        ),
+        wait(Phase::Detect, "the backup checks its timers", Some("heartbeat"), Duration::ZERO, timing.heartbeat / 4),
         wait(
             Phase::Detect,
             "higher-priority candidates that are also down are skipped",
@@ -194,10 +179,7 @@ mod tests {
         assert_eq!(total(&slow, |wait| wait.least), Duration::from_millis(5600));
         let of = |setting: &str| {
             let waits = failover_budget(&slow);
-            waits
-                .iter()
-                .find(|wait| wait.setting == Some(setting))
-                .map(|wait| wait.most)
+            waits.iter().find(|wait| wait.setting == Some(setting)).map(|wait| wait.most)
         };
         assert_eq!(of("grace"), Some(Duration::from_secs(6)));
         assert_eq!(of("heartbeat"), Some(Duration::from_millis(100)));

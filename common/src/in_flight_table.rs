@@ -22,12 +22,7 @@ pub struct InFlightTable<T> {
 
 impl<T> Default for InFlightTable<T> {
     fn default() -> Self {
-        Self {
-            recent: VecDeque::new(),
-            first: 0,
-            old_items: HashMap::default(),
-            count: 0,
-        }
+        Self { recent: VecDeque::new(), first: 0, old_items: HashMap::default(), count: 0 }
     }
 }
 
@@ -47,10 +42,7 @@ impl<T> InFlightTable<T> {
     /// Adds an item. Its id must be above all earlier ones. Ids may be skipped.
     pub fn insert(&mut self, number: u64, thing: T) {
         let next = self.first + self.recent.len() as u64;
-        assert!(
-            number >= next,
-            "id {number} is not new, the next one is {next} or above"
-        );
+        assert!(number >= next, "id {number} is not new, the next one is {next} or above");
         self.count += 1;
         let Ok(skipped @ 0..QUEUE) = usize::try_from(number - next) else {
             self.move_all_to_old_items();
@@ -120,9 +112,7 @@ mod tests {
         let (mut table, mut map) = (InFlightTable::default(), BTreeMap::new());
         let (mut noise, mut last) = (1u64, 0);
         let mut draw = |below: u64| {
-            noise = noise
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
+            noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (noise >> 33) % below
         };
         for step in 0..200_000 {

@@ -38,9 +38,7 @@ pub enum LimitError {
 
 impl From<LimitError> for RequestError {
     fn from(error: LimitError) -> Self {
-        RequestError::Invalid {
-            reason: error.to_string(),
-        }
+        RequestError::Invalid { reason: error.to_string() }
     }
 }
 
@@ -180,10 +178,7 @@ mod tests {
         let error = validate_value(&vec![0; MAX_VALUE_BYTES + 1]).unwrap_err();
         assert!(error.to_string().contains("1048576"), "{error}");
         assert_eq!(validate_batch(1025, 0), Err(LimitError::TooManyOps(1025)));
-        assert_eq!(
-            validate_batch(1, MAX_BATCH_BYTES + 1),
-            Err(LimitError::BatchTooLarge(MAX_BATCH_BYTES + 1))
-        );
+        assert_eq!(validate_batch(1, MAX_BATCH_BYTES + 1), Err(LimitError::BatchTooLarge(MAX_BATCH_BYTES + 1)));
     }
 
     #[test]
@@ -208,10 +203,7 @@ mod tests {
         }
         assert_eq!(validate_writes(std::iter::empty()), Err(LimitError::EmptyBatch));
         let many = vec![put(1, MAX_VALUE_BYTES, Condition::None); 8];
-        assert_eq!(
-            validate_writes(many.iter()),
-            Err(LimitError::BatchTooLarge(8 * (MAX_VALUE_BYTES + 1)))
-        );
+        assert_eq!(validate_writes(many.iter()), Err(LimitError::BatchTooLarge(8 * (MAX_VALUE_BYTES + 1))));
     }
 
     #[test]
@@ -247,19 +239,8 @@ mod tests {
     /// Pins the slots of some keys. If the hash ever changed, keys that are already stored would no longer be found.
     #[test]
     fn slots_of_known_keys_do_not_change() {
-        assert_eq!(
-            xxh3_64(b""),
-            0x2d06_8005_38d3_94c2,
-            "test vector of the xxh3 specification"
-        );
-        let keys = [
-            "a",
-            "user:1",
-            "user:{42}:name",
-            "caf\u{e9}",
-            "k0000000001",
-            "a key of more than sixteen bytes",
-        ];
+        assert_eq!(xxh3_64(b""), 0x2d06_8005_38d3_94c2, "test vector of the xxh3 specification");
+        let keys = ["a", "user:1", "user:{42}:name", "caf\u{e9}", "k0000000001", "a key of more than sixteen bytes"];
         let slots = keys.map(|key| slot_of(key.as_bytes(), Partitioning::HashTag).0);
         assert_eq!(slots, [543, 257, 401, 639, 909, 906]);
     }

@@ -59,18 +59,11 @@ pub enum OptionsError {
 }
 
 fn value(option: &'static str, reason: impl Into<String>) -> OptionsError {
-    OptionsError::Value {
-        option,
-        reason: reason.into(),
-    }
+    OptionsError::Value { option, reason: reason.into() }
 }
 
 fn contradiction(first: impl ToString, second: impl ToString, reason: impl Into<String>) -> OptionsError {
-    OptionsError::Contradiction {
-        first: first.to_string(),
-        second: second.to_string(),
-        reason: reason.into(),
-    }
+    OptionsError::Contradiction { first: first.to_string(), second: second.to_string(), reason: reason.into() }
 }
 
 /// The heartbeat and lease timers of a group. All replicas of the group must use the same values.
@@ -96,11 +89,7 @@ impl Default for Timing {
 
 impl Timing {
     fn validate(&self) -> Result<(), OptionsError> {
-        for (option, time) in [
-            ("heartbeat", self.heartbeat),
-            ("lease", self.lease),
-            ("grace", self.grace),
-        ] {
+        for (option, time) in [("heartbeat", self.heartbeat), ("lease", self.lease), ("grace", self.grace)] {
             if time > LONGEST_GRACE {
                 return Err(value(option, format!("use at most {} s", LONGEST_GRACE.as_secs())));
             }
@@ -111,11 +100,7 @@ impl Timing {
         let ms = |name: &str, time: Duration| format!("{name} = {} ms", time.as_millis());
         if self.heartbeat * 3 > self.lease {
             let reason = "the lease must survive two lost heartbeats; use lease >= 3 x heartbeat";
-            return Err(contradiction(
-                ms("heartbeat", self.heartbeat),
-                ms("lease", self.lease),
-                reason,
-            ));
+            return Err(contradiction(ms("heartbeat", self.heartbeat), ms("lease", self.lease), reason));
         }
         let needed = self.lease + self.lease / 1_000_000 * RATE_DRIFT_PPM;
         if self.grace <= needed {
@@ -175,11 +160,7 @@ impl KeyspaceOptions {
             true => (Level::Linearizable, majority(replication_factor)),
             false => (Level::Session, 1),
         };
-        let quorum = if mode.is_ordered() {
-            0
-        } else {
-            majority(replication_factor)
-        };
+        let quorum = if mode.is_ordered() { 0 } else { majority(replication_factor) };
         Self {
             mode,
             replication_factor,
@@ -210,17 +191,11 @@ impl KeyspaceOptions {
     /// Rejects options that are out of range or contradict each other.
     pub fn validate(&self) -> Result<(), OptionsError> {
         if !(1..=MAX_REPLICATION_FACTOR).contains(&self.replication_factor) {
-            let reason = format!(
-                "{} is out of range; use 1 to {MAX_REPLICATION_FACTOR}",
-                self.replication_factor
-            );
+            let reason = format!("{} is out of range; use 1 to {MAX_REPLICATION_FACTOR}", self.replication_factor);
             return Err(value("replication_factor", reason));
         }
         if !(1..=MAX_GROUPS).contains(&self.groups) {
-            return Err(value(
-                "groups",
-                format!("{} is out of range; use 1 to {MAX_GROUPS}", self.groups),
-            ));
+            return Err(value("groups", format!("{} is out of range; use 1 to {MAX_GROUPS}", self.groups)));
         }
         if self.min_in_sync == 0 {
             return Err(value("min_in_sync", "the count includes the primary; use 1 or more"));
@@ -240,10 +215,7 @@ impl KeyspaceOptions {
             ));
         }
         if matches!(self.default_level, Level::Bounded(bound) if bound.is_zero() || bound > LONGEST_RETENTION) {
-            return Err(value(
-                "default_level",
-                "use a bound from 1 ms to 30 days, or use another level",
-            ));
+            return Err(value("default_level", "use a bound from 1 ms to 30 days, or use another level"));
         }
         if self.mode.is_voting() {
             self.validate_voting()?;
@@ -252,10 +224,8 @@ impl KeyspaceOptions {
         if self.delimiter.is_some_and(|c| !c.is_ascii_graphic()) {
             return Err(value("delimiter", "use one visible ASCII character"));
         }
-        let retentions = [
-            ("idempotency_retention", self.idempotency_retention),
-            ("tombstone_retention", self.tombstone_retention),
-        ];
+        let retentions =
+            [("idempotency_retention", self.idempotency_retention), ("tombstone_retention", self.tombstone_retention)];
         for (option, time) in retentions {
             if !(Duration::from_secs(1)..=LONGEST_RETENTION).contains(&time) {
                 return Err(value(option, "out of range; use 1 s to 30 days"));
@@ -290,15 +260,8 @@ impl KeyspaceOptions {
             return Err(contradiction(mode, format!("replication_factor = {replicas}"), reason));
         }
         if self.min_in_sync != majority(replicas) {
-            let reason = format!(
-                "writes always need a majority; omit min_in_sync, or use {}",
-                majority(replicas)
-            );
-            return Err(contradiction(
-                mode,
-                format!("min_in_sync = {}", self.min_in_sync),
-                reason,
-            ));
+            let reason = format!("writes always need a majority; omit min_in_sync, or use {}", majority(replicas));
+            return Err(contradiction(mode, format!("min_in_sync = {}", self.min_in_sync), reason));
         }
         Ok(())
     }
@@ -404,10 +367,7 @@ pub fn validate_name(name: &str) -> Result<(), OptionsError> {
     let shown: String = name.chars().take(80).collect();
     let lower = name.to_ascii_lowercase();
     if lower != name && validate_name(&lower).is_ok() {
-        return Err(value(
-            "name",
-            format!("'{shown}' contains capital letters, which are not allowed; use '{lower}'"),
-        ));
+        return Err(value("name", format!("'{shown}' contains capital letters, which are not allowed; use '{lower}'")));
     }
     Err(value(
         "name",
@@ -478,19 +438,13 @@ mod tests {
     #[test]
     fn default_options_are_valid() {
         let options = spec(|_| {}).unwrap();
-        assert_eq!(
-            (options.mode, options.min_in_sync, options.default_level),
-            (Mode::Sync, 2, Level::Linearizable)
-        );
+        assert_eq!((options.mode, options.min_in_sync, options.default_level), (Mode::Sync, 2, Level::Linearizable));
         let options = spec(|s| s.mode = Some("async".into())).unwrap();
         assert_eq!((options.min_in_sync, options.default_level), (1, Level::Session));
         assert_eq!(spec(|s| s.replication_factor = Some(1)).unwrap().min_in_sync, 1);
         for (mode, replicas, majority) in [("raft", 1, 1), ("raft", 3, 2), ("paxos", 5, 3), ("paxos", 7, 4)] {
             let options = spec(|s| (s.mode, s.replication_factor) = (Some(mode.into()), Some(replicas))).unwrap();
-            assert_eq!(
-                (options.min_in_sync, options.default_level),
-                (majority, Level::Linearizable)
-            );
+            assert_eq!((options.min_in_sync, options.default_level), (majority, Level::Linearizable));
         }
     }
 
@@ -505,10 +459,7 @@ mod tests {
                 };
                 refused(change, &[&[&*named][..], words].concat());
             };
-            refused(
-                |s| s.fsync = Some("never".into()),
-                &["fsync = never", "use fsync = always"],
-            );
+            refused(|s| s.fsync = Some("never".into()), &["fsync = never", "use fsync = always"]);
             refused(|s| s.fsync = Some("interval".into()), &["fsync = interval"]);
             refused(
                 |s| s.replication_factor = Some(4),
@@ -521,10 +472,7 @@ mod tests {
 
     #[test]
     fn errors_about_contradictions_name_both_options() {
-        refused(
-            |s| s.min_in_sync = Some(4),
-            &["min_in_sync = 4", "replication_factor = 3"],
-        );
+        refused(|s| s.min_in_sync = Some(4), &["min_in_sync = 4", "replication_factor = 3"]);
         refused(
             |s| {
                 s.mode = Some("async".into());
@@ -533,14 +481,8 @@ mod tests {
             &["mode = async", "default_level = linearizable"],
         );
         let (lease, grace) = (Duration::from_millis(1000), Duration::from_millis(1010));
-        refused(
-            |s| (s.lease, s.grace) = (Some(lease), Some(grace)),
-            &["lease = 1000 ms", "grace = 1010 ms"],
-        );
-        refused(
-            |s| s.heartbeat = Some(Duration::from_millis(500)),
-            &["heartbeat = 500 ms", "lease = 1000 ms"],
-        );
+        refused(|s| (s.lease, s.grace) = (Some(lease), Some(grace)), &["lease = 1000 ms", "grace = 1010 ms"]);
+        refused(|s| s.heartbeat = Some(Duration::from_millis(500)), &["heartbeat = 500 ms", "lease = 1000 ms"]);
     }
 
     #[test]
@@ -548,35 +490,17 @@ mod tests {
         refused(|s| s.replication_factor = Some(0), &["replication_factor", "1 to 7"]);
         refused(|s| s.groups = Some(128), &["groups", "1 to 127"]);
         refused(|s| s.min_in_sync = Some(0), &["min_in_sync"]);
-        refused(
-            |s| s.mode = Some("fast".into()),
-            &["mode", "'fast'", "paxos or leaderless"],
-        );
+        refused(|s| s.mode = Some("fast".into()), &["mode", "'fast'", "paxos or leaderless"]);
         refused(|s| s.fsync = Some("often".into()), &["fsync", "'often'"]);
-        refused(
-            |s| s.default_level = Some("strong".into()),
-            &["default_level", "'strong'"],
-        );
+        refused(|s| s.default_level = Some("strong".into()), &["default_level", "'strong'"]);
         let endless = format!("bounded:{}s", u64::MAX);
         refused(|s| s.default_level = Some(endless), &["default_level", "30 days"]);
-        refused(
-            |s| s.default_level = Some("bounded:0ms".into()),
-            &["default_level", "1 ms"],
-        );
+        refused(|s| s.default_level = Some("bounded:0ms".into()), &["default_level", "1 ms"]);
         refused(|s| s.delimiter = Some("::".into()), &["delimiter"]);
         refused(|s| s.delimiter = Some("\u{e9}".into()), &["delimiter"]);
-        refused(
-            |s| s.idempotency_retention = Some(Duration::ZERO),
-            &["idempotency_retention"],
-        );
-        refused(
-            |s| s.tombstone_retention = Some(Duration::from_secs(59)),
-            &["tombstone_retention", "at least 60 s"],
-        );
-        refused(
-            |s| s.tombstone_retention = Some(Duration::ZERO),
-            &["tombstone_retention"],
-        );
+        refused(|s| s.idempotency_retention = Some(Duration::ZERO), &["idempotency_retention"]);
+        refused(|s| s.tombstone_retention = Some(Duration::from_secs(59)), &["tombstone_retention", "at least 60 s"]);
+        refused(|s| s.tombstone_retention = Some(Duration::ZERO), &["tombstone_retention"]);
     }
 
     #[test]

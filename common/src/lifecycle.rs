@@ -87,11 +87,7 @@ impl ServiceThread {
         let thread = std::thread::Builder::new().name(name.clone()).spawn(move || {
             ended.send_replace(Some(run()));
         });
-        let thread = Some(thread.map_err(|source| StartError::Io {
-            action: "start thread",
-            target: name,
-            source,
-        })?);
+        let thread = Some(thread.map_err(|source| StartError::Io { action: "start thread", target: name, source })?);
         Ok(Self { thread, end })
     }
 
@@ -143,10 +139,6 @@ mod tests {
         assert_eq!(ready(), Err("the router is stopping".to_owned()));
         assert_eq!(lifecycle.stopped().now_or_never(), Some(()));
         lifecycle.serves();
-        assert_eq!(
-            ready(),
-            Err("the router is stopping".to_owned()),
-            "a stopping service must not become ready"
-        );
+        assert_eq!(ready(), Err("the router is stopping".to_owned()), "a stopping service must not become ready");
     }
 }

@@ -105,11 +105,7 @@ mod tests {
         let channel = tonic::transport::Channel::from_shared(format!("http://{address}")).unwrap();
         let mut client = tonic_health::pb::health_client::HealthClient::new(channel.connect_lazy());
 
-        let asked = |service: &str| {
-            Request::new(HealthCheckRequest {
-                service: service.into(),
-            })
-        };
+        let asked = |service: &str| Request::new(HealthCheckRequest { service: service.into() });
         let mut watches = Vec::new();
         for name in ["fulcrum.v1.Kv", ""] {
             let mut watch = client.watch(asked(name)).await.unwrap().into_inner();

@@ -26,12 +26,7 @@ impl LogRateLimiter {
     /// Allows `most` lines per interval of length `within`.
     #[must_use]
     pub const fn new(most: u64, within: Duration) -> Self {
-        Self {
-            most,
-            within,
-            since: Mono(0),
-            lines: 0,
-        }
+        Self { most, within, since: Mono(0), lines: 0 }
     }
 
     /// Counts a line. Returns whether to write it, and how many lines were suppressed in the interval that has just
@@ -56,10 +51,7 @@ pub struct LogRateLimiters {
 
 impl Default for LogRateLimiters {
     fn default() -> Self {
-        Self {
-            began: Instant::now(),
-            kinds: Mutex::default(),
-        }
+        Self { began: Instant::now(), kinds: Mutex::default() }
     }
 }
 
@@ -97,11 +89,7 @@ mod tests {
         assert_eq!(shown.count(), 20);
         assert_eq!(limiters.admits("another kind"), Some(0));
         tokio::time::advance(Duration::from_secs(10)).await;
-        assert_eq!(
-            limiters.admits("flood"),
-            Some(980),
-            "the number of suppressed lines must be reported"
-        );
+        assert_eq!(limiters.admits("flood"), Some(980), "the number of suppressed lines must be reported");
         assert_eq!(limiters.admits("flood"), Some(0));
     }
 }

@@ -65,10 +65,7 @@ impl NodeInfo {
     /// A node without a zone.
     #[must_use]
     pub fn new(address: impl Into<String>) -> Self {
-        Self {
-            address: address.into(),
-            zone: None,
-        }
+        Self { address: address.into(), zone: None }
     }
 }
 
@@ -389,10 +386,7 @@ impl ClusterMap {
 
     /// Returns the groups of a keyspace, in order.
     pub fn groups_of(&self, keyspace: KeyspaceId) -> impl Iterator<Item = GroupId> {
-        self.groups
-            .iter()
-            .filter(move |(_, group)| group.keyspace == keyspace)
-            .map(|(id, _)| *id)
+        self.groups.iter().filter(move |(_, group)| group.keyspace == keyspace).map(|(id, _)| *id)
     }
 
     /// Returns the groups that [can hold transactions](Keyspace::may_hold_transactions).
@@ -403,16 +397,12 @@ impl ClusterMap {
 
     /// Returns the groups of a keyspace in order, each paired with the keyspace's id.
     pub fn participants_of(&self, keyspace: KeyspaceId) -> impl Iterator<Item = Participant> {
-        self.groups_of(keyspace)
-            .map(move |group| Participant { keyspace, group })
+        self.groups_of(keyspace).map(move |group| Participant { keyspace, group })
     }
 
     /// Returns the groups that have a replica on `node`, in order.
     pub fn groups_on(&self, node: NodeId) -> impl Iterator<Item = GroupId> {
-        self.groups
-            .iter()
-            .filter(move |(_, group)| group.replicas.contains(&node))
-            .map(|(id, _)| *id)
+        self.groups.iter().filter(move |(_, group)| group.replicas.contains(&node)).map(|(id, _)| *id)
     }
 
     /// Adds a node or changes its location. Returns whether the map has changed.
@@ -512,10 +502,7 @@ impl ClusterMap {
         let groups: Vec<GroupId> = (self.next_group.0..).take(count).map(GroupId).collect();
         let mut loads = self.loads(unfit);
         let nodes = loads.len();
-        let too_few = || MapError::TooFewNodes {
-            replication_factor,
-            nodes,
-        };
+        let too_few = || MapError::TooFewNodes { replication_factor, nodes };
         let mut placed = Vec::with_capacity(count);
         for group in &groups {
             let replicas = place(*group, replication_factor as usize, &mut loads).ok_or_else(too_few)?;
@@ -557,17 +544,9 @@ impl ClusterMap {
             ("keyspaces", self.keyspaces.len(), 1, MAX_KEYSPACES),
             ("groups in all keyspaces", self.groups.len(), groups, MAX_CLUSTER_GROUPS),
         ];
-        match counts
-            .into_iter()
-            .find(|(_, present, more, limit)| present + more > *limit)
-        {
+        match counts.into_iter().find(|(_, present, more, limit)| present + more > *limit) {
             None => Ok(()),
-            Some((what, present, _, limit)) => Err(MapError::Full {
-                what,
-                present,
-                limit,
-                advice,
-            }),
+            Some((what, present, _, limit)) => Err(MapError::Full { what, present, limit, advice }),
         }
     }
 
@@ -640,14 +619,7 @@ impl ClusterMap {
             .iter()
             .filter(|(id, _)| !unfit.drained.contains(id))
             .map(|(id, info)| {
-                (
-                    *id,
-                    Load {
-                        zone: info.zone.clone(),
-                        unfit: unfit.dead.contains(id),
-                        ..Load::default()
-                    },
-                )
+                (*id, Load { zone: info.zone.clone(), unfit: unfit.dead.contains(id), ..Load::default() })
             })
             .collect();
         for (_, group) in self.groups.iter().filter(|(id, _)| !self.is_retired(**id)) {

@@ -70,19 +70,11 @@ fn limits(root: &Path, line: &str) -> Vec<u64> {
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else {
         return Vec::new();
     };
-    let names: PathBuf = Path::new(path)
-        .components()
-        .filter(|part| matches!(part, Component::Normal(_)))
-        .collect();
-    let mounts = CONTROL_GROUPS
-        .into_iter()
-        .filter(|(controller, ..)| controllers.split(',').any(|name| name == *controller));
+    let names: PathBuf = Path::new(path).components().filter(|part| matches!(part, Component::Normal(_))).collect();
+    let mounts =
+        CONTROL_GROUPS.into_iter().filter(|(controller, ..)| controllers.split(',').any(|name| name == *controller));
     mounts
-        .flat_map(|(_, mount, file)| {
-            names
-                .ancestors()
-                .map(move |group| root.join(mount).join(group).join(file))
-        })
+        .flat_map(|(_, mount, file)| names.ancestors().map(move |group| root.join(mount).join(group).join(file)))
         // The value "max" means that there is no limit.
         .filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok())
         .collect()
@@ -191,13 +183,7 @@ mod tests {
 
     #[test]
     fn sizes_survive_a_round_trip() {
-        for (text, bytes) in [
-            ("512MiB", 512 << 20),
-            ("4GiB", 4 << 30),
-            ("64KiB", 65_536),
-            ("7B", 7),
-            ("0B", 0),
-        ] {
+        for (text, bytes) in [("512MiB", 512 << 20), ("4GiB", 4 << 30), ("64KiB", 65_536), ("7B", 7), ("0B", 0)] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)));
             assert_eq!(ByteSize(bytes).to_string(), text);
         }

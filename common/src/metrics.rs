@@ -22,15 +22,7 @@ const KEYSPACE: &str = "keyspace";
 /// Value of the label `keyspace` for a keyspace that is not in the cluster map.
 pub const UNKNOWN_KEYSPACE: &str = "unknown";
 /// Allowed name suffixes of histograms: base units, or counts of items.
-const UNITS: &[&str] = &[
-    "_seconds",
-    "_bytes",
-    "_entries",
-    "_events",
-    "_operations",
-    "_rounds",
-    "_groups",
-];
+const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_events", "_operations", "_rounds", "_groups"];
 
 /// Why a metric cannot be registered. This is a programming error.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -49,10 +41,7 @@ impl From<MetricError> for StartError {
 }
 
 fn wrong(name: &str, reason: impl ToString) -> MetricError {
-    MetricError {
-        name: name.to_owned(),
-        reason: reason.to_string(),
-    }
+    MetricError { name: name.to_owned(), reason: reason.to_string() }
 }
 
 /// The metrics of one service.
@@ -82,11 +71,7 @@ struct ByKeyspace<T: MetricVecBuilder> {
 impl<T: MetricVecBuilder> ByKeyspace<T> {
     /// Removes a series if its keyspace no longer exists. Returns whether the series stays.
     fn keep(&self, metric: &Metric) -> bool {
-        let labels: HashMap<&str, &str> = metric
-            .get_label()
-            .iter()
-            .map(|pair| (pair.name(), pair.value()))
-            .collect();
+        let labels: HashMap<&str, &str> = metric.get_label().iter().map(|pair| (pair.name(), pair.value())).collect();
         let stays = labels.get(KEYSPACE).is_none_or(|name| self.keyspaces.has(name));
         if !stays {
             // Ignore the error: a concurrent scrape may already have removed the series.
@@ -165,15 +150,9 @@ impl Metrics {
     ) -> Result<HistogramVec, MetricError> {
         check(name, help)?;
         if !UNITS.iter().any(|unit| name.ends_with(unit)) {
-            return Err(wrong(
-                name,
-                format!("the name of a histogram must end with a unit: {}", UNITS.join(", ")),
-            ));
+            return Err(wrong(name, format!("the name of a histogram must end with a unit: {}", UNITS.join(", "))));
         }
-        self.add(
-            name,
-            HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), labels),
-        )
+        self.add(name, HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), labels))
     }
 
     /// Registers a gauge without labels. `read` returns its value whenever the metrics are collected.
@@ -185,10 +164,7 @@ impl Metrics {
     ) -> Result<(), MetricError> {
         check(name, help)?;
         let gauge = IntGauge::new(name, help).map_err(|error| wrong(name, error))?;
-        let collector = ReadGauge {
-            gauge,
-            read: Box::new(read),
-        };
+        let collector = ReadGauge { gauge, read: Box::new(read) };
         let registered = self.registry.register(Box::new(collector));
         registered.map_err(|error| wrong(name, error))
     }
@@ -199,10 +175,7 @@ impl Metrics {
         metric: prometheus::Result<MetricVec<T>>,
     ) -> Result<MetricVec<T>, MetricError> {
         let series = metric.map_err(|error| wrong(name, error))?;
-        let collector = ByKeyspace {
-            series: series.clone(),
-            keyspaces: self.keyspaces.clone(),
-        };
+        let collector = ByKeyspace { series: series.clone(), keyspaces: self.keyspaces.clone() };
         let registered = self.registry.register(Box::new(collector));
         registered.map_err(|error| wrong(name, error)).map(|()| series)
     }
@@ -245,21 +218,9 @@ mod tests {
     #[test]
     fn names_outside_the_conventions_are_rejected() {
         let metrics = Metrics::new();
-        assert!(
-            metrics
-                .counter("fulcrum_requests_total", "Requests.", &["level"])
-                .is_ok()
-        );
-        assert!(
-            metrics
-                .gauge("fulcrum_in_sync_replicas", "In-sync replicas.", &[])
-                .is_ok()
-        );
-        assert!(
-            metrics
-                .histogram("fulcrum_fsync_seconds", "Time of an fsync.", &[], LATENCY_BUCKETS)
-                .is_ok()
-        );
+        assert!(metrics.counter("fulcrum_requests_total", "Requests.", &["level"]).is_ok());
+        assert!(metrics.gauge("fulcrum_in_sync_replicas", "In-sync replicas.", &[]).is_ok());
+        assert!(metrics.histogram("fulcrum_fsync_seconds", "Time of an fsync.", &[], LATENCY_BUCKETS).is_ok());
 
         assert!(metrics.counter("fulcrum_requests", "Requests.", &[]).is_err());
         assert!(metrics.counter("requests_total", "Requests.", &[]).is_err());
@@ -267,22 +228,14 @@ mod tests {
         assert!(metrics.counter("fulcrum_requests_total", "Twice.", &["level"]).is_err());
         assert!(metrics.gauge("fulcrum_things_total", "Things.", &[]).is_err());
         assert!(metrics.gauge("fulcrum_lag_ms", "Lag.", &[]).is_err());
-        assert!(
-            metrics
-                .histogram("fulcrum_latency", "Latency.", &[], LATENCY_BUCKETS)
-                .is_err()
-        );
+        assert!(metrics.histogram("fulcrum_latency", "Latency.", &[], LATENCY_BUCKETS).is_err());
     }
 
     #[test]
     fn series_are_removed_with_their_keyspace() {
         let metrics = Metrics::new();
-        let requests = metrics
-            .counter("fulcrum_requests_total", "Requests.", &["level", "keyspace"])
-            .unwrap();
-        let latency = metrics
-            .histogram("fulcrum_request_seconds", "Time.", &["keyspace"], LATENCY_BUCKETS)
-            .unwrap();
+        let requests = metrics.counter("fulcrum_requests_total", "Requests.", &["level", "keyspace"]).unwrap();
+        let latency = metrics.histogram("fulcrum_request_seconds", "Time.", &["keyspace"], LATENCY_BUCKETS).unwrap();
         let nodes = metrics.gauge("fulcrum_nodes", "Nodes.", &["zone"]).unwrap();
         nodes.with_label_values(&["old"]).set(1);
         let series = || {
@@ -302,10 +255,6 @@ mod tests {
         metrics.keep_keyspaces(["new", "old"].into_iter());
         count("old");
         assert_eq!(series(), 7);
-        assert_eq!(
-            requests.with_label_values(&["none", "old"]).get(),
-            1,
-            "a new series must start at 0"
-        );
+        assert_eq!(requests.with_label_values(&["none", "old"]).get(), 1, "a new series must start at 0");
     }
 }

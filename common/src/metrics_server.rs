@@ -60,11 +60,7 @@ impl MetricsServer {
         let bind = |error| StartError::bind("metrics", address, error);
         let listener = TcpListener::bind(address).await.map_err(bind)?;
         let address = listener.local_addr().map_err(bind)?;
-        let endpoint = Endpoint {
-            registry,
-            ready,
-            acceptor,
-        };
+        let endpoint = Endpoint { registry, ready, acceptor };
         let task = tokio::spawn(accept(listener, Arc::new(endpoint)));
         Ok(Self { address, task })
     }
@@ -185,9 +181,7 @@ mod tests {
     async fn server(ready: Readiness) -> (MetricsServer, Metrics) {
         let metrics = Metrics::new();
         let local = SocketAddr::from(([127, 0, 0, 1], 0));
-        let server = MetricsServer::start(None, local, metrics.registry().clone(), ready)
-            .await
-            .unwrap();
+        let server = MetricsServer::start(None, local, metrics.registry().clone(), ready).await.unwrap();
         (server, metrics)
     }
 
@@ -206,18 +200,12 @@ mod tests {
     async fn readiness_returns_503_with_the_reason() {
         let up = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&up);
-        let ready: Readiness = Arc::new(move || {
-            seen.load(Ordering::SeqCst)
-                .then_some(())
-                .ok_or("no cluster map yet".to_owned())
-        });
+        let ready: Readiness =
+            Arc::new(move || seen.load(Ordering::SeqCst).then_some(()).ok_or("no cluster map yet".to_owned()));
         let (server, _) = server(ready).await;
         assert!(ask(server.address(), "GET /healthz").await.starts_with("HTTP/1.1 200"));
         let answer = ask(server.address(), "GET /readyz").await;
-        assert!(
-            answer.starts_with("HTTP/1.1 503") && answer.contains("no cluster map yet"),
-            "{answer}"
-        );
+        assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("no cluster map yet"), "{answer}");
         up.store(true, Ordering::SeqCst);
         assert!(ask(server.address(), "GET /readyz").await.starts_with("HTTP/1.1 200"));
     }
@@ -242,10 +230,7 @@ mod tests {
         }
         let waiting = tokio::spawn(ask(server.address(), "GET /healthz"));
         drop(idle);
-        let answer = tokio::time::timeout(Duration::from_secs(10), waiting)
-            .await
-            .unwrap()
-            .unwrap();
+        let answer = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
 

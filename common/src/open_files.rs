@@ -25,10 +25,7 @@ pub fn limit() -> u64 {
 
 fn raise_to_hard_limit() -> u64 {
     let found = getrlimit(Resource::Nofile);
-    let wanted = Rlimit {
-        current: found.maximum,
-        maximum: found.maximum,
-    };
+    let wanted = Rlimit { current: found.maximum, maximum: found.maximum };
     let limit = match setrlimit(Resource::Nofile, wanted) {
         Ok(()) => found.maximum,
         Err(error) => {

@@ -80,10 +80,8 @@ pub fn propose_slots(groups: &[GroupId]) -> Option<Vec<GroupId>> {
     if sorted.is_empty() {
         return None;
     }
-    let ring: Ring<u64, StableBuildHasher> = RingBuilder::new(StableBuildHasher)
-        .vnodes(VNODES)
-        .nodes_iter(sorted.iter().map(|g| g.0))
-        .build();
+    let ring: Ring<u64, StableBuildHasher> =
+        RingBuilder::new(StableBuildHasher).vnodes(VNODES).nodes_iter(sorted.iter().map(|g| g.0)).build();
     let bound = load_bound(sorted.len());
     let mut load = vec![0usize; sorted.len()];
     let mut table = Vec::with_capacity(usize::from(SLOTS));
@@ -133,15 +131,7 @@ mod tests {
     #[test]
     fn hashes_of_known_inputs_do_not_change() {
         let hashed = [0, 1, 2, u64::MAX].map(|input| StableBuildHasher.hash_one(input));
-        assert_eq!(
-            hashed,
-            [
-                13808100129840483670,
-                1203611125005016456,
-                15479203135231729584,
-                4442384040594522700
-            ]
-        );
+        assert_eq!(hashed, [13808100129840483670, 1203611125005016456, 15479203135231729584, 4442384040594522700]);
     }
 
     #[test]
@@ -188,11 +178,7 @@ mod tests {
             let after = propose_slots(&ids(n + 1)).unwrap();
             let moved = before.iter().zip(&after).filter(|(b, a)| b != a).count();
             let share = usize::from(SLOTS) / (n as usize + 1);
-            assert!(
-                moved <= share * 2,
-                "{n} -> {}: {moved} slots moved, a share is {share}",
-                n + 1
-            );
+            assert!(moved <= share * 2, "{n} -> {}: {moved} slots moved, a share is {share}", n + 1);
         }
     }
 }

@@ -42,9 +42,6 @@ mod tests {
         for closed in [0o600, 0o400, 0o640, 0o440] {
             assert_eq!(open(closed), (false, false), "{closed:o}");
         }
-        assert!(
-            !is_open(&folder.path().join("none")),
-            "a missing file must not count as open"
-        );
+        assert!(!is_open(&folder.path().join("none")), "a missing file must not count as open");
     }
 }

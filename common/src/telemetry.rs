@@ -79,8 +79,7 @@ impl TelemetryConfig {
 
 impl Validate for TelemetryConfig {
     fn validate(&self) -> Result<(), ConfigError> {
-        self.targets()
-            .map_err(|error| invalid("telemetry.filter", error.to_string()))?;
+        self.targets().map_err(|error| invalid("telemetry.filter", error.to_string()))?;
         if let Some(endpoint) = &self.otlp_endpoint {
             let uri: Result<http::Uri, _> = endpoint.parse();
             if !uri.is_ok_and(|uri| uri.scheme().is_some() && uri.authority().is_some()) {
@@ -89,10 +88,7 @@ impl Validate for TelemetryConfig {
             }
         }
         if !(0.0..=1.0).contains(&self.trace_ratio) {
-            return Err(invalid(
-                "telemetry.trace_ratio",
-                format!("{} is out of range; use 0 to 1", self.trace_ratio),
-            ));
+            return Err(invalid("telemetry.trace_ratio", format!("{} is out of range; use 0 to 1", self.trace_ratio)));
         }
         Ok(())
     }
@@ -134,14 +130,10 @@ impl Drop for TelemetryGuard {
 /// The configuration is invalid, or telemetry is already initialised.
 pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<TelemetryGuard, StartError> {
     config.validate()?;
-    let filter = config
-        .targets()
-        .map_err(|error| StartError::Config(error.to_string()))?;
+    let filter = config.targets().map_err(|error| StartError::Config(error.to_string()))?;
     let again =
         |error: &dyn std::fmt::Display| StartError::Config(format!("telemetry is already initialised: {error}"));
-    let lines = fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match config.format {
         LogFormat::Human => lines.boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
@@ -154,34 +146,18 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
     let exporter = Arc::new(exporter(service, endpoint, config)?);
     let recorder = Recorder::new(Otlp(exporter.clone()), config.trace_ratio);
     trace::install(recorder).map_err(|error| again(&error))?;
-    Ok(TelemetryGuard {
-        exporter: Some(exporter),
-    })
+    Ok(TelemetryGuard { exporter: Some(exporter) })
 }
 
 fn exporter(service: &'static str, endpoint: &str, config: &TelemetryConfig) -> Result<BatchSpanProcessor, StartError> {
-    let exporter = SpanExporter::builder()
-        .with_tonic()
-        .with_endpoint(endpoint)
-        .with_timeout(EXPORT_DEADLINE)
-        .build();
+    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(EXPORT_DEADLINE).build();
     let exporter = exporter.map_err(|error| invalid("telemetry.otlp_endpoint", error.to_string()))?;
-    let batches = BatchConfigBuilder::default()
-        .with_max_queue_size(QUEUE)
-        .with_scheduled_delay(EXPORT_EVERY)
-        .build();
+    let batches = BatchConfigBuilder::default().with_max_queue_size(QUEUE).with_scheduled_delay(EXPORT_EVERY).build();
     let mut processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
-    let instance = config
-        .instance
-        .clone()
-        .unwrap_or_else(|| format!("{:016x}", random_u64()));
-    let attributes = [
-        KeyValue::new("service.instance.id", instance),
-        KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-    ];
-    let resource = Resource::builder()
-        .with_service_name(service)
-        .with_attributes(attributes);
+    let instance = config.instance.clone().unwrap_or_else(|| format!("{:016x}", random_u64()));
+    let attributes =
+        [KeyValue::new("service.instance.id", instance), KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))];
+    let resource = Resource::builder().with_service_name(service).with_attributes(attributes);
     processor.set_resource(&resource.build());
     Ok(processor)
 }
@@ -199,11 +175,7 @@ fn span_data(record: FinishedSpan) -> SpanData {
     let context = record.context;
     let flags = TraceFlags::new(u8::from(context.sampled));
     let mut events = SpanEvents::default();
-    events.events = record
-        .events
-        .into_iter()
-        .map(|(at, what)| Event::new(what, at, Vec::new(), 0))
-        .collect();
+    events.events = record.events.into_iter().map(|(at, what)| Event::new(what, at, Vec::new(), 0)).collect();
     let attributes = record.attributes.into_iter().map(|(name, value)| match value {
         Value::Text(text) => KeyValue::new(name, text),
         Value::Number(number) => KeyValue::new(name, i64::try_from(number).unwrap_or(i64::MAX)),
@@ -217,13 +189,7 @@ fn span_data(record: FinishedSpan) -> SpanData {
         None => Status::Unset,
     };
     SpanData {
-        span_context: SpanContext::new(
-            context.trace.into(),
-            context.span.into(),
-            flags,
-            false,
-            TraceState::default(),
-        ),
+        span_context: SpanContext::new(context.trace.into(), context.span.into(), flags, false, TraceState::default()),
         parent_span_id: record.parent.map_or(SpanId::INVALID, Into::into),
         parent_span_is_remote: record.kind == SpanSide::Server,
         span_kind: match record.kind {
@@ -258,10 +224,7 @@ mod tests {
     fn errors_about_invalid_settings_name_the_key() {
         assert_eq!(TelemetryConfig::default().validate(), Ok(()));
         refused(|c| c.filter = "fulcrum=loudly".to_owned(), "telemetry.filter");
-        refused(
-            |c| c.otlp_endpoint = Some("nowhere".to_owned()),
-            "telemetry.otlp_endpoint",
-        );
+        refused(|c| c.otlp_endpoint = Some("nowhere".to_owned()), "telemetry.otlp_endpoint");
         refused(|c| c.trace_ratio = 1.5, "telemetry.trace_ratio");
         refused(|c| c.trace_ratio = f64::NAN, "telemetry.trace_ratio");
     }
@@ -269,17 +232,12 @@ mod tests {
     /// Only this test may call `init`, because `init` succeeds only once per process.
     #[tokio::test]
     async fn a_missing_collector_does_not_block_the_service() {
-        let config = TelemetryConfig {
-            otlp_endpoint: Some("http://127.0.0.1:9".to_owned()),
-            ..Default::default()
-        };
+        let config = TelemetryConfig { otlp_endpoint: Some("http://127.0.0.1:9".to_owned()), ..Default::default() };
         let guard = init("test", &config).unwrap();
         let span = trace::wanted(SpanSide::Client, "span without a collector");
         assert!(span.is_recorded());
         span.end(None);
         assert!(init("test", &TelemetryConfig::default()).is_err());
-        tokio::time::timeout(EXPORT_DEADLINE * 2, guard.shutdown())
-            .await
-            .unwrap();
+        tokio::time::timeout(EXPORT_DEADLINE * 2, guard.shutdown()).await.unwrap();
     }
 }

@@ -20,10 +20,7 @@ pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Sl
         return Err(map.missing_keyspace(&key.keyspace));
     };
     if !keyspace.may_hold_transactions() {
-        return Err(RequestError::NoTransactions {
-            keyspace: keyspace.name.clone(),
-            mode: keyspace.options.mode,
-        });
+        return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
     }
     validate_key(&key.what)?;
     let slot = keyspace.slot_of(&key.what);
@@ -122,9 +119,7 @@ impl Contents<'_> {
             if let [only] = parts {
                 return Some(only.version);
             }
-            let group = self
-                .group_of(&write.keyspace, &write.what.key)
-                .filter(|_| is_same_split)?;
+            let group = self.group_of(&write.keyspace, &write.what.key).filter(|_| is_same_split)?;
             let part = parts.iter().find(|part| part.participant.group == group)?;
             Some(part.version)
         };
@@ -146,14 +141,9 @@ impl Contents<'_> {
         let of_group = |one: &&InKeyspace<KeyCondition>| self.group_of(&one.keyspace, &one.what.key) == Some(group);
         let position = usize::try_from(condition).unwrap_or(usize::MAX);
         let found = self.request.conditions.iter().filter(of_group).nth(position);
-        let found = found.ok_or(RequestError::Aborted {
-            id: self.request.id,
-            cause: AbortCause::NotPrepared { group },
-        })?;
-        let key = InKeyspace {
-            keyspace: found.keyspace.clone(),
-            what: found.what.key.clone(),
-        };
+        let found =
+            found.ok_or(RequestError::Aborted { id: self.request.id, cause: AbortCause::NotPrepared { group } })?;
+        let key = InKeyspace { keyspace: found.keyspace.clone(), what: found.what.key.clone() };
         Ok(CommitOutcome::ConditionFailed { key, current })
     }
 }

@@ -46,9 +46,7 @@ pub struct Bounds {
 
 impl Default for Bounds {
     fn default() -> Self {
-        Self {
-            transactions_max: 4_000,
-        }
+        Self { transactions_max: 4_000 }
     }
 }
 
@@ -95,10 +93,7 @@ impl Coordinator {
         metrics: Metrics,
     ) -> Self {
         let (events, inbox) = mpsc::channel(INBOX);
-        let options = Options {
-            open_max: bounds.transactions_max,
-            ..Options::default()
-        };
+        let options = Options { open_max: bounds.transactions_max, ..Options::default() };
         let calls_max = bounds.transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
         let effects = Effects::new(groups.clone(), Arc::new(metrics), calls_max);
         let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone());
@@ -151,10 +146,9 @@ impl Coordinator {
             }
         };
         match reply {
-            Reply::Values { parts, receipts } => Ok(TransactionValues {
-                observed: SplitRead::values(&positions, parts)?,
-                receipts,
-            }),
+            Reply::Values { parts, receipts } => {
+                Ok(TransactionValues { observed: SplitRead::values(&positions, parts)?, receipts })
+            }
             other => Err(unfit(&other)),
         }
     }
@@ -197,38 +191,22 @@ impl Coordinator {
                 reply => break reply?,
             }
         };
-        let contents = Contents {
-            map: &map,
-            request: &request,
-        };
+        let contents = Contents { map: &map, request: &request };
         match reply {
-            Reply::Committed {
-                parts,
-                mut receipts,
-                rounds,
-                as_planned,
-            } => {
+            Reply::Committed { parts, mut receipts, rounds, as_planned } => {
                 let is_same_split = self.is_same_split(&request, as_planned, &receipts).await;
                 if !is_same_split {
                     // Some writes may be in groups without a receipt. The map version keeps the session from reading
                     // them at their old owners.
-                    receipts
-                        .iter_mut()
-                        .for_each(|one| one.map_version = one.map_version.max(map.version()));
+                    receipts.iter_mut().for_each(|one| one.map_version = one.map_version.max(map.version()));
                 }
                 let versions = contents.versions(&parts, is_same_split);
                 let outcome = CommitOutcome::Committed { versions, rounds };
                 Ok(Committed { outcome, receipts })
             }
-            Reply::ConditionFailed {
-                group,
-                condition,
-                current,
-                receipts,
-            } => Ok(Committed {
-                outcome: contents.failed(group, condition, current)?,
-                receipts,
-            }),
+            Reply::ConditionFailed { group, condition, current, receipts } => {
+                Ok(Committed { outcome: contents.failed(group, condition, current)?, receipts })
+            }
             other => Err(unfit(&other)),
         }
     }
@@ -238,11 +216,7 @@ impl Coordinator {
         if !as_planned {
             // The groups may know of a move that this coordinator has not seen yet.
             let newest = receipts.iter().map(|receipt| receipt.map_version).max();
-            let _ = self
-                .0
-                .table
-                .catch_up(newest.unwrap_or_default(), Instant::now() + MAP_WAIT)
-                .await;
+            let _ = self.0.table.catch_up(newest.unwrap_or_default(), Instant::now() + MAP_WAIT).await;
         }
         let history = &self.0.slot_history;
         history.observe(&self.map(), || self.0.clock.now().wall_ms);
@@ -321,17 +295,10 @@ impl Coordinator {
         };
         let sent = self.0.events.try_send(Event::Request(client_request));
         sent.map_err(|_| RequestError::Overloaded)?;
-        let mut guard = CancelGuard {
-            events: &self.0.events,
-            request: Some(request),
-        };
+        let mut guard = CancelGuard { events: &self.0.events, request: Some(request) };
         let result = answer.await;
         guard.request = None;
-        result.unwrap_or_else(|_| {
-            Err(RequestError::Unknown {
-                reason: "the coordinator is shutting down".into(),
-            })
-        })
+        result.unwrap_or_else(|_| Err(RequestError::Unknown { reason: "the coordinator is shutting down".into() }))
     }
 }
 
@@ -347,11 +314,6 @@ pub(crate) fn named(id: TransactionId, error: RequestError) -> RequestError {
 }
 
 pub(crate) fn unfit(reply: &Reply) -> RequestError {
-    tracing::error!(
-        ?reply,
-        "unexpected response type from the two-phase commit state machine"
-    );
-    RequestError::Unknown {
-        reason: "internal error: unexpected response type from the coordinator".into(),
-    }
+    tracing::error!(?reply, "unexpected response type from the two-phase commit state machine");
+    RequestError::Unknown { reason: "internal error: unexpected response type from the coordinator".into() }
 }

@@ -52,22 +52,11 @@ impl Effects {
 
     /// Registers a client that waits for a response, and returns the core's input for its request.
     pub(crate) fn expect(&mut self, client_request: ClientRequest) -> Input {
-        let ClientRequest {
-            request,
-            wanted,
-            deadline,
-            reply,
-            account,
-            trace,
-        } = client_request;
+        let ClientRequest { request, wanted, deadline, reply, account, trace } = client_request;
         if let Some(trace) = trace {
             self.traces.asked(request, &wanted, trace);
         }
-        let waiter = WaitingClient {
-            reply,
-            ends_with_its_client: wanted.ends_with_its_client(),
-            account,
-        };
+        let waiter = WaitingClient { reply, ends_with_its_client: wanted.ends_with_its_client(), account };
         self.waiters.insert(request, waiter);
         wanted.into_input(request, deadline)
     }
@@ -101,13 +90,7 @@ impl Effects {
 
     pub(crate) fn run(&mut self, now: Mono, effect: Effect) {
         match effect {
-            Effect::Call {
-                call,
-                to,
-                operation,
-                deadline,
-                request,
-            } => {
+            Effect::Call { call, to, operation, deadline, request } => {
                 let span = self.traces.asks(to, &operation, request);
                 let waiter = request.and_then(|request| self.waiters.get(&request));
                 let account = waiter.map(|waiter| waiter.account.clone()).unwrap_or_default();
@@ -148,23 +131,17 @@ impl Effects {
             return respond(Err(RequestError::Overloaded));
         }
         let groups = self.groups.clone();
-        let request = GroupCall {
-            to,
-            operation: Operation::Transaction(operation),
-            deadline: deadline.since(now),
-            trace,
-        };
+        let request =
+            GroupCall { to, operation: Operation::Transaction(operation), deadline: deadline.since(now), trace };
         groups.submit_traced(request, Box::new(respond));
     }
 
     fn observe(&self, observation: &Observation) {
         self.metrics.observe(observation);
         match observation {
-            Observation::Ended {
-                id,
-                how: how @ (Ended::Unknown | Ended::Refused | Ended::Cancelled),
-                ..
-            } => tracing::info!(%id, ?how, "commit request failed or was cancelled"),
+            Observation::Ended { id, how: how @ (Ended::Unknown | Ended::Refused | Ended::Cancelled), .. } => {
+                tracing::info!(%id, ?how, "commit request failed or was cancelled")
+            }
             Observation::Ended { id, how, took, .. } => tracing::debug!(%id, ?how, ?took, "transaction ended"),
             Observation::TransactionAbandoned { id, unresolved } => {
                 tracing::warn!(%id, unresolved, "abandoned a transaction because participants are not responding; they must resolve it themselves");
@@ -205,25 +182,12 @@ mod tests {
             effects.run(Mono(0), call);
         }
         let first = effects.answered().await;
-        let overloaded = |event: &Event| {
-            matches!(
-                event,
-                Event::Answered {
-                    call: CallId(2),
-                    result: Err(RequestError::Overloaded)
-                }
-            )
-        };
+        let overloaded =
+            |event: &Event| matches!(event, Event::Answered { call: CallId(2), result: Err(RequestError::Overloaded) });
         assert!(overloaded(&first), "{first:?}");
         let late = effects.answered().await;
         let unknown = |event: &Event| {
-            matches!(
-                event,
-                Event::Answered {
-                    call: CallId(1),
-                    result: Err(RequestError::Unknown { .. })
-                }
-            )
+            matches!(event, Event::Answered { call: CallId(1), result: Err(RequestError::Unknown { .. }) })
         };
         assert!(unknown(&late), "{late:?}");
     }

@@ -40,17 +40,8 @@ pub(crate) struct ClientRequest {
 #[derive(Debug)]
 pub(crate) enum Wanted {
     Commit(Plan),
-    Read {
-        id: TransactionId,
-        parts: Vec<PlannedRead>,
-        consistent: bool,
-    },
-    LookUp {
-        id: TransactionId,
-        places: Vec<Participant>,
-        home_slot: Option<Slot>,
-        settle: Option<AbortCause>,
-    },
+    Read { id: TransactionId, parts: Vec<PlannedRead>, consistent: bool },
+    LookUp { id: TransactionId, places: Vec<Participant>, home_slot: Option<Slot>, settle: Option<AbortCause> },
 }
 
 impl Wanted {
@@ -66,31 +57,11 @@ impl Wanted {
 
     pub(crate) fn into_input(self, request: RequestId, deadline: Mono) -> Input {
         match self {
-            Wanted::Commit(plan) => Input::Commit {
-                request,
-                plan,
-                deadline,
-            },
-            Wanted::Read { id, parts, consistent } => Input::Read {
-                request,
-                id,
-                parts,
-                consistent,
-                deadline,
-            },
-            Wanted::LookUp {
-                id,
-                places,
-                home_slot,
-                settle,
-            } => Input::LookUp {
-                request,
-                id,
-                places,
-                home_slot,
-                settle,
-                deadline,
-            },
+            Wanted::Commit(plan) => Input::Commit { request, plan, deadline },
+            Wanted::Read { id, parts, consistent } => Input::Read { request, id, parts, consistent, deadline },
+            Wanted::LookUp { id, places, home_slot, settle } => {
+                Input::LookUp { request, id, places, home_slot, settle, deadline }
+            }
         }
     }
 }

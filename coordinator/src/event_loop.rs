@@ -24,13 +24,7 @@ pub(crate) struct EventLoop {
 
 impl EventLoop {
     pub(crate) fn new(core: TwoPhase, effects: Effects, inbox: mpsc::Receiver<Event>, clock: Arc<dyn Clock>) -> Self {
-        Self {
-            core,
-            effects,
-            inbox,
-            clock,
-            wanted: Vec::new(),
-        }
+        Self { core, effects, inbox, clock, wanted: Vec::new() }
     }
 
     /// Runs until the last [`Coordinator`](crate::Coordinator) is dropped. The groups then finish the transactions in

@@ -46,8 +46,7 @@ impl Coordinator {
             let found = found.into_iter().filter(wanted).map(|info| (group, info));
             list.transactions.extend(found);
             // Truncate after each answer, so that memory use does not grow with the number of groups.
-            list.transactions
-                .sort_by_key(|(group, info)| (Reverse(info.age), info.id, *group));
+            list.transactions.sort_by_key(|(group, info)| (Reverse(info.age), info.id, *group));
             list.transactions.truncate(limit);
         }
         list.silent.sort_unstable();
@@ -61,16 +60,10 @@ impl Coordinator {
             groups.retain(|group| map.keyspace(group.keyspace).is_some_and(|one| caller.sees(&one.name)));
             return Ok(groups);
         };
-        let keyspace = map
-            .keyspace_by_name(name)
-            .ok_or_else(|| RequestError::UnknownKeyspace {
-                keyspace: name.to_owned(),
-            })?;
+        let keyspace =
+            map.keyspace_by_name(name).ok_or_else(|| RequestError::UnknownKeyspace { keyspace: name.to_owned() })?;
         if !keyspace.may_hold_transactions() {
-            return Err(RequestError::NoTransactions {
-                keyspace: keyspace.name.clone(),
-                mode: keyspace.options.mode,
-            });
+            return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
         }
         let mut groups: Vec<Participant> = map.transactional_groups().collect();
         groups.retain(|group| group.keyspace == keyspace.id);
@@ -89,10 +82,7 @@ pub(crate) async fn pending_in(
     let operation = Operation::Transaction(TransactionOperation::List { limit: u32::MAX });
     let asked = client.ask(to, operation, timeout);
     let found = match tokio::time::timeout(timeout, asked).await {
-        Ok(Ok(Answered {
-            answer: Answer::Transaction(TransactionAnswer::List(found)),
-            ..
-        })) => Some(found),
+        Ok(Ok(Answered { answer: Answer::Transaction(TransactionAnswer::List(found)), .. })) => Some(found),
         Ok(Err(error)) => {
             tracing::debug!(group = %to.group, %error, "cannot list the in-doubt transactions of a group");
             None

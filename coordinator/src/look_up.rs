@@ -166,17 +166,9 @@ impl Coordinator {
                 "no keyspace of this cluster supports transactions; create a sync, raft or paxos keyspace".into();
             return Err(RequestError::Invalid { reason });
         }
-        let wanted = Wanted::LookUp {
-            id,
-            places,
-            home_slot,
-            settle,
-        };
+        let wanted = Wanted::LookUp { id, places, home_slot, settle };
         match self.ask(wanted, until, None).await {
-            Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse {
-                outcome: state.into(),
-                receipt,
-            }),
+            Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse { outcome: state.into(), receipt }),
             Ok(other) => Err(unfit(&other)),
             Err(error) if settle.is_some() => Err(named(id, error)),
             // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.

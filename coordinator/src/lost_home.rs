@@ -49,10 +49,7 @@ impl Coordinator {
         }
         let verdict = match commit {
             true => Verdict::Commit(info.fingerprint),
-            false => Verdict::Abort {
-                of: None,
-                cause: AbortCause::Operator,
-            },
+            false => Verdict::Abort { of: None, cause: AbortCause::Operator },
         };
         let mut receipt = None;
         for (group, _) in &in_doubt {
@@ -114,11 +111,7 @@ impl Coordinator {
         };
         match known {
             Some(committed) if committed != commit => {
-                let (did, option) = if committed {
-                    ("committed", "--commit")
-                } else {
-                    ("aborted", "--abort")
-                };
+                let (did, option) = if committed { ("committed", "--commit") } else { ("aborted", "--abort") };
                 let group = at.group;
                 Err(invalid(format!(
                     "group {group} has recorded that transaction {id} was {did}; nothing was changed; use {option}"

@@ -32,19 +32,12 @@ impl Metrics {
     pub fn new(registry: &Registry) -> Result<Self, MetricError> {
         let no_labels: &[&str] = &[];
         let oldest_name = "fulcrum_coordinator_undecided_oldest_seconds";
-        let mistake = |error: prometheus::Error| MetricError {
-            name: oldest_name.to_owned(),
-            reason: error.to_string(),
-        };
-        let oldest = Gauge::with_opts(Opts::new(
-            oldest_name,
-            "Age of the oldest undecided transaction at this coordinator.",
-        ))
-        .map_err(mistake)?;
-        registry
-            .registry()
-            .register(Box::new(oldest.clone()))
-            .map_err(mistake)?;
+        let mistake =
+            |error: prometheus::Error| MetricError { name: oldest_name.to_owned(), reason: error.to_string() };
+        let oldest =
+            Gauge::with_opts(Opts::new(oldest_name, "Age of the oldest undecided transaction at this coordinator."))
+                .map_err(mistake)?;
+        registry.registry().register(Box::new(oldest.clone())).map_err(mistake)?;
         Ok(Self {
             ended: registry.counter(
                 "fulcrum_coordinator_transactions_total",
@@ -112,11 +105,7 @@ impl Metrics {
                 )?
                 .with_label_values(no_labels),
             calls: registry
-                .gauge(
-                    "fulcrum_coordinator_calls_in_flight",
-                    "Calls in flight to shard groups.",
-                    no_labels,
-                )?
+                .gauge("fulcrum_coordinator_calls_in_flight", "Calls in flight to shard groups.", no_labels)?
                 .with_label_values(no_labels),
             oldest,
         })
@@ -126,17 +115,9 @@ impl Metrics {
     pub(crate) fn observe(&self, observation: &Observation) {
         match observation {
             Observation::Passed { phase, took } => {
-                self.phases
-                    .with_label_values(&[phase.name()])
-                    .observe(took.as_secs_f64());
+                self.phases.with_label_values(&[phase.name()]).observe(took.as_secs_f64());
             }
-            Observation::Ended {
-                how,
-                participants,
-                rounds,
-                took,
-                ..
-            } => {
+            Observation::Ended { how, participants, rounds, took, .. } => {
                 let outcome = outcome(how);
                 self.ended.with_label_values(&[outcome]).inc();
                 self.latency.with_label_values(&[outcome]).observe(took.as_secs_f64());
@@ -155,11 +136,9 @@ impl Metrics {
     /// Updates the gauges of work in flight.
     pub(crate) fn status(&self, status: &Status, calls: usize) {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        for (stage, count) in [
-            ("preparing", status.preparing),
-            ("deciding", status.deciding),
-            ("resolving", status.resolving),
-        ] {
+        for (stage, count) in
+            [("preparing", status.preparing), ("deciding", status.deciding), ("resolving", status.resolving)]
+        {
             self.open.with_label_values(&[stage]).set(gauge(count));
         }
         self.reads.set(gauge(status.reading));

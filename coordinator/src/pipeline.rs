@@ -100,9 +100,6 @@ impl TransactionsService {
             }),
         };
         let answer = answer.unwrap_or_else(|error| Answer::Error(Box::new(status::error_to_wire(&error))));
-        v1::TransactionAnswer {
-            id: call.id,
-            answer: Some(answer),
-        }
+        v1::TransactionAnswer { id: call.id, answer: Some(answer) }
     }
 }

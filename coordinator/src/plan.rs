@@ -31,9 +31,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
     split.check_size()?;
     let (home, home_slot) = split.first_written.or(split.first_condition).unzip();
     let Some(home) = home.or_else(|| split.parts.first_key_value().map(|(participant, _)| *participant)) else {
-        return Err(invalid(
-            "the transaction is empty; add a read, a condition or a write".into(),
-        ));
+        return Err(invalid("the transaction is empty; add a read, a condition or a write".into()));
     };
     let parts = split.parts.into_iter().map(|(participant, part)| PlannedPart {
         participant,
@@ -114,8 +112,7 @@ impl<'a> Split<'a> {
                 self.number(version.0);
             }
         }
-        self.first_condition
-            .get_or_insert_with(|| (at, keyspace.slot_of(&condition.key)));
+        self.first_condition.get_or_insert_with(|| (at, keyspace.slot_of(&condition.key)));
         self.parts.entry(at).or_default().conditions.push(condition);
         Ok(())
     }
@@ -151,8 +148,7 @@ impl<'a> Split<'a> {
                 keyspace.name
             )));
         }
-        self.first_written
-            .get_or_insert_with(|| (at, keyspace.slot_of(&write.key)));
+        self.first_written.get_or_insert_with(|| (at, keyspace.slot_of(&write.key)));
         self.parts.entry(at).or_default().writes.push(write);
         Ok(())
     }
@@ -163,10 +159,7 @@ impl<'a> Split<'a> {
             return Err(self.map.missing_keyspace(keyspace));
         };
         if !keyspace.options.mode.is_strict() {
-            return Err(RequestError::NoTransactions {
-                keyspace: keyspace.name.clone(),
-                mode: keyspace.options.mode,
-            });
+            return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
         }
         validate_key(key)?;
         self.keys += 1;
@@ -228,33 +221,17 @@ mod tests {
     }
 
     fn put(keyspace: &str, key: &str) -> InKeyspace<KeyWrite> {
-        let what = KeyWrite::new(
-            Bytes::copy_from_slice(key.as_bytes()),
-            Mutation::put(Bytes::from_static(b"v")),
-        );
-        InKeyspace {
-            keyspace: keyspace.into(),
-            what,
-        }
+        let what = KeyWrite::new(Bytes::copy_from_slice(key.as_bytes()), Mutation::put(Bytes::from_static(b"v")));
+        InKeyspace { keyspace: keyspace.into(), what }
     }
 
     fn read(keyspace: &str, key: &str) -> InKeyspace<ReadCheck> {
-        let what = ReadCheck {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            version: Version(1),
-            exists: true,
-        };
-        InKeyspace {
-            keyspace: keyspace.into(),
-            what,
-        }
+        let what = ReadCheck { key: Bytes::copy_from_slice(key.as_bytes()), version: Version(1), exists: true };
+        InKeyspace { keyspace: keyspace.into(), what }
     }
 
     fn writes(writes: Vec<InKeyspace<KeyWrite>>) -> CommitRequest {
-        CommitRequest {
-            writes,
-            ..CommitRequest::default()
-        }
+        CommitRequest { writes, ..CommitRequest::default() }
     }
 
     #[test]
@@ -278,10 +255,8 @@ mod tests {
         let map = map();
         let one = plan(&map, writes(vec![put("orders", "{b}1"), put("orders", "{b}2")])).unwrap();
         assert_eq!(one.shape(), Shape::OneGroup);
-        let request = CommitRequest {
-            reads: vec![read("stock", "a"), read("orders", "b")],
-            ..CommitRequest::default()
-        };
+        let request =
+            CommitRequest { reads: vec![read("stock", "a"), read("orders", "b")], ..CommitRequest::default() };
         assert_eq!(plan(&map, request).unwrap().shape(), Shape::ReadOnly);
     }
 
@@ -291,10 +266,7 @@ mod tests {
         let of = |request| plan(&map, request).unwrap().fingerprint;
         let once = of(writes(vec![put("orders", "a")]));
         let again = CommitRequest {
-            id: TransactionId {
-                begun_at_ms: 9,
-                ..TransactionId::default()
-            },
+            id: TransactionId { begun_at_ms: 9, ..TransactionId::default() },
             ..writes(vec![put("orders", "a")])
         };
         assert_eq!(of(again), once);

@@ -93,13 +93,7 @@ impl RunningCoordinator {
         };
         let (stop, stopped) = oneshot::channel();
         let thread = ServiceThread::start("fulcrum-coordinator".into(), move || run(parts, listener, stopped))?;
-        Ok(Self {
-            address,
-            metrics_server,
-            lifecycle,
-            stop: Some(stop),
-            thread,
-        })
+        Ok(Self { address, metrics_server, lifecycle, stop: Some(stop), thread })
     }
 
     /// The listen address for clients.
@@ -174,16 +168,10 @@ async fn serve(
     let clock = ClusterClock::new(parts.clock);
     tokio::spawn(clock.clone().follow(parts.table.clone(), backends.clone()));
     let groups = Arc::new(StreamedGroupClient::new(parts.table.clone(), backends));
-    let bounds = Bounds {
-        transactions_max: parts.config.transactions_max as usize,
-    };
+    let bounds = Bounds { transactions_max: parts.config.transactions_max as usize };
     let coordinator = Coordinator::start(groups, parts.table, clock.clone(), bounds, parts.metrics);
-    let transactions = TransactionsService::new(
-        coordinator,
-        parts.audit,
-        parts.config.default_deadline,
-        parts.lifecycle.clone(),
-    );
+    let transactions =
+        TransactionsService::new(coordinator, parts.audit, parts.config.default_deadline, parts.lifecycle.clone());
     let (health, health_service) = Health::serving(SERVICES).await;
     let (reflection, older_reflection) = listener::reflection(SERVICES)?;
     let acceptor = parts.tls.map(|tls| tls.acceptor(Port::Services));
@@ -192,10 +180,7 @@ async fn serve(
     let services = Routes::new(health_service)
         .add_service(reflection)
         .add_service(older_reflection)
-        .add_service(AuthenticationCheck::for_clients(
-            &parts.guard,
-            transactions.into_server(),
-        ));
+        .add_service(AuthenticationCheck::for_clients(&parts.guard, transactions.into_server()));
     let server = parts.config.connections.server(CLIENT_WINDOW_BYTES);
     let services = DeadlineLayer::new(MemoryLayer::new(services.prepare(), CLIENT_WINDOW_BYTES));
     let serving = server.serve_with_incoming_shutdown(services, incoming, async {
@@ -250,17 +235,10 @@ mod tests {
     async fn the_coordinator_serves_requests_reports_its_health_and_stops() {
         let store = store().await;
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        let config = CoordinatorConfig {
-            listen: any,
-            metrics_listen: Some(any),
-            ..CoordinatorConfig::default()
-        };
+        let config = CoordinatorConfig { listen: any, metrics_listen: Some(any), ..CoordinatorConfig::default() };
         let start = |config| RunningCoordinator::start(config, store.clone(), Arc::new(SystemClock));
         let running = start(config.clone()).await.unwrap();
-        let taken = CoordinatorConfig {
-            listen: running.address(),
-            ..config
-        };
+        let taken = CoordinatorConfig { listen: running.address(), ..config };
         let refused = start(taken).await.err().unwrap();
         assert!(matches!(refused, StartError::PortInUse { .. }), "{refused}");
 
@@ -277,17 +255,10 @@ mod tests {
         assert_eq!(error_from_status(&nameless).code(), "INVALID");
 
         let at = running.metrics_address().unwrap();
-        assert!(
-            get(at, "/metrics")
-                .await
-                .contains("\nfulcrum_coordinator_calls_in_flight 0\n")
-        );
+        assert!(get(at, "/metrics").await.contains("\nfulcrum_coordinator_calls_in_flight 0\n"));
         assert!(get(at, "/readyz").await.starts_with("HTTP/1.1 200"));
         tokio::task::spawn_blocking(move || running.shutdown()).await.unwrap();
-        assert!(
-            TransactionsClient::connect(url).await.is_err(),
-            "the coordinator still accepts connections"
-        );
+        assert!(TransactionsClient::connect(url).await.is_err(), "the coordinator still accepts connections");
     }
 
     async fn store() -> ClusterStore {
@@ -302,21 +273,14 @@ mod tests {
             metrics_listen: None,
             ..CoordinatorConfig::default()
         };
-        let running = RunningCoordinator::start(config, store().await, Arc::new(SystemClock))
-            .await
-            .unwrap();
+        let running = RunningCoordinator::start(config, store().await, Arc::new(SystemClock)).await.unwrap();
         let url = format!("http://{}", running.address());
         let transactions = TransactionsClient::connect(url).await.unwrap();
         (running, transactions)
     }
 
     fn call(id: u64, call: Option<Call>) -> v1::TransactionCall {
-        v1::TransactionCall {
-            id,
-            call,
-            deadline_ms: 500,
-            trace: Default::default(),
-        }
+        v1::TransactionCall { id, call, deadline_ms: 500, trace: Default::default() }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -329,11 +293,7 @@ mod tests {
         let message = |status: Status| error_from_status(&status).to_string();
         let read_alone = message(transactions.read(read.clone()).await.unwrap_err());
         let commit_alone = message(transactions.commit(commit.clone()).await.unwrap_err());
-        let calls = [
-            call(7, None),
-            call(8, Some(Call::Read(read))),
-            call(9, Some(Call::Commit(commit))),
-        ];
+        let calls = [call(7, None), call(8, Some(Call::Read(read))), call(9, Some(Call::Commit(commit)))];
         let asked = tokio_stream::iter([calls.into_iter().collect::<TransactionPipelineRequest>()]);
         let answers = transactions.pipeline(asked).await.unwrap().into_inner();
         let messages: Vec<_> = answers.map(Result::unwrap).collect().await;
@@ -352,14 +312,8 @@ mod tests {
         assert!(missing.0 == 7 && missing.1.contains("`call` is missing"), "{missing:?}");
         assert_eq!((read, commit), (&(8, read_alone), &(9, commit_alone)));
 
-        let many = (0..=MAX_BATCH_OPS as u64)
-            .map(|id| call(id, None))
-            .collect::<TransactionPipelineRequest>();
-        let mut answers = transactions
-            .pipeline(tokio_stream::iter([many]))
-            .await
-            .unwrap()
-            .into_inner();
+        let many = (0..=MAX_BATCH_OPS as u64).map(|id| call(id, None)).collect::<TransactionPipelineRequest>();
+        let mut answers = transactions.pipeline(tokio_stream::iter([many])).await.unwrap().into_inner();
         let refused = answers.message().await.unwrap_err();
         assert_eq!(error_from_status(&refused).code(), "INVALID");
         assert!(refused.message().contains("split the message"), "{refused}");

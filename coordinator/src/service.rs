@@ -43,12 +43,7 @@ impl TransactionsService {
     /// callers.
     #[must_use]
     pub fn new(coordinator: Coordinator, audit: Audit, default_deadline: Duration, lifecycle: Lifecycle) -> Self {
-        Self {
-            coordinator,
-            audit,
-            default_deadline,
-            lifecycle,
-        }
+        Self { coordinator, audit, default_deadline, lifecycle }
     }
 
     pub(crate) fn lifecycle(&self) -> &Lifecycle {
@@ -142,9 +137,7 @@ impl Transactions for TransactionsService {
         let until = self.until(timeout::asked(&request));
         let caller = Caller::of(&request)?;
         let span = begin("Commit", wire::trace::from_metadata(request.metadata()));
-        let result = self
-            .commit_by(&caller, request.into_inner(), until, span.context())
-            .await;
+        let result = self.commit_by(&caller, request.into_inner(), until, span.context()).await;
         respond_in(span, result)
     }
 
@@ -198,8 +191,6 @@ impl Transactions for TransactionsService {
         let wanted = wanted.map_err(|malformed| status::error_to_status(&malformed.into()))?;
         let arguments = json!({"transaction": wanted.id.to_string(), "home_group": wanted.home.0});
         let resolve = async { respond(self.coordinator.resolve(wanted, until).await) };
-        self.audit
-            .verb(&request, Verb::ResolveTransaction, arguments, None, resolve)
-            .await
+        self.audit.verb(&request, Verb::ResolveTransaction, arguments, None, resolve).await
     }
 }

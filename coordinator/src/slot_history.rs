@@ -30,9 +30,7 @@ impl SlotHistory {
         seen.map_version = map.version();
         let before = std::mem::take(&mut seen.finished);
         for keyspace in map.keyspaces().values().filter(|one| one.scaling.current.is_none()) {
-            let moves = map
-                .groups_of(keyspace.id)
-                .map(|group| keyspace.scaling.last_move(group));
+            let moves = map.groups_of(keyspace.id).map(|group| keyspace.scaling.last_move(group));
             let last = moves.max().unwrap_or_default();
             let since_ms = match before.get(&keyspace.name) {
                 _ if last == MoveId::ZERO => 0,

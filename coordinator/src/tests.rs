@@ -26,11 +26,7 @@ struct FakeGroups {
 
 impl FakeGroups {
     fn new(open: bool) -> Arc<Self> {
-        Arc::new(Self {
-            asked: Mutex::default(),
-            open: watch::Sender::new(open),
-            silent: None,
-        })
+        Arc::new(Self { asked: Mutex::default(), open: watch::Sender::new(open), silent: None })
     }
 
     fn count(&self, step: &str) -> usize {
@@ -45,11 +41,7 @@ impl FakeGroups {
             }
         };
         let waited = tokio::time::timeout(SOON, asked).await;
-        assert!(
-            waited.is_ok(),
-            "`{step}` was called {} times, expected {times}",
-            self.count(step)
-        );
+        assert!(waited.is_ok(), "`{step}` was called {} times, expected {times}", self.count(step));
     }
 }
 
@@ -84,14 +76,9 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
         TransactionOperation::Prepare(prepare) if prepare.decides() => {
             let mut parts = prepare.votes.clone();
             parts.push(CommittedPart::new(to, version(to.group)));
-            TransactionAnswer::Vote(Vote::Decided(Decision::Committed {
-                fingerprint: prepare.fingerprint,
-                parts,
-            }))
+            TransactionAnswer::Vote(Vote::Decided(Decision::Committed { fingerprint: prepare.fingerprint, parts }))
         }
-        TransactionOperation::Prepare(_) => TransactionAnswer::Vote(Vote::Prepared {
-            version: version(to.group),
-        }),
+        TransactionOperation::Prepare(_) => TransactionAnswer::Vote(Vote::Prepared { version: version(to.group) }),
         TransactionOperation::Transact(transact) => match transact.part.conditions.len() {
             0 => TransactionAnswer::Vote(Vote::Decided(Decision::Committed {
                 fingerprint: transact.fingerprint,
@@ -107,19 +94,12 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
         TransactionOperation::Decide(decide) => TransactionAnswer::Decision(Decision::Aborted(decide.cause)),
         TransactionOperation::Resolve(all) => TransactionAnswer::Resolved(vec![Resolved::Now; all.len()]),
         TransactionOperation::Read { keys, .. } => TransactionAnswer::Observations(Observations {
-            observed: keys
-                .iter()
-                .map(|key| Observed {
-                    version: Version(key.len() as u64),
-                    value: None,
-                })
-                .collect(),
+            observed: keys.iter().map(|key| Observed { version: Version(key.len() as u64), value: None }).collect(),
             met_intents: false,
         }),
-        TransactionOperation::List { .. } => TransactionAnswer::List(vec![
-            info(to, Pending::InDoubt, to.group.0),
-            info(to, Pending::Unresolved, 50),
-        ]),
+        TransactionOperation::List { .. } => {
+            TransactionAnswer::List(vec![info(to, Pending::InDoubt, to.group.0), info(to, Pending::Unresolved, 50)])
+        }
         TransactionOperation::LookUp(_) | TransactionOperation::LookUpBySlot { .. } => {
             TransactionAnswer::State(TransactionState::NotSeen)
         }
@@ -144,22 +124,14 @@ fn info(at: Participant, pending: Pending, age: u64) -> TransactionInfo {
 #[async_trait]
 impl GroupClient for FakeGroups {
     async fn ask(&self, to: Participant, operation: Operation, _: Duration) -> Result<Answered, RequestError> {
-        let Operation::Transaction(step) = operation else {
-            panic!("not a transaction operation: {operation:?}")
-        };
+        let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
         let name = step.name();
-        self.asked
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push((to, name));
+        self.asked.lock().unwrap_or_else(PoisonError::into_inner).push((to, name));
         let _ = self.open.subscribe().wait_for(|open| *open).await;
         if self.silent == Some(to.group) {
             std::future::pending::<()>().await;
         }
-        Ok(Answered {
-            answer: Answer::Transaction(answer(to, &step)),
-            receipt: receipt(to.group, 1),
-        })
+        Ok(Answered { answer: Answer::Transaction(answer(to, &step)), receipt: receipt(to.group, 1) })
     }
 }
 
@@ -168,10 +140,7 @@ fn map() -> ClusterMap {
     let node = NodeInfo::new("127.0.0.1:1");
     map.set_node(NodeId(1), node);
     for (name, mode) in [("orders", Mode::Sync), ("cache", Mode::Async)] {
-        let options = KeyspaceOptions {
-            groups: 4,
-            ..KeyspaceOptions::of(mode, 1)
-        };
+        let options = KeyspaceOptions { groups: 4, ..KeyspaceOptions::of(mode, 1) };
         map.add_keyspace(name, options).unwrap();
     }
     map.with_version(MapVersion(3))
@@ -190,10 +159,7 @@ fn attempt(sequence: u64) -> TransactionId {
 }
 
 fn named<T>(what: T) -> InKeyspace<T> {
-    InKeyspace {
-        keyspace: "orders".into(),
-        what,
-    }
+    InKeyspace { keyspace: "orders".into(), what }
 }
 
 fn key(name: &str) -> Bytes {
@@ -203,12 +169,7 @@ fn key(name: &str) -> Bytes {
 fn write_of(names: &[&str]) -> CommitRequest {
     let write = |name: &&str| named(KeyWrite::new(key(name), Mutation::Delete));
     let id = attempt(1);
-    CommitRequest {
-        id,
-        priority: Priority(id),
-        writes: names.iter().map(write).collect(),
-        ..CommitRequest::default()
-    }
+    CommitRequest { id, priority: Priority(id), writes: names.iter().map(write).collect(), ..CommitRequest::default() }
 }
 
 /// Keys that hash to several different groups.
@@ -225,31 +186,17 @@ async fn versions_are_returned_in_the_order_of_the_writes() {
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
     let expected = NAMES.map(|name| version(orders.group_of(name.as_bytes())));
-    let outcome = CommitOutcome::Committed {
-        versions: expected.to_vec(),
-        rounds: 2,
-    };
+    let outcome = CommitOutcome::Committed { versions: expected.to_vec(), rounds: 2 };
     assert_eq!(committed.outcome, outcome);
 }
 
 #[tokio::test]
 async fn a_failed_condition_is_reported_with_its_key() {
     let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
-    let condition = |name: &str| {
-        named(KeyCondition {
-            key: key(name),
-            condition: Condition::Exists,
-        })
-    };
-    let request = CommitRequest {
-        conditions: vec![condition("{a}1"), condition("{a}2")],
-        ..write_of(&["{a}3"])
-    };
+    let condition = |name: &str| named(KeyCondition { key: key(name), condition: Condition::Exists });
+    let request = CommitRequest { conditions: vec![condition("{a}1"), condition("{a}2")], ..write_of(&["{a}3"]) };
     let failed = coordinator.commit(request, until()).await.unwrap();
-    let outcome = CommitOutcome::ConditionFailed {
-        key: named(key("{a}2")),
-        current: Some(Version(7)),
-    };
+    let outcome = CommitOutcome::ConditionFailed { key: named(key("{a}2")), current: Some(Version(7)) };
     assert_eq!(failed.outcome, outcome);
 }
 
@@ -288,11 +235,7 @@ async fn a_read_is_cancelled_when_its_call_is_dropped() {
     let groups = FakeGroups::new(false);
     let bounds = Bounds { transactions_max: 1 };
     let (coordinator, _) = coordinator(groups.clone(), bounds);
-    let read = || TransactionRead {
-        id: attempt(1),
-        keys: vec![named(key("a"))],
-        ..TransactionRead::default()
-    };
+    let read = || TransactionRead { id: attempt(1), keys: vec![named(key("a"))], ..TransactionRead::default() };
     let call = tokio::spawn({
         let coordinator = coordinator.clone();
         async move { coordinator.read(read(), until()).await }
@@ -302,10 +245,7 @@ async fn a_read_is_cancelled_when_its_call_is_dropped() {
     call.abort();
     let _ = call.await;
     groups.open.send_replace(true);
-    assert!(
-        coordinator.read(read(), until()).await.is_ok(),
-        "the cancelled read did not release its slot"
-    );
+    assert!(coordinator.read(read(), until()).await.is_ok(), "the cancelled read did not release its slot");
 }
 
 /// The coordinator tracks a transaction until all participants have resolved it, which can be after the response to the
@@ -331,14 +271,8 @@ async fn values_are_freed_once_no_call_needs_them() {
 #[tokio::test]
 async fn a_commit_waits_for_the_cluster_map_that_its_session_has_seen() {
     let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
-    let seen = |version| SessionToken {
-        map_version: MapVersion(version),
-        ..SessionToken::default()
-    };
-    let request = |version| CommitRequest {
-        session: seen(version),
-        ..write_of(&NAMES)
-    };
+    let seen = |version| SessionToken { map_version: MapVersion(version), ..SessionToken::default() };
+    let request = |version| CommitRequest { session: seen(version), ..write_of(&NAMES) };
     let soon = Instant::now() + Duration::from_millis(50);
     let refused = coordinator.commit(request(4), soon).await.unwrap_err();
     assert_eq!(refused.code(), "UNREACHABLE");
@@ -366,21 +300,14 @@ async fn only_writes_have_an_unknown_outcome_when_the_coordinator_stops() {
         let _entered = runtime.enter();
         coordinator(groups.clone(), Bounds::default()).0
     };
-    let read = TransactionRead {
-        id: attempt(1),
-        keys: vec![named(key("a"))],
-        ..TransactionRead::default()
-    };
+    let read = TransactionRead { id: attempt(1), keys: vec![named(key("a"))], ..TransactionRead::default() };
     let stop = async {
         groups.until_asked("transaction_read", 1).await;
         groups.until_asked("prepare", 1).await;
         runtime.shutdown_background();
     };
-    let (read, commit, ()) = tokio::join!(
-        coordinator.read(read, until()),
-        coordinator.commit(write_of(&NAMES), until()),
-        stop
-    );
+    let (read, commit, ()) =
+        tokio::join!(coordinator.read(read, until()), coordinator.commit(write_of(&NAMES), until()), stop);
     let (read, commit) = (read.unwrap_err(), commit.unwrap_err());
     assert_eq!((read.code(), read.action()), ("UNREACHABLE", ErrorAction::Retry));
     assert_eq!((commit.code(), commit.action()), ("UNKNOWN", ErrorAction::CheckOutcome));
@@ -391,75 +318,34 @@ async fn lists_are_merged_and_name_the_groups_that_do_not_respond() {
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
     let groups: Vec<_> = map.groups_of(orders.id).collect();
-    let silent = FakeGroups {
-        silent: Some(groups[1]),
-        asked: Mutex::default(),
-        open: watch::Sender::new(true),
-    };
+    let silent = FakeGroups { silent: Some(groups[1]), asked: Mutex::default(), open: watch::Sender::new(true) };
     let (coordinator, _) = coordinator(Arc::new(silent), Bounds::default());
     let soon = || Instant::now() + Duration::from_millis(400);
-    let list = coordinator
-        .list(ListInDoubt::default(), &Caller::anyone(), soon())
-        .await
-        .unwrap();
+    let list = coordinator.list(ListInDoubt::default(), &Caller::anyone(), soon()).await.unwrap();
     let reported: Vec<_> = list.transactions.iter().map(|(group, _)| *group).collect();
-    assert_eq!(
-        reported,
-        [groups[3], groups[2], groups[0]],
-        "the list must start with the oldest transaction"
-    );
+    assert_eq!(reported, [groups[3], groups[2], groups[0]], "the list must start with the oldest transaction");
     assert_eq!(list.silent, [groups[1]]);
-    let all = ListInDoubt {
-        keyspace: Some("orders".into()),
-        limit: 4,
-        unresolved: true,
-    };
+    let all = ListInDoubt { keyspace: Some("orders".into()), limit: 4, unresolved: true };
     let list = coordinator.list(all, &Caller::anyone(), soon()).await.unwrap();
     let unresolved = |(_, info): &&(GroupId, TransactionInfo)| info.pending == Pending::Unresolved;
     assert_eq!(list.transactions.len(), 4);
     assert_eq!(list.transactions.iter().filter(unresolved).count(), 3);
     for (keyspace, code) in [("cache", "NO_TRANSACTIONS"), ("none", "UNKNOWN_KEYSPACE")] {
-        let of = ListInDoubt {
-            keyspace: Some(keyspace.into()),
-            ..ListInDoubt::default()
-        };
-        assert_eq!(
-            coordinator
-                .list(of, &Caller::anyone(), soon())
-                .await
-                .unwrap_err()
-                .code(),
-            code
-        );
+        let of = ListInDoubt { keyspace: Some(keyspace.into()), ..ListInDoubt::default() };
+        assert_eq!(coordinator.list(of, &Caller::anyone(), soon()).await.unwrap_err().code(), code);
     }
 }
 
 #[tokio::test]
 async fn groups_that_were_only_read_are_counted() {
     let (coordinator, registry) = coordinator(FakeGroups::new(true), Bounds::default());
-    let read = |name: &&str| {
-        named(ReadCheck {
-            key: key(name),
-            version: Version(1),
-            exists: true,
-        })
-    };
-    let request = CommitRequest {
-        id: attempt(1),
-        reads: NAMES.iter().map(read).collect(),
-        ..CommitRequest::default()
-    };
+    let read = |name: &&str| named(ReadCheck { key: key(name), version: Version(1), exists: true });
+    let request = CommitRequest { id: attempt(1), reads: NAMES.iter().map(read).collect(), ..CommitRequest::default() };
     let committed = coordinator.commit(request, until()).await.unwrap();
     let families = registry.registry().gather();
-    let groups = families
-        .iter()
-        .find(|family| family.name() == "fulcrum_coordinator_transaction_groups")
-        .unwrap();
+    let groups = families.iter().find(|family| family.name() == "fulcrum_coordinator_transaction_groups").unwrap();
     let counted = groups.get_metric()[0].get_histogram().get_sample_sum();
-    assert!(
-        (counted - committed.receipts.len() as f64).abs() < f64::EPSILON,
-        "{counted}"
-    );
+    assert!((counted - committed.receipts.len() as f64).abs() < f64::EPSILON, "{counted}");
     assert!(committed.receipts.len() > 1);
 }
 
@@ -470,15 +356,9 @@ async fn a_transaction_id_from_the_future_is_not_resolved() {
     let groups = FakeGroups::new(true);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let map = map();
-    let home = map
-        .groups_of(map.keyspace_by_name("orders").unwrap().id)
-        .next()
-        .unwrap();
+    let home = map.groups_of(map.keyspace_by_name("orders").unwrap().id).next().unwrap();
     let resolve = |begun_at_ms| {
-        let id = TransactionId {
-            begun_at_ms,
-            ..attempt(1)
-        };
+        let id = TransactionId { begun_at_ms, ..attempt(1) };
         let commit = false;
         coordinator.resolve(ResolveRequest { id, home, commit }, until())
     };
@@ -492,21 +372,10 @@ async fn a_transaction_id_from_the_future_is_not_resolved() {
 async fn an_id_in_microseconds_is_rejected_before_any_group_is_asked() {
     let groups = FakeGroups::new(true);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
-    let id = TransactionId {
-        begun_at_ms: attempt(1).begun_at_ms * 1_000,
-        ..attempt(1)
-    };
-    let read = TransactionRead {
-        id,
-        keys: vec![named(key("a"))],
-        ..TransactionRead::default()
-    };
+    let id = TransactionId { begun_at_ms: attempt(1).begun_at_ms * 1_000, ..attempt(1) };
+    let read = TransactionRead { id, keys: vec![named(key("a"))], ..TransactionRead::default() };
     let commit = CommitRequest { id, ..write_of(&NAMES) };
-    let outcome = OutcomeRequest {
-        id,
-        first_written: Some(named(key("a"))),
-        settle: true,
-    };
+    let outcome = OutcomeRequest { id, first_written: Some(named(key("a"))), settle: true };
     let refused = [
         coordinator.read(read, until()).await.unwrap_err(),
         coordinator.commit(commit, until()).await.unwrap_err(),
@@ -524,11 +393,7 @@ async fn an_abort_is_recorded_only_at_a_verified_home_group() {
     let groups = FakeGroups::new(true);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let settle = |verified| {
-        let request = OutcomeRequest {
-            id: attempt(1),
-            first_written: Some(named(key("a"))),
-            settle: true,
-        };
+        let request = OutcomeRequest { id: attempt(1), first_written: Some(named(key("a"))), settle: true };
         coordinator.outcome(request, verified, until())
     };
     // The client's `first_written` key is unverified, so the coordinator must record no abort. The key may name the
@@ -548,11 +413,7 @@ async fn concurrent_lists_are_limited() {
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let list = || {
         let coordinator = coordinator.clone();
-        async move {
-            coordinator
-                .list(ListInDoubt::default(), &Caller::anyone(), until())
-                .await
-        }
+        async move { coordinator.list(ListInDoubt::default(), &Caller::anyone(), until()).await }
     };
     let calls: Vec<_> = (0..4).map(|_| tokio::spawn(list())).collect();
     groups.until_asked("list_pending", 4 * 4).await;
@@ -569,10 +430,7 @@ async fn a_commit_is_counted_in_the_metrics() {
     let (coordinator, registry) = coordinator(FakeGroups::new(true), Bounds::default());
     coordinator.commit(write_of(&NAMES), until()).await.unwrap();
     let families = registry.registry().gather();
-    let ended = families
-        .iter()
-        .find(|family| family.name() == "fulcrum_coordinator_transactions_total")
-        .unwrap();
+    let ended = families.iter().find(|family| family.name() == "fulcrum_coordinator_transactions_total").unwrap();
     let metric = &ended.get_metric()[0];
     assert_eq!(metric.get_label()[0].value(), "committed");
     assert!((metric.get_counter().get_value() - 1.0).abs() < f64::EPSILON);

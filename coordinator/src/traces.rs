@@ -44,11 +44,7 @@ impl Traces {
         if span.is_recorded() {
             span.set("fulcrum.transaction", id.to_string());
         }
-        let followed = Followed {
-            context: span.context(),
-            ended: None,
-            request,
-        };
+        let followed = Followed { context: span.context(), ended: None, request };
         self.transactions.insert(id, followed);
         self.spans.insert(request, (id, span));
     }
@@ -118,8 +114,7 @@ impl Traces {
     pub(crate) fn expire(&mut self, now: Mono) {
         if !self.transactions.is_empty() {
             let recent = |ended: Mono| now.since(ended) < AFTERWARDS;
-            self.transactions
-                .retain(|_, followed| followed.ended.is_none_or(recent));
+            self.transactions.retain(|_, followed| followed.ended.is_none_or(recent));
         }
     }
 }

@@ -71,19 +71,11 @@ pub(crate) struct AdminService {
 pub(crate) fn store_error(error: StoreError) -> Status {
     let error = match error {
         StoreError::Map(MapError::NoSuchKeyspace(name)) => RequestError::UnknownKeyspace { keyspace: name },
-        StoreError::Map(other) => RequestError::Invalid {
-            reason: other.to_string(),
-        },
-        StoreError::Token(other) => RequestError::Invalid {
-            reason: other.to_string(),
-        },
-        StoreError::RolledBack(_) => RequestError::Invalid {
-            reason: error.to_string(),
-        },
+        StoreError::Map(other) => RequestError::Invalid { reason: other.to_string() },
+        StoreError::Token(other) => RequestError::Invalid { reason: other.to_string() },
+        StoreError::RolledBack(_) => RequestError::Invalid { reason: error.to_string() },
         StoreError::Unknown(reason) => RequestError::Unknown { reason },
-        other => RequestError::Unreachable {
-            reason: other.to_string(),
-        },
+        other => RequestError::Unreachable { reason: other.to_string() },
     };
     status::error_to_status(&error)
 }
@@ -115,17 +107,11 @@ impl AdminService {
     }
 
     fn client(&self, view: &RoutingView, node: NodeId) -> Result<ShardClient, String> {
-        let address = view
-            .map
-            .address(node)
-            .ok_or_else(|| format!("{node} is not in the cluster map"))?;
-        self.dispatch
-            .backends
-            .client(node, address)
-            .map_err(|failure| match failure {
-                AttemptError::Rejected(error) => error.to_string(),
-                AttemptError::NotSent(reason) | AttemptError::Lost(reason) => reason,
-            })
+        let address = view.map.address(node).ok_or_else(|| format!("{node} is not in the cluster map"))?;
+        self.dispatch.backends.client(node, address).map_err(|failure| match failure {
+            AttemptError::Rejected(error) => error.to_string(),
+            AttemptError::NotSent(reason) | AttemptError::Lost(reason) => reason,
+        })
     }
 
     pub(crate) async fn node_status(
@@ -135,9 +121,7 @@ impl AdminService {
     ) -> Result<internal::NodeStatusResponse, String> {
         let mut client = self.client(view, node)?;
         let call = client.node_status(timed(internal::NodeStatusRequest {}));
-        call.await
-            .map(Response::into_inner)
-            .map_err(|status| status.message().to_owned())
+        call.await.map(Response::into_inner).map_err(|status| status.message().to_owned())
     }
 
     /// Returns the last known primary of a group.
@@ -172,10 +156,7 @@ impl AdminService {
         let found = view.map.groups().get(&group);
         let keyspace = found.and_then(|found| view.map.keyspace(found.keyspace));
         let permitted = call.permitted(keyspace.map(|keyspace| keyspace.name.as_str()));
-        permitted.map_err(|_| RequestError::Denied {
-            scope: format!("group {group}"),
-            right: Right::Admin,
-        })
+        permitted.map_err(|_| RequestError::Denied { scope: format!("group {group}"), right: Right::Admin })
     }
 
     async fn hand_over(
@@ -186,9 +167,7 @@ impl AdminService {
         let (group, wanted) = (GroupId(request.group), known(request.node));
         let (view, leader) = self.leader(group)?;
         if let Some(node) = wanted.filter(|node| !view.map.replicas(group).contains(node)) {
-            return Err(invalid(format!(
-                "{node} has no replica of group {group}; see `fulcrum status`"
-            )));
+            return Err(invalid(format!("{node} has no replica of group {group}; see `fulcrum status`")));
         }
         let led = match wanted {
             Some(node) if node == leader.node => leader,
@@ -206,10 +185,7 @@ impl AdminService {
                 self.until_led(&primary_change, until, client).await?
             }
         };
-        Ok(Response::new(v1::PromoteResponse {
-            node: led.node.0,
-            epoch: led.epoch.0,
-        }))
+        Ok(Response::new(v1::PromoteResponse { node: led.node.0, epoch: led.epoch.0 }))
     }
 
     /// Returns the nodes of the group's dead replicas, in sync or not. A replica counts as dead if its node has no node
@@ -220,9 +196,7 @@ impl AdminService {
         let live = self.store.live_nodes().await.map_err(store_error)?;
         let configuration = configuration.unwrap_or_default();
         let members = configuration.in_sync.iter().map(|member| member.node);
-        let without_lease = members
-            .chain(configuration.replicas)
-            .filter(|node| !live.contains(node));
+        let without_lease = members.chain(configuration.replicas).filter(|node| !live.contains(node));
         let without_lease: BTreeSet<NodeId> = without_lease.collect();
         let asked = without_lease
             .into_iter()
@@ -239,10 +213,8 @@ impl AdminService {
         let view = self.dispatch.table.view();
         has_primary(&view, group)?;
         let client = self.client(&view, node).map_err(Status::unavailable)?;
-        let command = internal::ForceStartRequest {
-            group: request.group,
-            dead: self.dead_replicas(&view, group).await?,
-        };
+        let command =
+            internal::ForceStartRequest { group: request.group, dead: self.dead_replicas(&view, group).await? };
         let primary_change = PrimaryChange {
             group,
             command: PromotionCommand::ForceStart(command),
@@ -282,9 +254,7 @@ impl v1::admin_server::Admin for AdminService {
                 .ok_or_else(|| invalid("the keyspace was created, but another client has since dropped it"))?;
             Ok(Response::new(map::keyspace_to_wire(keyspace, created.groups_of(id))))
         };
-        self.audit
-            .verb(&request, Verb::CreateKeyspace, arguments, Some(name), work)
-            .await
+        self.audit.verb(&request, Verb::CreateKeyspace, arguments, Some(name), work).await
     }
 
     async fn alter_keyspace(
@@ -304,9 +274,7 @@ impl v1::admin_server::Admin for AdminService {
             let groups = begun.active_groups_of(keyspace.id);
             Ok(Response::new(map::keyspace_to_wire(keyspace, groups)))
         };
-        self.audit
-            .verb(&request, Verb::AlterKeyspace, arguments, Some(name), work)
-            .await
+        self.audit.verb(&request, Verb::AlterKeyspace, arguments, Some(name), work).await
     }
 
     async fn scale_keyspace(
@@ -317,9 +285,7 @@ impl v1::admin_server::Admin for AdminService {
         let wanted = request.get_ref();
         let arguments = json!({"name": wanted.name, "groups": wanted.groups, "cancel": wanted.cancel});
         let work = async { self.scale(wanted, until).await.map(Response::new) };
-        self.audit
-            .verb(&request, Verb::ScaleKeyspace, arguments, Some(&wanted.name), work)
-            .await
+        self.audit.verb(&request, Verb::ScaleKeyspace, arguments, Some(&wanted.name), work).await
     }
 
     async fn list_moves(
@@ -348,9 +314,7 @@ impl v1::admin_server::Admin for AdminService {
         let keyspaces = keyspaces.filter(|keyspace| caller.sees(&keyspace.name));
         let keyspaces =
             keyspaces.map(|keyspace| map::keyspace_to_wire(keyspace, view.map.active_groups_of(keyspace.id)));
-        Ok(Response::new(v1::ListKeyspacesResponse {
-            keyspaces: keyspaces.collect(),
-        }))
+        Ok(Response::new(v1::ListKeyspacesResponse { keyspaces: keyspaces.collect() }))
     }
 
     async fn get_keyspace(&self, request: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
@@ -360,10 +324,7 @@ impl v1::admin_server::Admin for AdminService {
             visible::sees(&caller, &request.get_ref().name)?;
         }
         let (view, keyspace) = self.keyspace(&request.into_inner().name)?;
-        Ok(Response::new(map::keyspace_to_wire(
-            &keyspace,
-            view.map.active_groups_of(keyspace.id),
-        )))
+        Ok(Response::new(map::keyspace_to_wire(&keyspace, view.map.active_groups_of(keyspace.id))))
     }
 
     async fn drop_keyspace(
@@ -376,24 +337,12 @@ impl v1::admin_server::Admin for AdminService {
             let (id, _) = self.store.begin_drop(name).await.map_err(store_error)?;
             let dropped = match force {
                 true => self.store.finish_drop(id, false).await.map_err(store_error)?,
-                false => self
-                    .drops
-                    .finish(id, until - REPLY_MARGIN)
-                    .await
-                    .map_err(|why| not_removed(name, &why))?,
+                false => self.drops.finish(id, until - REPLY_MARGIN).await.map_err(|why| not_removed(name, &why))?,
             };
             self.wait_for_map(dropped.version(), until).await;
             Ok(Response::new(v1::DropKeyspaceResponse {}))
         };
-        self.audit
-            .verb(
-                &request,
-                Verb::DropKeyspace,
-                json!({"name": name, "force": force}),
-                Some(name),
-                work,
-            )
-            .await
+        self.audit.verb(&request, Verb::DropKeyspace, json!({"name": name, "force": force}), Some(name), work).await
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
@@ -407,11 +356,7 @@ impl v1::admin_server::Admin for AdminService {
         };
         let _reports = reserve_reports().await?;
         let view = self.dispatch.table.view();
-        let asked = view
-            .map
-            .nodes()
-            .keys()
-            .map(|node| async { (*node, self.node_status(&view, *node).await) });
+        let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
         let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
         let mut response = status_response(&view, only.as_deref(), &answers);
         response.placement = self.placement_status(&mut response.nodes).await;
@@ -485,9 +430,7 @@ impl v1::admin_server::Admin for AdminService {
         let arguments = json!({"group": command.group, "node": command.node});
         let call = AuditedCall::by(&request, Verb::Promote, arguments)?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
-        self.audit
-            .perform(call, permitted, self.hand_over(command, until))
-            .await
+        self.audit.perform(call, permitted, self.hand_over(command, until)).await
     }
 
     async fn drain_node(
@@ -516,9 +459,7 @@ impl v1::admin_server::Admin for AdminService {
             self.wait_for_map(map.version(), until).await;
             Ok(Response::new(v1::RemoveNodeResponse {}))
         };
-        self.audit
-            .verb(&request, Verb::RemoveNode, json!({"node": node.0}), None, work)
-            .await
+        self.audit.verb(&request, Verb::RemoveNode, json!({"node": node.0}), None, work).await
     }
 
     async fn placement(
@@ -542,9 +483,7 @@ impl v1::admin_server::Admin for AdminService {
             "failover_cooldown_ms": wanted.failover_cooldown_ms,
             "rebalance_after_ms": wanted.rebalance_after_ms,
         });
-        self.audit
-            .verb(&request, Verb::SetPlacement, arguments, None, work)
-            .await
+        self.audit.verb(&request, Verb::SetPlacement, arguments, None, work).await
     }
 
     async fn repair_metadata(
@@ -567,9 +506,7 @@ impl v1::admin_server::Admin for AdminService {
             }))
         };
         let arguments = json!({"force": force});
-        self.audit
-            .verb(&request, Verb::RepairMetadata, arguments, None, work)
-            .await
+        self.audit.verb(&request, Verb::RepairMetadata, arguments, None, work).await
     }
 
     async fn force_start(
@@ -581,9 +518,7 @@ impl v1::admin_server::Admin for AdminService {
         let arguments = json!({"group": command.group, "node": command.node});
         let call = AuditedCall::by(&request, Verb::ForceStart, arguments)?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
-        self.audit
-            .perform(call, permitted, self.start_from(command, until))
-            .await
+        self.audit.perform(call, permitted, self.start_from(command, until)).await
     }
 
     async fn create_token(
@@ -596,18 +531,14 @@ impl v1::admin_server::Admin for AdminService {
             "rights": tokens::shown(&wanted.rights),
             "expires_in_ms": wanted.expires_in_ms,
         });
-        self.audit
-            .verb(&request, Verb::CreateToken, arguments, None, self.make_token(wanted))
-            .await
+        self.audit.verb(&request, Verb::CreateToken, arguments, None, self.make_token(wanted)).await
     }
 
     async fn list_tokens(
         &self,
         request: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
-        self.audit
-            .verb(&request, Verb::ListTokens, json!({}), None, self.all_tokens())
-            .await
+        self.audit.verb(&request, Verb::ListTokens, json!({}), None, self.all_tokens()).await
     }
 
     async fn set_token_rights(
@@ -616,15 +547,7 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::Token>, Status> {
         let wanted = request.get_ref();
         let arguments = json!({"token": wanted.token, "rights": tokens::shown(&wanted.rights)});
-        self.audit
-            .verb(
-                &request,
-                Verb::SetTokenRights,
-                arguments,
-                None,
-                self.give_rights(wanted),
-            )
-            .await
+        self.audit.verb(&request, Verb::SetTokenRights, arguments, None, self.give_rights(wanted)).await
     }
 
     async fn revoke_token(
@@ -632,15 +555,7 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
         let token = &request.get_ref().token;
-        self.audit
-            .verb(
-                &request,
-                Verb::RevokeToken,
-                json!({"token": token}),
-                None,
-                self.take_back(token),
-            )
-            .await
+        self.audit.verb(&request, Verb::RevokeToken, json!({"token": token}), None, self.take_back(token)).await
     }
 }
 

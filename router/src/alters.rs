@@ -45,19 +45,11 @@ async fn advance(store: &ClusterStore, map: &ClusterMap, keyspace: &Keyspace) ->
 async fn end_old_seals(store: &ClusterStore, map: &ClusterMap, known: &Seals) -> Seals {
     let mut seals = Seals::new();
     for keyspace in map.keyspaces().values() {
-        let Some(record) = keyspace
-            .scaling
-            .current
-            .as_ref()
-            .filter(|record| !record.sealed.is_empty())
-        else {
+        let Some(record) = keyspace.scaling.current.as_ref().filter(|record| !record.sealed.is_empty()) else {
             continue;
         };
         let (id, round) = (record.id, record.round);
-        let since = known
-            .get(&(keyspace.id, id, round))
-            .copied()
-            .unwrap_or_else(Instant::now);
+        let since = known.get(&(keyspace.id, id, round)).copied().unwrap_or_else(Instant::now);
         seals.insert((keyspace.id, id, round), since);
         let claim = MoveChange::Claim { driver: 0 };
         if since.elapsed() >= SEAL_MAX && store.change_move(map, keyspace.id, id, round, &claim).await.is_ok() {

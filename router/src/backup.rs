@@ -124,18 +124,13 @@ fn all_of(cut: &Cut, step: CutStep) -> Asks {
 /// what to do. All other failures become retryable errors.
 fn why_not(why: NotCut) -> Status {
     match why {
-        NotCut::Rejected {
-            error: error @ RequestError::TooManyBackups { .. },
-            ..
-        } => to_status(error),
+        NotCut::Rejected { error: error @ RequestError::TooManyBackups { .. }, .. } => to_status(error),
         why => not_cut(&why.to_string()),
     }
 }
 
 fn not_cut(reason: &str) -> Status {
-    to_status(RequestError::Unreachable {
-        reason: format!("{reason}; no backup was made; try again"),
-    })
+    to_status(RequestError::Unreachable { reason: format!("{reason}; no backup was made; try again") })
 }
 
 /// Returns the groups of the ordered keyspaces among `keyspaces`. The backup contains their data, so all of them must
@@ -180,17 +175,11 @@ fn wanted(map: &ClusterMap, named: &[String]) -> Result<BTreeSet<String>, Status
     }
     // A backup of all keyspaces must not omit one.
     if let (true, Err(error)) = (named.is_empty(), map.check_readable(None)) {
-        return Err(invalid(format!(
-            "{error}; until then, name the other keyspaces with --keyspace"
-        )));
+        return Err(invalid(format!("{error}; until then, name the other keyspaces with --keyspace")));
     }
     let all = map.keyspaces().values().filter(|keyspace| !keyspace.dropping);
     let all = all.map(|keyspace| &keyspace.name);
-    Ok(if named.is_empty() {
-        all.cloned().collect()
-    } else {
-        named.iter().cloned().collect()
-    })
+    Ok(if named.is_empty() { all.cloned().collect() } else { named.iter().cloned().collect() })
 }
 
 /// Like [`wanted`], but returns the keyspaces themselves.
@@ -316,9 +305,7 @@ impl BackupService {
             tracing::debug!(cut = %id, "slots changed their owner during the cut");
             tokio::time::sleep(pause).await;
             if Instant::now() >= until || is_cancelled() {
-                return Err(not_cut(
-                    "a slot move has not completed its current step (see `fulcrum move list`)",
-                ));
+                return Err(not_cut("a slot move has not completed its current step (see `fulcrum move list`)"));
             }
             (id, pause) = (CutId(random_u64()), pause + RECUT_PAUSE);
         }
@@ -415,17 +402,12 @@ impl BackupService {
         let after = self.newest_map().await?;
         let (old, new) = (keyspaces_of(before, named)?, keyspaces_of(&after, named)?);
         if !old.iter().map(|one| one.id).eq(new.iter().map(|one| one.id)) {
-            return Err(not_cut(
-                "keyspaces were created or dropped while the backup was starting",
-            ));
+            return Err(not_cut("keyspaces were created or dropped while the backup was starting"));
         }
         let mut keyspaces = Vec::new();
         for (old, new) in old.into_iter().zip(new) {
             if !old.options.mode.is_ordered() {
-                keyspaces.push(map::keyspace_to_wire(
-                    old,
-                    before.participants_of(old.id).map(|at| at.group),
-                ));
+                keyspaces.push(map::keyspace_to_wire(old, before.participants_of(old.id).map(|at| at.group)));
                 continue;
             }
             // A group outside the cut was not paused. If it adopted slots meanwhile, it may have committed transactions
@@ -464,13 +446,7 @@ impl BackupService {
         let group = GroupId(request.group);
         let found = cut.points.iter().find(|(at, _)| at.group == group);
         let (at, point) = found.ok_or_else(|| invalid(format!("group {group} is not part of the backup")))?;
-        let reader = CutReader {
-            groups: self.groups.clone(),
-            table: self.table.clone(),
-            at: *at,
-            point: *point,
-            cut,
-        };
+        let reader = CutReader { groups: self.groups.clone(), table: self.table.clone(), at: *at, point: *point, cut };
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         Account::current().spawn(reader.run(request.start, pages));
         Ok(Response::new(ReceiverStream::new(stream)))

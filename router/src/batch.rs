@@ -103,10 +103,7 @@ pub(crate) async fn get(
     };
     let mut collector = BatchGetCollector::new(request.keys.len());
     let done = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
-        collector.add(
-            &positions,
-            result.and_then(|answered| values(answered, positions.len())),
-        );
+        collector.add(&positions, result.and_then(|answered| values(answered, positions.len())));
     };
     run_parts(&service.dispatch, &keyspace, &request.keys, asked_by, part, done).await;
     Ok(collector.finish())
@@ -132,11 +129,7 @@ pub(crate) async fn write(
     asked_by: Option<TraceContext>,
 ) -> Result<v1::BatchWriteResponse, RequestError> {
     use v1::batch_write_response::Item;
-    let ops = request
-        .writes
-        .into_iter()
-        .map(TryInto::try_into)
-        .collect::<Result<Vec<WriteOp>, _>>()?;
+    let ops = request.writes.into_iter().map(TryInto::try_into).collect::<Result<Vec<WriteOp>, _>>()?;
     validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
     service.catch_up(map_seen(request.session.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
@@ -153,10 +146,7 @@ pub(crate) async fn write(
             ops: positions.iter().map(|position| ops[*position].clone()).collect(),
             quorum: request.write_quorum,
         }]);
-        RoutedRequest {
-            session: session.clone(),
-            ..requests::write(keyspace.clone(), group, operation, until)
-        }
+        RoutedRequest { session: session.clone(), ..requests::write(keyspace.clone(), group, operation, until) }
     };
     let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
     let mut items = vec![Item::default(); ops.len()];
@@ -194,27 +184,19 @@ mod tests {
     async fn a_part_whose_slots_have_moved_is_split_among_the_new_owners() {
         let (dispatch, keyspace) = dispatch(99);
         let old = earlier_owner(&keyspace, b"");
-        let before = Keyspace {
-            slots: SlotTable::from_ranges(&[(0, 1024, old)]).unwrap(),
-            ..(*keyspace).clone()
-        };
+        let before = Keyspace { slots: SlotTable::from_ranges(&[(0, 1024, old)]).unwrap(), ..(*keyspace).clone() };
         let keys: Vec<Bytes> = (0..40).map(|n| format!("key {n}").into()).collect();
         let sent = Mutex::new(Vec::new());
         let part = |group, positions: &[usize]| {
             let mut sent = sent.lock().unwrap();
             let until = Instant::now() + Duration::from_secs(if sent.is_empty() { 60 } else { 0 });
             sent.push((group, positions.to_vec()));
-            let ops = positions
-                .iter()
-                .map(|at| WriteOp::new(keys[*at].clone(), Mutation::Delete));
+            let ops = positions.iter().map(|at| WriteOp::new(keys[*at].clone(), Mutation::Delete));
             let operation = Operation::Write(vec![WriteRequest::new(None, ops.collect())]);
             requests::write(keyspace.clone(), group, operation, until)
         };
         let mut results = Vec::new();
-        run_parts(&dispatch, &before, &keys, None, part, |positions, _| {
-            results.push(positions)
-        })
-        .await;
+        run_parts(&dispatch, &before, &keys, None, part, |positions, _| results.push(positions)).await;
         let all: Vec<usize> = (0..keys.len()).collect();
         let owners = by_group(&keyspace, &keys, &all);
         assert!(owners.len() > 1);

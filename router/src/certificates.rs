@@ -120,8 +120,7 @@ impl GroupReport {
         // Sort the records so that the preferred one for each old epoch comes last and overwrites the others. Prefer
         // the highest `new_epoch`, because that record was measured against the most recent log history. On a tie,
         // prefer the larger loss, because a node that reports again after a crash may find a smaller loss.
-        self.records
-            .sort_by_key(|record| (record.new_epoch, record.acknowledged_lost));
+        self.records.sort_by_key(|record| (record.new_epoch, record.acknowledged_lost));
         let mut alone: Vec<Certificate> = Vec::new();
         for record in std::mem::take(&mut self.records) {
             let epoch = Epoch(record.old_epoch);
@@ -214,11 +213,7 @@ mod tests {
     }
 
     fn note(epoch: u64, note: Note) -> EpochNote {
-        EpochNote {
-            group: 1,
-            epoch,
-            note: Some(note),
-        }
+        EpochNote { group: 1, epoch, note: Some(note) }
     }
 
     fn whole(parts: &[Certificate], notes: &[EpochNote]) -> Vec<(u64, bool, u64)> {
@@ -226,15 +221,9 @@ mod tests {
         // Add each record as a separate node's response, and all notes as a last response. The assembler must combine
         // reports across responses.
         for part in parts {
-            all.add(CertificatesResponse {
-                parts: vec![part.clone()],
-                ..CertificatesResponse::default()
-            });
+            all.add(CertificatesResponse { parts: vec![part.clone()], ..CertificatesResponse::default() });
         }
-        all.add(CertificatesResponse {
-            notes: notes.to_vec(),
-            ..CertificatesResponse::default()
-        });
+        all.add(CertificatesResponse { notes: notes.to_vec(), ..CertificatesResponse::default() });
         let line = |c: Certificate| (c.new_epoch, c.extent_known, c.acknowledged_lost);
         all.whole().into_iter().map(line).collect()
     }
@@ -260,26 +249,16 @@ mod tests {
         assert_eq!(whole(&parts, &[]), [(3, false, 4)], "epoch 2 may have lost more");
         assert_eq!(whole(&parts, &[note(2, Note::Empty(true))]), [(3, true, 4)]);
         let winner = GroupMember { node: 7, data: 8 };
-        let never_led = EpochNeverLed {
-            first: 2,
-            member: Some(winner),
-        };
+        let never_led = EpochNeverLed { first: 2, member: Some(winner) };
         let notes = [note(2, Note::Won(winner)), note(2, Note::NeverLed(never_led))];
         assert_eq!(whole(&parts, &notes), [(3, true, 4)]);
-        assert_eq!(
-            whole(&parts, &notes[1..]),
-            [(3, false, 4)],
-            "the winner of epoch 2 is unknown"
-        );
+        assert_eq!(whole(&parts, &notes[1..]), [(3, false, 4)], "the winner of epoch 2 is unknown");
     }
 
     #[test]
     fn a_loss_counts_once_in_the_certificate_of_the_surviving_history() {
         let parts = [opening(2), opening(3), record(1, 3, true, 4)];
-        assert_eq!(
-            whole(&parts, &[note(2, Note::Empty(true))]),
-            [(2, true, 0), (3, true, 4)]
-        );
+        assert_eq!(whole(&parts, &[note(2, Note::Empty(true))]), [(2, true, 0), (3, true, 4)]);
         let both = [opening(2), opening(3), record(1, 3, true, 4), record(2, 3, true, 1)];
         assert_eq!(whole(&both, &[]), [(2, true, 4), (3, true, 1)]);
     }
@@ -307,20 +286,14 @@ mod tests {
 
     #[test]
     fn a_backup_corrects_a_primary_whose_old_disk_lacks_the_lost_writes() {
-        let after = |index, record| Certificate {
-            common: Some(LogPosition { epoch: 1, index }),
-            ..record
-        };
+        let after = |index, record| Certificate { common: Some(LogPosition { epoch: 1, index }), ..record };
         let backup = after(5, record(1, 2, false, 3));
         for primary in [after(4, record(1, 2, true, 0)), after(5, record(1, 2, true, 2))] {
             let restart = [primary, backup.clone()];
             assert_eq!(whole(&restart, &[]), [(2, true, 3)]);
             assert_eq!(whole(&[&restart[..], &[opening(2)]].concat(), &[]), [(2, true, 3)]);
         }
-        let intact = Certificate {
-            never_acknowledged: 2,
-            ..after(5, record(1, 2, true, 1))
-        };
+        let intact = Certificate { never_acknowledged: 2, ..after(5, record(1, 2, true, 1)) };
         assert_eq!(whole(&[opening(2), intact, backup], &[]), [(2, true, 1)]);
     }
 
@@ -332,19 +305,12 @@ mod tests {
             applied_index,
             bases: bases.iter().copied().collect(),
         };
-        let holder = Certificate {
-            common: Some(LogPosition { epoch: 1, index: 4 }),
-            ..record(1, 2, true, 3)
-        };
+        let holder = Certificate { common: Some(LogPosition { epoch: 1, index: 4 }), ..record(1, 2, true, 3) };
         for parts in [vec![holder.clone()], vec![opening(2), holder]] {
             let current = replica(2, 8, &[(0, 100), (4, 500), (5, 900)]);
             let (diverged, empty) = (replica(1, 20, &[(3, 700)]), replica(0, 0, &[]));
             let mut all = ReportAssembler::default();
-            all.add(CertificatesResponse {
-                parts,
-                notes: Vec::new(),
-                version_bases: vec![diverged, current, empty],
-            });
+            all.add(CertificatesResponse { parts, notes: Vec::new(), version_bases: vec![diverged, current, empty] });
             assert_eq!(all.whole()[0].version_base, 500);
         }
     }
@@ -355,10 +321,7 @@ mod tests {
         assert_eq!(whole(&[opening(2), backup.clone()], &[]), [(2, false, 2)]);
         let both = [opening(2), backup.clone(), record(1, 2, true, 3)];
         assert_eq!(whole(&both, &[]), [(2, true, 3)]);
-        let intact = Certificate {
-            common: Some(LogPosition { epoch: 1, index: 5 }),
-            ..record(1, 2, true, 0)
-        };
+        let intact = Certificate { common: Some(LogPosition { epoch: 1, index: 5 }), ..record(1, 2, true, 0) };
         assert_eq!(whole(&[backup, intact], &[]), [], "a planned transfer loses nothing");
     }
 }

@@ -40,11 +40,7 @@ pub(crate) struct MetricLabels<'a> {
 
 impl<'a> MetricLabels<'a> {
     fn new(keyspace: &'a Keyspace) -> Self {
-        Self {
-            keyspace: keyspace.id,
-            name: &keyspace.name,
-            mode: keyspace.options.mode,
-        }
+        Self { keyspace: keyspace.id, name: &keyspace.name, mode: keyspace.options.mode }
     }
 }
 
@@ -125,10 +121,7 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.dispatch.metrics.in_flight.sub(self.requests);
         let now = self.dispatch.mono(Instant::now());
-        self.dispatch
-            .paced()
-            .queue
-            .complete(now, &self.ticket, self.response_cost);
+        self.dispatch.paced().queue.complete(now, &self.ticket, self.response_cost);
     }
 }
 
@@ -202,20 +195,15 @@ impl<D: RequestCallback> ClientRequest<D> {
 impl RoutedRequest {
     /// Returns whether `view` assigns a slot of the request to another group.
     fn has_moved(&self, view: &RoutingView) -> bool {
-        has_moved(
-            &view.map,
-            Participant::new(self.keyspace.id, self.group),
-            &self.operation,
-        )
+        has_moved(&view.map, Participant::new(self.keyspace.id, self.group), &self.operation)
     }
 
     /// Returns the slot of a request for one key.
     fn slot(&self) -> Option<Slot> {
         match &self.operation {
-            Operation::Read(ReadRequest {
-                query: Query::Get { keys, .. },
-                ..
-            }) if keys.len() == 1 => Some(self.keyspace.slot_of(&keys[0])),
+            Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) if keys.len() == 1 => {
+                Some(self.keyspace.slot_of(&keys[0]))
+            }
             Operation::Write(requests) => match &requests[..] {
                 [WriteRequest { ops, .. }] if ops.len() == 1 => Some(self.keyspace.slot_of(&ops[0].key)),
                 _ => None,
@@ -235,10 +223,7 @@ impl RoutedRequest {
             return false;
         }
         (self.keyspace, self.group) = (keyspace.clone(), group);
-        let seen = self
-            .session
-            .as_ref()
-            .and_then(|token| token.groups.get(&group).copied());
+        let seen = self.session.as_ref().and_then(|token| token.groups.get(&group).copied());
         match &mut self.operation {
             Operation::Read(read) => {
                 let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
@@ -506,10 +491,7 @@ impl Dispatch {
 
     /// Counts the requests as in flight. Above the in-flight limit, rejects them at once instead of letting them queue.
     fn admit(self: &Arc<Self>, now: Instant, request: &RoutedRequest) -> Result<InFlightGuard, RequestError> {
-        let (keyspace, requests) = (
-            request.keyspace.id,
-            i64::try_from(request.requests()).unwrap_or(i64::MAX),
-        );
+        let (keyspace, requests) = (request.keyspace.id, i64::try_from(request.requests()).unwrap_or(i64::MAX));
         let others = usize::try_from(self.metrics.in_flight.get().saturating_add(requests - 1)).unwrap_or(0);
         let mut paced = self.paced();
         if paced.queue.is_full(keyspace, others, self.in_flight_max as usize) {
@@ -529,10 +511,7 @@ impl Dispatch {
         within_limits(&request.operation)?;
         let mut attempts = Attempts::new(request.group, request.kind, 0);
         let next = attempts.next(&self.table.view());
-        let reply = request
-            .borrowed(None)
-            .run(&self.table, &self.backends, &mut attempts, next, started)
-            .await?;
+        let reply = request.borrowed(None).run(&self.table, &self.backends, &mut attempts, next, started).await?;
         self.proved(request, reply)
     }
 

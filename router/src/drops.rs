@@ -121,10 +121,7 @@ impl KeyspaceDrops {
     async fn close(&self, group: Participant) -> Result<(), DropError> {
         // Use the same cut id for every attempt, so that a retry finds the group already closed.
         let id = CutId(group.keyspace.0);
-        let step = CutStep::Pause {
-            id,
-            pause: PAUSE_FOREVER,
-        };
+        let step = CutStep::Pause { id, pause: PAUSE_FOREVER };
         match self.ask(group, Operation::Cut(CutOperation::Step(step))).await? {
             Answer::Cut(CutAnswer::Paused(_)) => Ok(()),
             _ => Err(DropError::Silent(group.group, RequestError::PausedForBackup)),
@@ -178,21 +175,13 @@ mod tests {
         let options = KeyspaceOptions::of(Mode::Sync, 1);
         store.create_keyspace("a", options).await.unwrap();
         let (keyspace, map) = store.begin_drop("a").await.unwrap();
-        let drops = KeyspaceDrops {
-            groups: Arc::new(SilentGroups),
-            table: Arc::new(RoutingTable::new(map)),
-            store,
-        };
+        let drops = KeyspaceDrops { groups: Arc::new(SilentGroups), table: Arc::new(RoutingTable::new(map)), store };
         let began = Instant::now();
         for (wait_ms, reason) in [(4_700, "cannot be closed yet"), (500, "before the deadline")] {
             let until = Instant::now() + Duration::from_millis(wait_ms);
             let why = drops.finish(keyspace, until).await.unwrap_err().to_string();
             assert!(why.contains(reason), "{why}");
-            assert!(
-                Instant::now() <= until + Duration::from_millis(2),
-                "{:?}",
-                began.elapsed()
-            );
+            assert!(Instant::now() <= until + Duration::from_millis(2), "{:?}", began.elapsed());
         }
     }
 }

@@ -99,10 +99,7 @@ impl Inspector {
     /// Reads the state of placement from the metadata store. Of each node, the result has only `id`, `leased` and
     /// `draining`. Returns `None` if the store does not answer within 2 s.
     pub async fn placement(&self) -> Option<(Placement, Vec<Node>)> {
-        let node = |id: &NodeId| Node {
-            id: id.0,
-            ..Node::default()
-        };
+        let node = |id: &NodeId| Node { id: id.0, ..Node::default() };
         let mut nodes: Vec<Node> = self.view().map.nodes().keys().map(node).collect();
         let admin = self.admin.clone();
         let read = self.run(async move {
@@ -184,9 +181,7 @@ impl Inspector {
             Ok(Ok(Ok(response))) => Ok(response.into_inner()),
             Ok(Ok(Err(status))) => Err(error_from_status(&status)),
             Ok(Err(_)) => Err(RequestError::DeadlineExceeded),
-            Err(_) => Err(RequestError::Stopped {
-                reason: "the router has stopped".to_owned(),
-            }),
+            Err(_) => Err(RequestError::Stopped { reason: "the router has stopped".to_owned() }),
         }
     }
 }

@@ -28,12 +28,7 @@ struct SequenceAllocator {
 
 impl SequenceAllocator {
     fn new(now_ms: u64) -> Self {
-        Self {
-            client: ClientId(random_u64()),
-            issued_at_ms: now_ms,
-            next: Sequence(1),
-            in_flight: BTreeSet::new(),
-        }
+        Self { client: ClientId(random_u64()), issued_at_ms: now_ms, next: Sequence(1), in_flight: BTreeSet::new() }
     }
 }
 
@@ -55,10 +50,7 @@ impl Drop for IdempotencyKeyGuard {
 impl KeyIssuer {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         let now_ms = clock.now().wall_ms;
-        Arc::new(Self {
-            clock,
-            allocator: Mutex::new(SequenceAllocator::new(now_ms)),
-        })
+        Arc::new(Self { clock, allocator: Mutex::new(SequenceAllocator::new(now_ms)) })
     }
 
     /// Returns the clock that provides the issue times of keys. It follows the groups' replicated time, not the
@@ -83,16 +75,9 @@ impl KeyIssuer {
         allocator.next = sequence.next();
         allocator.in_flight.insert(sequence);
         let low_water = allocator.in_flight.first().copied().unwrap_or(sequence);
-        let key = IdempotencyKey {
-            client: allocator.client,
-            sequence,
-            issued_at_ms: allocator.issued_at_ms,
-            low_water,
-        };
+        let key =
+            IdempotencyKey { client: allocator.client, sequence, issued_at_ms: allocator.issued_at_ms, low_water };
         drop(allocator);
-        IdempotencyKeyGuard {
-            key_issuer: self.clone(),
-            key,
-        }
+        IdempotencyKeyGuard { key_issuer: self.clone(), key }
     }
 }

@@ -28,11 +28,7 @@ pub(crate) struct LossLedger {
 
 impl LossLedger {
     pub(crate) fn new(store: ClusterStore) -> Self {
-        Self {
-            store,
-            copies: Mutex::default(),
-            answers: Mutex::default(),
-        }
+        Self { store, copies: Mutex::default(), answers: Mutex::default() }
     }
 
     fn copies(&self) -> MutexGuard<'_, Copies> {
@@ -58,16 +54,10 @@ impl LossLedger {
             let Some(keyspace) = map.keyspace_of(group) else {
                 continue;
             };
-            let without_entries = |part: &Certificate| Certificate {
-                entries: Vec::new(),
-                ..part.clone()
-            };
+            let without_entries = |part: &Certificate| Certificate { entries: Vec::new(), ..part.clone() };
             let losses = GroupLosses {
                 keyspace: keyspace.id.0,
-                parts: parts()
-                    .filter(|part| part.group == group.0)
-                    .map(without_entries)
-                    .collect(),
+                parts: parts().filter(|part| part.group == group.0).map(without_entries).collect(),
                 notes: notes().filter(|note| note.group == group.0).copied().collect(),
                 closed: Vec::new(),
             };
@@ -246,10 +236,7 @@ mod tests {
             loss_id: epoch,
             ..Certificate::default()
         };
-        CertificatesResponse {
-            parts: vec![part],
-            ..CertificatesResponse::default()
-        }
+        CertificatesResponse { parts: vec![part], ..CertificatesResponse::default() }
     }
 
     /// What a newly started router reports, if the nodes give these answers.
@@ -258,10 +245,7 @@ mod tests {
         ledger.learn(map, answers.iter());
         ledger.synchronize(map).await.unwrap();
         let certificates = ledger.certificates(map, None, answers.to_vec());
-        certificates
-            .iter()
-            .map(|one| (one.acknowledged_lost, one.closed))
-            .collect()
+        certificates.iter().map(|one| (one.acknowledged_lost, one.closed)).collect()
     }
 
     #[tokio::test]
@@ -276,11 +260,7 @@ mod tests {
         assert_eq!(store.losses().await.unwrap().len(), 1, "an old map deletes nothing");
         let dropped = store.drop_keyspace("feed").await.unwrap();
         let mut unreadable = ClusterMap::clone(&dropped);
-        let keyspace = UnreadableKeyspace {
-            name: "feed".to_owned(),
-            reason: String::new(),
-            groups: Vec::new(),
-        };
+        let keyspace = UnreadableKeyspace { name: "feed".to_owned(), reason: String::new(), groups: Vec::new() };
         unreadable.insert_unreadable(map.keyspace_of(GROUP).unwrap().id, keyspace);
         reported(&store, &unreadable, &[]).await;
         assert_eq!(store.losses().await.unwrap().len(), 1, "the keyspace may be repaired");

@@ -131,11 +131,7 @@ impl Metrics {
                 )?
                 .with_label_values(&[] as &[&str]),
             map_version: registry
-                .gauge(
-                    "fulcrum_router_map_version",
-                    "Version of the cluster map that this router uses.",
-                    &[],
-                )?
+                .gauge("fulcrum_router_map_version", "Version of the cluster map that this router uses.", &[])?
                 .with_label_values(&[] as &[&str]),
             lost_writes: registry.gauge(
                 "fulcrum_router_lost_writes",
@@ -185,9 +181,7 @@ impl Metrics {
                 // Count only the successful operations. Failed operations of a coalesced request are resent
                 // individually and counted then. The subtraction saturates, because a malformed response may report
                 // more errors than operations.
-                request_metrics
-                    .ok
-                    .inc_by(requests.saturating_sub(reply.errors().len() as u64));
+                request_metrics.ok.inc_by(requests.saturating_sub(reply.errors().len() as u64));
                 if let (Some(histogram), Some(bound)) = (&request_metrics.staleness, reply.staleness()) {
                     histogram.observe(bound.as_secs_f64());
                 }
@@ -196,16 +190,12 @@ impl Metrics {
         }
         drop(known);
         if completed.attempts > 1 {
-            self.retries
-                .with_label_values(&[labels.name, mode])
-                .inc_by(u64::from(completed.attempts - 1) * requests);
+            self.retries.with_label_values(&[labels.name, mode]).inc_by(u64::from(completed.attempts - 1) * requests);
         }
         if let (Ok(reply), Some(_)) = (result, kind.read_level())
             && reply.is_weaker()
         {
-            self.downgrades
-                .with_label_values(&[labels.name, mode, level])
-                .inc_by(requests);
+            self.downgrades.with_label_values(&[labels.name, mode, level]).inc_by(requests);
         }
     }
 
@@ -219,12 +209,8 @@ impl Metrics {
         let mode = labels.mode.name();
         RequestMetrics {
             latency: self.latency.with_label_values(&[labels.name, mode, level, operation]),
-            ok: self
-                .requests
-                .with_label_values(&[labels.name, mode, level, operation, "ok"]),
-            staleness: kind
-                .read_level()
-                .map(|_| self.staleness.with_label_values(&[labels.name, mode, level])),
+            ok: self.requests.with_label_values(&[labels.name, mode, level, operation, "ok"]),
+            staleness: kind.read_level().map(|_| self.staleness.with_label_values(&[labels.name, mode, level])),
         }
     }
 
@@ -257,12 +243,8 @@ impl Metrics {
         let (labels, requests) = (completed.labels, completed.requests as u64);
         let mode = labels.mode.name();
         let outcome = outcome_name(error);
-        self.requests
-            .with_label_values(&[labels.name, mode, level, completed.operation, outcome])
-            .inc_by(requests);
-        self.errors
-            .with_label_values(&[labels.name, mode, cause(error)])
-            .inc_by(requests);
+        self.requests.with_label_values(&[labels.name, mode, level, completed.operation, outcome]).inc_by(requests);
+        self.errors.with_label_values(&[labels.name, mode, cause(error)]).inc_by(requests);
     }
 }
 

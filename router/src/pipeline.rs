@@ -59,10 +59,7 @@ struct Answers {
 impl Outbox {
     fn new() -> Self {
         Self {
-            answers: Mutex::new(Answers {
-                batch: BatchBuilder::for_responses(),
-                count: 0,
-            }),
+            answers: Mutex::new(Answers { batch: BatchBuilder::for_responses(), count: 0 }),
             filled: Notify::new(),
             gone: CancellationToken::new(),
         }
@@ -88,9 +85,7 @@ impl Outbox {
         match result {
             Ok(Reply::PassthroughMany { messages, errors, .. }) if messages.len() == ids.len() => {
                 // An operation that may have been applied is not resent, because it could be a leaderless increment.
-                let not_applied = errors
-                    .iter()
-                    .filter(|(_, error)| error.action() != ErrorAction::CheckOutcome);
+                let not_applied = errors.iter().filter(|(_, error)| error.action() != ErrorAction::CheckOutcome);
                 let left: Vec<usize> = not_applied.map(|(place, _)| *place).collect();
                 let mut errors = errors.iter().peekable();
                 self.fill(ids.len() - left.len(), |batch| {
@@ -142,12 +137,7 @@ struct PipelineWaiter {
 
 impl PipelineWaiter {
     fn new(id: u64, kind: PassthroughKind, outbox: &Arc<Outbox>) -> Self {
-        Self {
-            id,
-            kind,
-            outbox: outbox.clone(),
-            span: Span::none(),
-        }
+        Self { id, kind, outbox: outbox.clone(), span: Span::none() }
     }
 
     /// Attaches the operation's span, which ends when the operation gets its response.
@@ -162,12 +152,7 @@ impl PipelineWaiter {
 }
 
 fn refused(id: u64, error: &RequestError) -> v1::PipelineAnswer {
-    v1::PipelineAnswer {
-        id,
-        answer: Some(v1::pipeline_answer::Answer::Error(Box::new(status::error_to_wire(
-            error,
-        )))),
-    }
+    v1::PipelineAnswer { id, answer: Some(v1::pipeline_answer::Answer::Error(Box::new(status::error_to_wire(error)))) }
 }
 
 /// Serves one pipeline until it ends.
@@ -389,8 +374,7 @@ impl KvService {
         match request {
             Ok(request) => {
                 let asked_by = waiter.span.context();
-                self.dispatch
-                    .submit_traced(view, now, request, asked_by, |_, result| waiter.respond(result));
+                self.dispatch.submit_traced(view, now, request, asked_by, |_, result| waiter.respond(result));
             }
             Err(error) => waiter.respond(Err(error)),
         }
@@ -411,13 +395,7 @@ impl KvService {
     }
 
     fn submit_coalesced(&self, view: &RoutingView, now: Instant, coalesced: CoalescedRequest, outbox: &Arc<Outbox>) {
-        let CoalescedRequest {
-            mut request,
-            kind,
-            ids,
-            mut sessions,
-            key_guards,
-        } = coalesced;
+        let CoalescedRequest { mut request, kind, ids, mut sessions, key_guards } = coalesced;
         if let [id] = ids[..] {
             let waiter = PipelineWaiter::new(id, kind, outbox);
             request.session = sessions.pop().flatten().map(Arc::new);
@@ -472,13 +450,7 @@ fn send_alone(
 /// Decodes a get that can be coalesced with others.
 fn single_get(view: &RoutingView, id: u64, get: v1::GetRequest, until: Instant) -> Result<SingleGet<'_>, RequestError> {
     let keyspace = requests::keyspace(view, &get.keyspace)?;
-    Ok(SingleGet {
-        id,
-        keyspace,
-        key: get.key,
-        consistency: ReadConsistency::decode(keyspace, get.options)?,
-        until,
-    })
+    Ok(SingleGet { id, keyspace, key: get.key, consistency: ReadConsistency::decode(keyspace, get.options)?, until })
 }
 
 /// Starts the span of an operation. The span joins the client's trace. If the client sent no trace context, the span

@@ -33,11 +33,7 @@ impl AdminService {
     pub(crate) async fn drain(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, Status> {
         let node = NodeId(request.node);
         let view = self.store.placement_view().await.map_err(store_error)?;
-        let others = view
-            .cluster_state
-            .nodes
-            .iter()
-            .filter(|(id, n)| **id != node && n.alive && !n.draining);
+        let others = view.cluster_state.nodes.iter().filter(|(id, n)| **id != node && n.alive && !n.draining);
         let (others, wanted) = (others.count(), assess(&view.cluster_state).wanted);
         // The drain of a dead node only gives it up. Its groups may need that to accept writes on fewer nodes.
         if !request.abort && others < wanted && view.cluster_state.is_alive(node) {
@@ -46,10 +42,7 @@ impl AdminService {
                  but the cluster has only {others}; start more nodes"
             )));
         }
-        self.store
-            .set_drained(node, !request.abort)
-            .await
-            .map_err(store_error)?;
+        self.store.set_drained(node, !request.abort).await.map_err(store_error)?;
         Ok(v1::DrainNodeResponse {})
     }
 
@@ -70,10 +63,7 @@ impl AdminService {
             settings.rebuilds = rebuilds as usize;
         }
         if settings != before {
-            self.store
-                .set_placement_settings(&settings)
-                .await
-                .map_err(store_error)?;
+            self.store.set_placement_settings(&settings).await.map_err(store_error)?;
         }
         Ok(settings_to_wire(&settings))
     }
@@ -92,10 +82,8 @@ fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSettings {
 
 fn placement_to_wire(cluster_state: &ClusterState, acting: u64) -> Placement {
     let found = assess(cluster_state);
-    let rebuilds = found.rebuilds.iter().map(|rebuild| placement::Rebuild {
-        group: rebuild.group.0,
-        node: rebuild.node.0,
-    });
+    let rebuilds =
+        found.rebuilds.iter().map(|rebuild| placement::Rebuild { group: rebuild.group.0, node: rebuild.node.0 });
     let draining = found.draining.iter().map(|(node, left)| placement::Draining {
         node: node.0,
         replicas: count(left.replicas),

@@ -98,9 +98,7 @@ impl AdminService {
     /// Returns the new primary once it has taken over.
     async fn successor(&self, primary_change: &PrimaryChange) -> Result<Option<Primary>, Status> {
         let view = self.dispatch.table.view();
-        let newer = view
-            .primary(primary_change.group)
-            .filter(|p| p.epoch > primary_change.after);
+        let newer = view.primary(primary_change.group).filter(|p| p.epoch > primary_change.after);
         let Some(primary) = newer else { return Ok(None) };
         if primary_change.wanted.is_some_and(|wanted| wanted != primary.node) {
             let reason = format!(
@@ -109,10 +107,7 @@ impl AdminService {
             );
             return Err(error_to_status(&RequestError::Invalid { reason }));
         }
-        Ok(self
-            .has_taken_over(&view, primary_change.group, primary)
-            .await
-            .then_some(primary))
+        Ok(self.has_taken_over(&view, primary_change.group, primary).await.then_some(primary))
     }
 
     async fn has_taken_over(&self, view: &RoutingView, group: GroupId, primary: Primary) -> bool {

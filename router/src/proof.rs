@@ -42,14 +42,8 @@ pub(crate) enum ViolationReason {
 }
 
 impl ViolationReason {
-    pub(crate) const ALL: [Self; 6] = [
-        Self::Missing,
-        Self::Group,
-        Self::Level,
-        Self::Proof,
-        Self::Session,
-        Self::Acknowledgements,
-    ];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Missing, Self::Group, Self::Level, Self::Proof, Self::Session, Self::Acknowledgements];
 
     /// Returns the label value for metrics.
     pub(crate) fn name(self) -> &'static str {
@@ -91,11 +85,7 @@ pub(crate) struct Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.by {
-            Some((node, at)) => write!(
-                f,
-                "{}: {node} responded for group {} at entry {at}",
-                self.reason, self.group
-            ),
+            Some((node, at)) => write!(f, "{}: {node} responded for group {} at entry {at}", self.reason, self.group),
             None => write!(f, "{}: response for group {}", self.reason, self.group),
         }
     }
@@ -108,19 +98,11 @@ pub(crate) fn check(table: &RoutingTable, request: &RoutedRequest, reply: &Reply
         Reply::Answered(answered) => holds(table, request, 0, &Claims::from(&answered.receipt)),
         Reply::Passthrough { message, .. } => {
             let claims = receipt_of(message).and_then(Claims::read);
-            holds(
-                table,
-                request,
-                0,
-                &claims.map_err(|malformed| missing(request, &malformed))?,
-            )
+            holds(table, request, 0, &claims.map_err(|malformed| missing(request, &malformed))?)
         }
         Reply::PassthroughMany { messages, errors, .. } => {
             let mut errors = errors.iter().map(|(place, _)| *place).peekable();
-            let answered = messages
-                .iter()
-                .enumerate()
-                .filter(|(place, _)| errors.next_if_eq(place).is_none());
+            let answered = messages.iter().enumerate().filter(|(place, _)| errors.next_if_eq(place).is_none());
             all_hold(table, request, answered)
         }
     }
@@ -148,29 +130,21 @@ fn all_hold<'a>(
 
 fn missing(request: &RoutedRequest, malformed: &Malformed) -> Violation {
     tracing::debug!(group = %request.group, %malformed, "a response has no valid receipt");
-    Violation {
-        reason: ViolationReason::Missing,
-        group: request.group,
-        by: None,
-    }
+    Violation { reason: ViolationReason::Missing, group: request.group, by: None }
 }
 
 /// Checks a receipt against the operation at position `place` of a coalesced request. For a request that is not
 /// coalesced, `place` is 0.
 fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &Claims) -> Result<(), Violation> {
-    let violated = |reason| Violation {
-        reason,
-        group: request.group,
-        by: Some((claims.replica, claims.position)),
-    };
+    let violated = |reason| Violation { reason, group: request.group, by: Some((claims.replica, claims.position)) };
     if claims.group != request.group {
         return Err(violated(ViolationReason::Group));
     }
     let is_leaderless = request.keyspace.is_leaderless();
     let found = match &request.operation {
-        Operation::Read(read) if is_leaderless => with_options(table, request, claims, |options, claims| {
-            quorum_read_claims(read, options, claims)
-        }),
+        Operation::Read(read) if is_leaderless => {
+            with_options(table, request, claims, |options, claims| quorum_read_claims(read, options, claims))
+        }
         Operation::Write(requests) if is_leaderless => with_options(table, request, claims, |options, claims| {
             let asked = requests.get(place).map_or(0, |one| one.quorum);
             lacks_quorum(claims, asked.max(options.write_quorum))

@@ -11,9 +11,7 @@ use tokio::time::Instant;
 
 /// Returns the keyspace with this name.
 pub(crate) fn keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<Keyspace>, RequestError> {
-    view.map
-        .keyspace_by_name(name)
-        .ok_or_else(|| view.map.missing_keyspace(name))
+    view.map.keyspace_by_name(name).ok_or_else(|| view.map.missing_keyspace(name))
 }
 
 pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -> Result<RoutedRequest, RequestError> {
@@ -66,10 +64,7 @@ pub(crate) fn outcome(
     Ok(RoutedRequest {
         keyspace: keyspace.clone(),
         group: keyspace.group_of(&request.key),
-        operation: Operation::Outcome {
-            key: key.try_into()?,
-            slot: keyspace.slot_of(&request.key),
-        },
+        operation: Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&request.key) },
         kind: RequestKind::ReadAtPrimary(Level::Linearizable),
         name: "get_outcome",
         until,

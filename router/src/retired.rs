@@ -108,10 +108,7 @@ mod tests {
             loss_id: 7,
             ..Certificate::default()
         };
-        let losses = GroupLosses {
-            parts: vec![loss],
-            ..GroupLosses::default()
-        };
+        let losses = GroupLosses { parts: vec![loss], ..GroupLosses::default() };
         let stored = store.replace_losses(retired[2], Revision::ABSENT, Some(&losses));
         stored.await.unwrap();
         let drops = KeyspaceDrops {

@@ -82,11 +82,7 @@ impl Scan {
     }
 
     pub(crate) async fn run(mut self, pages: PageSender) {
-        let seen = self
-            .consistency
-            .session
-            .as_ref()
-            .map_or(MapVersion::ZERO, |token| token.map_version);
+        let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
         if let Err(error) = self.service.catch_up(seen, self.until).await {
             return self.end(0, Err(error), &pages).await;
         }
@@ -130,11 +126,7 @@ impl Scan {
             None => [&[RESUME_AT], &self.merge.position()[..]].concat().into(),
         };
         let rows = page.rows.into_iter().map(|(key, values)| values.into_row(key));
-        Ok(v1::ScanPage {
-            rows: rows.collect(),
-            resume_token,
-            receipts: self.receipts.values().cloned().collect(),
-        })
+        Ok(v1::ScanPage { rows: rows.collect(), resume_token, receipts: self.receipts.values().cloned().collect() })
     }
 
     /// Runs one round of reads in parallel.
@@ -147,8 +139,7 @@ impl Scan {
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
         if self.assigned.replace(map.version()) != Some(map.version()) {
             let groups = map.groups_of(keyspace.id);
-            self.merge
-                .assign(groups.map(|group| (group, keyspace.slots.set_of(group))));
+            self.merge.assign(groups.map(|group| (group, keyspace.slots.set_of(group))));
         }
         let mut responses = FuturesUnordered::new();
         for read in self.merge.plan() {
@@ -215,10 +206,7 @@ pub(crate) fn successor(key: &[u8]) -> Bytes {
 
 /// Returns the smallest key above all keys with this prefix. An empty result means that there is none.
 pub(crate) fn after_prefix(prefix: &[u8]) -> Bytes {
-    let kept = prefix
-        .iter()
-        .rposition(|byte| *byte != u8::MAX)
-        .map_or(0, |last| last + 1);
+    let kept = prefix.iter().rposition(|byte| *byte != u8::MAX).map_or(0, |last| last + 1);
     let mut end = prefix[..kept].to_vec();
     if let Some(last) = end.last_mut() {
         *last += 1;
@@ -236,9 +224,7 @@ fn range(start: Bytes, end: Bytes, prefix: &Bytes) -> Result<(Bytes, Bytes), Req
         return Ok((prefix.clone(), after_prefix(prefix)));
     }
     if !end.is_empty() && start > end {
-        return Err(RequestError::Invalid {
-            reason: "start is greater than end".into(),
-        });
+        return Err(RequestError::Invalid { reason: "start is greater than end".into() });
     }
     Ok((start, end))
 }

@@ -227,12 +227,7 @@ fn run(parts: RouterParts, listener: std::net::TcpListener, stopped: oneshot::Re
         let newer = move |map: &ClusterMap| metrics.follow(map);
         let guard = parts.guard.clone();
         tokio::spawn(guard.clone().end_expired());
-        tokio::spawn(follow(
-            parts.store.clone(),
-            parts.dispatch.table.clone(),
-            Some(guard),
-            newer,
-        ));
+        tokio::spawn(follow(parts.store.clone(), parts.dispatch.table.clone(), Some(guard), newer));
         let cluster_clock = parts.cluster_clock.clone();
         let (table, backends) = (parts.dispatch.table.clone(), parts.dispatch.backends.clone());
         tokio::spawn(cluster_clock.follow(table, backends));
@@ -266,23 +261,13 @@ async fn serve(
         inspectors,
     } = parts;
     let default_deadline = config.default_deadline;
-    let bounds = Bounds {
-        transactions_max: config.transactions_max as usize,
-    };
+    let bounds = Bounds { transactions_max: config.transactions_max as usize };
     let table = dispatch.table.clone();
     // Transactions and backups use the same streams to the shard-nodes as all other requests.
     let groups = Arc::new(StreamedGroupClient::new(table.clone(), dispatch.backends.clone()));
-    let backup = BackupService {
-        groups: groups.clone(),
-        table: table.clone(),
-        store: store.clone(),
-        audit: audit.clone(),
-    };
-    let drops = KeyspaceDrops {
-        groups: groups.clone(),
-        table: table.clone(),
-        store: store.clone(),
-    };
+    let backup =
+        BackupService { groups: groups.clone(), table: table.clone(), store: store.clone(), audit: audit.clone() };
+    let drops = KeyspaceDrops { groups: groups.clone(), table: table.clone(), store: store.clone() };
     tokio::spawn(drops.clone().follow());
     let losses = Arc::new(LossLedger::new(store.clone()));
     tokio::spawn(crate::retired::follow(drops.clone(), losses.clone()));
@@ -302,13 +287,8 @@ async fn serve(
     };
     tokio::spawn(admin.clone().follow_losses());
     let watches = WatchLimiter::new(dispatch.metrics.clone(), config.watched_groups_max);
-    let kv = KvService {
-        dispatch,
-        clock: cluster_clock.clone(),
-        watches,
-        default_deadline,
-        lifecycle: lifecycle.clone(),
-    };
+    let kv =
+        KvService { dispatch, clock: cluster_clock.clone(), watches, default_deadline, lifecycle: lifecycle.clone() };
     inspectors.send_replace(Some(Inspector {
         runtime: Handle::current(),
         admin: admin.clone(),

@@ -101,9 +101,8 @@ fn one_key_response<T: Message + Default>(reply: Reply) -> Result<T, RequestErro
         Reply::Passthrough { message, .. } => T::decode(message).map_err(|error| error.to_string()),
         other => return Err(misplaced(&other)),
     };
-    decoded.map_err(|error| RequestError::Unknown {
-        reason: format!("cannot decode the shard-node's response: {error}"),
-    })
+    decoded
+        .map_err(|error| RequestError::Unknown { reason: format!("cannot decode the shard-node's response: {error}") })
 }
 
 fn outcome_response(reply: Reply) -> Result<v1::GetOutcomeResponse, RequestError> {
@@ -134,9 +133,9 @@ pub(crate) fn written(answered: Answered) -> Result<(Vec<fulcrum_types::WriteOut
 pub(crate) fn misplaced(reply: &Reply) -> RequestError {
     match reply {
         Reply::Answered(answered) => unexpected(&answered.answer),
-        Reply::Passthrough { .. } | Reply::PassthroughMany { .. } => RequestError::Unknown {
-            reason: "the shard-node's response is not in the requested format".into(),
-        },
+        Reply::Passthrough { .. } | Reply::PassthroughMany { .. } => {
+            RequestError::Unknown { reason: "the shard-node's response is not in the requested format".into() }
+        }
     }
 }
 
@@ -151,9 +150,7 @@ pub(crate) fn unexpected(answer: &Answer) -> RequestError {
         Answer::Cut(_) => "a backup step",
         Answer::Move(_) => "a step of a slot move",
     };
-    RequestError::Unknown {
-        reason: format!("the shard-node returned {kind}, which does not match the request"),
-    }
+    RequestError::Unknown { reason: format!("the shard-node returned {kind}, which does not match the request") }
 }
 
 /// Starts the span of a call. The span joins the caller's trace. If the caller sent no trace context, the span may
@@ -172,9 +169,7 @@ fn end<T>(span: Span, result: Result<T, RequestError>) -> Result<Response<T>, St
 }
 
 fn reply<T>(result: Result<T, RequestError>) -> Result<Response<T>, Status> {
-    result
-        .map(Response::new)
-        .map_err(|error| status::error_to_status(&error))
+    result.map(Response::new).map_err(|error| status::error_to_status(&error))
 }
 
 #[tonic::async_trait]
@@ -186,10 +181,7 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
         self.clock.refreshed().await;
         let (client, issued_at_ms) = self.dispatch.key_issuer.for_client();
-        Ok(Response::new(v1::OpenSessionResponse {
-            client: client.0,
-            issued_at_ms,
-        }))
+        Ok(Response::new(v1::OpenSessionResponse { client: client.0, issued_at_ms }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
@@ -197,14 +189,7 @@ impl v1::kv_server::Kv for KvService {
         let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_read(request.options.as_ref());
-        self.call(
-            seen,
-            until,
-            span,
-            |view| requests::get(view, request, until),
-            one_key_response,
-        )
-        .await
+        self.call(seen, until, span, |view| requests::get(view, request, until), one_key_response).await
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
@@ -212,14 +197,7 @@ impl v1::kv_server::Kv for KvService {
         let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_seen(request.session.as_ref());
-        self.call(
-            seen,
-            until,
-            span,
-            |view| requests::write_one(view, request, until),
-            one_key_response,
-        )
-        .await
+        self.call(seen, until, span, |view| requests::write_one(view, request, until), one_key_response).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
@@ -227,14 +205,7 @@ impl v1::kv_server::Kv for KvService {
         let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_seen(request.session.as_ref());
-        self.call(
-            seen,
-            until,
-            span,
-            |view| requests::write_one(view, request, until),
-            one_key_response,
-        )
-        .await
+        self.call(seen, until, span, |view| requests::write_one(view, request, until), one_key_response).await
     }
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {

@@ -38,9 +38,7 @@ impl AdminService {
     pub(crate) async fn all_tokens(&self) -> Result<Response<v1::ListTokensResponse>, Status> {
         let table = self.store.tokens().await.map_err(store_error)?;
         let tokens = table.tokens.iter().map(|(id, record)| token_to_wire(*id, record));
-        Ok(Response::new(v1::ListTokensResponse {
-            tokens: tokens.collect(),
-        }))
+        Ok(Response::new(v1::ListTokensResponse { tokens: tokens.collect() }))
     }
 
     pub(crate) async fn give_rights(&self, request: &v1::SetTokenRightsRequest) -> Result<Response<v1::Token>, Status> {

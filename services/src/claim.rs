@@ -127,10 +127,7 @@ impl Claim {
     /// Returns the error message for [`Taken::Alive`]. The message must not claim that the data directory was copied,
     /// because a reboot also changes the directory's `Place`.
     pub(crate) fn leased(&self) -> String {
-        format!(
-            "the previous process of {} still has a lease; waiting for it to expire",
-            self.node
-        )
+        format!("the previous process of {} still has a lease; waiting for it to expire", self.node)
     }
 
     fn taken(&self) -> String {

@@ -185,11 +185,7 @@ impl OwnCluster {
         if is_new {
             let absent = Compare::new(key.clone(), Revision::ABSENT);
             // Read the key after any outcome, because another process may have created it first.
-            match self
-                .metadata
-                .txn(vec![absent], vec![Op::put(key.clone(), random_id())])
-                .await
-            {
+            match self.metadata.txn(vec![absent], vec![Op::put(key.clone(), random_id())]).await {
                 Ok(_) | Err(MetadataError::Unknown(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -303,13 +299,7 @@ mod tests {
     }
 
     fn numbered(metadata: &Arc<dyn Metadata>, node: u64, data_dir: &Path) -> OwnCluster {
-        OwnCluster::new(
-            metadata.clone(),
-            ClusterId::new("test").unwrap(),
-            NodeId(node),
-            data_dir,
-            LEASE,
-        )
+        OwnCluster::new(metadata.clone(), ClusterId::new("test").unwrap(), NodeId(node), data_dir, LEASE)
     }
 
     #[tokio::test]
@@ -319,11 +309,7 @@ mod tests {
             numbered(&metadata, number, folder.path()).list("/").await.unwrap();
         }
         let joined = |folder: &Path| kept(&folder.join(INSTANCE_FILE)).unwrap().unwrap();
-        assert_eq!(
-            joined(first.path()),
-            joined(second.path()),
-            "all nodes join the same cluster instance"
-        );
+        assert_eq!(joined(first.path()), joined(second.path()), "all nodes join the same cluster instance");
 
         // `other` simulates an etcd that lost its data. Before the second iteration, node 3 creates another cluster of
         // the same name in it.
@@ -334,11 +320,7 @@ mod tests {
             let put = stranger.txn(vec![], vec![Op::put("/a", "1")]).await;
             assert!(matches!(put, Err(MetadataError::Unavailable(_))), "{put:?}");
             assert!(stranger.grant_lease(Duration::from_secs(1)).await.is_err());
-            assert_eq!(
-                other.list("/").await.unwrap(),
-                before,
-                "a rejected node must not write to etcd"
-            );
+            assert_eq!(other.list("/").await.unwrap(), before, "a rejected node must not write to etcd");
             let why = stranger.refused().await;
             assert!(why.contains(reported), "{why}");
             numbered(&other, 3, third.path()).get("/").await.unwrap();
@@ -351,11 +333,7 @@ mod tests {
     /// Registers a node as alive, under a lease.
     async fn register(node: &OwnCluster) -> Result<LeaseId, MetadataError> {
         let lease = node.grant_lease(Duration::from_secs(10)).await?;
-        let alive = Op::Put {
-            key: "/fulcrum/test/nodes/1".to_owned(),
-            value: "{}".into(),
-            lease: Some(lease),
-        };
+        let alive = Op::Put { key: "/fulcrum/test/nodes/1".to_owned(), value: "{}".into(), lease: Some(lease) };
         node.txn(Vec::new(), vec![alive]).await.map(|_| lease)
     }
 
@@ -395,14 +373,8 @@ mod tests {
         }
         let copy = node(&metadata, second.path());
         let waits = register(&copy).await.unwrap_err().to_string();
-        assert!(
-            waits.contains("the previous process of n1 still has a lease") && !waits.contains("copy"),
-            "{waits}"
-        );
-        assert!(
-            copy.refused.borrow().is_none(),
-            "the copy must wait, because the first process may be dead"
-        );
+        assert!(waits.contains("the previous process of n1 still has a lease") && !waits.contains("copy"), "{waits}");
+        assert!(copy.refused.borrow().is_none(), "the copy must wait, because the first process may be dead");
         tokio::time::advance(LEASE * 2).await;
         assert!(register(&copy).await.is_err());
         assert!(copy.refused.borrow().is_none(), "etcd may have restarted meanwhile");
@@ -442,10 +414,7 @@ mod tests {
         let key = "/fulcrum/test/directories/1".to_owned();
         metadata.txn(Vec::new(), vec![Op::Delete { key }]).await.unwrap();
         let put = one.txn(Vec::new(), vec![Op::put("/a", "1")]).await;
-        assert!(
-            matches!(&put, Err(MetadataError::Unavailable(why)) if why.contains("has lost")),
-            "{put:?}"
-        );
+        assert!(matches!(&put, Err(MetadataError::Unavailable(why)) if why.contains("has lost")), "{put:?}");
         assert_eq!(metadata.get("/a").await, Ok(None));
         assert!(one.refused.borrow().is_none());
     }

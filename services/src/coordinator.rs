@@ -15,35 +15,21 @@ use std::sync::Arc;
 pub fn main() -> ExitCode {
     let settings = CoordinatorSettings::load(&CoordinatorArguments::parse());
     let settings = settings.map_err(|error| StartError::from(error).into());
-    run(
-        "fulcrum-coordinator",
-        settings,
-        |settings| settings.telemetry.clone(),
-        serve,
-    )
+    run("fulcrum-coordinator", settings, |settings| settings.telemetry.clone(), serve)
 }
 
 /// Serves until a signal stops the process or the coordinator fails.
 async fn serve(settings: CoordinatorSettings, mut signals: Signals) -> Result<(), ExitReason> {
     let cluster = settings.cluster().map_err(StartError::from)?;
     let coordinator = settings.coordinator();
-    let sources = waiting::Sources {
-        etcd: settings.etcd,
-        nodes: settings.nodes,
-        tls: settings.tls,
-        auth: settings.auth,
-    };
+    let sources =
+        waiting::Sources { etcd: settings.etcd, nodes: settings.nodes, tls: settings.tls, auth: settings.auth };
     let store = tokio::select! {
         store = waiting::for_metadata(sources, cluster, coordinator.metrics_listen) => store?,
         () = signals.next() => return Ok(()),
     };
     let coordinator = RunningCoordinator::start(coordinator, store, Arc::new(SystemClock)).await?;
-    announce(
-        "coordinator",
-        coordinator.address(),
-        coordinator.metrics_address(),
-        None,
-    )?;
+    announce("coordinator", coordinator.address(), coordinator.metrics_address(), None)?;
     tokio::select! {
         ended = coordinator.ended() => return Err(ExitReason::of_end(ended)),
         () = signals.next() => {}

@@ -101,10 +101,7 @@ impl Signals {
         let listen = |kind| {
             signal(kind).map_err(|error| ExitReason::Service(format!("cannot install a signal handler: {error}")))
         };
-        Ok(Self {
-            terminate: listen(SignalKind::terminate())?,
-            interrupt: listen(SignalKind::interrupt())?,
-        })
+        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }
 
     /// Waits for the next signal.

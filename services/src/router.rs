@@ -23,12 +23,8 @@ pub fn main() -> ExitCode {
 async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), ExitReason> {
     let cluster = settings.cluster().map_err(StartError::from)?;
     let router = settings.router();
-    let sources = waiting::Sources {
-        etcd: settings.etcd,
-        nodes: settings.nodes,
-        tls: settings.tls,
-        auth: settings.auth,
-    };
+    let sources =
+        waiting::Sources { etcd: settings.etcd, nodes: settings.nodes, tls: settings.tls, auth: settings.auth };
     let store = tokio::select! {
         store = waiting::for_metadata(sources, cluster, router.metrics_listen) => store?,
         () = signals.next() => return Ok(()),

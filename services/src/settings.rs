@@ -80,10 +80,7 @@ impl Default for ShardNodeSettings {
         Self {
             // The default node number 0 is invalid, so operators must choose one. Each number must be unique in the
             // cluster.
-            shard_node: ShardNodeConfig {
-                node: 0,
-                ..ShardNodeConfig::default()
-            },
+            shard_node: ShardNodeConfig { node: 0, ..ShardNodeConfig::default() },
             auth: AuthConfig::default(),
             tls: TlsConfig::default(),
             etcd: EtcdConfig::default(),
@@ -224,11 +221,7 @@ impl ShardNodeSettings {
     /// Returns the `shard_node` section, with the shared sections `tls` and `auth` copied into it.
     #[must_use]
     pub fn shard_node(&self) -> ShardNodeConfig {
-        ShardNodeConfig {
-            tls: self.tls.clone(),
-            auth: self.auth.clone(),
-            ..self.shard_node.clone()
-        }
+        ShardNodeConfig { tls: self.tls.clone(), auth: self.auth.clone(), ..self.shard_node.clone() }
     }
 
     /// Loads the settings from all sources.
@@ -261,9 +254,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.toml");
         std::fs::write(&path, file).unwrap();
-        let environment = environment
-            .iter()
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+        let environment = environment.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         let arguments = ShardNodeArguments::parse_from([&["fulcrum-shard-node"], flags].concat());
         load_from(Some(&path), environment, &arguments.overrides()).map_err(|error| error.to_string())
     }
@@ -283,18 +274,8 @@ mod tests {
         assert_eq!(settings.shard_node.zone.as_deref(), Some("c"));
         assert_eq!(settings.shard_node.limits.queued_requests, 7);
         assert_eq!(settings.shard_node.times.hand_over.as_secs(), 1);
-        assert_eq!(
-            (settings.etcd.prefix.as_str(), settings.etcd.endpoints.len()),
-            ("/here", 2)
-        );
-        let flags = [
-            "fulcrum-router",
-            "--listen",
-            "127.0.0.1:0",
-            "--cluster-id",
-            "c2",
-            "--insecure-listen",
-        ];
+        assert_eq!((settings.etcd.prefix.as_str(), settings.etcd.endpoints.len()), ("/here", 2));
+        let flags = ["fulcrum-router", "--listen", "127.0.0.1:0", "--cluster-id", "c2", "--insecure-listen"];
         let arguments = RouterArguments::parse_from(flags);
         let settings: RouterSettings = load_from(None, [], &arguments.overrides()).unwrap();
         assert_eq!((settings.cluster_id.as_str(), settings.router.listen.port()), ("c2", 0));
@@ -337,11 +318,7 @@ mod tests {
             }
         };
         refused("", &[], &["shard_node.node", "--node"]);
-        refused(
-            "",
-            &["--node", "1", "--listen", "0.0.0.0:1"],
-            &["shard_node.listen", "insecure_listen"],
-        );
+        refused("", &["--node", "1", "--listen", "0.0.0.0:1"], &["shard_node.listen", "insecure_listen"]);
         refused("", &["--node", "1", "--etcd", "https://a:1"], &["etcd.ca_file"]);
         refused("", &["--node", "1", "--tls-cert", "c.pem"], &["tls.key"]);
         refused("", &["--node", "1", "--log-format", "yaml"], &["telemetry.format"]);

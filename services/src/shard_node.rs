@@ -24,9 +24,7 @@ pub fn main() -> ExitCode {
 /// Returns the telemetry settings. Traces name a node by its number, unless the settings give another name.
 fn telemetry(settings: &ShardNodeSettings) -> TelemetryConfig {
     let mut telemetry = settings.telemetry.clone();
-    telemetry
-        .instance
-        .get_or_insert_with(|| settings.shard_node.node().to_string());
+    telemetry.instance.get_or_insert_with(|| settings.shard_node.node().to_string());
     telemetry
 }
 
@@ -54,8 +52,5 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
         }
         () = signals.next() => {}
     }
-    signals
-        .while_stopping(node.shutdown())
-        .await?
-        .map_err(ExitReason::Service)
+    signals.while_stopping(node.shutdown()).await?.map_err(ExitReason::Service)
 }

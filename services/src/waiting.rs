@@ -61,9 +61,7 @@ pub async fn for_metadata(
     let remember = move |addresses: &[String]| file.iter().for_each(|file| file.write(addresses));
     tokio::spawn(guarded.clone().follow_peers(peers, remember));
     let metadata: Arc<dyn Metadata> = Arc::new(guarded.clone());
-    let reason = Arc::new(Mutex::new(format!(
-        "waiting for the cluster's metadata in etcd at {shown}"
-    )));
+    let reason = Arc::new(Mutex::new(format!("waiting for the cluster's metadata in etcd at {shown}")));
     let (scraped, ready) = (metrics.registry().clone(), not_ready(reason.clone()));
     let server = MetricsServer::start_if(probed, tls.as_ref(), scraped, ready).await?;
     let mut pause = FIRST_PAUSE;
@@ -111,9 +109,7 @@ impl NodesFile {
             .or_else(|| under("HOME", ".local/state/fulcrum"))?;
         // Clusters in different stores can have the same name.
         let store = format!("{} {}", etcd.endpoints.join(","), etcd.prefix);
-        let hash = store
-            .bytes()
-            .fold(0u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+        let hash = store.bytes().fold(0u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
         let name = format!("nodes-{cluster}-{hash:08x}");
         Some(Self { directory, name })
     }

@@ -48,10 +48,7 @@ type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
 impl Node {
     fn open(path: &Path, groups: u64) -> Outcome<Self> {
-        let owner = DataDirectoryOwner {
-            cluster: "footprint".into(),
-            node: NodeId(1),
-        };
+        let owner = DataDirectoryOwner { cluster: "footprint".into(), node: NodeId(1) };
         let start = SystemClock.now().mono;
         let (sender, done) = channel();
         let notifier: Notifier = Arc::new(move |d| {
@@ -128,11 +125,7 @@ impl Replica {
             key,
             condition: Condition::None,
             mutation: Mutation::Put {
-                value: Bytes::from(
-                    (0..VALUE_BYTES as u64)
-                        .map(|i| mix(n ^ i << 32) as u8)
-                        .collect::<Vec<_>>(),
-                ),
+                value: Bytes::from((0..VALUE_BYTES as u64).map(|i| mix(n ^ i << 32) as u8).collect::<Vec<_>>()),
                 ttl: None,
             },
             context: Default::default(),
@@ -214,19 +207,11 @@ fn main() -> Outcome<()> {
 
     let start = SystemClock.now().mono;
     let mut node = Node::open(&path, groups)?;
-    println!(
-        "open to serving: {:?}; memory {}",
-        SystemClock.now().mono.since(start),
-        memory()
-    );
+    println!("open to serving: {:?}; memory {}", SystemClock.now().mono.since(start), memory());
     if node.replicas.iter().all(|replica| replica.log.last().0 == 0) {
         let start = SystemClock.now().mono;
         node.fill(keys)?;
-        println!(
-            "filled with {keys} keys in {:?}; memory {}",
-            SystemClock.now().mono.since(start),
-            memory()
-        );
+        println!("filled with {keys} keys in {:?}; memory {}", SystemClock.now().mono.since(start), memory());
     }
     for round in 1..=2 {
         let times = node.read(keys)?;

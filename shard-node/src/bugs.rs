@@ -106,9 +106,6 @@ impl Bugs {
 
 /// Fabricates `Applied` outcomes at this index, for bugs that falsely report writes as applied.
 pub(crate) fn as_if_applied(index: Index, writes: usize) -> Vec<WriteOutcome> {
-    let outcome = WriteOutcome::Applied {
-        version: Version(index.0),
-        existed: false,
-    };
+    let outcome = WriteOutcome::Applied { version: Version(index.0), existed: false };
     vec![outcome; writes]
 }

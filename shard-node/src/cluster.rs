@@ -43,12 +43,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) enum Call {
     /// Changes a group's configuration by compare-and-swap. The result arrives as [`Event::CasOutcome`].
-    CompareAndSwap {
-        group: GroupId,
-        attempt: CasId,
-        expected: ConfigVersion,
-        proposal: GroupConfiguration,
-    },
+    CompareAndSwap { group: GroupId, attempt: CasId, expected: ConfigVersion, proposal: GroupConfiguration },
     /// The result arrives as [`Event::Configuration`] if the store has a configuration for the group. Otherwise no
     /// event follows.
     ReadConfiguration { group: GroupId },
@@ -113,17 +108,8 @@ impl Cluster {
         let deadline = membership.deadline;
         let (disk_version, disk_versions) = watch::channel(0);
         let recorder = record_disk_versions(store.clone(), membership.node, deadline, disk_versions, metrics.clone());
-        let caller = Caller {
-            store: store.clone(),
-            deadline,
-            inbox: inbox.clone(),
-            metrics,
-        };
-        let peers = Peers {
-            dialer: placing.dialer.clone(),
-            secret: followers.guard.to_show(),
-            seeds: Vec::new(),
-        };
+        let caller = Caller { store: store.clone(), deadline, inbox: inbox.clone(), metrics };
+        let peers = Peers { dialer: placing.dialer.clone(), secret: followers.guard.to_show(), seeds: Vec::new() };
         let exchange = metadata.guarded().map(|guarded| guarded.follow_peers(peers, |_| {}));
         let opener = Opener {
             metadata: metadata.clone(),
@@ -158,15 +144,7 @@ impl Cluster {
             tokio::spawn(OptionFuture::from(exchange).map(drop)),
             tokio::spawn(caller.run(waiting)),
         ];
-        Self {
-            store,
-            calls,
-            disk_version,
-            inbox,
-            leaving,
-            left,
-            _tasks: tasks.map(AbortOnDropHandle::new),
-        }
+        Self { store, calls, disk_version, inbox, leaving, left, _tasks: tasks.map(AbortOnDropHandle::new) }
     }
 
     /// Queues a call. Its outcome comes back as an event.
@@ -174,11 +152,7 @@ impl Cluster {
         if let Err(refused) = self.calls.try_send(call) {
             match refused.into_inner() {
                 Call::CompareAndSwap { group, attempt, .. } => {
-                    let event = Event::CasOutcome {
-                        group,
-                        attempt,
-                        outcome: CasOutcome::Unknown,
-                    };
+                    let event = Event::CasOutcome { group, attempt, outcome: CasOutcome::Unknown };
                     self.inbox.event(event);
                 }
                 // Dropping these calls is safe, because the replication core retries its reads.
@@ -204,10 +178,7 @@ impl Cluster {
 async fn within<T>(deadline: Duration, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
     match tokio::time::timeout(deadline, call).await {
         Ok(result) => result,
-        Err(_) => Err(StoreError::Unknown(format!(
-            "no answer within {} ms",
-            deadline.as_millis()
-        ))),
+        Err(_) => Err(StoreError::Unknown(format!("no answer within {} ms", deadline.as_millis()))),
     }
 }
 
@@ -279,13 +250,7 @@ async fn stay_registered(
     let Some(store) = leaving.run_until_cancelled(when_open(&mut store)).await.flatten() else {
         return;
     };
-    let Membership {
-        node,
-        info,
-        lease: ttl,
-        deadline,
-        metrics,
-    } = membership;
+    let Membership { node, info, lease: ttl, deadline, metrics } = membership;
     let mut pause = FIRST_PAUSE;
     while !leaving.is_cancelled() {
         let lease = match within(deadline, store.register_node(node, info.clone(), ttl)).await {
@@ -398,12 +363,7 @@ impl Caller {
 
     /// Returns a future that makes the call and reports its outcome to the event loop.
     fn make(&self, call: Call) -> impl Future<Output = ()> + use<> {
-        let Self {
-            store,
-            deadline,
-            inbox,
-            metrics,
-        } = self;
+        let Self { store, deadline, inbox, metrics } = self;
         let (store, deadline, inbox, metrics) = (store.borrow().clone(), *deadline, inbox.clone(), metrics.clone());
         async move {
             // Never let a call wait for the store. Its replica may turn out to be on an older copy of the disk.
@@ -414,21 +374,12 @@ impl Caller {
                 store.ok_or_else(|| StoreError::Unavailable("the store is not open yet".to_owned()))
             };
             match call {
-                Call::CompareAndSwap {
-                    group,
-                    attempt,
-                    expected,
-                    proposal,
-                } => {
+                Call::CompareAndSwap { group, attempt, expected, proposal } => {
                     let swap = async { store.await?.compare_and_swap(group, expected, proposal).await };
                     let result = within(deadline, swap).await;
                     metrics.metadata_call("compare_and_swap", outcome_of(&result));
                     let outcome = cas_outcome(group, result);
-                    inbox.event(Event::CasOutcome {
-                        group,
-                        attempt,
-                        outcome,
-                    });
+                    inbox.event(Event::CasOutcome { group, attempt, outcome });
                 }
                 Call::ReadLease { group, node } => {
                     let result = within(deadline, async { store.await?.is_alive(node).await }).await;

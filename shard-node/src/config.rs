@@ -173,18 +173,8 @@ impl Default for LimitsConfig {
 
 impl Default for SlowReplicasConfig {
     fn default() -> Self {
-        let SlowLimits {
-            remove_above,
-            remove_after,
-            return_below,
-            return_after,
-        } = SlowLimits::default();
-        Self {
-            remove_above,
-            remove_after,
-            return_below,
-            return_after,
-        }
+        let SlowLimits { remove_above, remove_after, return_below, return_after } = SlowLimits::default();
+        Self { remove_above, remove_after, return_below, return_after }
     }
 }
 
@@ -356,10 +346,7 @@ mod tests {
             |c| c.slow_replicas.return_below = Duration::from_secs(1),
             &["slow_replicas.return_below", "remove_above"],
         );
-        rejects(
-            |c| c.listen = "0.0.0.0:1".parse().unwrap(),
-            &["listen", "insecure_listen"],
-        );
+        rejects(|c| c.listen = "0.0.0.0:1".parse().unwrap(), &["listen", "insecure_listen"]);
         rejects(
             |c| {
                 c.listen = "0.0.0.0:1".parse().unwrap();
@@ -367,22 +354,13 @@ mod tests {
             },
             &["listen", "advertise"],
         );
-        rejects(
-            |c| c.metrics_listen = Some("10.0.0.1:1".parse().unwrap()),
-            &["metrics_listen"],
-        );
-        rejects(
-            |c| c.limits.outstanding_per_stream = 0,
-            &["limits.outstanding_per_stream"],
-        );
+        rejects(|c| c.metrics_listen = Some("10.0.0.1:1".parse().unwrap()), &["metrics_listen"]);
+        rejects(|c| c.limits.outstanding_per_stream = 0, &["limits.outstanding_per_stream"]);
         rejects(|c| c.limits.move_rate_min.0 = 1, &["limits.move_rate_min", "64KiB"]);
         rejects(|c| c.memory = Some(ByteSize(1 << 20)), &["memory", "32MiB"]);
         rejects(|c| c.times.tick = Duration::ZERO, &["times.tick"]);
         rejects(|c| c.times.placement_check = Duration::ZERO, &["times.placement_check"]);
-        rejects(
-            |c| c.times.failover_pause_max = Duration::ZERO,
-            &["times.failover_pause_max"],
-        );
+        rejects(|c| c.times.failover_pause_max = Duration::ZERO, &["times.failover_pause_max"]);
         rejects(|c| c.times.tick = Duration::from_secs(2), &["times.tick", "1s"]);
     }
 }

@@ -69,10 +69,7 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     pub(crate) fn new(clock: Arc<dyn Clock>, data_dir: &Path, overdue: Duration) -> Arc<Self> {
-        let seen = DiskReadings {
-            last_done: clock.now().mono,
-            ..DiskReadings::default()
-        };
+        let seen = DiskReadings { last_done: clock.now().mono, ..DiskReadings::default() };
         Arc::new(Self {
             clock,
             overdue,
@@ -227,10 +224,7 @@ mod tests {
     }
 
     fn clock() -> Arc<ManualClock> {
-        Arc::new(ManualClock::new(Now {
-            mono: Mono(1),
-            wall_ms: 0,
-        }))
+        Arc::new(ManualClock::new(Now { mono: Mono(1), wall_ms: 0 }))
     }
 
     #[test]
@@ -241,10 +235,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let report = notifier(watch.clone(), |_| {});
         let (backend, _) = disk.open(report.clone());
-        let mut backend = Watched {
-            backend,
-            watch: watch.clone(),
-        };
+        let mut backend = Watched { backend, watch: watch.clone() };
         backend.submit(BatchId(1), Arc::new(Batch::default()), true);
         clock.advance(Duration::from_millis(400));
         assert!(watch.is_healthy(clock.now().mono));

@@ -86,12 +86,7 @@ impl Effects {
 
     /// Registers the callback for the response to a request.
     pub(crate) fn expect(&mut self, id: RequestId, labels: RequestLabels, arrived: Mono, ticket: Ticket, reply: Reply) {
-        let waiter = ResponseWaiter {
-            reply,
-            arrived,
-            labels,
-            ticket,
-        };
+        let waiter = ResponseWaiter { reply, arrived, labels, ticket };
         self.waiters.insert(id, waiter);
     }
 
@@ -99,8 +94,7 @@ impl Effects {
     pub(crate) fn forget(&mut self, id: RequestId) -> bool {
         self.traces.forget(id);
         let waiter = self.waiters.remove(&id);
-        self.completed
-            .extend(waiter.as_ref().map(|waiter| (waiter.ticket, None)));
+        self.completed.extend(waiter.as_ref().map(|waiter| (waiter.ticket, None)));
         waiter.is_some()
     }
 
@@ -137,25 +131,10 @@ impl Effects {
                 self.transport.send(to, group, &message, traced);
             }
             Output::Reply { id, result } => self.reply(now, id, result),
-            Output::CompareAndSwap {
-                group,
-                attempt,
-                expected,
-                proposal,
-            } => {
-                self.cluster.call(Call::CompareAndSwap {
-                    group,
-                    attempt,
-                    expected,
-                    proposal,
-                });
+            Output::CompareAndSwap { group, attempt, expected, proposal } => {
+                self.cluster.call(Call::CompareAndSwap { group, attempt, expected, proposal });
             }
-            Output::Call {
-                call,
-                to,
-                operation,
-                deadline,
-            } => self.group_caller.call(call, to, operation, deadline),
+            Output::Call { call, to, operation, deadline } => self.group_caller.call(call, to, operation, deadline),
             Output::ReadConfiguration { group } => self.cluster.call(Call::ReadConfiguration { group }),
             Output::ReadLease { group, node } => self.cluster.call(Call::ReadLease { group, node }),
             Output::RecordDiskVersion { version } => self.cluster.record_disk_version(version),
@@ -185,11 +164,7 @@ impl Effects {
         let keyspace = self.requests.keyspace_of(group_of(observation));
         self.metrics.observe(keyspace, observation);
         match observation {
-            Observation::LeaderlessCounts {
-                group,
-                scrub_differences: objects @ 1..,
-                ..
-            } => {
+            Observation::LeaderlessCounts { group, scrub_differences: objects @ 1.., .. } => {
                 tracing::error!(%group, keyspace, objects, "a scrub repaired objects that differed; check the disks");
             }
             Observation::Applied { .. }
@@ -199,20 +174,13 @@ impl Effects {
             | Observation::TransactionCommitted { .. }
             | Observation::TransactionAborted { .. } => {}
             Observation::TransactionResolved { on_its_own: false, .. } => {}
-            Observation::TransactionResolved {
-                group, took, committed, ..
-            } => {
+            Observation::TransactionResolved { group, took, committed, .. } => {
                 tracing::info!(%group, keyspace, ?took, committed, "resolved a transaction without its coordinator");
             }
             Observation::InvalidAbort { group, id } => {
                 tracing::error!(%group, keyspace, %id, "received an abort for a committed transaction; this is a bug");
             }
-            Observation::RoleChanged {
-                group,
-                was,
-                role,
-                epoch,
-            } => {
+            Observation::RoleChanged { group, was, role, epoch } => {
                 tracing::info!(%group, keyspace, %was, %role, %epoch, "role changed");
             }
             Observation::MajorityChanged { group, missing } if !missing.is_empty() => {
@@ -255,11 +223,7 @@ impl Effects {
             | Observation::DivergenceRecorded { .. }
             | Observation::Rebuilding { .. }
             | Observation::NewData { .. } => {
-                tracing::warn!(
-                    keyspace,
-                    ?observation,
-                    "acknowledged writes may be lost; see `fulcrum failover report`"
-                )
+                tracing::warn!(keyspace, ?observation, "acknowledged writes may be lost; see `fulcrum failover report`")
             }
             other => tracing::info!(keyspace, observation = ?other, "replication event"),
         }

@@ -134,11 +134,7 @@ impl EventLoop {
         for peer in inbox_batch.peers.drain(..) {
             let traces = self.effects.traces();
             traces.received(peer.from, peer.group, &peer.message, &peer.traced, now.mono);
-            let event = Event::Peer {
-                from: peer.from,
-                group: peer.group,
-                message: peer.message,
-            };
+            let event = Event::Peer { from: peer.from, group: peer.group, message: peer.message };
             self.node.handle(now, event);
         }
         let mut unreleased = 0;
@@ -203,19 +199,11 @@ impl EventLoop {
 
     fn request(&mut self, now: Now, mut submission: Submission) {
         submission.age(now.mono);
-        let Submission {
-            id,
-            request,
-            trace,
-            reply,
-            arrived,
-            ticket,
-        } = submission;
+        let Submission { id, request, trace, reply, arrived, ticket } = submission;
         if let Operation::Write(_) = request.operation {
             self.writes_since_sync += request.operation.requests() as u64;
         }
-        self.effects
-            .expect(id, RequestLabels::of(&request), arrived, ticket, reply);
+        self.effects.expect(id, RequestLabels::of(&request), arrived, ticket, reply);
         if let Some(trace) = trace {
             self.effects.traces().taken(id, &request, trace, arrived, now.mono);
         }
@@ -253,18 +241,11 @@ impl EventLoop {
         }
         let _ = self.ready.send_replace(self.node.readiness(now, disk_healthy));
         self.metrics.node(disk_healthy, &self.status());
-        self.metrics.queues(
-            self.inbox.outstanding(),
-            self.inbox.shed(),
-            self.effects.transport().depths(),
-        );
+        self.metrics.queues(self.inbox.outstanding(), self.inbox.shed(), self.effects.transport().depths());
     }
 
     fn status(&self) -> NodeStatus {
-        NodeStatus {
-            disk: self.disk.space(),
-            ..self.node.status()
-        }
+        NodeStatus { disk: self.disk.space(), ..self.node.status() }
     }
 
     /// Answers a query. The caller may be gone, so send errors are ignored.

@@ -31,23 +31,11 @@ impl FailoverHistory {
     /// other, so its start is not a failover.
     pub(crate) fn observe(&mut self, now: Mono, observation: &Observation) {
         match *observation {
-            Observation::TookOver {
-                group,
-                epoch,
-                from,
-                phases,
-            } if epoch.0 > 1 => {
+            Observation::TookOver { group, epoch, from, phases } if epoch.0 > 1 => {
                 if self.0.len() == KEPT {
                     self.0.pop_front();
                 }
-                self.0.push_back(PastFailover {
-                    group,
-                    epoch,
-                    from,
-                    at: now,
-                    phases,
-                    first_acknowledgement: None,
-                });
+                self.0.push_back(PastFailover { group, epoch, from, at: now, phases, first_acknowledgement: None });
             }
             Observation::FirstAcknowledgement { group, epoch, phases } => {
                 if let Some(failover) = self.0.iter_mut().find(|one| (one.group, one.epoch) == (group, epoch)) {
@@ -91,15 +79,9 @@ mod tests {
     fn the_first_acknowledgement_completes_the_failover_of_its_epoch() {
         let mut history = FailoverHistory::default();
         (2..=3).for_each(|epoch| history.observe(Mono::default(), &took_over(epoch)));
-        let phases = FailoverPhases {
-            first_acknowledgement: Duration::from_millis(9),
-            ..FailoverPhases::default()
-        };
+        let phases = FailoverPhases { first_acknowledgement: Duration::from_millis(9), ..FailoverPhases::default() };
         let (group, epoch) = (GroupId(1), Epoch(3));
-        history.observe(
-            Mono::default(),
-            &Observation::FirstAcknowledgement { group, epoch, phases },
-        );
+        history.observe(Mono::default(), &Observation::FirstAcknowledgement { group, epoch, phases });
         let last_phases: Vec<_> = history.to_vec().iter().map(|one| one.first_acknowledgement).collect();
         assert_eq!(last_phases, [None, Some(Duration::from_millis(9))]);
     }

@@ -92,10 +92,7 @@ impl Failpoints {
                 reader.read(false);
             }
         });
-        let watcher = FailpointWatcher {
-            failpoints: failpoints.clone(),
-            _task: AbortOnDropHandle::new(task),
-        };
+        let watcher = FailpointWatcher { failpoints: failpoints.clone(), _task: AbortOnDropHandle::new(task) };
         Some((failpoints, watcher))
     }
 
@@ -120,10 +117,7 @@ impl Failpoints {
         if state.config != config {
             tracing::warn!(?config, "active failpoints changed");
         }
-        *state = FailpointState {
-            config,
-            triggered: false,
-        };
+        *state = FailpointState { config, triggered: false };
         self.clock_seconds.store(config.clock_seconds, Ordering::Relaxed);
         self.report(&state);
         self.changed.notify_all();
@@ -182,10 +176,7 @@ impl Failpoints {
 
     /// Wraps the node's clock, to shift its wall time.
     pub(crate) fn clock(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<dyn Clock> {
-        Arc::new(JumpingClock {
-            clock,
-            failpoints: self.clone(),
-        })
+        Arc::new(JumpingClock { clock, failpoints: self.clone() })
     }
 }
 
@@ -221,15 +212,8 @@ struct JumpingClock {
 impl Clock for JumpingClock {
     fn now(&self) -> Now {
         let now = self.clock.now();
-        let off = self
-            .failpoints
-            .clock_seconds
-            .load(Ordering::Relaxed)
-            .saturating_mul(1_000);
-        Now {
-            wall_ms: now.wall_ms.saturating_add_signed(off),
-            ..now
-        }
+        let off = self.failpoints.clock_seconds.load(Ordering::Relaxed).saturating_mul(1_000);
+        Now { wall_ms: now.wall_ms.saturating_add_signed(off), ..now }
     }
 }
 
@@ -250,12 +234,7 @@ mod tests {
     }
 
     fn done() -> BatchDone {
-        BatchDone {
-            id: BatchId(1),
-            result: Ok(()),
-            write: Duration::ZERO,
-            sync: Some(Duration::ZERO),
-        }
+        BatchDone { id: BatchId(1), result: Ok(()), write: Duration::ZERO, sync: Some(Duration::ZERO) }
     }
 
     fn seen(file: &Path) -> String {
@@ -319,10 +298,7 @@ mod tests {
     #[tokio::test]
     async fn the_clock_failpoint_shifts_only_wall_time() {
         let (_folder, file, failpoints, _watcher) = made();
-        let machine = Arc::new(ManualClock::new(Now {
-            mono: Mono(7),
-            wall_ms: 10_000_000,
-        }));
+        let machine = Arc::new(ManualClock::new(Now { mono: Mono(7), wall_ms: 10_000_000 }));
         let clock = failpoints.clock(machine);
         set(&failpoints, "clock -3600\nunknown");
         assert_eq!(seen(&file), "set clock -3600\n");

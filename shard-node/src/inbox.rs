@@ -148,9 +148,7 @@ impl Queues {
             tickets.extend(is_cancelled.then_some(request.ticket));
             !is_cancelled
         });
-        tickets
-            .into_iter()
-            .for_each(|ticket| self.complete(now, (ticket, None)));
+        tickets.into_iter().for_each(|ticket| self.complete(now, (ticket, None)));
     }
 
     fn complete(&mut self, now: Mono, (ticket, response_cost): Completed) {
@@ -168,11 +166,7 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     pub(crate) fn new(bounds: Bounds) -> Self {
-        Self {
-            queues: Mutex::default(),
-            wake: Notify::new(),
-            bounds,
-        }
+        Self { queues: Mutex::default(), wake: Notify::new(), bounds }
     }
 
     /// Locks the queues. They stay consistent if another thread panics, so a poisoned lock is ignored.
@@ -210,18 +204,9 @@ impl Inbox {
         queues.outstanding += 1;
         queues.last_id += 1;
         let id = RequestId(queues.last_id);
-        let (ticket, deadline) = (
-            queues.requests.arrive(arrived, request.keyspace, &request.operation),
-            request.deadline,
-        );
-        let submission = Submission {
-            id,
-            request,
-            trace,
-            reply,
-            arrived,
-            ticket,
-        };
+        let (ticket, deadline) =
+            (queues.requests.arrive(arrived, request.keyspace, &request.operation), request.deadline);
+        let submission = Submission { id, request, trace, reply, arrived, ticket };
         queues.requests.push(&ticket, deadline, submission);
         self.wake(queues);
         Ok(id)
@@ -299,10 +284,7 @@ impl Inbox {
     pub(crate) fn close(&self, reason: String) {
         let mut queues = self.queues();
         queues.closed.get_or_insert(reason);
-        let dropped = (
-            std::mem::take(&mut queues.waiting),
-            std::mem::take(&mut queues.requests),
-        );
+        let dropped = (std::mem::take(&mut queues.waiting), std::mem::take(&mut queues.requests));
         drop(queues);
         drop(dropped);
     }
@@ -329,11 +311,7 @@ mod tests {
     };
 
     fn inbox() -> Inbox {
-        Inbox::new(Bounds {
-            requests: 3,
-            outstanding: 4,
-            peer_messages: 2,
-        })
+        Inbox::new(Bounds { requests: 3, outstanding: 4, peer_messages: 2 })
     }
 
     fn request() -> GroupRequest {
@@ -353,18 +331,8 @@ mod tests {
     }
 
     fn probe(epoch: u64) -> FromPeer {
-        let message = Message {
-            header: Header::default(),
-            body: Body::Probe {
-                extent: LogExtent::default(),
-            },
-        };
-        FromPeer {
-            from: NodeId(epoch),
-            group: GroupId(1),
-            message,
-            traced: Vec::new(),
-        }
+        let message = Message { header: Header::default(), body: Body::Probe { extent: LogExtent::default() } };
+        FromPeer { from: NodeId(epoch), group: GroupId(1), message, traced: Vec::new() }
     }
 
     #[tokio::test]
@@ -396,18 +364,11 @@ mod tests {
         let mut batch = InboxBatch::default();
         inbox.take(&mut batch, || Mono(0)).await;
         let from: Vec<_> = batch.peers.iter().map(|peer| peer.from.0).collect();
-        assert_eq!(
-            (from, batch.requests.len(), inbox.shed().peer_messages),
-            (vec![2, 3], 3, 1)
-        );
+        assert_eq!((from, batch.requests.len(), inbox.shed().peer_messages), (vec![2, 3], 3, 1));
     }
 
     fn large_inbox() -> Inbox {
-        Inbox::new(Bounds {
-            requests: 100,
-            outstanding: 100,
-            peer_messages: 2,
-        })
+        Inbox::new(Bounds { requests: 100, outstanding: 100, peer_messages: 2 })
     }
 
     /// Submits a batch that fills an iteration.
@@ -453,16 +414,10 @@ mod tests {
     async fn cancelled_requests_are_removed_from_the_queue() {
         let (inbox, mut batch) = (large_inbox(), InboxBatch::default());
         let ids: Vec<_> = (0..4).map(|_| submit_batch(&inbox)).collect();
-        [ids[3], ids[1], RequestId(99)]
-            .into_iter()
-            .for_each(|id| inbox.cancel(id));
+        [ids[3], ids[1], RequestId(99)].into_iter().for_each(|id| inbox.cancel(id));
         assert_eq!(next_ids(&inbox, &mut batch).await, [ids[0]]);
         let cancelled = std::mem::take(&mut batch.cancelled);
-        assert_eq!(
-            cancelled.len(),
-            3,
-            "the node must still receive all three cancellations"
-        );
+        assert_eq!(cancelled.len(), 3, "the node must still receive all three cancellations");
         assert_eq!(next_ids(&inbox, &mut batch).await, [ids[2]]);
         assert_eq!((inbox.outstanding(), batch.more_after), (2, None));
     }
@@ -472,11 +427,6 @@ mod tests {
         let inbox = inbox();
         inbox.close("the disk failed".into());
         inbox.close("later".into());
-        assert_eq!(
-            submit(&inbox),
-            Err(RequestError::Stopped {
-                reason: "the disk failed".into()
-            })
-        );
+        assert_eq!(submit(&inbox), Err(RequestError::Stopped { reason: "the disk failed".into() }));
     }
 }

@@ -21,11 +21,8 @@ use tonic::service::interceptor::InterceptedService;
 
 /// HTTP/2 window of a stream. It is large, because one stream carries all traffic of a router or a peer.
 const WINDOW_BYTES: u32 = 1024 * 1024;
-const SERVICES: &[&str] = &[
-    KvServer::<KvService>::NAME,
-    ShardServer::<ShardService>::NAME,
-    PeerServer::<PeerService>::NAME,
-];
+const SERVICES: &[&str] =
+    &[KvServer::<KvService>::NAME, ShardServer::<ShardService>::NAME, PeerServer::<PeerService>::NAME];
 
 /// Serves until `closing` is cancelled. Calls in flight then finish, and new ones are rejected. Returns an error if the
 /// server fails.
@@ -44,24 +41,15 @@ pub(crate) async fn serve(
     // Internal services first check the caller's certificate (only if connections are encrypted) and then the internal
     // secret.
     let role = OnlyServices::new(acceptor.is_some());
-    let kv = KvServer::new(KvService {
-        context: context.clone(),
-    })
-    .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let kv = KvServer::new(KvService { context: context.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let peers = PeerServer::new(peers).max_decoding_message_size(MAX_PEER_MESSAGE_BYTES);
     let (health, health_service) = Health::serving(SERVICES).await;
     let server = config.server(WINDOW_BYTES);
     let mut services = Routes::new(AuthenticationCheck::for_clients(&guard, kv))
-        .add_service(InterceptedService::new(
-            AuthenticationCheck::for_services(&guard, shard),
-            role.clone(),
-        ))
-        .add_service(InterceptedService::new(
-            AuthenticationCheck::for_services(&guard, peers),
-            role.clone(),
-        ))
+        .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, shard), role.clone()))
+        .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, peers), role.clone()))
         .add_service(health_service);
     if let Some(metadata) = metadata {
         let shared = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
@@ -79,9 +67,7 @@ pub(crate) async fn serve(
     let services = DeadlineLayer::new(MemoryLayer::new(services.prepare(), WINDOW_BYTES));
     let incoming = connections(listener, acceptor, limits);
     let serving = server.serve_with_incoming_shutdown(services, incoming, stop);
-    serving
-        .await
-        .map_err(|error| format!("the gRPC server failed: {error}; restart the node"))
+    serving.await.map_err(|error| format!("the gRPC server failed: {error}; restart the node"))
 }
 
 /// Waits until the server fails, and returns the reason. Never returns if the server stopped cleanly.

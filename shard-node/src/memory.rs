@@ -71,12 +71,7 @@ mod tests {
     fn the_parts_together_stay_within_the_setting() {
         for mib in [32, 128, 512, 16_384] {
             let memory = ByteSize(mib * MIB);
-            let MemoryShares {
-                applied_state,
-                hot_records,
-                engine,
-                ..
-            } = MemoryShares::of(memory);
+            let MemoryShares { applied_state, hot_records, engine, .. } = MemoryShares::of(memory);
             let changes = 2 * 3 * engine.checkpoint_bytes;
             let all = 2 * applied_state as u64 + hot_records as u64 + engine.cache_bytes + changes;
             assert!(all <= memory.0, "the parts use {all} bytes of {memory}");

@@ -43,9 +43,7 @@ impl Survey {
     fn measurements(&self) -> Measurements {
         let mut measured = Measurements::default();
         for (node, report) in &self.reports {
-            measured
-                .free_bytes
-                .extend(report.disk.map(|disk| (*node, disk.free_bytes)));
+            measured.free_bytes.extend(report.disk.map(|disk| (*node, disk.free_bytes)));
             for replica in &report.replicas {
                 let usage = measured.groups.entry(GroupId(replica.group)).or_default();
                 usage.bytes = usage.bytes.max(replica.data_bytes);
@@ -144,12 +142,8 @@ impl Placer {
 
     async fn within<T>(&self, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
         let answered = tokio::time::timeout(self.deadline, call).await;
-        answered.unwrap_or_else(|_| {
-            Err(StoreError::Unknown(format!(
-                "no answer within {} ms",
-                self.deadline.as_millis()
-            )))
-        })
+        answered
+            .unwrap_or_else(|_| Err(StoreError::Unknown(format!("no answer within {} ms", self.deadline.as_millis()))))
     }
 
     async fn act(
@@ -167,10 +161,7 @@ impl Placer {
         for rebuild in placement.rebuilt() {
             tracing::info!(group = %rebuild.group, node = %rebuild.node, "a rebuilt replica joined the in-sync set");
         }
-        if let Some(blocked) = placement
-            .rebuild_blocked()
-            .filter(|blocked| Some(*blocked) != before.as_ref())
-        {
+        if let Some(blocked) = placement.rebuild_blocked().filter(|blocked| Some(*blocked) != before.as_ref()) {
             log_blocked(blocked);
         }
         for effect in effects {
@@ -181,20 +172,9 @@ impl Placer {
     /// Applies one change. A failure needs no retry here, because the next check finds that the change is still needed.
     async fn run_effect(&self, store: &ClusterStore, backends: &Backends, leader: Leader, effect: Effect) {
         match effect {
-            Effect::Place {
-                group,
-                expected,
-                placed,
-                replicas,
-                reason,
-            } => {
+            Effect::Place { group, expected, placed, replicas, reason } => {
                 tracing::info!(%group, change = reason.name(), ?replicas, "changing the replicas of a group");
-                let change = Replacement {
-                    group,
-                    expected,
-                    placed,
-                    replicas,
-                };
+                let change = Replacement { group, expected, placed, replicas };
                 match self.within(store.replace_replicas(leader, &change)).await {
                     Ok(true) => self.metrics.changed(reason.name()),
                     Ok(false) => tracing::debug!(%group, "skipped a replica change: the group changed concurrently"),
@@ -223,17 +203,9 @@ impl Placer {
         to: NodeId,
     ) -> Result<(), String> {
         let view = self.table.view();
-        let address = view
-            .map
-            .address(from)
-            .ok_or("the primary's node is not in the cluster map")?;
-        let mut client = backends
-            .client(from, address)
-            .map_err(|failure| format!("{failure:?}"))?;
-        let mut order = tonic::Request::new(HandOverRequest {
-            group: group.0,
-            to: to.0,
-        });
+        let address = view.map.address(from).ok_or("the primary's node is not in the cluster map")?;
+        let mut client = backends.client(from, address).map_err(|failure| format!("{failure:?}"))?;
+        let mut order = tonic::Request::new(HandOverRequest { group: group.0, to: to.0 });
         order.set_timeout(HAND_OVER_TIMEOUT);
         let response = tokio::time::timeout(HAND_OVER_TIMEOUT, client.hand_over(order)).await;
         let response = response.map_err(|_| format!("no answer within {} s", HAND_OVER_TIMEOUT.as_secs()))?;

@@ -87,47 +87,27 @@ struct NodeTasks {
 impl NodeRuntime {
     /// Runs the node until it stops. Returns an error if it stopped because of a failure.
     pub(crate) fn run(self) -> Result<(), String> {
-        let NodeRuntime {
-            config,
-            metadata,
-            clock,
-            network,
-            others,
-            orders,
-            started,
-        } = self;
+        let NodeRuntime { config, metadata, clock, network, others, orders, started } = self;
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(source) => {
                 let target = config.node().to_string();
                 // If the caller of `ShardNode::start` has stopped waiting, the send fails and the start error is
                 // dropped.
-                let _ = started.send(Err(StartError::Io {
-                    action: "create a runtime for",
-                    target,
-                    source,
-                }));
+                let _ = started.send(Err(StartError::Io { action: "create a runtime for", target, source }));
                 return Ok(());
             }
         };
         let (node, hand_over) = (config.node(), config.times.hand_over);
         let result = runtime.block_on(async {
-            let (tasks, event_loop, at) = match start(
-                config,
-                metadata,
-                clock,
-                network.clone(),
-                others,
-                orders.shutdown.clone(),
-            )
-            .await
-            {
-                Ok(all) => all,
-                Err(error) => {
-                    let _ = started.send(Err(error));
-                    return Ok(());
-                }
-            };
+            let (tasks, event_loop, at) =
+                match start(config, metadata, clock, network.clone(), others, orders.shutdown.clone()).await {
+                    Ok(all) => all,
+                    Err(error) => {
+                        let _ = started.send(Err(error));
+                        return Ok(());
+                    }
+                };
             let _ = started.send(Ok(at));
             tokio::select! {
                 () = orders.crash.cancelled() => Ok(()),
@@ -298,12 +278,7 @@ async fn start(
     let boot = BootId(random_u64());
     let node = open_node(&config, &cluster_id, boot, &inbox, &disk, failpoints.as_ref(), &*clock)?;
 
-    let local = LocalPeer {
-        cluster: cluster_id.clone(),
-        node: config.node(),
-        boot,
-        shows: guard.to_show(),
-    };
+    let local = LocalPeer { cluster: cluster_id.clone(), node: config.node(), boot, shows: guard.to_show() };
     let unknown = Arc::new(ClusterMap::new(cluster_id.clone()));
     let table = Arc::new(RoutingTable::new(unknown.clone()));
     let (publish, map) = watch::channel(unknown);
@@ -333,11 +308,7 @@ async fn start(
         cluster_id,
         membership,
         inbox.clone(),
-        Followers {
-            map: publish,
-            table: table.clone(),
-            guard: guard.clone(),
-        },
+        Followers { map: publish, table: table.clone(), guard: guard.clone() },
         metrics.clone(),
         placing,
     );
@@ -349,10 +320,7 @@ async fn start(
         dialer.clone(),
         config.limits.queued_bytes_per_peer,
     );
-    let group_caller = GroupCaller {
-        groups: others.groups(&table, &dialer, guard.to_show()),
-        inbox: inbox.clone(),
-    };
+    let group_caller = GroupCaller { groups: others.groups(&table, &dialer, guard.to_show()), inbox: inbox.clone() };
     let (scales, move_metrics) = (Arc::<ScaleReports>::default(), MoveMetrics::new(metrics.served())?);
     let slot_moves = group_caller.groups.clone().map(|groups| {
         let runner = MoveRunner {
@@ -377,36 +345,16 @@ async fn start(
         outstanding_per_stream: config.limits.outstanding_per_stream,
         budgets: RequestBudgets::new(memory.large_requests),
     };
-    let peers = PeerService {
-        local,
-        network,
-        inbox: inbox.clone(),
-        incarnations: PeerIncarnations::default(),
-    };
+    let peers = PeerService { local, network, inbox: inbox.clone(), incarnations: PeerIncarnations::default() };
     let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
-    let at = Started {
-        address,
-        metrics: metrics_server.as_ref().map(MetricsServer::address),
-        registry,
-    };
+    let at = Started { address, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };
     let closing = CancellationToken::new();
     let listener = port.listen().map_err(bind)?;
     let acceptor = tls.map(|tls| tls.acceptor(Port::Services));
     let bounds = (config.connections.clone(), limits);
-    let serving = serve(
-        listener,
-        acceptor,
-        bounds,
-        guard.clone(),
-        context,
-        peers,
-        closing.clone(),
-    );
+    let serving = serve(listener, acceptor, bounds, guard.clone(), context, peers, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
-    let tasks = [
-        tokio::spawn(guard.end_expired()),
-        tokio::spawn(tick(inbox.clone(), map, config.times.tick)),
-    ];
+    let tasks = [tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map, config.times.tick))];
     let tasks = tasks.map(AbortOnDropHandle::new);
     tracing::info!(node = %config.node(), %address, %boot, data_dir = %config.data_dir.display(), "shard-node started");
     Ok((
@@ -435,10 +383,7 @@ fn open_node(
     clock: &dyn Clock,
 ) -> Result<Node, StartError> {
     let refused = |error| start_error(config, error);
-    let owner = DataDirectoryOwner {
-        cluster: cluster.to_string(),
-        node: config.node(),
-    };
+    let owner = DataDirectoryOwner { cluster: cluster.to_string(), node: config.node() };
     let to = inbox.clone();
     let notifier = notifier(disk.clone(), move |done| to.event(Event::BatchDone(done)));
     let notifier = match failpoints {
@@ -447,10 +392,7 @@ fn open_node(
     };
     let memory = config.memory_shares();
     let (backend, clean) = DiskBackend::open(&config.data_dir, &owner, memory.engine, notifier).map_err(refused)?;
-    let backend = Watched {
-        backend,
-        watch: disk.clone(),
-    };
+    let backend = Watched { backend, watch: disk.clone() };
     let store = Store::new(Box::new(backend)).deferring(memory.applied_state);
     let settings = NodeSettings {
         cache_bytes: memory.hot_records,
@@ -474,18 +416,12 @@ fn start_error(config: &ShardNodeConfig, error: StorageError) -> StartError {
         StorageError::Locked { .. } => StartError::DirectoryLocked { path },
         StorageError::NewerFormat { found, supported, .. } => {
             let narrow = |format: u64| u32::try_from(format).unwrap_or(u32::MAX);
-            StartError::NewerFormat {
-                path,
-                found: narrow(found),
-                supported: narrow(supported),
-            }
+            StartError::NewerFormat { path, found: narrow(found), supported: narrow(supported) }
         }
         StorageError::OtherCluster { found, expected, .. } => StartError::OtherCluster { path, found, expected },
         StorageError::Full { .. } => StartError::DiskFull { path },
         StorageError::Io { reason, .. } => StartError::Directory { path, reason },
-        StorageError::CorruptStore { .. } => StartError::CorruptStore {
-            reason: error.to_string(),
-        },
+        StorageError::CorruptStore { .. } => StartError::CorruptStore { reason: error.to_string() },
         other => StartError::Config(other.to_string()),
     }
 }

@@ -81,30 +81,11 @@ impl ShardNode {
         let node = config.node();
         let orders = Orders::default();
         let (started, start) = oneshot::channel();
-        let runtime = NodeRuntime {
-            config,
-            metadata,
-            clock,
-            network,
-            others,
-            orders: orders.clone(),
-            started,
-        };
+        let runtime = NodeRuntime { config, metadata, clock, network, others, orders: orders.clone(), started };
         let thread = ServiceThread::start(format!("shard-node-{}", node.0), move || runtime.run())?;
         let died = || StartError::Config(format!("{node} failed during startup; see its log"));
-        let Started {
-            address,
-            metrics,
-            registry,
-        } = start.await.map_err(|_| died())??;
-        Ok(RunningShardNode {
-            node,
-            address,
-            metrics,
-            registry,
-            orders,
-            thread,
-        })
+        let Started { address, metrics, registry } = start.await.map_err(|_| died())??;
+        Ok(RunningShardNode { node, address, metrics, registry, orders, thread })
     }
 }
 

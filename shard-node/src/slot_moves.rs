@@ -119,16 +119,10 @@ impl MoveRunner {
         let mut reports = self.reports.lock();
         let report = reports.entry(keyspace.id).or_default();
         if report.first_move != first_move {
-            *report = ScaleProgress {
-                first_move,
-                ..ScaleProgress::default()
-            };
+            *report = ScaleProgress { first_move, ..ScaleProgress::default() };
         }
         report.driver = Some((id, Progress::default()));
-        let settings = Settings {
-            min_rate: self.min_rate,
-            ..Settings::for_move(&assignment)
-        };
+        let settings = Settings { min_rate: self.min_rate, ..Settings::for_move(&assignment) };
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),
@@ -137,11 +131,7 @@ impl MoveRunner {
             driver: Driver::new(random_u64().max(1), assignment, settings),
             logged: Duration::ZERO,
         };
-        RunningDriver {
-            id,
-            keyspace: keyspace.name.clone(),
-            task: AbortOnDropHandle::new(tokio::spawn(task.run())),
-        }
+        RunningDriver { id, keyspace: keyspace.name.clone(), task: AbortOnDropHandle::new(tokio::spawn(task.run())) }
     }
 
     fn show_drivers(&self, reports: &BTreeMap<KeyspaceId, ScaleProgress>) {

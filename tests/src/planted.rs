@@ -148,25 +148,14 @@ impl PlantedBug {
     /// Returns every planted bug.
     #[must_use]
     pub fn all() -> Vec<PlantedBug> {
-        let core = CoreBug::ALL.iter().map(|bug| PlantedBug {
-            core: Some(*bug),
-            ..PlantedBug::default()
-        });
+        let core = CoreBug::ALL.iter().map(|bug| PlantedBug { core: Some(*bug), ..PlantedBug::default() });
         let node = NODE_BUGS.iter().chain(&PARTICIPANT_BUGS).chain(&MOVE_BUGS);
-        let node = node.map(|bug| PlantedBug {
-            node: Some(*bug),
-            ..PlantedBug::default()
-        });
-        let coordinator = CoordinatorBug::ALL.iter().map(|bug| PlantedBug {
-            coordinator: Some(*bug),
-            ..PlantedBug::default()
-        });
+        let node = node.map(|bug| PlantedBug { node: Some(*bug), ..PlantedBug::default() });
+        let coordinator =
+            CoordinatorBug::ALL.iter().map(|bug| PlantedBug { coordinator: Some(*bug), ..PlantedBug::default() });
         let in_core = LeaderlessBug::ALL.iter().copied().map(LeaderlessPart::Core);
         let leaderless = in_core.chain(LEADERLESS_NODE_BUGS.map(LeaderlessPart::Node));
-        let leaderless = leaderless.map(|bug| PlantedBug {
-            leaderless: Some(bug),
-            ..PlantedBug::default()
-        });
+        let leaderless = leaderless.map(|bug| PlantedBug { leaderless: Some(bug), ..PlantedBug::default() });
         core.chain(node).chain(coordinator).chain(leaderless).collect()
     }
 

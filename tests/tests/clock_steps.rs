@@ -21,40 +21,22 @@ fn seeds(choice: PlanOptions, count: u64) {
     let mut stepped = 0;
     pool::each(&seeds, 2, one, |report| {
         assert_eq!(report.failure, None, "seed {} of {choice:?}", report.seed);
-        stepped += u64::from(
-            report
-                .record
-                .faults
-                .get(&Fault::WallJump)
-                .is_some_and(|count| *count > 0),
-        );
+        stepped += u64::from(report.record.faults.get(&Fault::WallJump).is_some_and(|count| *count > 0));
         true
     });
-    assert!(
-        stepped * 2 > count,
-        "clocks were corrected in only {stepped} of {count} seeds"
-    );
+    assert!(stepped * 2 > count, "clocks were corrected in only {stepped} of {count} seeds");
 }
 
 #[test]
 fn single_operations_survive_clock_corrections() {
     for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
-        let choice = PlanOptions {
-            mode: Some(mode),
-            profile: Profile::Swarm,
-            ..PlanOptions::default()
-        };
+        let choice = PlanOptions { mode: Some(mode), profile: Profile::Swarm, ..PlanOptions::default() };
         seeds(choice, 20);
     }
 }
 
 #[test]
 fn transactions_survive_clock_corrections() {
-    let choice = PlanOptions {
-        mode: Some(Mode::Sync),
-        profile: Profile::Swarm,
-        transactions: true,
-        moves: false,
-    };
+    let choice = PlanOptions { mode: Some(Mode::Sync), profile: Profile::Swarm, transactions: true, moves: false };
     seeds(choice, 20);
 }

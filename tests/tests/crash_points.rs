@@ -65,8 +65,5 @@ fn every_planted_bug_changes_the_output_of_a_script() {
             survivors.push(bug.name());
         }
     }
-    assert!(
-        survivors.is_empty(),
-        "no script detects these planted bugs: {survivors:?}"
-    );
+    assert!(survivors.is_empty(), "no script detects these planted bugs: {survivors:?}");
 }

@@ -17,10 +17,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace_with_transactions() {
-    let choice = PlanOptions {
-        transactions: true,
-        ..PlanOptions::default()
-    };
+    let choice = PlanOptions { transactions: true, ..PlanOptions::default() };
     for seed in [2, 3, 34, 111] {
         let [first, second] = [(); 2].map(|()| run(seed, choice, PlantedBug::default(), false));
         assert!(first.record.events > 1_000, "seed {seed} has too few events");

@@ -15,11 +15,7 @@ const INCREMENTS: u64 = 25;
 
 /// Starts a cluster with random faults, at least three replicas, and no other clients.
 fn world(mode: Mode, first_seed: u64) -> World {
-    let choice = PlanOptions {
-        mode: Some(mode),
-        profile: Profile::Swarm,
-        ..PlanOptions::default()
-    };
+    let choice = PlanOptions { mode: Some(mode), profile: Profile::Swarm, ..PlanOptions::default() };
     let fits = |plan: &Plan| {
         plan.groups[0].replicas.len() >= 3
             && plan.fsync == Fsync::Always

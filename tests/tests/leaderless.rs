@@ -8,11 +8,7 @@ use fulcrum_tests::sim::run::{REGRESSIONS, SeedReport, run, seeds_of};
 use fulcrum_types::Mode;
 
 fn passing(seed: u64, profile: Profile) -> SeedReport {
-    let choice = PlanOptions {
-        mode: Some(Mode::Leaderless),
-        profile,
-        ..PlanOptions::default()
-    };
+    let choice = PlanOptions { mode: Some(Mode::Leaderless), profile, ..PlanOptions::default() };
     let report = run(seed, choice, PlantedBug::default(), false);
     assert_eq!(report.failure, None, "seed {seed}, {profile}");
     report

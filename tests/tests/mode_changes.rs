@@ -10,18 +10,11 @@ use fulcrum_types::Mode;
 
 fn plan(seed: u64) -> Plan {
     let choice = PlanOptions {
-        mode: Some(if seed.is_multiple_of(2) {
-            Mode::Raft
-        } else {
-            Mode::Paxos
-        }),
+        mode: Some(if seed.is_multiple_of(2) { Mode::Raft } else { Mode::Paxos }),
         transactions: seed.is_multiple_of(5),
         ..PlanOptions::default()
     };
-    Plan {
-        mode_changes: true,
-        ..Plan::of(seed, choice)
-    }
+    Plan { mode_changes: true, ..Plan::of(seed, choice) }
 }
 
 fn variable(name: &str) -> Option<u64> {

@@ -16,12 +16,7 @@ const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 
 /// Returns the plan of a run without random faults. One group on three nodes is split in two, in two batches.
 fn plan(mode: Mode) -> Plan {
-    let choice = PlanOptions {
-        mode: Some(mode),
-        profile: Profile::Calm,
-        transactions: false,
-        moves: true,
-    };
+    let choice = PlanOptions { mode: Some(mode), profile: Profile::Calm, transactions: false, moves: true };
     let fits = |plan: &Plan| plan.nodes.len() == 3 && plan.groups.len() == 1 && plan.groups[0].replicas.len() == 3;
     let mut plan = (1..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
     (plan.iteration_stall_ppm, plan.quiescence) = (0, false);
@@ -36,11 +31,7 @@ fn plan(mode: Mode) -> Plan {
 
 /// Returns the faults of one row. Two steps occur only after another fault.
 fn script(last: ScriptedFault) -> Vec<ScriptedFault> {
-    let after_the_seal = |fault| ScriptedFault {
-        step: "seal",
-        after: true,
-        fault,
-    };
+    let after_the_seal = |fault| ScriptedFault { step: "seal", after: true, fault };
     match last.step {
         "purge destination" => vec![after_the_seal(MoveFault::Cancel), last],
         "unseal" => vec![after_the_seal(MoveFault::DriverDies), last],
@@ -58,17 +49,10 @@ fn run_row(mut plan: Plan, row: ScriptedFault) -> SeedReport {
     plan.moves.as_mut().unwrap().script.clone_from(&script);
     let report = run_plan(plan, PlantedBug::default(), false);
     assert_eq!(report.failure, None, "{row:?} in {mode}");
-    assert_eq!(
-        count(&report, SCRIPTED_FAULT),
-        script.len(),
-        "{row:?} in {mode} did not occur"
-    );
+    assert_eq!(count(&report, SCRIPTED_FAULT), script.len(), "{row:?} in {mode} did not occur");
     let ends = (count(&report, FINISHED), count(&report, CANCELLED));
     let is_cancelled = script.iter().any(|one| one.fault == MoveFault::Cancel);
-    assert!(
-        ends == (1, 0) || (is_cancelled && ends == (0, 1)),
-        "{row:?} in {mode} ended as {ends:?}"
-    );
+    assert!(ends == (1, 0) || (is_cancelled && ends == (0, 1)), "{row:?} in {mode} ended as {ends:?}");
     report
 }
 
@@ -77,33 +61,18 @@ fn run_rows(fault: MoveFault, modes: &[Mode]) -> Vec<SeedReport> {
     let plans: Vec<Plan> = MODES.into_iter().map(plan).collect();
     let is_full = std::env::var_os("MOVE_CRASHES_FULL").is_some();
     let mut rows = Vec::new();
-    for (number, (step, after)) in STEPS
-        .into_iter()
-        .flat_map(|step| [(step, false), (step, true)])
-        .enumerate()
-    {
+    for (number, (step, after)) in STEPS.into_iter().flat_map(|step| [(step, false), (step, true)]).enumerate() {
         // Only `async` keyspaces confirm pages.
         let modes = if step == "confirm" { &[Mode::Async] } else { modes };
         let turn = modes[(number + number / 4 + fault as usize) % modes.len()];
         let chosen = |plan: &&Plan| plan.mode == turn || (is_full && modes.contains(&plan.mode));
-        rows.extend(
-            plans
-                .iter()
-                .filter(chosen)
-                .map(|plan| (plan, ScriptedFault { step, after, fault })),
-        );
+        rows.extend(plans.iter().filter(chosen).map(|plan| (plan, ScriptedFault { step, after, fault })));
     }
-    let reports: Vec<SeedReport> = rows
-        .iter()
-        .map(|(plan, row)| run_row(Plan::clone(plan), *row))
-        .collect();
+    let reports: Vec<SeedReport> = rows.iter().map(|(plan, row)| run_row(Plan::clone(plan), *row)).collect();
     let sum = |event| reports.iter().map(|report| count(report, event)).sum::<usize>();
     let lost: u64 = reports.iter().map(|report| report.lost).sum();
     let (finished, cancelled) = (sum(FINISHED), sum(CANCELLED));
-    println!(
-        "{fault:?}: {} runs, {finished} finished, {cancelled} cancelled, {lost} async writes lost",
-        rows.len()
-    );
+    println!("{fault:?}: {} runs, {finished} finished, {cancelled} cancelled, {lost} async writes lost", rows.len());
     reports
 }
 
@@ -138,8 +107,5 @@ fn a_move_can_be_cancelled_at_any_step() {
 fn a_move_finishes_if_an_async_source_loses_its_log_tail_at_any_step() {
     let reports = run_rows(MoveFault::SourceCutOff, &[Mode::Async]);
     let with_loss = reports.iter().filter(|report| report.lost > 0);
-    assert!(
-        with_loss.count() * 3 > reports.len(),
-        "too few runs lost acknowledged writes"
-    );
+    assert!(with_loss.count() * 3 > reports.len(), "too few runs lost acknowledged writes");
 }

@@ -7,10 +7,7 @@ use fulcrum_tests::sim::pool::Summary;
 use fulcrum_tests::sim::run::run;
 
 fn choice() -> PlanOptions {
-    PlanOptions {
-        moves: true,
-        ..PlanOptions::default()
-    }
+    PlanOptions { moves: true, ..PlanOptions::default() }
 }
 
 #[test]

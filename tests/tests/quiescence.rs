@@ -35,31 +35,19 @@ fn seeds(choice: PlanOptions) {
 #[test]
 fn quiescent_groups_keep_the_guarantees_of_every_mode() {
     for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
-        seeds(PlanOptions {
-            mode: Some(mode),
-            ..PlanOptions::default()
-        });
+        seeds(PlanOptions { mode: Some(mode), ..PlanOptions::default() });
     }
 }
 
 #[test]
 fn transactions_over_quiescent_groups_are_serializable() {
-    seeds(PlanOptions {
-        transactions: true,
-        ..PlanOptions::default()
-    });
+    seeds(PlanOptions { transactions: true, ..PlanOptions::default() });
 }
 
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn the_simulation_finds_a_backup_that_forgets_its_promise() {
-    let bug = PlantedBug {
-        node: Some(fulcrum_shard_node::node::Bug::ResumeWithoutPromise),
-        ..PlantedBug::default()
-    };
-    let choice = PlanOptions {
-        profile: fulcrum_tests::sim::plan::Profile::Network,
-        ..PlanOptions::default()
-    };
+    let bug = PlantedBug { node: Some(fulcrum_shard_node::node::Bug::ResumeWithoutPromise), ..PlantedBug::default() };
+    let choice = PlanOptions { profile: fulcrum_tests::sim::plan::Profile::Network, ..PlanOptions::default() };
     assert!((1..=200).any(|seed| run_plan(plan(seed, choice), bug, false).failure.is_some()));
 }

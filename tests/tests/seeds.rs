@@ -25,29 +25,19 @@ fn kept_seeds_pass(choice: PlanOptions) -> usize {
 fn seeds_that_found_bugs_pass() {
     assert!(kept_seeds_pass(PlanOptions::default()) > 0);
     for mode in [Mode::Raft, Mode::Paxos] {
-        kept_seeds_pass(PlanOptions {
-            mode: Some(mode),
-            ..PlanOptions::default()
-        });
+        kept_seeds_pass(PlanOptions { mode: Some(mode), ..PlanOptions::default() });
     }
 }
 
 #[test]
 fn transaction_seeds_that_found_bugs_pass() {
-    let choice = PlanOptions {
-        transactions: true,
-        ..PlanOptions::default()
-    };
+    let choice = PlanOptions { transactions: true, ..PlanOptions::default() };
     assert!(kept_seeds_pass(choice) > 0);
 }
 
 #[test]
 fn a_node_without_the_metadata_store_needs_the_other_processes() {
-    let choice = PlanOptions {
-        mode: Some(Mode::Raft),
-        profile: "metadata".parse().unwrap(),
-        ..PlanOptions::default()
-    };
+    let choice = PlanOptions { mode: Some(Mode::Raft), profile: "metadata".parse().unwrap(), ..PlanOptions::default() };
     let report = |store_loss| {
         let plan = Plan::of(57, choice);
         run_plan(Plan { store_loss, ..plan }, PlantedBug::default(), false)

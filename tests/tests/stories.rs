@@ -13,11 +13,7 @@ const GROUP: GroupId = GroupId(1);
 /// Starts a cluster of three nodes without random faults, and lets it serve for two seconds. Only the test itself
 /// causes faults.
 fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
-    let choice = PlanOptions {
-        mode: Some(mode),
-        profile: Profile::Calm,
-        ..PlanOptions::default()
-    };
+    let choice = PlanOptions { mode: Some(mode), profile: Profile::Calm, ..PlanOptions::default() };
     let fits = |plan: &Plan| {
         plan.nodes.len() == 3
             && plan.groups.len() == 1
@@ -90,10 +86,7 @@ fn a_failover_keeps_acknowledged_writes() {
     await_failover(&mut world, old);
     let before = answered(&world);
     world.run_until(world.now + 2 * SEC);
-    assert!(
-        answered(&world) > before + 20,
-        "the new primary completed too few operations"
-    );
+    assert!(answered(&world) > before + 20, "the new primary completed too few operations");
     assert_eq!(end_and_check(world), 0);
 }
 
@@ -118,10 +111,7 @@ fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
     world.power_off(old, 60 * SEC);
     await_failover(&mut world, old);
     world.run_until(world.now + SEC);
-    assert!(
-        end_and_check(world) > 0,
-        "the failover must lose writes, with a certificate"
-    );
+    assert!(end_and_check(world) > 0, "the failover must lose writes, with a certificate");
 }
 
 #[test]
@@ -145,10 +135,7 @@ fn a_primary_with_a_stalled_disk_is_replaced() {
     await_failover(&mut world, old);
     let before = answered(&world);
     world.run_until(world.now + 2 * SEC);
-    assert!(
-        answered(&world) > before + 20,
-        "the new primary completed too few operations"
-    );
+    assert!(answered(&world) > before + 20, "the new primary completed too few operations");
     assert_eq!(end_and_check(world), 0);
 }
 
@@ -168,19 +155,13 @@ fn a_metadata_outage_does_not_stop_serving() {
     let before = answered(&world);
     world.run_until(world.now + 2 * SEC);
     let usual = (answered(&world) - before) / 2;
-    assert!(
-        usual > 5,
-        "only {usual} operations in a second: too few for a comparison"
-    );
+    assert!(usual > 5, "only {usual} operations in a second: too few for a comparison");
     world.metadata_outage(5 * SEC);
     for _ in 0..5 {
         let before = answered(&world);
         world.run_until(world.now + SEC - MS);
         let now = answered(&world) - before;
-        assert!(
-            now > usual / 2,
-            "{now} operations in a second without the metadata store, {usual} with it"
-        );
+        assert!(now > usual / 2, "{now} operations in a second without the metadata store, {usual} with it");
     }
     assert_eq!(end_and_check(world), 0);
 }
@@ -196,10 +177,7 @@ fn voting_groups_fail_over_repeatedly_without_the_metadata_store() {
             await_failover(&mut world, old);
             let before = answered(&world);
             world.run_until(world.now + 4 * SEC);
-            assert!(
-                answered(&world) > before + 20,
-                "the new primary completed too few operations"
-            );
+            assert!(answered(&world) > before + 20, "the new primary completed too few operations");
         }
         assert_eq!(end_and_check(world), 0);
     }

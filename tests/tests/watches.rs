@@ -11,11 +11,7 @@ fn keeps_its_logs(seed: u64) -> bool {
 }
 
 fn seeds(mode: Mode, profile: Profile, count: u64) {
-    let choice = PlanOptions {
-        mode: Some(mode),
-        profile,
-        ..PlanOptions::default()
-    };
+    let choice = PlanOptions { mode: Some(mode), profile, ..PlanOptions::default() };
     let (mut steps, mut anew, mut skipped) = (0, 0, 0);
     let seeds: Vec<u64> = (1..=count).collect();
     let one = |seed| {

@@ -14,15 +14,7 @@ use crate::{etcd, process};
 pub(crate) fn run(flags: &[String]) -> Result<u8> {
     // Build both packages in one command, so that the dependencies compile only once. Separate builds could select
     // different features.
-    let mut build = cargo(&[
-        "build",
-        "--locked",
-        "--release",
-        "-p",
-        "fulcrum-bench",
-        "-p",
-        "fulcrum-services",
-    ]);
+    let mut build = cargo(&["build", "--locked", "--release", "-p", "fulcrum-bench", "-p", "fulcrum-services"]);
     for program in ["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"] {
         build.args(["--bin", program]);
     }

@@ -23,28 +23,20 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
     let (in_containers, in_pods) = (selects(flags, "docker"), selects(flags, "kind"));
     let programs = workspace::programs(release)?;
     let mut chaos = std::process::Command::new(programs.join("fulcrum-chaos"));
-    chaos
-        .current_dir(root())
-        .args(flags.iter().filter(|flag| *flag != RELEASE));
+    chaos.current_dir(root()).args(flags.iter().filter(|flag| *flag != RELEASE));
     match flags.iter().any(|flag| PRINT_ONLY.contains(&flag.as_str())) {
         true => {}
         false if in_pods => {}
         false if in_containers => compose::ensure_images()?,
         false => {
-            chaos
-                .arg("--programs")
-                .arg(&programs)
-                .arg("--etcd")
-                .arg(etcd::required(root())?);
+            chaos.arg("--programs").arg(&programs).arg("--etcd").arg(etcd::required(root())?);
         }
     }
     process::run(&mut chaos)
 }
 
 fn selects(flags: &[String], backend: &str) -> bool {
-    let pairs = flags
-        .windows(2)
-        .any(|pair| pair[0] == "--backend" && pair[1] == backend);
+    let pairs = flags.windows(2).any(|pair| pair[0] == "--backend" && pair[1] == backend);
     pairs || flags.iter().any(|flag| *flag == format!("--backend={backend}"))
 }
 

@@ -75,9 +75,7 @@ pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
         return Ok(MISSING);
     }
     let programs = match programs {
-        Some(built) => built
-            .canonicalize()
-            .with_context(|| format!("cannot open {}", built.display()))?,
+        Some(built) => built.canonicalize().with_context(|| format!("cannot open {}", built.display()))?,
         None => workspace::programs(false)?,
     };
     let pictures = folder.join("pictures");

@@ -23,9 +23,7 @@ pub(crate) fn rebuild(table: &Path, output: Option<&Path>) -> Result<u8> {
     let path = output.map_or_else(|| root().join(DATA_SET), Path::to_owned);
     let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     // The gzip header contains no file name and no timestamp, so that the output depends only on the input.
-    let mut gzip = GzBuilder::new()
-        .mtime(0)
-        .write(BufWriter::new(file), Compression::best());
+    let mut gzip = GzBuilder::new().mtime(0).write(BufWriter::new(file), Compression::best());
     let mut records = 0_u64;
     for (number, line) in text.lines().enumerate() {
         let at = || format!("{}:{}", table.display(), number + 1);
@@ -38,9 +36,7 @@ pub(crate) fn rebuild(table: &Path, output: Option<&Path>) -> Result<u8> {
     }
     let written = gzip.finish().and_then(|mut buffer| buffer.flush());
     written.with_context(|| format!("cannot write {}", path.display()))?;
-    let bytes = std::fs::metadata(&path)
-        .with_context(|| format!("cannot inspect {}", path.display()))?
-        .len();
+    let bytes = std::fs::metadata(&path).with_context(|| format!("cannot inspect {}", path.display()))?.len();
     println!("{}: {records} records, {bytes} bytes", path.display());
     Ok(0)
 }
@@ -79,30 +75,20 @@ fn is_zero(class: &u8) -> bool {
 /// range.
 fn record(line: &str) -> Result<Option<(String, String)>> {
     let fields: Vec<&str> = line.split(';').collect();
-    ensure!(
-        fields.len() == 15,
-        "expected 15 fields separated by semicolons, found {}",
-        fields.len()
-    );
+    ensure!(fields.len() == 15, "expected 15 fields separated by semicolons, found {}", fields.len());
     let (code, name, category) = (fields[0], fields[1], fields[2]);
     if name.ends_with(", First>") || name.ends_with(", Last>") {
         return Ok(None);
     }
     let point = u32::from_str_radix(code, 16).with_context(|| format!("invalid code point `{code}`"))?;
     // Control characters cannot be displayed.
-    let char = if category.starts_with('C') {
-        None
-    } else {
-        char::from_u32(point)
-    };
+    let char = if category.starts_with('C') { None } else { char::from_u32(point) };
     let mapping = |field: &str| (!field.is_empty()).then(|| format!("U+{field}"));
     let character = Character {
         char,
         name,
         category,
-        combining: fields[3]
-            .parse()
-            .with_context(|| format!("invalid combining class `{}`", fields[3]))?,
+        combining: fields[3].parse().with_context(|| format!("invalid combining class `{}`", fields[3]))?,
         bidi: fields[4],
         decomposition: fields[5],
         numeric: fields[8],
@@ -116,10 +102,7 @@ fn record(line: &str) -> Result<Option<(String, String)>> {
 }
 
 fn escape(text: &str) -> String {
-    text.replace('\\', "\\\\")
-        .replace('\t', "\\t")
-        .replace('\n', "\\n")
-        .replace('\r', "\\r")
+    text.replace('\\', "\\\\").replace('\t', "\\t").replace('\n', "\\n").replace('\r', "\\r")
 }
 
 #[cfg(test)]
@@ -131,9 +114,7 @@ mod tests {
 
     #[test]
     fn a_line_becomes_a_record() {
-        let (key, value) = record("0041;LATIN CAPITAL LETTER A;Lu;0;L;;;;;N;;;;0061;")
-            .unwrap()
-            .unwrap();
+        let (key, value) = record("0041;LATIN CAPITAL LETTER A;Lu;0;L;;;;;N;;;;0061;").unwrap().unwrap();
         assert_eq!(key, "char/U+0041");
         assert_eq!(
             value,
@@ -143,11 +124,7 @@ mod tests {
 
     #[test]
     fn skips_the_ends_of_ranges() {
-        assert!(
-            record("4E00;<CJK Ideograph, First>;Lo;0;L;;;;;N;;;;;")
-                .unwrap()
-                .is_none()
-        );
+        assert!(record("4E00;<CJK Ideograph, First>;Lo;0;L;;;;;N;;;;;").unwrap().is_none());
     }
 
     #[test]
@@ -166,9 +143,7 @@ mod tests {
         let packed = std::fs::read(root().join(DATA_SET)).unwrap();
         assert!(packed.len() <= 1_000_000, "{} bytes", packed.len());
         let mut text = String::new();
-        flate2::read::GzDecoder::new(packed.as_slice())
-            .read_to_string(&mut text)
-            .unwrap();
+        flate2::read::GzDecoder::new(packed.as_slice()).read_to_string(&mut text).unwrap();
         let mut keys = BTreeSet::new();
         for line in text.lines() {
             let (key, value) = line.split_once('\t').unwrap();

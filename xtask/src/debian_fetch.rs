@@ -27,10 +27,7 @@ pub(crate) struct Tools {
 
 impl Default for Tools {
     fn default() -> Self {
-        Self {
-            apt_get: "apt-get".into(),
-            dpkg_deb: "dpkg-deb".into(),
-        }
+        Self { apt_get: "apt-get".into(), dpkg_deb: "dpkg-deb".into() }
     }
 }
 
@@ -77,10 +74,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    const ETCD: Package = Package {
-        name: "etcd-server",
-        program: "usr/bin/etcd",
-    };
+    const ETCD: Package = Package { name: "etcd-server", program: "usr/bin/etcd" };
 
     /// Writes a shell script that acts as a fake of the program `name`.
     fn script(folder: &Path, name: &str, lines: &str) -> PathBuf {
@@ -93,11 +87,7 @@ mod tests {
     fn tools(folder: &Path, apt_get: &str) -> Tools {
         Tools {
             apt_get: script(folder, "apt-get", apt_get),
-            dpkg_deb: script(
-                folder,
-                "dpkg-deb",
-                "mkdir -p \"$3/usr/bin\"; cp \"$2\" \"$3/usr/bin/etcd\"",
-            ),
+            dpkg_deb: script(folder, "dpkg-deb", "mkdir -p \"$3/usr/bin\"; cp \"$2\" \"$3/usr/bin/etcd\""),
         }
     }
 
@@ -116,10 +106,7 @@ mod tests {
         let (bin, folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let error = fetch(folder.path(), ETCD, &tools(bin.path(), "exit 100")).unwrap_err();
         assert!(format!("{error:#}").contains("exit code 100"), "{error:#}");
-        let other = Package {
-            program: "usr/bin/else",
-            ..ETCD
-        };
+        let other = Package { program: "usr/bin/else", ..ETCD };
         let error = fetch(folder.path(), other, &tools(bin.path(), DOWNLOADS)).unwrap_err();
         assert!(format!("{error:#}").contains("usr/bin/else"), "{error:#}");
     }

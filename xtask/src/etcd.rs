@@ -16,10 +16,7 @@ pub(crate) const VARIABLE: &str = "FULCRUM_ETCD";
 /// The value of `FULCRUM_ETCD` that skips the tests that need etcd.
 pub(crate) const WITHOUT: &str = "none";
 
-const PACKAGE: Package = Package {
-    name: "etcd-server",
-    program: "usr/bin/etcd",
-};
+const PACKAGE: Package = Package { name: "etcd-server", program: "usr/bin/etcd" };
 
 /// Whether tests can use etcd.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,10 +46,7 @@ pub(crate) fn ensure(root: &Path) -> Result<Etcd> {
         PACKAGE.name,
         folder.display()
     );
-    judge(
-        debian_fetch::fetch(&folder, PACKAGE, &Tools::default()),
-        std::env::var_os("CI").is_some(),
-    )
+    judge(debian_fetch::fetch(&folder, PACKAGE, &Tools::default()), std::env::var_os("CI").is_some())
 }
 
 /// Finds etcd, searching the same places as the tests do.

@@ -16,10 +16,7 @@ pub(crate) fn fences(text: &str) -> Vec<Fence<'_>> {
         if let Some(language) = line.strip_prefix("```") {
             found.push(Fence {
                 language: language.trim(),
-                lines: lines
-                    .by_ref()
-                    .take_while(|(_, line)| !line.starts_with("```"))
-                    .collect(),
+                lines: lines.by_ref().take_while(|(_, line)| !line.starts_with("```")).collect(),
             });
         }
     }
@@ -33,15 +30,9 @@ mod tests {
     #[test]
     fn returns_language_and_line_numbers_of_each_block() {
         let text = "# T\n```sh\nls\n```\ntext `python`\n``` python\na = 1\n\n```\n```console\n$ ls\n";
-        let fence = |language, lines: &[(usize, &'static str)]| Fence {
-            language,
-            lines: lines.to_vec(),
-        };
-        let wanted = [
-            fence("sh", &[(3, "ls")]),
-            fence("python", &[(7, "a = 1"), (8, "")]),
-            fence("console", &[(11, "$ ls")]),
-        ];
+        let fence = |language, lines: &[(usize, &'static str)]| Fence { language, lines: lines.to_vec() };
+        let wanted =
+            [fence("sh", &[(3, "ls")]), fence("python", &[(7, "a = 1"), (8, "")]), fence("console", &[(11, "$ ls")])];
         assert_eq!(fences(text), wanted);
     }
 }

@@ -19,10 +19,7 @@ impl Response {
 
     fn parse(text: &str) -> Self {
         let (head, body) = text.split_once("\r\n\r\n").unwrap_or((text, ""));
-        Self {
-            status: head.split(' ').nth(1).unwrap_or_default().to_owned(),
-            body: body.to_owned(),
-        }
+        Self { status: head.split(' ').nth(1).unwrap_or_default().to_owned(), body: body.to_owned() }
     }
 }
 
@@ -43,10 +40,8 @@ pub(crate) fn get(address: &str, path: &str, within: Duration, max_bytes: u64) -
 
 /// Appends an encoded query to a path.
 pub(crate) fn with_query(path: &str, query: &[(&str, &str)]) -> String {
-    let pairs: Vec<String> = query
-        .iter()
-        .map(|(name, value)| format!("{}={}", encoded(name), encoded(value)))
-        .collect();
+    let pairs: Vec<String> =
+        query.iter().map(|(name, value)| format!("{}={}", encoded(name), encoded(value))).collect();
     format!("{path}?{}", pairs.join("&"))
 }
 

@@ -27,10 +27,7 @@ builds it, which needs root.";
 pub(crate) const PROGRAMS: [&str; 4] = ["fulcrum", "fulcrum-shard-node", "fulcrum-router", "fulcrum-coordinator"];
 pub(crate) const RUNTIME: &str = "debian:bookworm-slim";
 const RELEASE: &str = "bookworm";
-const DEBOOTSTRAP: Package = Package {
-    name: "debootstrap",
-    program: "usr/sbin/debootstrap",
-};
+const DEBOOTSTRAP: Package = Package { name: "debootstrap", program: "usr/sbin/debootstrap" };
 
 #[derive(Args)]
 pub(crate) struct ImageArgs {
@@ -98,18 +95,13 @@ pub(crate) fn succeeds_silently(arguments: &[&str]) -> Result<bool> {
 }
 
 fn tags(repository: &str, version: &str, revision: &str) -> [String; 2] {
-    [
-        format!("{repository}:{version}"),
-        format!("{repository}:{version}-{revision}"),
-    ]
+    [format!("{repository}:{version}"), format!("{repository}:{version}-{revision}")]
 }
 
 /// The commit, with `-dirty` if the working tree has changes.
 fn revision() -> Result<String> {
     let mut describe = Command::new("git");
-    describe
-        .current_dir(root())
-        .args(["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]);
+    describe.current_dir(root()).args(["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]);
     let revision = process::output_of(&mut describe).context("cannot read the commit for the tag of the image")?;
     Ok(String::from_utf8_lossy(&revision).trim().to_owned())
 }
@@ -133,19 +125,8 @@ pub(crate) fn ensure_runtime(folder: &Path) -> Result<()> {
     println!("cannot pull {RUNTIME}; building a replacement with debootstrap, under the same name");
     let tree = bootstrap(folder)?;
     let archive = folder.join("runtime.tar");
-    succeeds(
-        Command::new("tar")
-            .arg("-C")
-            .arg(&tree)
-            .arg("-cf")
-            .arg(&archive)
-            .arg("."),
-    )?;
-    succeeds(
-        docker(&["import", "--change", "CMD [\"bash\"]"])
-            .arg(&archive)
-            .arg(RUNTIME),
-    )?;
+    succeeds(Command::new("tar").arg("-C").arg(&tree).arg("-cf").arg(&archive).arg("."))?;
+    succeeds(docker(&["import", "--change", "CMD [\"bash\"]"]).arg(&archive).arg(RUNTIME))?;
     std::fs::remove_file(&archive).with_context(|| format!("cannot remove {}", archive.display()))
 }
 
@@ -164,13 +145,9 @@ pub(crate) fn bootstrap(folder: &Path) -> Result<PathBuf> {
         .arg(&tree)
         .env("DEBOOTSTRAP_DIR", tools.join("usr/share/debootstrap"));
     succeeds(&mut debootstrap).context("debootstrap failed: it needs root and access to Debian's packages")?;
-    for unneeded in [
-        "var/cache/apt/archives",
-        "var/lib/apt/lists",
-        "usr/share/doc",
-        "usr/share/man",
-        "usr/share/locale",
-    ] {
+    for unneeded in
+        ["var/cache/apt/archives", "var/lib/apt/lists", "usr/share/doc", "usr/share/man", "usr/share/locale"]
+    {
         let path = tree.join(unneeded);
         if path.exists() {
             std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
@@ -186,13 +163,7 @@ mod tests {
     #[test]
     fn tags_name_version_and_commit() {
         let tags = tags("registry:5000/fulcrum", "0.1.0", "0123456789ab-dirty");
-        assert_eq!(
-            tags,
-            [
-                "registry:5000/fulcrum:0.1.0",
-                "registry:5000/fulcrum:0.1.0-0123456789ab-dirty"
-            ]
-        );
+        assert_eq!(tags, ["registry:5000/fulcrum:0.1.0", "registry:5000/fulcrum:0.1.0-0123456789ab-dirty"]);
     }
 
     #[test]

@@ -71,10 +71,7 @@ enum K8sCommand {
 pub(crate) fn run(args: &K8sArgs) -> Result<u8> {
     let missing = missing(&["docker", "kubectl", "python3", "openssl", "ip", "setsid"]);
     if !missing.is_empty() {
-        eprintln!(
-            "error: missing tools: {}. Install them, then run this command again",
-            missing.join(", ")
-        );
+        eprintln!("error: missing tools: {}. Install them, then run this command again", missing.join(", "));
         return Ok(CANNOT);
     }
     match &args.command {
@@ -101,16 +98,9 @@ fn folder() -> PathBuf {
 fn up(yes: bool) -> Result<u8> {
     let etcd = etcd::required(root())?;
     let built = cache().join("bin/kube-proxy").is_file();
-    let lacking = missing(if built {
-        &[]
-    } else {
-        &["apt-get", "dpkg", "make", "gcc"]
-    });
+    let lacking = missing(if built { &[] } else { &["apt-get", "dpkg", "make", "gcc"] });
     if !lacking.is_empty() {
-        eprintln!(
-            "error: building Kubernetes needs {}. Install them, then run this command again",
-            lacking.join(", ")
-        );
+        eprintln!("error: building Kubernetes needs {}. Install them, then run this command again", lacking.join(", "));
         return Ok(CANNOT);
     }
     if !built {
@@ -126,11 +116,7 @@ fn up(yes: bool) -> Result<u8> {
     }
     succeeds(Command::new(folder().join("build.sh")).arg(cache()))?;
     process::run(
-        Command::new(folder().join("cluster.sh"))
-            .arg("up")
-            .arg(cache())
-            .env("ETCD", etcd)
-            .env("IMAGE", image()),
+        Command::new(folder().join("cluster.sh")).arg("up").arg(cache()).env("ETCD", etcd).env("IMAGE", image()),
     )
 }
 
@@ -202,14 +188,7 @@ mod tests {
 
     #[test]
     fn all_scripts_exist() {
-        for name in [
-            "build.sh",
-            "cluster.sh",
-            "test.py",
-            "ground.py",
-            "plain.py",
-            "encrypted.py",
-        ] {
+        for name in ["build.sh", "cluster.sh", "test.py", "ground.py", "plain.py", "encrypted.py"] {
             assert!(folder().join(name).is_file(), "{name}");
         }
     }

@@ -23,10 +23,7 @@ struct SignalState {
     signal: Option<i32>,
 }
 
-static STATE: Mutex<SignalState> = Mutex::new(SignalState {
-    groups: Vec::new(),
-    signal: None,
-});
+static STATE: Mutex<SignalState> = Mutex::new(SignalState { groups: Vec::new(), signal: None });
 
 fn state() -> MutexGuard<'static, SignalState> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -163,11 +160,7 @@ impl Background {
 
     /// The exit code, or `None` while the child runs.
     pub(crate) fn ended(&mut self) -> Result<Option<u8>> {
-        Ok(self
-            .child
-            .try_wait()
-            .context("cannot check whether a child process has exited")?
-            .map(exit_code))
+        Ok(self.child.try_wait().context("cannot check whether a child process has exited")?.map(exit_code))
     }
 
     /// Waits until the child ends, and returns its exit code.
@@ -200,9 +193,7 @@ fn exit_code(status: ExitStatus) -> u8 {
 pub(crate) fn shown(command: &Command) -> String {
     let program = command.get_program().to_string_lossy();
     let program = program.rsplit('/').next().unwrap_or_default().to_owned();
-    let arguments = command
-        .get_args()
-        .map(|argument| argument.to_string_lossy().into_owned());
+    let arguments = command.get_args().map(|argument| argument.to_string_lossy().into_owned());
     std::iter::once(program).chain(arguments).collect::<Vec<_>>().join(" ")
 }
 
@@ -212,10 +203,7 @@ mod tests {
 
     #[test]
     fn formats_a_command_without_its_folder() {
-        assert_eq!(
-            shown(Command::new("/opt/bin/cargo").args(["fmt", "--all"])),
-            "cargo fmt --all"
-        );
+        assert_eq!(shown(Command::new("/opt/bin/cargo").args(["fmt", "--all"])), "cargo fmt --all");
     }
 
     #[test]

@@ -22,10 +22,7 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn new(command: &'static str) -> Report {
-        Report {
-            command,
-            steps: Vec::new(),
-        }
+        Report { command, steps: Vec::new() }
     }
 
     /// Runs one step and records its exit code. An error counts as exit code 1.
@@ -42,22 +39,14 @@ impl Report {
         });
         let took = started.elapsed();
         println!("=== {}: {name}: {} in {}", self.command, verdict(code), seconds(took));
-        self.steps.push(Step {
-            name: name.to_owned(),
-            took,
-            code,
-        });
+        self.steps.push(Step { name: name.to_owned(), took, code });
         Ok(())
     }
 
     /// Prints the table and returns the exit code of the first failed step, or 0.
     pub(crate) fn finish(self) -> u8 {
         println!("\n{}", self.table());
-        self.steps
-            .iter()
-            .map(|step| step.code)
-            .find(|code| *code != 0)
-            .unwrap_or(0)
+        self.steps.iter().map(|step| step.code).find(|code| *code != 0).unwrap_or(0)
     }
 
     fn table(&self) -> String {
@@ -66,12 +55,7 @@ impl Report {
         let total = self.steps.iter().map(|step| step.took).sum();
         let mut text = String::new();
         for step in &self.steps {
-            text += &format!(
-                "  {:width$}  {:6}  {:>8}\n",
-                step.name,
-                verdict(step.code),
-                seconds(step.took)
-            );
+            text += &format!("  {:width$}  {:6}  {:>8}\n", step.name, verdict(step.code), seconds(step.took));
         }
         text += &format!(
             "{}: {} of {} steps passed in {}",
@@ -92,10 +76,7 @@ fn seconds(duration: Duration) -> String {
     format!("{:.1} s", duration.as_secs_f64())
 }
 
-#[allow(
-    clippy::disallowed_methods,
-    reason = "measures the duration of a step, which is only printed"
-)]
+#[allow(clippy::disallowed_methods, reason = "measures the duration of a step, which is only printed")]
 fn now() -> Instant {
     Instant::now()
 }
@@ -110,11 +91,7 @@ mod tests {
         report.step("format", || Ok(0)).unwrap();
         report.step("clippy", || Ok(101)).unwrap();
         report.step("tidy", || anyhow::bail!("planted")).unwrap();
-        assert!(
-            report.table().contains("verify: 1 of 3 steps passed"),
-            "{}",
-            report.table()
-        );
+        assert!(report.table().contains("verify: 1 of 3 steps passed"), "{}", report.table());
         assert_eq!(report.finish(), 101);
     }
 }

@@ -21,34 +21,15 @@ pub(crate) struct Binary {
     features: &'static [&'static str],
 }
 
-const SIM: Binary = Binary {
-    package: "fulcrum-tests",
-    name: "sim",
-    profile: None,
-    features: &[],
-};
-pub(crate) const CONFORMANCE: Binary = Binary {
-    package: "fulcrum-tests",
-    name: "conformance",
-    profile: None,
-    features: &[],
-};
-pub(crate) const MUTANTS: Binary = Binary {
-    package: "fulcrum-tests",
-    name: "mutants",
-    profile: None,
-    features: &["planted-bugs"],
-};
+const SIM: Binary = Binary { package: "fulcrum-tests", name: "sim", profile: None, features: &[] };
+pub(crate) const CONFORMANCE: Binary =
+    Binary { package: "fulcrum-tests", name: "conformance", profile: None, features: &[] };
+pub(crate) const MUTANTS: Binary =
+    Binary { package: "fulcrum-tests", name: "mutants", profile: None, features: &["planted-bugs"] };
 
 /// Cargo arguments for the single build that all steps of `cargo xtask test` share. The build contains the planted
 /// bugs, which are inactive until a test selects one.
-const ALL_TESTS: [&str; 5] = [
-    "test",
-    "--workspace",
-    "--locked",
-    "--features",
-    "fulcrum-tests/planted-bugs",
-];
+const ALL_TESTS: [&str; 5] = ["test", "--workspace", "--locked", "--features", "fulcrum-tests/planted-bugs"];
 
 /// `cargo xtask test`
 pub(crate) fn test(seeds: u64) -> Result<u8> {
@@ -78,9 +59,7 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     thread::scope(|scope| {
         let simulations = &simulations;
         scope.spawn(move || {
-            let mut results = simulations
-                .iter()
-                .map(|(binary, flags)| run_in_idle_time(binary, flags));
+            let mut results = simulations.iter().map(|(binary, flags)| run_in_idle_time(binary, flags));
             results.try_for_each(|result| finished.send(result)).is_ok()
         });
         report.step("unit and end-to-end tests", || {
@@ -102,10 +81,7 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     if let Some(reason) = left_out {
         println!("NOT RUN: the tests that need etcd ({reason}). The totals below count them as passed");
     }
-    println!(
-        "{} passed, {} failed, {} ignored",
-        totals.passed, totals.failed, totals.ignored
-    );
+    println!("{} passed, {} failed, {} ignored", totals.passed, totals.failed, totals.ignored);
     Ok(code)
 }
 
@@ -128,9 +104,7 @@ fn run_in_idle_time(binary: &Binary, flags: &str) -> Result<(u8, String)> {
     let mut program = Command::new("nice");
     // Run the binary directly. `cargo run` would recompile it and its dependencies with different features.
     program.args(["-n", "19"]).arg(target().join("debug").join(binary.name));
-    program
-        .stdout(log.as_file().try_clone()?)
-        .stderr(log.as_file().try_clone()?);
+    program.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
     let code = process::run(program.args(flags.split(' ')))?;
     Ok((code, String::from_utf8_lossy(&std::fs::read(log.path())?).into_owned()))
 }
@@ -149,25 +123,11 @@ pub(crate) fn verify() -> Result<u8> {
     let mut report = Report::new("verify");
     report.step("format", || process::run(&mut cargo(&["fmt", "--all", "--check"])))?;
     report.step("clippy", || {
-        let flags = [
-            "clippy",
-            "--workspace",
-            "--all-targets",
-            "--locked",
-            "--",
-            "-D",
-            "warnings",
-        ];
+        let flags = ["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"];
         process::run(&mut cargo(&flags))
     })?;
     report.step("rustdoc", || {
-        let flags = [
-            "doc",
-            "--workspace",
-            "--no-deps",
-            "--document-private-items",
-            "--locked",
-        ];
+        let flags = ["doc", "--workspace", "--no-deps", "--document-private-items", "--locked"];
         process::run(cargo(&flags).env("RUSTDOCFLAGS", "-D warnings"))
     })?;
     report.step("dependency policy", || {
@@ -213,9 +173,7 @@ pub(crate) fn run_binary(binary: &Binary, flags: &[String]) -> Result<u8> {
     for feature in binary.features {
         command.args(["--features", feature]);
     }
-    command
-        .args(["--package", binary.package, "--bin", binary.name, "--"])
-        .args(flags);
+    command.args(["--package", binary.package, "--bin", binary.name, "--"]).args(flags);
     process::run(&mut command)
 }
 
@@ -285,13 +243,6 @@ mod tests {
         totals.add("running 3 tests");
         totals.add("test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s");
         totals.add("test result: FAILED. 4 passed; 2 failed; 0 ignored; 0 measured; 7 filtered out; finished in 1.20s");
-        assert_eq!(
-            totals,
-            Totals {
-                passed: 7,
-                failed: 2,
-                ignored: 1
-            }
-        );
+        assert_eq!(totals, Totals { passed: 7, failed: 2, ignored: 1 });
     }
 }

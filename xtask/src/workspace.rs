@@ -127,9 +127,7 @@ impl Metadata {
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &Package> {
-        self.packages
-            .iter()
-            .filter(|package| self.workspace_members.contains(&package.id))
+        self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
     }
 
     /// Ids of the direct dependencies of a package, without dev-dependencies and build dependencies.
@@ -151,10 +149,7 @@ mod tests {
     fn cargo_does_not_inherit_the_variables_of_this_package() {
         let inherited = || std::env::vars_os().filter(|(name, _)| describes_package(&name.to_string_lossy()));
         let command = cargo(&["build"]);
-        let removed: Vec<_> = command
-            .get_envs()
-            .filter_map(|(name, value)| value.is_none().then_some(name))
-            .collect();
+        let removed: Vec<_> = command.get_envs().filter_map(|(name, value)| value.is_none().then_some(name)).collect();
         assert!(inherited().any(|(name, _)| name == "CARGO_MANIFEST_DIR"));
         assert!(inherited().all(|(name, _)| removed.contains(&name.as_os_str())));
     }

@@ -24,11 +24,7 @@ impl World {
         // Derive the base port from the process id. This avoids the default port, and makes a conflict with concurrent
         // tests unlikely.
         let base_port = 20_000 + u16::try_from(std::process::id() % 190).unwrap() * 200;
-        Self {
-            folder: tempfile::tempdir().unwrap(),
-            programs,
-            base_port,
-        }
+        Self { folder: tempfile::tempdir().unwrap(), programs, base_port }
     }
 
     fn cluster(&self, arguments: &[&str]) -> Output {
@@ -56,9 +52,7 @@ impl World {
         let ledger = std::fs::read(self.folder.path().join("processes.json")).unwrap();
         let ledger: Value = serde_json::from_slice(&ledger).unwrap();
         let mut started = ledger["started"].as_array().unwrap().iter();
-        started.find(|one| one["name"] == name).unwrap()["pid"]
-            .as_u64()
-            .unwrap()
+        started.find(|one| one["name"] == name).unwrap()["pid"].as_u64().unwrap()
     }
 }
 
@@ -71,8 +65,7 @@ impl Drop for World {
 
 fn is_alive(pid: u64) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ")
-        .is_some_and(|(_, fields)| !fields.starts_with('Z'))
+    stat.rsplit_once(") ").is_some_and(|(_, fields)| !fields.starts_with('Z'))
 }
 
 fn kill_at_once(pid: u64) {
@@ -84,9 +77,7 @@ fn kill_at_once(pid: u64) {
 }
 
 fn said(output: &Output) -> String {
-    [&output.stdout[..], &output.stderr[..]]
-        .map(String::from_utf8_lossy)
-        .concat()
+    [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
 #[test]
@@ -95,11 +86,7 @@ fn a_cluster_survives_the_restart_of_a_node_and_keeps_its_data() {
         return;
     }
     let world = World::new();
-    assert_eq!(
-        world.cluster(&["status"]).status.code(),
-        Some(1),
-        "no cluster is running"
-    );
+    assert_eq!(world.cluster(&["status"]).status.code(), Some(1), "no cluster is running");
     let up = world.up(&["--nodes", "3", "--routers", "2"]);
     assert!(up.status.success(), "{}", said(&up));
     assert!(said(&up).contains("keyspace create"), "{}", said(&up));
@@ -112,16 +99,7 @@ fn a_cluster_survives_the_restart_of_a_node_and_keeps_its_data() {
     world.fulcrum(&["keyspace", "create", "orders", "--groups", "2"]);
     world.fulcrum(&["put", "orders", "a", "1"]);
     assert!(world.fulcrum(&["get", "orders", "a"]).contains('1'));
-    world.fulcrum(&[
-        "txn",
-        "run",
-        "-e",
-        "if orders a = 1",
-        "-e",
-        "put orders a 2",
-        "-e",
-        "put orders b 2",
-    ]);
+    world.fulcrum(&["txn", "run", "-e", "if orders a = 1", "-e", "put orders a 2", "-e", "put orders b 2"]);
     assert!(world.fulcrum(&["get", "orders", "b"]).contains('2'));
 
     let (victim, survivor) = (world.pid("node-1"), world.pid("node-2"));
@@ -139,25 +117,13 @@ fn a_cluster_survives_the_restart_of_a_node_and_keeps_its_data() {
     assert_eq!(world.pid("node-2"), survivor);
     assert!(world.fulcrum(&["get", "orders", "a"]).contains('3'));
 
-    let all: Vec<u64> = [
-        "etcd",
-        "node-1",
-        "node-2",
-        "node-3",
-        "router-1",
-        "router-2",
-        "coordinator",
-    ]
-    .map(|name| world.pid(name))
-    .to_vec();
+    let all: Vec<u64> = ["etcd", "node-1", "node-2", "node-3", "router-1", "router-2", "coordinator"]
+        .map(|name| world.pid(name))
+        .to_vec();
     let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
     let down = world.cluster(&["down"]);
     assert!(down.status.success(), "{}", said(&down));
-    assert!(
-        !said(&down).contains("killed"),
-        "a process did not stop by itself: {}",
-        said(&down)
-    );
+    assert!(!said(&down).contains("killed"), "a process did not stop by itself: {}", said(&down));
     assert!(all.iter().all(|pid| !is_alive(*pid)));
     assert!(stranger.try_wait().unwrap().is_none(), "a foreign process was killed");
     stranger.kill().unwrap();

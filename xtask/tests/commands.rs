@@ -36,11 +36,7 @@ impl Xtask {
             .env("CARGO_TARGET_DIR", folder.path())
             .env("FULCRUM_ETCD", "none")
             .env("FAKE_CARGO_CALLS", &calls);
-        Xtask {
-            command,
-            calls,
-            _folder: folder,
-        }
+        Xtask { command, calls, _folder: folder }
     }
 
     fn env(mut self, name: &str, value: &str) -> Xtask {
@@ -53,11 +49,7 @@ impl Xtask {
     }
 
     fn calls(&self) -> Vec<String> {
-        std::fs::read_to_string(&self.calls)
-            .unwrap()
-            .lines()
-            .map(str::to_owned)
-            .collect()
+        std::fs::read_to_string(&self.calls).unwrap().lines().map(str::to_owned).collect()
     }
 }
 
@@ -69,10 +61,7 @@ fn signal(child: &Child, signal: Signal) {
 fn flags_and_exit_codes_pass_through() {
     let mut xtask = Xtask::new(&["sim", "--seeds", "5", "--start", "7"]).env("FAKE_CARGO_EXIT", "7");
     assert_eq!(xtask.output().status.code(), Some(7));
-    assert_eq!(
-        xtask.calls(),
-        ["run --quiet --locked --package fulcrum-tests --bin sim -- --seeds 5 --start 7"]
-    );
+    assert_eq!(xtask.calls(), ["run --quiet --locked --package fulcrum-tests --bin sim -- --seeds 5 --start 7"]);
 }
 
 #[test]
@@ -87,9 +76,7 @@ fn benchmarks_run_after_one_release_build_with_the_services() {
 #[test]
 fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     let result = "test result: FAILED. 3 passed; 1 failed; 2 ignored; 0 measured; 0 filtered out; finished in 0.00s";
-    let mut xtask = Xtask::new(&["test"])
-        .env("FAKE_CARGO_EXIT", "101")
-        .env("FAKE_CARGO_OUTPUT", result);
+    let mut xtask = Xtask::new(&["test"]).env("FAKE_CARGO_EXIT", "101").env("FAKE_CARGO_OUTPUT", result);
     let output = xtask.output();
     assert_eq!(output.status.code(), Some(101));
     // The simulations run beside the other tests, so the order between the two varies.
@@ -127,11 +114,7 @@ fn a_signal_stops_the_grandchildren_too() {
         // pipe open while it runs.
         let (sender, receiver) = mpsc::channel();
         thread::spawn(move || sender.send(output.read_to_end(&mut Vec::new()).is_ok()));
-        assert_eq!(
-            receiver.recv_timeout(Duration::from_secs(20)),
-            Ok(true),
-            "a grandchild outlived {sent:?}"
-        );
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(20)), Ok(true), "a grandchild outlived {sent:?}");
         assert_eq!(child.wait().unwrap().code(), Some(code));
     }
 }
@@ -140,18 +123,7 @@ fn a_signal_stops_the_grandchildren_too() {
 fn help_names_every_command() {
     let help = Xtask::new(&["--help"]).output().stdout;
     let help = String::from_utf8(help).unwrap();
-    for command in [
-        "test",
-        "verify",
-        "tidy",
-        "fix",
-        "sim",
-        "conformance",
-        "mutants",
-        "bench",
-        "cluster",
-        "dataset",
-    ] {
+    for command in ["test", "verify", "tidy", "fix", "sim", "conformance", "mutants", "bench", "cluster", "dataset"] {
         assert!(help.contains(&format!("\n  {command} ")), "{command} in {help}");
     }
 }
@@ -159,13 +131,8 @@ fn help_names_every_command() {
 #[test]
 fn without_python_the_check_of_the_chart_returns_exit_code_3() {
     let folder = tempfile::tempdir().unwrap();
-    let output = Xtask::new(&["deploy", "check"])
-        .env("PATH", &folder.path().to_string_lossy())
-        .output();
+    let output = Xtask::new(&["deploy", "check"]).env("PATH", &folder.path().to_string_lossy()).output();
     assert_eq!(output.status.code(), Some(3));
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(
-        said.contains("python3 is not on the path") && said.contains("install python3"),
-        "{said}"
-    );
+    assert!(said.contains("python3 is not on the path") && said.contains("install python3"), "{said}");
 }

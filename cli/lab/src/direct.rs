@@ -25,9 +25,7 @@ impl Lab {
         session: Option<&Session>,
         timeout: Duration,
     ) -> Result<GetResult, Error> {
-        let got = self
-            .get_at(node, get_request(keyspace, key, level, session), timeout)
-            .await?;
+        let got = self.get_at(node, get_request(keyspace, key, level, session), timeout).await?;
         Ok(GetResult {
             key: key.to_owned().into(),
             written_at_ms: got.value.as_ref().map_or(0, |value| value.written_at_ms),
@@ -46,9 +44,7 @@ impl Lab {
         level: Level,
         timeout: Duration,
     ) -> Result<SiblingsResult, Error> {
-        let got = self
-            .get_at(node, get_request(keyspace, key, level, None), timeout)
-            .await?;
+        let got = self.get_at(node, get_request(keyspace, key, level, None), timeout).await?;
         let found = siblings_from_wire(got.value, got.siblings, got.context);
         Ok(SiblingsResult {
             key: key.to_owned().into(),
@@ -85,9 +81,7 @@ impl Lab {
     }
 
     async fn node_client(&self, node: NodeId) -> Result<KvClient<Channel>, Error> {
-        let down = || Error::Unreachable {
-            reason: format!("{node} is down"),
-        };
+        let down = || Error::Unreachable { reason: format!("{node} is down") };
         let address = self.cluster().await.ok().and_then(|cluster| cluster.node_address(node));
         let address = address.ok_or_else(down)?;
         KvClient::connect(format!("http://{address}")).await.map_err(|_| down())

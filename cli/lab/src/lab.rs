@@ -56,11 +56,7 @@ pub struct LabOptions {
 
 impl Default for LabOptions {
     fn default() -> Self {
-        Self {
-            nodes: 5,
-            groups: 3,
-            listen: SocketAddr::from(([127, 0, 0, 1], 0)),
-        }
+        Self { nodes: 5, groups: 3, listen: SocketAddr::from(([127, 0, 0, 1], 0)) }
     }
 }
 
@@ -93,10 +89,7 @@ impl Lab {
         let setup = Config::new(cluster.router_address().to_string()).deadline(SETTLE_WITHIN);
         let admin = Client::connect(setup).await?.admin();
         // A primary that moves for load balancing would look like an effect of a fault.
-        let no_rebalancing = PlacementChange {
-            rebalance_interval: Some(Duration::ZERO),
-            ..PlacementChange::default()
-        };
+        let no_rebalancing = PlacementChange { rebalance_interval: Some(Duration::ZERO), ..PlacementChange::default() };
         admin.placement(no_rebalancing).await?;
         for (name, mode) in KEYSPACES {
             admin.create_keyspace(name, spec(mode, options.groups)).await?;
@@ -250,11 +243,8 @@ pub(crate) async fn connect(router: SocketAddr) -> Result<Client, LabError> {
 /// Users of the lab cause one fault after the other. The options therefore shorten the two waits that protect a
 /// production cluster from flapping. All other timeouts keep their defaults.
 fn cluster_options(options: LabOptions) -> LocalClusterOptions {
-    let mut cluster = LocalClusterOptions {
-        nodes: options.nodes,
-        listen: options.listen,
-        ..LocalClusterOptions::default()
-    };
+    let mut cluster =
+        LocalClusterOptions { nodes: options.nodes, listen: options.listen, ..LocalClusterOptions::default() };
     cluster.times.failover_pause = Duration::from_secs(1);
     cluster.times.failover_pause_max = cluster.times.failover_pause;
     cluster.slow_replicas.return_after = Duration::from_secs(2);

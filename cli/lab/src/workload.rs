@@ -32,12 +32,8 @@ const READ_BACK_BOUND: Duration = Duration::from_millis(100);
 const REPLICAS: u32 = 3;
 
 /// The read levels, used in turn. `async` keyspaces do not support the first.
-const LEVELS: [Level; 4] = [
-    Level::Linearizable,
-    Level::Bounded(Duration::from_millis(500)),
-    Level::Session,
-    Level::Eventual,
-];
+const LEVELS: [Level; 4] =
+    [Level::Linearizable, Level::Bounded(Duration::from_millis(500)), Level::Session, Level::Eventual];
 /// The same for `leaderless`. Its replicas prove a staleness bound by repair, which takes seconds.
 const LEADERLESS_LEVELS: [Level; 3] = [Level::Bounded(Duration::from_secs(10)), Level::Session, Level::Eventual];
 
@@ -89,12 +85,7 @@ impl Workload {
         let (clients, changes) = watch::channel(0);
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
         let task = tokio::spawn(generate(targets, changes, in_flight.clone()));
-        Self {
-            clients,
-            in_flight,
-            samples,
-            _task: AbortOnDropHandle::new(task),
-        }
+        Self { clients, in_flight, samples, _task: AbortOnDropHandle::new(task) }
     }
 }
 
@@ -151,14 +142,7 @@ impl Target {
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
         }
-        samples.push_back(Sample {
-            mode: self.mode,
-            level,
-            key,
-            began,
-            took: began.elapsed(),
-            receipt: response.ok(),
-        });
+        samples.push_back(Sample { mode: self.mode, level, key, began, took: began.elapsed(), receipt: response.ok() });
     }
 
     async fn write(&self, key: &str, number: usize) -> Result<Receipt, Error> {

@@ -97,14 +97,7 @@ impl LocalCluster {
             };
             let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock)));
             let node = ShardNode::start_in(network.clone(), config.clone(), faults.clone(), faults.clone()).await?;
-            nodes.insert(
-                NodeId(number),
-                NodeSlot {
-                    config,
-                    faults,
-                    running: Some(node),
-                },
-            );
+            nodes.insert(NodeId(number), NodeSlot { config, faults, running: Some(node) });
         }
         let router = RouterConfig {
             listen: options.listen,
@@ -295,14 +288,7 @@ impl LocalCluster {
         };
         let faults = Arc::new(NodeFaults::new(self.metadata.clone(), Arc::clone(&self.clock)));
         let running = None;
-        self.nodes.insert(
-            node,
-            NodeSlot {
-                config,
-                faults,
-                running,
-            },
-        );
+        self.nodes.insert(node, NodeSlot { config, faults, running });
         self.restart_node(node).await.map(|()| node)
     }
 
@@ -328,11 +314,7 @@ impl LocalCluster {
         let ends = self.nodes.iter().filter_map(|(node, slot)| {
             let running = slot.running.as_ref()?;
             Some(Box::pin(async move {
-                let why = running
-                    .ended()
-                    .await
-                    .err()
-                    .unwrap_or_else(|| "the node was stopped".to_owned());
+                let why = running.ended().await.err().unwrap_or_else(|| "the node was stopped".to_owned());
                 (*node, why)
             }))
         });
@@ -352,12 +334,7 @@ impl LocalCluster {
 
     /// Shuts the cluster down: first the routers, then all nodes at once. Returns the nodes that did not end cleanly.
     pub async fn stop(self) -> Vec<(NodeId, String)> {
-        let Self {
-            nodes,
-            router,
-            more_routers,
-            ..
-        } = self;
+        let Self { nodes, router, more_routers, .. } = self;
         let routers = std::iter::once(router).chain(more_routers.into_values());
         let stops = routers.map(|router| tokio::task::spawn_blocking(move || router.shutdown()));
         // A router's thread has ended or panicked. In both cases, the router no longer runs.

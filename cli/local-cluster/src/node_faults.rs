@@ -24,12 +24,7 @@ pub struct NodeFaults {
 
 impl NodeFaults {
     pub(crate) fn new(metadata: EmbeddedMetadata, clock: Arc<dyn Clock>) -> Self {
-        Self {
-            metadata,
-            partitioned: Arc::default(),
-            clock,
-            ahead_ms: AtomicI64::new(0),
-        }
+        Self { metadata, partitioned: Arc::default(), clock, ahead_ms: AtomicI64::new(0) }
     }
 
     /// Sets the node's wall clock ahead, or behind if `ahead_ms` is negative. The monotonic clock does not change.
@@ -54,10 +49,7 @@ impl NodeFaults {
 impl Clock for NodeFaults {
     fn now(&self) -> Now {
         let now = self.clock.now();
-        Now {
-            wall_ms: now.wall_ms.saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed)),
-            ..now
-        }
+        Now { wall_ms: now.wall_ms.saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed)), ..now }
     }
 }
 

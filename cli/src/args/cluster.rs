@@ -8,11 +8,9 @@ use std::time::Duration;
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
     /// Create a keyspace
-    #[command(
-        after_help = "Examples:\n  fulcrum keyspace create orders --groups 16 --replication-factor 3\n  \
+    #[command(after_help = "Examples:\n  fulcrum keyspace create orders --groups 16 --replication-factor 3\n  \
                             fulcrum keyspace create accounts --mode raft --replication-factor 5\n  \
-                            fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1"
-    )]
+                            fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1")]
     Create(KeyspaceCreateArgs),
     /// Change the mode, replication factor, default level, min_in_sync or wait_after_restart of a keyspace while it
     /// serves requests

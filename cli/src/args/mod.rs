@@ -248,10 +248,7 @@ pub enum Command {
     #[command(after_help = "Example:\n  fulcrum watch users --prefix a --include-current")]
     Watch(WatchArgs),
     /// Run transactions, and list, show or resolve unfinished ones
-    #[command(
-        subcommand,
-        after_help = "Example:\n  fulcrum txn run -e 'if users alice exists' -e 'put users bob 1'"
-    )]
+    #[command(subcommand, after_help = "Example:\n  fulcrum txn run -e 'if users alice exists' -e 'put users bob 1'")]
     Txn(TxnCommand),
     /// Look up the outcome of a write after its response was lost
     #[command(after_help = "Example:\n  fulcrum outcome users alice --client 7 --sequence 1 --issued-at 1764073860123")]
@@ -339,13 +336,8 @@ mod tests {
 
     #[test]
     fn the_help_shows_global_options_after_those_of_the_command() {
-        let help = Cli::try_parse_from(["fulcrum", "get", "--help"])
-            .unwrap_err()
-            .to_string();
-        let place = |text: &str| {
-            help.find(text)
-                .unwrap_or_else(|| panic!("{text} is missing in:\n{help}"))
-        };
+        let help = Cli::try_parse_from(["fulcrum", "get", "--help"]).unwrap_err().to_string();
+        let place = |text: &str| help.find(text).unwrap_or_else(|| panic!("{text} is missing in:\n{help}"));
         assert!(place("--level") < place("Global options:"), "{help}");
         assert!(place("Global options:") < place("--router"), "{help}");
         assert!(place("--router") < place("Global options for security:"), "{help}");
@@ -359,9 +351,7 @@ mod tests {
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
         assert_eq!(cli.global.router, ["a:1", "b:2"]);
         assert_eq!(cli.global.output, Output::Json);
-        let Command::Get(get) = cli.command else {
-            panic!("expected the command `get`")
-        };
+        let Command::Get(get) = cli.command else { panic!("expected the command `get`") };
         assert_eq!(get.read.level, Some(Level::Bounded(Duration::from_millis(250))));
         assert_eq!(get.read.accept, [Level::Eventual]);
     }
@@ -444,9 +434,7 @@ mod tests {
         ];
         let mut rng = Rng::new(5);
         for _ in 0..3_000 {
-            let words = (0..rng.below(9))
-                .map(|_| WORDS[rng.below(26) as usize])
-                .collect::<Vec<_>>();
+            let words = (0..rng.below(9)).map(|_| WORDS[rng.below(26) as usize]).collect::<Vec<_>>();
             let _ = Cli::try_parse_from(std::iter::once("fulcrum").chain(words));
         }
     }

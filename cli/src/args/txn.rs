@@ -50,13 +50,7 @@ pub struct TxnRunArgs {
     #[arg(required_unless_present = "line")]
     pub file: Option<PathBuf>,
     /// One line of the script (may be repeated)
-    #[arg(
-        short = 'e',
-        long,
-        value_name = "LINE",
-        conflicts_with = "file",
-        allow_hyphen_values = true
-    )]
+    #[arg(short = 'e', long, value_name = "LINE", conflicts_with = "file", allow_hyphen_values = true)]
     pub line: Vec<String>,
     /// Check the script and count its operations without sending anything
     #[arg(long, visible_alias = "dry-run")]

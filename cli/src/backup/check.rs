@@ -24,11 +24,7 @@ const ANOTHER_COPY: &str = "take this file from another copy of the backup, or r
 const REMOVE: &str = "remove the file; it is not part of this backup";
 
 fn problem(file: &str, reason: impl ToString, remedy: &'static str) -> Problem {
-    Problem {
-        file: file.to_owned(),
-        reason: reason.to_string(),
-        remedy,
-    }
+    Problem { file: file.to_owned(), reason: reason.to_string(), remedy }
 }
 
 /// Reads the manifest and checks it against its checksum.
@@ -44,11 +40,7 @@ pub fn manifest(folder: &Path) -> Result<Manifest, Problem> {
     };
     if is_unfinished(folder) {
         let reason = "the backup was never finished and cannot be restored";
-        return Err(problem(
-            MANIFEST,
-            reason,
-            "remove the directory and create a new backup",
-        ));
+        return Err(problem(MANIFEST, reason, "remove the directory and create a new backup"));
     }
     if !folder.exists() {
         return Err(nothing_there(folder));
@@ -68,10 +60,7 @@ pub fn manifest(folder: &Path) -> Result<Manifest, Problem> {
         )
     })?;
     if manifest.format != FORMAT {
-        let reason = format!(
-            "the backup has format {}, but this program reads format {FORMAT}",
-            manifest.format
-        );
+        let reason = format!("the backup has format {}, but this program reads format {FORMAT}", manifest.format);
         return Err(problem(MANIFEST, reason, "use the release of fulcrum that wrote it"));
     }
     Ok(manifest)
@@ -84,10 +73,7 @@ fn nothing_there(folder: &Path) -> Problem {
     match unfinished(folder).filter(|partial| partial.exists()) {
         Some(partial) => problem(
             MANIFEST,
-            format!(
-                "{reason}, but {} exists: the backup was never finished",
-                partial.display()
-            ),
+            format!("{reason}, but {} exists: the backup was never finished", partial.display()),
             "if no backup is running, remove that directory and create a new backup",
         ),
         None => problem(MANIFEST, reason, "specify the directory of a backup"),
@@ -120,10 +106,7 @@ fn cannot_be_read(error: std::io::Error) -> String {
 /// All defects found.
 pub fn check(folder: &Path, manifest: Manifest, mut seen: impl FnMut(u64)) -> Result<Manifest, Vec<Problem>> {
     let mut problems = sums(&manifest);
-    if manifest
-        .files()
-        .any(|(group, number, entry)| entry.name != file::name(group.id, number))
-    {
+    if manifest.files().any(|(group, number, entry)| entry.name != file::name(group.id, number)) {
         // Stop before opening any file, because an invalid name can point outside the backup.
         let reason = "the manifest contains an invalid file name";
         problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
@@ -135,11 +118,7 @@ pub fn check(folder: &Path, manifest: Manifest, mut seen: impl FnMut(u64)) -> Re
         }
     }
     problems.extend(unlisted_files(folder, &manifest));
-    if problems.is_empty() {
-        Ok(manifest)
-    } else {
-        Err(problems)
-    }
+    if problems.is_empty() { Ok(manifest) } else { Err(problems) }
 }
 
 /// Checks that the manifest's totals add up and that it lists no file twice.
@@ -150,10 +129,7 @@ fn sums(manifest: &Manifest) -> Vec<Problem> {
         let keys: u64 = keyspace.groups.iter().map(|group| group.keys).sum();
         let bytes: u64 = keyspace.groups.iter().map(|group| group.bytes).sum();
         if (keys, bytes) != (keyspace.keys, keyspace.bytes) {
-            wrong(format!(
-                "the totals of keyspace '{}' do not match its groups",
-                keyspace.name
-            ));
+            wrong(format!("the totals of keyspace '{}' do not match its groups", keyspace.name));
         }
         for group in &keyspace.groups {
             if group.files.iter().map(|file| file.keys).sum::<u64>() != group.keys {
@@ -172,20 +148,14 @@ fn check_group(folder: &Path, group: &GroupEntry, has_siblings: bool, seen: &mut
     let mut problems = Vec::new();
     let (mut last, mut bytes) = (None, 0);
     for (number, entry) in (1..).zip(&group.files) {
-        let state = GroupCheckState {
-            last: &mut last,
-            bytes: &mut bytes,
-            has_siblings,
-        };
+        let state = GroupCheckState { last: &mut last, bytes: &mut bytes, has_siblings };
         if let Err(reason) = check_file(folder, group.id, number, entry, state, seen) {
             problems.push(problem(&entry.name, reason, ANOTHER_COPY));
         }
     }
     if problems.is_empty() && bytes != group.bytes {
-        let reason = format!(
-            "group {} has {bytes} bytes of keys and values, but the manifest says {}",
-            group.id, group.bytes
-        );
+        let reason =
+            format!("group {} has {bytes} bytes of keys and values, but the manifest says {}", group.id, group.bytes);
         problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
     }
     problems
@@ -241,15 +211,11 @@ fn unlisted_files(folder: &Path, manifest: &Manifest) -> Vec<Problem> {
         Ok(entries) => entries,
         Err(error) => return vec![problem(".", error, ANOTHER_COPY)],
     };
-    let names = entries
-        .flatten()
-        .map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let mut unlisted: Vec<String> = names
         .filter(|name| ![MANIFEST, MANIFEST_SUM].contains(&name.as_str()) && !listed.contains(name.as_str()))
         .collect();
     unlisted.sort();
-    let problems = unlisted
-        .iter()
-        .map(|name| problem(name, "the manifest does not list it", REMOVE));
+    let problems = unlisted.iter().map(|name| problem(name, "the manifest does not list it", REMOVE));
     problems.collect()
 }

@@ -93,10 +93,7 @@ pub fn check_head(mut head: &[u8], group: u64, number: u32) -> Result<(), Damage
     head.advance(MAGIC.len());
     let found = (head.get_u64_le(), head.get_u32_le());
     if found != (group, number) {
-        return Err(Damage::Misplaced {
-            group: found.0,
-            number: found.1,
-        });
+        return Err(Damage::Misplaced { group: found.0, number: found.1 });
     }
     Ok(())
 }
@@ -171,9 +168,7 @@ pub fn read(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
         return Err(Damage::Block(number));
     }
     match kind {
-        RECORDS => unpack(&content, records_bytes, count)
-            .map(Block::Records)
-            .ok_or(Damage::Content(number)),
+        RECORDS => unpack(&content, records_bytes, count).map(Block::Records).ok_or(Damage::Content(number)),
         END => match <[u8; 8]>::try_from(&content[..]) {
             Ok(total) => Ok(Block::End(u64::from_le_bytes(total))),
             Err(_) => Err(Damage::Content(number)),
@@ -207,11 +202,7 @@ fn unpack(content: &[u8], records_bytes: usize, count: u32) -> Option<Vec<KeyVal
         if key.checked_add(value)? > plain.remaining() {
             return None;
         }
-        records.push(KeyValueRecord {
-            key: plain.split_to(key),
-            value: plain.split_to(value),
-            expires_at_ms,
-        });
+        records.push(KeyValueRecord { key: plain.split_to(key), value: plain.split_to(value), expires_at_ms });
     }
     (records.len() == count as usize).then_some(records)
 }

@@ -53,21 +53,11 @@ fn io_damage(error: &io::Error) -> Damage {
 impl DataFile {
     /// Opens a data file and checks that its header names this group and file number.
     pub fn open(path: &Path, group: u64, number: u32) -> Result<Self, Damage> {
-        let mut input = ChecksummedReader {
-            path: path.to_owned(),
-            file: None,
-            read: 0,
-            hasher: Xxh3::new(),
-        };
+        let mut input = ChecksummedReader { path: path.to_owned(), file: None, read: 0, hasher: Xxh3::new() };
         let mut head = [0; HEAD];
         input.read_exact(&mut head).map_err(|error| io_damage(&error))?;
         file::check_head(&head, group, number)?;
-        Ok(DataFile {
-            input,
-            block: 0,
-            keys: 0,
-            ended: false,
-        })
+        Ok(DataFile { input, block: 0, keys: 0, ended: false })
     }
 
     /// Returns the records of the next block, or `None` at the end of the file.

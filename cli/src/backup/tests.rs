@@ -20,35 +20,18 @@ const FILE_BYTES: u64 = 300;
 fn record(number: u64) -> KeyValueRecord {
     // Use incompressible values. Otherwise a file would have one short block and few bytes to damage.
     let value: Vec<u8> = (0..60u64)
-        .map(|n| {
-            (number
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .rotate_left((n % 64) as u32)
-                >> 7) as u8
-        })
+        .map(|n| (number.wrapping_mul(6_364_136_223_846_793_005).rotate_left((n % 64) as u32) >> 7) as u8)
         .collect();
     KeyValueRecord {
         key: format!("key {number:04}").into(),
         value: value.into(),
-        expires_at_ms: if number.is_multiple_of(3) {
-            number * 1_000 + 1
-        } else {
-            0
-        },
+        expires_at_ms: if number.is_multiple_of(3) { number * 1_000 + 1 } else { 0 },
     }
 }
 
 fn group(folder: &Path, id: u64, keys: std::ops::Range<u64>) -> GroupEntry {
-    let mut entry = GroupEntry {
-        id,
-        epoch: 1,
-        index: 7,
-        time_ms: 9,
-        highest_version: 0,
-        keys: 0,
-        bytes: 0,
-        files: Vec::new(),
-    };
+    let mut entry =
+        GroupEntry { id, epoch: 1, index: 7, time_ms: 9, highest_version: 0, keys: 0, bytes: 0, files: Vec::new() };
     let mut writer = GroupWriter::with_blocks(folder, id, FILE_BYTES, 200);
     for number in keys {
         writer.add(&record(number)).unwrap();
@@ -84,21 +67,16 @@ fn manifest(groups: Vec<GroupEntry>) -> Manifest {
 fn backup(parent: &Path) -> (PathBuf, Manifest) {
     let folder = parent.join("backup");
     let target = BackupWriter::create(&folder).unwrap();
-    let groups = vec![
-        group(target.folder(), 4, 0..14),
-        group(target.folder(), 5, 14..20),
-        group(target.folder(), 6, 0..0),
-    ];
+    let groups =
+        vec![group(target.folder(), 4, 0..14), group(target.folder(), 5, 14..20), group(target.folder(), 6, 0..0)];
     let manifest = manifest(groups);
     target.finish(&manifest).unwrap();
     (folder, manifest)
 }
 
 fn names(folder: &Path) -> Vec<String> {
-    let mut names: Vec<String> = fs::read_dir(folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .collect();
+    let mut names: Vec<String> =
+        fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
 }
@@ -128,11 +106,8 @@ fn the_largest_block_is_readable_if_it_does_not_compress() {
     };
     let mut content = bytes::BytesMut::new();
     let sizes = [(8, file::BLOCK_BYTES - 32), (MAX_KEY_BYTES, MAX_VALUE_BYTES)];
-    let records = sizes.map(|(key, value)| KeyValueRecord {
-        key: noise(key),
-        value: noise(value),
-        expires_at_ms: u64::MAX,
-    });
+    let records =
+        sizes.map(|(key, value)| KeyValueRecord { key: noise(key), value: noise(value), expires_at_ms: u64::MAX });
     (records.iter()).for_each(|record| file::put_record(&mut content, record));
     let block = file::records(&content, 2).unwrap();
     assert!(file::read(&mut &block[..], 1) == Ok(file::Block::Records(records.into())));
@@ -161,12 +136,7 @@ fn a_backup_reads_back_and_passes_the_check() {
 fn an_existing_directory_is_not_overwritten() {
     let parent = tempfile::tempdir().unwrap();
     let (folder, _) = backup(parent.path());
-    assert!(
-        BackupWriter::create(&folder)
-            .unwrap_err()
-            .to_string()
-            .contains("already exists")
-    );
+    assert!(BackupWriter::create(&folder).unwrap_err().to_string().contains("already exists"));
     let other = parent.path().join("other");
     let target = BackupWriter::create(&other).unwrap();
     assert!(BackupWriter::create(&other).is_err(), "another backup is in progress");
@@ -207,17 +177,11 @@ fn a_failed_backup_is_removed_unless_only_the_renaming_failed() {
     // Create a directory at the manifest's path. Writing the manifest then fails, as it would on a full disk.
     fs::create_dir(target.folder().join(MANIFEST)).unwrap();
     let reported = target.finish(&manifest(Vec::new())).unwrap_err().to_string();
-    assert!(
-        reported.contains(MANIFEST) && reported.contains("was removed"),
-        "{reported}"
-    );
+    assert!(reported.contains(MANIFEST) && reported.contains("was removed"), "{reported}");
     assert_eq!(names(parent.path()), [""; 0]);
 
     // A listed data file is removed or replaced before the backup is finished.
-    for spoil in [
-        |path: &Path| fs::remove_file(path).unwrap(),
-        |path: &Path| fs::write(path, "").unwrap(),
-    ] {
+    for spoil in [|path: &Path| fs::remove_file(path).unwrap(), |path: &Path| fs::write(path, "").unwrap()] {
         let target = BackupWriter::create(&folder).unwrap();
         let group = group(target.folder(), 4, 0..14);
         spoil(&target.folder().join(&group.files[1].name));
@@ -253,27 +217,18 @@ fn files_outside_the_directory_are_rejected() {
     rewrite(&folder, &manifest);
     std::os::unix::fs::symlink(&aside, &path).unwrap();
     let found = problems(&folder);
-    assert!(
-        found[0].file == name && found[0].reason.contains("a symbolic link"),
-        "{found:?}"
-    );
+    assert!(found[0].file == name && found[0].reason.contains("a symbolic link"), "{found:?}");
     // The check also rejects a manifest that is a symbolic link or a directory.
     fs::remove_file(&path).unwrap();
     fs::rename(&aside, &path).unwrap();
     fs::rename(folder.join(MANIFEST), &aside).unwrap();
     std::os::unix::fs::symlink(&aside, folder.join(MANIFEST)).unwrap();
     let found = problems(&folder);
-    assert!(
-        found[0].file == MANIFEST && found[0].reason.contains("a symbolic link"),
-        "{found:?}"
-    );
+    assert!(found[0].file == MANIFEST && found[0].reason.contains("a symbolic link"), "{found:?}");
     fs::remove_file(folder.join(MANIFEST)).unwrap();
     fs::create_dir(folder.join(MANIFEST)).unwrap();
     let found = problems(&folder);
-    assert!(
-        found[0].file == MANIFEST && found[0].reason.contains("not a regular file"),
-        "{found:?}"
-    );
+    assert!(found[0].file == MANIFEST && found[0].reason.contains("not a regular file"), "{found:?}");
 }
 
 #[test]
@@ -283,12 +238,7 @@ fn a_missing_backup_is_distinguished_from_an_unfinished_one() {
     assert_eq!(problems(&folder)[0].reason, "no such directory");
     let target = BackupWriter::create(&folder).unwrap();
     let found = problems(&folder);
-    assert!(
-        found[0]
-            .reason
-            .contains("backup.partial exists: the backup was never finished"),
-        "{found:?}"
-    );
+    assert!(found[0].reason.contains("backup.partial exists: the backup was never finished"), "{found:?}");
     drop(target);
 }
 
@@ -437,13 +387,6 @@ fn changed_blocks_are_rejected_without_a_panic() {
         }
     }
     assert_eq!(file::read(&mut &b""[..], 1), Err(Damage::Short));
-    let empty = KeyValueRecord {
-        key: Bytes::new(),
-        value: Bytes::new(),
-        expires_at_ms: 0,
-    };
-    assert_eq!(
-        file::read(&mut &file::records(&[0; 16], 1).unwrap()[..], 1),
-        Ok(file::Block::Records(vec![empty]))
-    );
+    let empty = KeyValueRecord { key: Bytes::new(), value: Bytes::new(), expires_at_ms: 0 };
+    assert_eq!(file::read(&mut &file::records(&[0; 16], 1).unwrap()[..], 1), Ok(file::Block::Records(vec![empty])));
 }

@@ -61,10 +61,7 @@ impl BackupWriter {
         // Rebuild the path from its name to drop a trailing slash.
         let whole = whole.with_file_name(name);
         if is_unfinished(&whole) {
-            let reason = format!(
-                "{} has the extension of an unfinished backup: choose another name",
-                whole.display()
-            );
+            let reason = format!("{} has the extension of an unfinished backup: choose another name", whole.display());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
         let partial = partial_of(&whole, name);
@@ -72,10 +69,7 @@ impl BackupWriter {
             // Check `is_symlink` too, because `try_exists` follows symbolic links and returns false for a dangling
             // link.
             if taken.is_symlink() || taken.try_exists().map_err(of(taken))? {
-                let reason = format!(
-                    "{} already exists: choose another directory, or remove it",
-                    taken.display()
-                );
+                let reason = format!("{} already exists: choose another directory, or remove it", taken.display());
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
             }
         }

@@ -84,10 +84,7 @@ fn waits_of(keyspace: &KeyspaceInfo) -> Vec<Wait> {
 fn render(keyspace: &KeyspaceInfo, paint: Paint) -> String {
     let waits = waits_of(keyspace);
     if waits.is_empty() {
-        return format!(
-            "{}, leaderless\nno failovers: every replica accepts writes\n",
-            keyspace.name
-        );
+        return format!("{}, leaderless\nno failovers: every replica accepts writes\n", keyspace.name);
     }
     let mut table = Table::new(&[
         ("phase", Align::Left),
@@ -148,10 +145,7 @@ mod tests {
     use fulcrum_common::KeyspaceOptions;
     use fulcrum_types::{KeyspaceId, Mode};
 
-    const PAUSES: FailoverPauses = FailoverPauses {
-        first: Duration::from_secs(2),
-        longest: Duration::from_secs(30),
-    };
+    const PAUSES: FailoverPauses = FailoverPauses { first: Duration::from_secs(2), longest: Duration::from_secs(30) };
 
     #[test]
     fn the_pause_between_failovers_is_shown_separately() {
@@ -159,16 +153,10 @@ mod tests {
         for word in ["2.00 s", "30.00 s", "no lease", "times.failover_pause_max"] {
             assert!(shown.contains(word), "'{word}' is not in: {shown}");
         }
-        let off = FailoverPauses {
-            first: Duration::ZERO,
-            longest: Duration::ZERO,
-        };
+        let off = FailoverPauses { first: Duration::ZERO, longest: Duration::ZERO };
         assert!(between(Some(off)).contains("immediately"));
         assert!(between(None).contains("no node reported"));
-        let other = FailoverPauses {
-            longest: Duration::from_secs(60),
-            ..off
-        };
+        let other = FailoverPauses { longest: Duration::from_secs(60), ..off };
         let both = PAUSES.or_longer(other);
         assert_eq!((both.first, both.longest), (PAUSES.first, other.longest));
     }
@@ -193,21 +181,10 @@ mod tests {
         assert_eq!(json["least_ms"], sum("least_ms"));
         assert_eq!(json["most_ms"], sum("most_ms"), "pauses are not included");
         let between = &json["between_failovers"];
-        assert_eq!(
-            (&between["first_ms"], &between["longest_ms"]),
-            (&2_000.into(), &30_000.into())
-        );
+        assert_eq!((&between["first_ms"], &between["longest_ms"]), (&2_000.into(), &30_000.into()));
         assert_eq!(as_json(&keyspace, None)["between_failovers"], Value::Null);
         let shown = render(&keyspace, Paint::plain());
-        for word in [
-            "orders, sync",
-            "detect",
-            "fence",
-            "catch up",
-            "grace",
-            "1.30 s",
-            "1.20 s",
-        ] {
+        for word in ["orders, sync", "detect", "fence", "catch up", "grace", "1.30 s", "1.20 s"] {
             assert!(shown.contains(word), "'{word}' is not in:\n{shown}");
         }
     }

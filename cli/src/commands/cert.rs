@@ -47,12 +47,7 @@ pub fn run(context: &Context, command: &CertCommand) -> CommandResult {
 #[must_use]
 pub fn config_of(dir: &Path) -> TlsConfig {
     let CertificatePaths { ca, service, .. } = CertificatePaths::of(dir);
-    TlsConfig {
-        cert: Some(service.0),
-        key: Some(service.1),
-        ca: Some(ca.0),
-        ..TlsConfig::default()
-    }
+    TlsConfig { cert: Some(service.0), key: Some(service.1), ca: Some(ca.0), ..TlsConfig::default() }
 }
 
 /// Returns the shell command that sets the TLS variables for a client.
@@ -85,19 +80,11 @@ struct CertificateTexts {
 impl CertificatePaths {
     fn of(dir: &Path) -> Self {
         let pair = |name: &str| (dir.join(format!("{name}.pem")), dir.join(format!("{name}.key")));
-        Self {
-            ca: pair("ca"),
-            service: pair("service"),
-            client: pair("client"),
-        }
+        Self { ca: pair("ca"), service: pair("service"), client: pair("client") }
     }
 
     fn write(&self, made: &CertificateTexts, force: bool) -> Result<(), CliError> {
-        let pairs = [
-            (&self.ca, &made.ca),
-            (&self.service, &made.service),
-            (&self.client, &made.client),
-        ];
+        let pairs = [(&self.ca, &made.ca), (&self.service, &made.service), (&self.client, &made.client)];
         let files = pairs
             .into_iter()
             .flat_map(|(files, texts)| [(&files.0, &texts.0, OPEN_TO_ALL), (&files.1, &texts.1, OWNER_ONLY)]);
@@ -141,12 +128,7 @@ fn make(args: &CertDevArgs) -> Result<CertificateTexts, CliError> {
     names.extend(args.host.iter().cloned());
     let made = sign_all(&names, args.days);
     let (ca, service, client) = made.map_err(|error| CliError::usage("cannot create the certificates", error))?;
-    Ok(CertificateTexts {
-        ca,
-        service,
-        client,
-        names,
-    })
+    Ok(CertificateTexts { ca, service, client, names })
 }
 
 type PemPair = (String, String);

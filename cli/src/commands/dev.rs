@@ -43,9 +43,8 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
         tls: args.tls.as_deref().map(config_of).unwrap_or_default(),
         ..LocalClusterOptions::default()
     };
-    let mut cluster = LocalCluster::start(options)
-        .await
-        .map_err(|error| CliError::start("cannot start the cluster", &error))?;
+    let mut cluster =
+        LocalCluster::start(options).await.map_err(|error| CliError::start("cannot start the cluster", &error))?;
     let console = start_console(&cluster, args.console_listen)
         .await
         .map_err(|error| CliError::start("cannot start the web console", &error))?;
@@ -75,10 +74,7 @@ async fn start_console(cluster: &LocalCluster, listen: Option<SocketAddr>) -> Re
 
 /// Runs until a signal arrives or no node is left.
 pub(crate) async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals) -> CommandResult {
-    let mut up: usize = cluster
-        .nodes()
-        .filter(|node| cluster.node_address(*node).is_some())
-        .count();
+    let mut up: usize = cluster.nodes().filter(|node| cluster.node_address(*node).is_some()).count();
     while up > 0 {
         let (node, why) = tokio::select! {
             () = stopping.asked() => return Ok(Exit::Ok),
@@ -87,16 +83,9 @@ pub(crate) async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals
         cluster.forget_node(node);
         up -= 1;
         note(&format!("{node} has stopped unexpectedly: {why}"));
-        note(&format!(
-            "nodes still running: {up}; groups with enough in-sync replicas continue to serve"
-        ));
+        note(&format!("nodes still running: {up}; groups with enough in-sync replicas continue to serve"));
     }
-    Err(CliError::new(
-        Exit::Failed,
-        "STOPPED",
-        "the cluster has stopped",
-        "no node is running",
-    ))
+    Err(CliError::new(Exit::Failed, "STOPPED", "the cluster has stopped", "no node is running"))
 }
 
 /// Listener for the signals that stop a command: SIGINT (Ctrl-C) and SIGTERM.
@@ -108,10 +97,7 @@ pub(crate) struct StopSignals {
 impl StopSignals {
     pub(crate) fn listen() -> Result<Self, CliError> {
         let listen = |kind| signal(kind).map_err(|error: io::Error| CliError::file("cannot handle signals", error));
-        Ok(StopSignals {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-        })
+        Ok(StopSignals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
     pub(crate) async fn asked(&mut self) {
@@ -141,10 +127,7 @@ fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, 
         line(&node.to_string(), address(cluster, node));
     }
     if let Some(metrics) = cluster.router_metrics_address() {
-        line(
-            "metrics",
-            format!("http://{metrics}/metrics (for node N, add N to the port)"),
-        );
+        line("metrics", format!("http://{metrics}/metrics (for node N, add N to the port)"));
     }
     let mut flag = match router.to_string().as_str() {
         "127.0.0.1:7400" => String::new(),
@@ -161,9 +144,7 @@ fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, 
 }
 
 fn address(cluster: &LocalCluster, node: NodeId) -> String {
-    cluster
-        .node_address(node)
-        .map_or("down".to_owned(), |address| address.to_string())
+    cluster.node_address(node).map_or("down".to_owned(), |address| address.to_string())
 }
 
 fn as_json(cluster: &LocalCluster, console: &RunningConsole) -> Value {

@@ -22,10 +22,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let range = args.prefix.as_ref().map_or_else(Range::all, Range::prefix);
     let scan = scan_at_levels(keyspace.scan(range), &args.read);
-    let format = args
-        .format
-        .or_else(|| Format::of_name(&args.file))
-        .unwrap_or(Format::Tsv);
+    let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;
     let interrupted = interrupted(&writer)?;
     let progress = ProgressDisplay::start(&format!("export '{}'", args.keyspace), None);
@@ -109,35 +106,20 @@ impl ExportWriter {
                 file: None,
             });
         }
-        let gzip = path
-            .extension()
-            .is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
+        let gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         let name = path.display().to_string();
         let opened = OutputFile::create(path, None).and_then(|file| Ok((file.writer()?, file)));
         let (output, file) = opened.map_err(|error| CliError::file(format!("cannot write {name}"), error))?;
-        Ok(ExportWriter {
-            writer: RecordWriter::new(Box::new(output), format, gzip),
-            name,
-            file: Some(file),
-        })
+        Ok(ExportWriter { writer: RecordWriter::new(Box::new(output), format, gzip), name, file: Some(file) })
     }
 
     fn write(&mut self, row: Row) -> Result<(), CliError> {
-        let record = KeyValueRecord {
-            key: row.key,
-            value: row.value.value,
-            expires_at_ms: row.value.expires_at_ms,
-        };
-        self.writer
-            .write(&record)
-            .map_err(|error| CliError::file(format!("cannot write {}", self.name), error))
+        let record = KeyValueRecord { key: row.key, value: row.value.value, expires_at_ms: row.value.expires_at_ms };
+        self.writer.write(&record).map_err(|error| CliError::file(format!("cannot write {}", self.name), error))
     }
 
     fn finish(self) -> Result<(), CliError> {
-        let finished = self
-            .writer
-            .finish()
-            .and_then(|()| self.file.map_or(Ok(()), OutputFile::finish));
+        let finished = self.writer.finish().and_then(|()| self.file.map_or(Ok(()), OutputFile::finish));
         finished.map_err(|error| CliError::file(format!("cannot complete {}", self.name), error))
     }
 }

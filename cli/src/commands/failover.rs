@@ -17,23 +17,18 @@ pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult 
         FailoverCommand::Replay(args) => super::replay::run(context, args).await,
         FailoverCommand::Dismiss { groups, epoch } => super::replay::dismiss(context, groups, *epoch).await,
         FailoverCommand::Promote { group, node } => promote(context, group, node.as_deref()).await,
-        FailoverCommand::Force {
-            group,
-            node,
-            accept_loss,
-        } => force(context, group, node, *accept_loss).await,
+        FailoverCommand::Force { group, node, accept_loss } => force(context, group, node, *accept_loss).await,
     }
 }
 
 /// Parses the number of a group or node, with or without its letter: `g3` or `3`.
 pub(super) fn number(text: &str, letter: char, what: &str) -> Result<u64, CliError> {
     let digits = text.strip_prefix(letter).unwrap_or(text);
-    digits.parse().ok().filter(|number| *number > 0).ok_or_else(|| {
-        CliError::usage(
-            format!("invalid {what} '{text}'"),
-            format!("use a form such as {letter}3"),
-        )
-    })
+    digits
+        .parse()
+        .ok()
+        .filter(|number| *number > 0)
+        .ok_or_else(|| CliError::usage(format!("invalid {what} '{text}'"), format!("use a form such as {letter}3")))
 }
 
 async fn report(context: &Context, group: Option<&str>, entries: bool) -> CommandResult {
@@ -48,10 +43,7 @@ async fn report(context: &Context, group: Option<&str>, entries: bool) -> Comman
     }
     if !report.unreachable.is_empty() && !context.json() {
         let nodes: Vec<String> = report.unreachable.iter().map(NodeId::to_string).collect();
-        note(&format!(
-            "these nodes did not respond, so the report can be incomplete: {}",
-            nodes.join(" ")
-        ));
+        note(&format!("these nodes did not respond, so the report can be incomplete: {}", nodes.join(" ")));
     }
     Ok(Exit::Ok)
 }
@@ -108,11 +100,7 @@ fn extent(certificate: &Certificate) -> String {
 }
 
 fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
-    let kind = if entry.acknowledged {
-        "may have been acknowledged"
-    } else {
-        "never acknowledged"
-    };
+    let kind = if entry.acknowledged { "may have been acknowledged" } else { "never acknowledged" };
     let mut text = format!("\n{} {} ({kind})\n", certificate.group, entry.position);
     for write in &entry.writes {
         let key = write.key.escape_ascii();
@@ -182,19 +170,11 @@ async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandR
     let node = node.map(|text| number(text, 'n', "node")).transpose()?.map(NodeId);
     let admin = context.client().await?.admin();
     let promoted = admin.promote(group, node).await;
-    let led = promoted.map_err(|error| {
-        CliError::change(
-            format!("cannot change the primary of {group}"),
-            &error,
-            "fulcrum status",
-        )
-    })?;
+    let led = promoted
+        .map_err(|error| CliError::change(format!("cannot change the primary of {group}"), &error, "fulcrum status"))?;
     match context.json() {
         true => context.print_json(&json!({"group": group.0, "node": led.node.0, "epoch": led.epoch.0}))?,
-        false => print(&format!(
-            "{} is the primary of {group} now; nothing was lost\n",
-            led.node
-        ))?,
+        false => print(&format!("{} is the primary of {group} now; nothing was lost\n", led.node))?,
     }
     Ok(Exit::Ok)
 }

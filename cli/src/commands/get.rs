@@ -81,10 +81,7 @@ fn as_json(key: &[u8], got: &SiblingsResult, encoding: Encoding) -> Value {
 
 fn value_fields(object: &mut Map<String, Value>, sibling: &Sibling, encoding: Encoding) {
     bytes_field(object, "value", &sibling.value, encoding);
-    let times = [
-        ("written_at_ms", sibling.written_at_ms),
-        ("expires_at_ms", sibling.expires_at_ms),
-    ];
+    let times = [("written_at_ms", sibling.written_at_ms), ("expires_at_ms", sibling.expires_at_ms)];
     for (name, time_ms) in times.into_iter().filter(|(_, time_ms)| *time_ms > 0) {
         object.insert(name.to_owned(), time_ms.into());
     }

@@ -59,12 +59,8 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         }
     };
     let loaded = load(&keyspace, source, options, observe, |_| !keep_going).await;
-    let found = reading
-        .await
-        .map_err(|error| CliError::file("cannot read the input", error))?;
-    let took = Arc::into_inner(progress)
-        .map(ProgressDisplay::finish)
-        .unwrap_or_default();
+    let found = reading.await.map_err(|error| CliError::file("cannot read the input", error))?;
+    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
     session.save()?;
 
     let mut named: Vec<(u64, String)> = found.malformed.into_iter().map(|bad| (bad.line, bad.reason)).collect();
@@ -73,9 +69,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let bad_total = found.malformed_total + loaded.refused.len() as u64;
     named.truncate(NAMED);
     if context.json() {
-        let bad = named
-            .iter()
-            .map(|(line, reason)| json!({"line": line, "reason": reason}));
+        let bad = named.iter().map(|(line, reason)| json!({"line": line, "reason": reason}));
         context.print_json(&json!({
             "imported": loaded.written,
             "malformed": found.malformed_total,
@@ -89,10 +83,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
             note(&format!("{name}: line {line}: {}", visible(reason.as_bytes())));
         }
         if bad_total > named.len() as u64 {
-            note(&format!(
-                "{name}: {} more lines were malformed or rejected",
-                count(bad_total - named.len() as u64)
-            ));
+            note(&format!("{name}: {} more lines were malformed or rejected", count(bad_total - named.len() as u64)));
         }
         let speed = rate(loaded.written, took);
         note(&format!(
@@ -102,13 +93,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
             count(bad_total)
         ));
     }
-    ending(
-        &name,
-        keep_going,
-        found.failed,
-        loaded.refused.first().map(|bad| &bad.error),
-        bad_total,
-    )
+    ending(&name, keep_going, found.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
 }
 
 /// Returns how the keyspace stores the records. If the options cannot be read, the writes report the error.
@@ -161,20 +146,12 @@ struct ImportInput {
 
 fn open(path: &Path) -> Result<ImportInput, CliError> {
     if path == Path::new("-") {
-        return Ok(ImportInput {
-            bytes: Box::new(std::io::stdin()),
-            name: "standard input".to_owned(),
-            size: None,
-        });
+        return Ok(ImportInput { bytes: Box::new(std::io::stdin()), name: "standard input".to_owned(), size: None });
     }
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| CliError::file(format!("cannot open {name}"), error))?;
     let metadata = file.metadata().ok().filter(std::fs::Metadata::is_file);
-    Ok(ImportInput {
-        bytes: Box::new(file),
-        name,
-        size: metadata.map(|metadata| metadata.len()),
-    })
+    Ok(ImportInput { bytes: Box::new(file), name, size: metadata.map(|metadata| metadata.len()) })
 }
 
 /// Reads records and sends them to the loader. Stops at the end of the input or when the loader has stopped. Without
@@ -252,12 +229,7 @@ mod tests {
         assert_eq!(ending("f", true, None, None, 0), Ok(Exit::Ok));
         assert_eq!(ending("f", true, None, None, 3), Ok(Exit::Partial));
         assert_eq!(ending("f", false, None, None, 1).unwrap_err().code, "MALFORMED");
-        let gone = fulcrum_client::Error::Unreachable {
-            reason: "refused".into(),
-        };
-        assert_eq!(
-            ending("f", false, None, Some(&gone), 1).unwrap_err().exit,
-            Exit::Unreachable
-        );
+        let gone = fulcrum_client::Error::Unreachable { reason: "refused".into() };
+        assert_eq!(ending("f", false, None, Some(&gone), 1).unwrap_err().exit, Exit::Unreachable);
     }
 }

@@ -31,8 +31,7 @@ pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult 
 async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let spec = spec(args);
     // Validate the options on the client too, so that conflicting options are reported without contacting the cluster.
-    spec.resolve()
-        .map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
+    spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
     let admin = context.client().await?.admin();
     let created = admin.create_keyspace(&args.name, spec).await;
     let what = format!("cannot create keyspace '{}'", args.name);
@@ -41,11 +40,7 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
         context.print_json(&as_json(&created))?;
         return Ok(Exit::Ok);
     }
-    print(&format!(
-        "created keyspace '{}': {}\n",
-        created.name,
-        summary(&created.options)
-    ))?;
+    print(&format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))?;
     Ok(Exit::Ok)
 }
 
@@ -94,27 +89,18 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     }
     match context.json() {
         true => context.print_json(&as_json(&keyspace))?,
-        false => print(&format!(
-            "changed keyspace '{name}': {}\n",
-            changeable(&keyspace.options)
-        ))?,
+        false => print(&format!("changed keyspace '{name}': {}\n", changeable(&keyspace.options)))?,
     }
     Ok(Exit::Ok)
 }
 
 fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
     let numbers = [
-        (
-            "replication_factor",
-            before.replication_factor,
-            after.replication_factor,
-        ),
+        ("replication_factor", before.replication_factor, after.replication_factor),
         ("min_in_sync", before.min_in_sync, after.min_in_sync),
     ];
     for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
-        note(&format!(
-            "warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"
-        ));
+        note(&format!("warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"));
     }
     let (from, to) = (before.mode, after.mode);
     if to.may_lose_writes() && !from.may_lose_writes() {
@@ -139,10 +125,7 @@ async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -
 }
 
 fn unfinished(name: &str, waited: Duration) -> CliError {
-    let what = format!(
-        "the change of keyspace '{name}' is not complete after {}",
-        duration::format(waited)
-    );
+    let what = format!("the change of keyspace '{name}' is not complete after {}", duration::format(waited));
     let reason = format!(
         "the change is waiting for the metadata store or for out-of-sync replicas, or another command has superseded \
          it (see `fulcrum status {name}`)"
@@ -286,10 +269,7 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
         ("groups", names(&keyspace.groups)),
         ("default_level", options.default_level.to_string()),
         ("fsync", options.fsync.to_string()),
-        (
-            "delimiter",
-            options.delimiter.map_or("none".to_owned(), |c| c.to_string()),
-        ),
+        ("delimiter", options.delimiter.map_or("none".to_owned(), |c| c.to_string())),
     ];
     if !options.mode.is_ordered() {
         rows.extend([

@@ -56,9 +56,7 @@ async fn cancel_drain(context: &Context, admin: &Admin, node: NodeId) -> Command
     cancelled.map_err(|error| CliError::change(format!("cannot cancel the drain of {node}"), &error, STATUS))?;
     match context.json() {
         true => context.print_json(&json!({"node": node.0, "draining": false}))?,
-        false => print(&format!(
-            "drain of {node} cancelled; it keeps its replicas and can receive new ones\n"
-        ))?,
+        false => print(&format!("drain of {node} cancelled; it keeps its replicas and can receive new ones\n"))?,
     }
     Ok(Exit::Ok)
 }
@@ -70,23 +68,9 @@ async fn await_drain(
     began: Instant,
     within: Duration,
 ) -> CommandResult {
-    if tokio::time::timeout(
-        within.saturating_sub(began.elapsed()),
-        until_empty(context, admin, node),
-    )
-    .await
-    .is_err()
-    {
-        let why = format!(
-            "the node is not empty after {} s; the drain continues",
-            within.as_secs()
-        );
-        let failure = CliError::new(
-            Exit::Unknown,
-            "DRAIN_IN_PROGRESS",
-            format!("{node} still has replicas"),
-            why,
-        );
+    if tokio::time::timeout(within.saturating_sub(began.elapsed()), until_empty(context, admin, node)).await.is_err() {
+        let why = format!("the node is not empty after {} s; the drain continues", within.as_secs());
+        let failure = CliError::new(Exit::Unknown, "DRAIN_IN_PROGRESS", format!("{node} still has replicas"), why);
         return Err(failure.remedy(format!(
             "run `fulcrum status` to see its replicas, `fulcrum node drain {node}` to continue waiting, \
              or `fulcrum node drain {node} --abort` to cancel"

@@ -12,31 +12,22 @@ use serde_json::{Value, json};
 pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let sequence = Sequence(args.sequence);
-    let idempotency = IdempotencyKey {
-        client: ClientId(args.client),
-        sequence,
-        issued_at_ms: args.issued_at,
-        low_water: sequence,
-    };
+    let idempotency =
+        IdempotencyKey { client: ClientId(args.client), sequence, issued_at_ms: args.issued_at, low_water: sequence };
     let write = UnfinishedWrite::of(&args.key.keyspace, key, idempotency);
     let outcome = context.client().await?.outcome(&write).await;
     let outcome = outcome
         .map_err(|error| CliError::client(format!("cannot look up the write to {}", args.key.named()), &error))?;
     let (state, text) = match &outcome {
         Outcome::Known(outcomes) if outcomes.iter().any(is_applied) => ("applied", "the write was applied"),
-        Outcome::Known(outcomes) if matches!(outcomes[..], [WriteOutcome::NotIncremented { .. }]) => (
-            "not_incremented",
-            "the value is not a number, or the sum overflows; nothing was changed",
-        ),
+        Outcome::Known(outcomes) if matches!(outcomes[..], [WriteOutcome::NotIncremented { .. }]) => {
+            ("not_incremented", "the value is not a number, or the sum overflows; nothing was changed")
+        }
         Outcome::Known(_) => ("condition_failed", "the condition did not hold; nothing was changed"),
-        Outcome::NotSeen => (
-            "not_seen",
-            "the write has not been applied; if it is still in flight, it can be applied later",
-        ),
-        Outcome::Expired => (
-            "expired",
-            "the outcome is no longer stored; read the key to see its value",
-        ),
+        Outcome::NotSeen => {
+            ("not_seen", "the write has not been applied; if it is still in flight, it can be applied later")
+        }
+        Outcome::Expired => ("expired", "the outcome is no longer stored; read the key to see its value"),
     };
     match context.json() {
         true => context.print_json(&json!({"state": state, "outcomes": outcomes_json(&outcome)}))?,

@@ -17,11 +17,7 @@ pub async fn run(context: &Context, command: &PlacementCommand) -> CommandResult
     let admin = context.client().await?.admin();
     let settings = admin.placement(change).await;
     let settings = settings.map_err(|error| {
-        CliError::change(
-            "cannot show or change the placement timeouts",
-            &error,
-            "fulcrum placement show",
-        )
+        CliError::change("cannot show or change the placement timeouts", &error, "fulcrum placement show")
     })?;
     match context.json() {
         true => context.print_json(&as_json(&settings))?,

@@ -97,10 +97,7 @@ async fn replay(
         tombstones: tombstones(client, &certificate.keyspace).await?,
     };
     let lost = lost_keys(certificate, args.never_acknowledged);
-    let label = format!(
-        "{} {} -> {}",
-        certificate.group, certificate.old_epoch, certificate.new_epoch
-    );
+    let label = format!("{} {} -> {}", certificate.group, certificate.old_epoch, certificate.new_epoch);
     let progress = ProgressDisplay::start(&label, Some(lost.len() as u64));
     let mut ended = stream::iter(lost)
         .map(|lost| async {
@@ -121,11 +118,7 @@ async fn replay(
 pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -> CommandResult {
     let mut dismissed = 0;
     for group in groups {
-        for certificate in of_group(context, group, epoch, false)
-            .await?
-            .iter()
-            .filter(|one| is_open(one))
-        {
+        for certificate in of_group(context, group, epoch, false).await?.iter().filter(|one| is_open(one)) {
             close(context, certificate).await?;
             dismissed += certificate.acknowledged_lost;
         }
@@ -145,11 +138,7 @@ async fn close(context: &Context, certificate: &Certificate) -> Result<(), CliEr
     let (admin, group) = (context.client().await?.admin(), certificate.group);
     let closed = admin.close_losses(group, vec![certificate.loss_id]).await;
     closed.map_err(|error| {
-        CliError::change(
-            format!("cannot close the loss of {group}"),
-            &error,
-            "fulcrum failover report",
-        )
+        CliError::change(format!("cannot close the loss of {group}"), &error, "fulcrum failover report")
     })
 }
 
@@ -269,11 +258,7 @@ impl ReplayJob<'_> {
             return Ok(done);
         }
         let written = write.only_if(Condition::UnchangedSince(lost.common)).await?;
-        Ok(if written.applied() {
-            done
-        } else {
-            KeyOutcome::WrittenSince
-        })
+        Ok(if written.applied() { done } else { KeyOutcome::WrittenSince })
     }
 }
 
@@ -312,11 +297,7 @@ fn show(context: &Context, args: &ReplayArgs, tally: &ReplayCounts) -> Result<()
         }));
     }
     let mut text = match args.yes {
-        true => format!(
-            "restored {}, deleted {}\n",
-            number_of(tally.put, "key"),
-            count(tally.deleted)
-        ),
+        true => format!("restored {}, deleted {}\n", number_of(tally.put, "key"), count(tally.deleted)),
         false => format!(
             "would restore {} and delete {}; run the command with --yes to do it\n",
             number_of(tally.put, "key"),
@@ -330,16 +311,10 @@ fn show(context: &Context, args: &ReplayArgs, tally: &ReplayCounts) -> Result<()
         }
         let more = if lost.len() > NAMED { " ..." } else { "" };
         let names = names(lost).join(" ");
-        text.push_str(&format!(
-            "{} not changed, {why}: {names}{more}\n",
-            number_of(lost.len() as u64, "key")
-        ));
+        text.push_str(&format!("{} not changed, {why}: {names}{more}\n", number_of(lost.len() as u64, "key")));
     };
     left(&tally.written_since, "written or deleted since the failover");
-    left(
-        &tally.absent,
-        "absent and possibly deleted since the failover (restore them with --absent)",
-    );
+    left(&tally.absent, "absent and possibly deleted since the failover (restore them with --absent)");
     print(&text)?;
     if tally.undetermined > 0 {
         note(&format!(

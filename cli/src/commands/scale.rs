@@ -41,10 +41,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
     };
     let (keyspace, report) = ended.map_err(|error| CliError::client(&what, &error))?;
     let is_superseded = report.scale.id != scale.id;
-    if args
-        .groups
-        .is_some_and(|groups| groups != report.scale.to_groups || report.scale.cancelled)
-    {
+    if args.groups.is_some_and(|groups| groups != report.scale.to_groups || report.scale.cancelled) {
         let why = match is_superseded {
             true => "this scale has ended, and another command has started a new one".to_owned(),
             false => format!("another command has cancelled the scale; {}", totals(&report)),
@@ -52,12 +49,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
         let remedy = format!("see `fulcrum keyspace show {name}`");
         return Err(CliError::new(Exit::Failed, "SCALE_CANCELLED", what, why).remedy(remedy));
     }
-    show(
-        context,
-        &keyspace,
-        Some(&report),
-        &ended_text(&keyspace, &report, began.elapsed()),
-    )
+    show(context, &keyspace, Some(&report), &ended_text(&keyspace, &report, began.elapsed()))
 }
 
 fn show(context: &Context, keyspace: &KeyspaceInfo, report: Option<&ScaleReport>, text: &str) -> CommandResult {
@@ -134,14 +126,8 @@ fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> 
             &format!("\nthe groups differ in size; run `fulcrum keyspace scale {name} --groups N` to even them out");
     }
     if !keyspace.retired.is_empty() {
-        let (retired, retention) = (
-            keyspace::names(&keyspace.retired),
-            keyspace.options.idempotency_retention,
-        );
-        text += &format!(
-            "\nretired, to be removed after {}: {retired}",
-            duration::format(retention)
-        );
+        let (retired, retention) = (keyspace::names(&keyspace.retired), keyspace.options.idempotency_retention);
+        text += &format!("\nretired, to be removed after {}: {retired}", duration::format(retention));
     }
     text
 }
@@ -173,11 +159,7 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
         for one in &report.moves {
             table.row([
                 report.keyspace.clone(),
-                if one.id.0 == 0 {
-                    "-".to_owned()
-                } else {
-                    one.id.to_string()
-                },
+                if one.id.0 == 0 { "-".to_owned() } else { one.id.to_string() },
                 one.from.to_string(),
                 one.to.to_string(),
                 format!("{}/{}", one.slots_moved, one.slots),
@@ -195,25 +177,12 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
 
 /// Describes a scale in progress in a few words.
 pub(super) fn heading(scale: &ScaleInfo) -> String {
-    let verb = if scale.cancelled {
-        "cancelling the scale"
-    } else {
-        "scaling"
-    };
-    format!(
-        "{verb} {}, {} of {} slots moved",
-        direction(scale),
-        scale.slots_moved,
-        scale.slots
-    )
+    let verb = if scale.cancelled { "cancelling the scale" } else { "scaling" };
+    format!("{verb} {}, {} of {} slots moved", direction(scale), scale.slots_moved, scale.slots)
 }
 
 fn direction(scale: &ScaleInfo) -> String {
-    format!(
-        "from {} to {}",
-        scale.from_groups,
-        number_of(scale.to_groups.into(), "group")
-    )
+    format!("from {} to {}", scale.from_groups, number_of(scale.to_groups.into(), "group"))
 }
 
 /// Describes a scale in one line that names its keyspace.
@@ -259,16 +228,10 @@ fn state(one: &MoveInfo) -> String {
 fn totals(report: &ScaleReport) -> String {
     let ScaleReport { scale, pauses, .. } = report;
     let (keys, size) = (count(report.keys), bytes(report.bytes));
-    let mut text = format!(
-        "{} of {} slots moved, {keys} keys and {size} copied",
-        scale.slots_moved, scale.slots
-    );
+    let mut text = format!("{} of {} slots moved, {keys} keys and {size} copied", scale.slots_moved, scale.slots);
     if pauses.count > 0 {
         let [p50, p99, max] = [pauses.p50, pauses.p99, pauses.max].map(latency);
-        text += &format!(
-            "; {}: p50 {p50}, p99 {p99}, max {max}",
-            number_of(pauses.count, "pause")
-        );
+        text += &format!("; {}: p50 {p50}, p99 {p99}, max {max}", number_of(pauses.count, "pause"));
     }
     text
 }
@@ -324,13 +287,8 @@ mod tests {
 
     #[test]
     fn the_list_shows_each_move_with_the_estimate_and_the_reason_for_waiting() {
-        let queued = MoveInfo {
-            from: GroupId(1),
-            to: GroupId(3),
-            slots: 256,
-            phase: "queued".into(),
-            ..MoveInfo::default()
-        };
+        let queued =
+            MoveInfo { from: GroupId(1), to: GroupId(3), slots: 256, phase: "queued".into(), ..MoveInfo::default() };
         let current = MoveInfo {
             id: MoveId(4),
             slots_moved: 32,
@@ -348,10 +306,7 @@ mod tests {
         };
         let shown = render(&[report], Paint::plain());
         let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(
-            shown.contains("a move-4 g1 g3 32/256 n2 waiting for 12 s: locks a - g1 g3 0/256 - queued"),
-            "{shown}"
-        );
+        assert!(shown.contains("a move-4 g1 g3 32/256 n2 waiting for 12 s: locks a - g1 g3 0/256 - queued"), "{shown}");
         assert!(shown.contains("25 % done, about 3 min left; g1 to g3"), "{shown}");
     }
 }

@@ -55,18 +55,12 @@ fn resume_token(text: &str) -> Result<Bytes, CliError> {
 }
 
 async fn read(scan: Scan) -> Result<ScanResult, fulcrum_client::Error> {
-    let mut result = ScanResult {
-        rows: Vec::new(),
-        resume: None,
-        receipts: BTreeMap::new(),
-    };
+    let mut result = ScanResult { rows: Vec::new(), resume: None, receipts: BTreeMap::new() };
     let mut pages = std::pin::pin!(scan.pages());
     while let Some(page) = pages.try_next().await? {
         result.rows.extend(page.rows);
         result.resume = page.resume;
-        result
-            .receipts
-            .extend(page.receipts.into_iter().map(|receipt| (receipt.group, receipt)));
+        result.receipts.extend(page.receipts.into_iter().map(|receipt| (receipt.group, receipt)));
     }
     Ok(result)
 }
@@ -113,17 +107,13 @@ fn show(context: &Context, result: &ScanResult, encoding: Encoding) -> Result<()
     }
     let rows = number_of(result.rows.len() as u64, "row");
     match &result.resume {
-        Some(token) => note(&format!(
-            "{rows}, there may be more: continue with --resume {}",
-            Encoding::Hex.encode(token)
-        )),
+        Some(token) => {
+            note(&format!("{rows}, there may be more: continue with --resume {}", Encoding::Hex.encode(token)))
+        }
         None => note(&rows),
     }
     if context.global.verbose > 0 {
-        result
-            .receipts
-            .values()
-            .for_each(|receipt| context.show_receipt(receipt));
+        result.receipts.values().for_each(|receipt| context.show_receipt(receipt));
     }
     Ok(())
 }

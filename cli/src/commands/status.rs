@@ -81,9 +81,7 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
             zone.to_owned(),
             primaries,
             replicas,
-            node.unreachable
-                .as_ref()
-                .map_or_else(|| bytes(on_node(status, node.id).bytes), |_| "?".to_owned()),
+            node.unreachable.as_ref().map_or_else(|| bytes(on_node(status, node.id).bytes), |_| "?".to_owned()),
             free_disk(node, paint),
             state,
         ]);
@@ -94,10 +92,7 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
 /// Total data size of a node's replicas. Includes only keyspaces that the caller may see.
 fn on_node(status: &ClusterStatus, node: NodeId) -> DataSize {
     let replicas = status.groups.iter().flat_map(|group| &group.replicas);
-    replicas
-        .filter(|replica| replica.node == node)
-        .map(|replica| replica.data)
-        .sum()
+    replicas.filter(|replica| replica.node == node).map(|replica| replica.data).sum()
 }
 
 fn free_disk(node: &NodeStatus, paint: Paint) -> String {
@@ -237,10 +232,7 @@ fn nodes_in_line(nodes: &[NodeId]) -> String {
 }
 
 fn lag(group: &GroupStatus) -> String {
-    let followers = group
-        .replicas
-        .iter()
-        .filter(|replica| replica.role != Some(Role::Primary));
+    let followers = group.replicas.iter().filter(|replica| replica.role != Some(Role::Primary));
     match followers.max_by_key(|replica| (replica.lag_entries, replica.lag)) {
         Some(worst) if worst.lag_entries > 0 && !group.mode.is_ordered() => {
             format!("{}: {}", worst.node, number_of(worst.lag_entries, "write"))
@@ -262,9 +254,7 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
     }
     if !group.missing_voters.is_empty() {
         let missing = nodes_in_line(&group.missing_voters);
-        return paint.red(&format!(
-            "no majority: no answer from {missing}; start them or repair their network"
-        ));
+        return paint.red(&format!("no majority: no answer from {missing}; start them or repair their network"));
     }
     if !group.ready && !group.waits_for.is_empty() {
         let awaited = nodes_in_line(&group.waits_for);
@@ -405,10 +395,7 @@ mod tests {
             lag: Duration::from_millis(behind * 10),
             staleness: None,
             reachable: role.is_some(),
-            data: DataSize {
-                keys: 1200 - behind,
-                bytes: 3 << 20,
-            },
+            data: DataSize { keys: 1200 - behind, bytes: 3 << 20 },
             traffic: Traffic::default(),
         }
     }
@@ -426,10 +413,7 @@ mod tests {
             metadata_problem: None,
             draining: false,
             failover_pauses: None,
-            disk: unreachable.is_none().then_some(DiskSpace {
-                free: 40 << 30,
-                size: 100 << 30,
-            }),
+            disk: unreachable.is_none().then_some(DiskSpace { free: 40 << 30, size: 100 << 30 }),
         };
         let group = GroupStatus {
             id: GroupId(1),
@@ -440,11 +424,7 @@ mod tests {
             config_version: ConfigVersion(7),
             primary: Some(NodeId(1)),
             in_sync: vec![NodeId(1), NodeId(2)],
-            replicas: vec![
-                replica(1, Some(Role::Primary), 0),
-                replica(2, Some(Role::Backup), 3),
-                replica(3, None, 0),
-            ],
+            replicas: vec![replica(1, Some(Role::Primary), 0), replica(2, Some(Role::Backup), 3), replica(3, None, 0)],
             ready: true,
             needs_forced_start: false,
             missing_voters: Vec::new(),
@@ -462,11 +442,7 @@ mod tests {
                 rebuilds: vec![(GroupId(1), NodeId(4))],
                 zones: 2,
                 wanted: 3,
-                draining: vec![DrainingNode {
-                    node: NodeId(2),
-                    replicas: 3,
-                    primaries: 1,
-                }],
+                draining: vec![DrainingNode { node: NodeId(2), replicas: 3, primaries: 1 }],
                 ..PlacementStatus::default()
             }),
             metadata_rollback: None,
@@ -507,12 +483,7 @@ draining n2: 3 replicas left, 1 of them primary
 only 2 zones for 3 replicas: some replicas of a group share a zone
 ";
         let shown = render(&sample(), Paint::plain());
-        let words = |text: &str| {
-            text.replace('─', "")
-                .split_whitespace()
-                .map(str::to_owned)
-                .collect::<Vec<_>>()
-        };
+        let words = |text: &str| text.replace('─', "").split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(words(&shown), words(golden), "{shown}");
     }
 
@@ -551,10 +522,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let mut status = sample();
         status.metadata_rollback = Some("restored; run `fulcrum metadata repair`".into());
         let shown = render(&status, Paint::plain());
-        assert!(
-            shown.lines().nth(2).unwrap().contains("fulcrum metadata repair"),
-            "{shown}"
-        );
+        assert!(shown.lines().nth(2).unwrap().contains("fulcrum metadata repair"), "{shown}");
         assert_eq!(as_json(&status)["metadata_rollback"], status.metadata_rollback.unwrap());
     }
 

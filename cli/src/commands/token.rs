@@ -58,20 +58,11 @@ async fn list(context: &Context) -> CommandResult {
         context.print_json(&Value::Array(tokens.iter().map(as_json).collect()))?;
         return Ok(Exit::Ok);
     }
-    let mut table = Table::new(&[
-        ("id", Align::Left),
-        ("name", Align::Left),
-        ("rights", Align::Left),
-        ("expires", Align::Left),
-    ]);
+    let mut table =
+        Table::new(&[("id", Align::Left), ("name", Align::Left), ("rights", Align::Left), ("expires", Align::Left)]);
     let now_ms = SystemClock.now().wall_ms;
     for token in &tokens {
-        table.row([
-            token.id.clone(),
-            visible(token.name.as_bytes()),
-            joined(&token.rights),
-            expiry(token, now_ms),
-        ]);
+        table.row([token.id.clone(), visible(token.name.as_bytes()), joined(&token.rights), expiry(token, now_ms)]);
     }
     match table.is_empty() {
         true => print("no tokens; create one with `fulcrum token create NAME --right KEYSPACE:RIGHT`\n")?,
@@ -87,11 +78,7 @@ async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResu
         .map_err(|error| CliError::change(format!("cannot change the rights of token '{token}'"), &error, LIST))?;
     match context.json() {
         true => context.print_json(&as_json(&changed))?,
-        false => print(&format!(
-            "token '{}' now has these rights: {}\n",
-            changed.name,
-            joined(&changed.rights)
-        ))?,
+        false => print(&format!("token '{}' now has these rights: {}\n", changed.name, joined(&changed.rights)))?,
     }
     Ok(Exit::Ok)
 }

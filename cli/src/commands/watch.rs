@@ -156,22 +156,14 @@ fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, pain
                 ChangeKind::Put(put) => (format!("{key} = {}", value(&put.value)), put.version.0),
                 ChangeKind::Delete { version } | ChangeKind::Expire { version } => (key, version.0),
             };
-            (
-                change.position.index.0.to_string(),
-                name_of(&change.kind),
-                what,
-                version,
-            )
+            (change.position.index.0.to_string(), name_of(&change.kind), what, version)
         }
         WatchEvent::Progress(progress) => return progress_line(event, progress, token, paint),
     };
     let start = format!("{:<6} {index:>12}  {name:<8} ", event.group().to_string());
     let end = format!("  (version {version})");
     let what = match paint.columns() {
-        Some(columns) => shorten(
-            &what,
-            columns.saturating_sub(width(&start) + width(&end)).max(VALUE_COLUMNS),
-        ),
+        Some(columns) => shorten(&what, columns.saturating_sub(width(&start) + width(&end)).max(VALUE_COLUMNS)),
         None => what,
     };
     format!("{start}{what}{}\n", paint.dim(&end))
@@ -197,28 +189,18 @@ mod tests {
 
     fn event(kind: ChangeKind) -> WatchEvent {
         let change = Change {
-            position: LogPosition {
-                epoch: Epoch(2),
-                index: Index(17),
-            },
+            position: LogPosition { epoch: Epoch(2), index: Index(17) },
             ordinal: 0,
             time: ReplicatedTime(99),
             key: "k\n".into(),
             kind,
         };
-        WatchEvent::Change {
-            group: GroupId(3),
-            change,
-        }
+        WatchEvent::Change { group: GroupId(3), change }
     }
 
     #[test]
     fn a_change_is_one_line() {
-        let put = event(ChangeKind::Put(Versioned {
-            value: "v\tw".into(),
-            version: Version(17),
-            expires_at_ms: 0,
-        }));
+        let put = event(ChangeKind::Put(Versioned { value: "v\tw".into(), version: Version(17), expires_at_ms: 0 }));
         let shown = line(&put, None, Encoding::Text, Paint::plain());
         assert_eq!(shown, "g3               17  put      k\\n = v\\tw  (version 17)\n");
         let narrow = line(&put, None, Encoding::Text, Paint::plain().fitting(60));

@@ -19,11 +19,7 @@ pub(super) fn show(
 ) -> CommandResult {
     let written = answer.map_err(|error| CliError::client(format!("cannot {verb} {named}"), &error))?;
     session.save()?;
-    let exit = if written.applied() {
-        Exit::Ok
-    } else {
-        Exit::ConditionFailed
-    };
+    let exit = if written.applied() { Exit::Ok } else { Exit::ConditionFailed };
     if context.json() {
         context.print_json(&as_json(&written))?;
         return Ok(exit);
@@ -38,15 +34,10 @@ pub(super) fn show(
             print(&format!("ok, the key now has {left}\n"))?;
         }
         WriteOutcome::ConditionFailed { current: Some(version) } => {
-            note(&format!(
-                "the condition does not hold: {named} has version {}; nothing was changed",
-                version.0
-            ));
+            note(&format!("the condition does not hold: {named} has version {}; nothing was changed", version.0));
         }
         WriteOutcome::ConditionFailed { current: None } => {
-            note(&format!(
-                "the condition does not hold: {named} has no value; nothing was changed"
-            ));
+            note(&format!("the condition does not hold: {named} has no value; nothing was changed"));
         }
         // The client reports these outcomes as errors.
         WriteOutcome::NotIncremented { .. } | WriteOutcome::TooManySiblings => {}

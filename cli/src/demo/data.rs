@@ -10,12 +10,7 @@ static CHARACTERS: &[u8] = include_bytes!("../../data/unicode/characters.tsv.gz"
 pub(super) fn records() -> Result<Vec<KeyValueRecord>, CliError> {
     let broken = |why: String| CliError::file("cannot read the embedded data set", why);
     let reader = RecordReader::open(Cursor::new(CHARACTERS), Some(Format::Tsv)).map_err(|e| broken(e.to_string()))?;
-    reader
-        .map(|line| {
-            line.map_err(|e| broken(e.to_string()))?
-                .map_err(|e| broken(e.to_string()))
-        })
-        .collect()
+    reader.map(|line| line.map_err(|e| broken(e.to_string()))?.map_err(|e| broken(e.to_string()))).collect()
 }
 
 #[cfg(test)]

@@ -45,13 +45,8 @@ pub(super) fn choose_victim(status: &ClusterStatus) -> Option<(NodeId, BTreeMap<
     }
     let average = status.groups.len() / status.nodes.len().max(1);
     let keyspaces = |groups: &BTreeMap<GroupId, String>| groups.values().collect::<BTreeSet<_>>().len();
-    led.into_iter().min_by_key(|(node, groups)| {
-        (
-            std::cmp::Reverse(keyspaces(groups)),
-            groups.len().abs_diff(average),
-            *node,
-        )
-    })
+    led.into_iter()
+        .min_by_key(|(node, groups)| (std::cmp::Reverse(keyspaces(groups)), groups.len().abs_diff(average), *node))
 }
 
 /// Controls the cluster during the load: stops the metadata store, crashes a node, restarts both, and reports what
@@ -79,8 +74,7 @@ impl CrashController<'_> {
         self.cluster.resume_metadata();
         let resumed_at = now();
         incident.outage = Duration::from_nanos(resumed_at - incident.crashed_at);
-        self.story
-            .beside(self.progress, self.seconds(resumed_at), "the metadata store is back")?;
+        self.story.beside(self.progress, self.seconds(resumed_at), "the metadata store is back")?;
         // Restart the node only after the failovers. Otherwise its replicas could become primaries again.
         self.wait_for_recoveries(&incident, self.context.until).await?;
         incident.restarted_at = Some(now());
@@ -118,12 +112,7 @@ impl CrashController<'_> {
         let status = status.map_err(|error| CliError::client("cannot read the cluster status", &error))?;
         let chosen = choose_victim(&status);
         let (victim, led) = chosen.ok_or_else(|| {
-            CliError::new(
-                Exit::Failed,
-                "NO_PRIMARY",
-                "cannot select a node to crash",
-                "no group has a primary",
-            )
+            CliError::new(Exit::Failed, "NO_PRIMARY", "cannot select a node to crash", "no group has a primary")
         })?;
         let crashed_at = now();
         self.context.recovery.crashing(victim, crashed_at, led.keys().copied());
@@ -141,13 +130,7 @@ impl CrashController<'_> {
         for text in [outage, crash] {
             self.story.beside(self.progress, self.seconds(crashed_at), &text)?;
         }
-        Ok(Incident {
-            victim,
-            crashed_at,
-            led,
-            outage: Duration::ZERO,
-            restarted_at: None,
-        })
+        Ok(Incident { victim, crashed_at, led, outage: Duration::ZERO, restarted_at: None })
     }
 
     fn report_recoveries(&mut self, incident: &Incident) -> Result<(), CliError> {
@@ -195,18 +178,12 @@ pub(super) async fn heal(admin: &Admin) -> Result<RecoveredCluster, CliError> {
     let began = now();
     loop {
         let seen = async { Ok::<_, Error>((admin.status(None).await?, admin.failover_report(None, true).await?)) };
-        let (status, report) = seen
-            .await
-            .map_err(|error| CliError::client("cannot read the cluster status", &error))?;
+        let (status, report) =
+            seen.await.map_err(|error| CliError::client("cannot read the cluster status", &error))?;
         let missing = missing(&status, &report);
         let took = Duration::from_nanos(now() - began);
         if missing.is_none() || took >= HEAL_WITHIN {
-            return Ok(RecoveredCluster {
-                status,
-                report,
-                missing,
-                took,
-            });
+            return Ok(RecoveredCluster { status, report, missing, took });
         }
         tokio::time::sleep(TICK).await;
     }
@@ -218,17 +195,11 @@ fn missing(status: &ClusterStatus, report: &FailoverReport) -> Option<String> {
             return Some(format!("{} of {} has no serving primary", group.id, group.keyspace));
         }
         if group.in_sync.len() < group.replicas.len() {
-            return Some(format!(
-                "{} of {} has replicas that are not in sync",
-                group.id, group.keyspace
-            ));
+            return Some(format!("{} of {} has replicas that are not in sync", group.id, group.keyspace));
         }
         let end = group.replicas.iter().map(|replica| replica.last_index).max();
         if group.replicas.iter().any(|replica| Some(replica.applied_index) != end) {
-            return Some(format!(
-                "{} of {} has replicas that are behind",
-                group.id, group.keyspace
-            ));
+            return Some(format!("{} of {} has replicas that are behind", group.id, group.keyspace));
         }
     }
     let open = report.certificates.iter().find(|certificate| !certificate.extent_known);
@@ -285,16 +256,7 @@ mod tests {
 
     #[test]
     fn the_crashed_node_leads_an_average_number_of_groups_in_all_keyspaces() {
-        let all = [
-            (1, "a"),
-            (1, "a"),
-            (1, "a"),
-            (1, "b"),
-            (2, "a"),
-            (2, "b"),
-            (3, "a"),
-            (3, "a"),
-        ];
+        let all = [(1, "a"), (1, "a"), (1, "a"), (1, "b"), (2, "a"), (2, "b"), (3, "a"), (3, "a")];
         let (victim, led) = choose_victim(&status(&all)).unwrap();
         assert_eq!(victim, NodeId(2));
         assert_eq!(led.keys().map(|group| group.0).collect::<Vec<_>>(), [5, 6]);
@@ -304,10 +266,7 @@ mod tests {
     #[test]
     fn the_reason_for_a_missing_recovery_is_reported() {
         let mut status = status(&[(1, "a")]);
-        let none = FailoverReport {
-            certificates: Vec::new(),
-            unreachable: Vec::new(),
-        };
+        let none = FailoverReport { certificates: Vec::new(), unreachable: Vec::new() };
         assert_eq!(missing(&status, &none), None);
         status.groups[0].ready = false;
         assert!(missing(&status, &none).unwrap().contains("no serving primary"));

@@ -91,22 +91,14 @@ pub(super) fn judge(
     finals: &BTreeMap<Bytes, Seen>,
     healed: &RecoveredCluster,
 ) -> KeyspaceChecks {
-    let ours: Vec<&Certificate> = healed
-        .report
-        .certificates
-        .iter()
-        .filter(|certificate| certificate.keyspace == keyspace_of(mode))
-        .collect();
+    let ours: Vec<&Certificate> =
+        healed.report.certificates.iter().filter(|certificate| certificate.keyspace == keyspace_of(mode)).collect();
     let logs = surviving_logs(keyspace_of(mode), history, &healed.status, &ours);
     let certificates = losses(&ours);
     let mut checks = Vec::new();
     if !mode.may_lose_writes() {
         let report = linearizability::check(history);
-        let judged = format!(
-            "{} operations on {} keys",
-            count(report.operations as u64),
-            count(report.keys as u64)
-        );
+        let judged = format!("{} operations on {} keys", count(report.operations as u64), count(report.keys as u64));
         let mut check = Check::new("linearizable", judged, &report.violations, history);
         check.undecided = report.undecided;
         checks.push(check);
@@ -148,13 +140,7 @@ pub(super) fn judge(
             *lost.entry(operation.client).or_default() += 1;
         }
     }
-    let ours = || {
-        healed
-            .report
-            .certificates
-            .iter()
-            .filter(|c| c.keyspace == keyspace_of(mode))
-    };
+    let ours = || healed.report.certificates.iter().filter(|c| c.keyspace == keyspace_of(mode));
     KeyspaceChecks {
         mode,
         checks,

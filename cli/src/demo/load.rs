@@ -72,11 +72,7 @@ impl Recovery {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let crashed = state.crashed.map_or(0, |(_, at)| at);
         let since = |at: u64| Duration::from_nanos(at.saturating_sub(crashed));
-        state
-            .waiting
-            .iter()
-            .map(|(group, at)| (*group, at.map(since)))
-            .collect()
+        state.waiting.iter().map(|(group, at)| (*group, at.map(since))).collect()
     }
 }
 
@@ -129,10 +125,7 @@ pub(super) async fn client(
     number: u64,
     chooser: Arc<KeyChooser>,
 ) -> ClientReport {
-    let keyspace = client
-        .keyspace(keyspace_of(series.mode))
-        .at(series.level)
-        .within(DEADLINE);
+    let keyspace = client.keyspace(keyspace_of(series.mode)).at(series.level).within(DEADLINE);
     let mut rng = Rng::stream(context.seed, number);
     let mut load_client = LoadClient {
         in_session: keyspace.clone().in_session(&Session::new()),
@@ -141,11 +134,7 @@ pub(super) async fn client(
         number,
         turn: 0,
         log: new_log(&context),
-        report: ClientReport {
-            series: place,
-            logs: Vec::new(),
-            samples: Vec::new(),
-        },
+        report: ClientReport { series: place, logs: Vec::new(), samples: Vec::new() },
         context,
     };
     while now() < load_client.context.until {
@@ -180,9 +169,7 @@ impl LoadClient {
             Ok(got) => (Outcome::Read(seen(got.value.as_ref())), Some(got.receipt), None),
             Err(error) => (Outcome::Failed, None, Some(error)),
         };
-        self.log
-            .1
-            .end(ticket, ended, outcome, receipt.as_ref().map(Facts::from));
+        self.log.1.end(ticket, ended, outcome, receipt.as_ref().map(Facts::from));
         self.answered(OperationKind::Read, began, ended, error)
     }
 
@@ -205,24 +192,14 @@ impl LoadClient {
             Err(error) if error.nothing_applied() => (Outcome::Failed, None, Some(error)),
             Err(error) => (Outcome::Unknown, None, Some(error)),
         };
-        self.log
-            .1
-            .end(ticket, ended, outcome, receipt.as_ref().map(Facts::from));
+        self.log.1.end(ticket, ended, outcome, receipt.as_ref().map(Facts::from));
         self.answered(OperationKind::Write, began, ended, error)
     }
 
     /// Records the result of an operation. Returns whether it failed.
     fn answered(&mut self, kind: OperationKind, began: u64, ended: u64, error: Option<Error>) -> bool {
-        let lost = matches!(
-            error.as_ref().and_then(Error::request_error),
-            Some(RequestError::HistoryLost { .. })
-        );
-        self.report.samples.push(Sample {
-            kind,
-            began,
-            ended,
-            error: error.as_ref().map(Error::code),
-        });
+        let lost = matches!(error.as_ref().and_then(Error::request_error), Some(RequestError::HistoryLost { .. }));
+        self.report.samples.push(Sample { kind, began, ended, error: error.as_ref().map(Error::code) });
         if lost {
             self.in_session = self.keyspace.clone().in_session(&Session::new());
             let old = std::mem::replace(&mut self.log, new_log(&self.context));

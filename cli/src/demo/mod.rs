@@ -88,14 +88,10 @@ async fn start(args: &DemoArgs, story: Story) -> Result<LocalCluster, CliError> 
     let about = format!("1 router and {} shard-nodes in this process", args.nodes);
     story.step(1, "Start", &about)?;
     let began = now();
-    let options = LocalClusterOptions {
-        nodes: args.nodes,
-        metrics: MetricsPorts::Any,
-        ..LocalClusterOptions::default()
-    };
-    let cluster = LocalCluster::start(options)
-        .await
-        .map_err(|error| CliError::start("cannot start the cluster", &error))?;
+    let options =
+        LocalClusterOptions { nodes: args.nodes, metrics: MetricsPorts::Any, ..LocalClusterOptions::default() };
+    let cluster =
+        LocalCluster::start(options).await.map_err(|error| CliError::start("cannot start the cluster", &error))?;
     let text = format!(
         "started in {}; the router listens on {}; an embedded metadata store replaces etcd",
         span(since(began)),
@@ -111,9 +107,7 @@ fn since(began: u64) -> Duration {
 
 async fn connect(cluster: &LocalCluster, deadline: Duration) -> Result<Client, CliError> {
     let config = Config::new(cluster.router_address().to_string()).deadline(deadline);
-    Client::connect(config)
-        .await
-        .map_err(|error| CliError::client("cannot connect", &error))
+    Client::connect(config).await.map_err(|error| CliError::client("cannot connect", &error))
 }
 
 /// Runs all steps, from creating the keyspaces to the results.
@@ -171,9 +165,7 @@ async fn perform(args: &DemoArgs, story: Story, cluster: &mut LocalCluster) -> R
         (judged.collect::<Vec<KeyspaceChecks>>(), healed)
     });
     let began = now();
-    let (judged, healed) = checking
-        .await
-        .map_err(|error| CliError::file("the checkers failed", error))?;
+    let (judged, healed) = checking.await.map_err(|error| CliError::file("the checkers failed", error))?;
     story.detail(None, &format!("checked in {}", span(since(began))))?;
 
     let outcome = DemoResults {
@@ -201,10 +193,7 @@ async fn prepare(
     client: &Client,
     records: &[KeyValueRecord],
 ) -> Result<BTreeMap<Mode, Vec<ClientLog>>, CliError> {
-    let about = format!(
-        "one keyspace per mode ({}), 3 replicas each",
-        MODES.map(Mode::name).join(", ")
-    );
+    let about = format!("one keyspace per mode ({}), 3 replicas each", MODES.map(Mode::name).join(", "));
     story.step(2, "Create", &about)?;
     let began = now();
     setup::create_keyspaces(client).await?;
@@ -217,11 +206,7 @@ async fn prepare(
 
     let about = format!("{} Unicode characters into each keyspace", count(records.len() as u64));
     story.step(3, "Import", &about)?;
-    let map = cluster
-        .store()
-        .load_map()
-        .await
-        .map_err(|error| CliError::file("cannot read the cluster map", error))?;
+    let map = cluster.store().load_map().await.map_err(|error| CliError::file("cannot read the cluster map", error))?;
     let total = (MODES.len() * records.len()) as u64;
     let progress = Arc::new(ProgressDisplay::start("  import", Some(total)));
     let mut logs: BTreeMap<Mode, Vec<ClientLog>> = BTreeMap::new();
@@ -229,9 +214,7 @@ async fn prepare(
         let log = setup::import(client, Arc::clone(&map), mode, records, &progress).await?;
         logs.entry(mode).or_default().push(log);
     }
-    let took = Arc::into_inner(progress)
-        .map(ProgressDisplay::finish)
-        .unwrap_or_default();
+    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
     let text = format!("{} records in {} ({}/s)", count(total), span(took), rate(total, took));
     story.detail(None, &text)?;
     Ok(logs)
@@ -298,28 +281,14 @@ async fn load_and_crash(
     while let Some(ended) = working.join_next().await {
         client_reports.push(ended.map_err(|error| CliError::file("a client of the load failed", error))?);
     }
-    let run = Window {
-        from: began,
-        to: now().max(context.until),
-    };
+    let run = Window { from: began, to: now().max(context.until) };
     progress.finish();
-    let answered: usize = client_reports
-        .iter()
-        .map(|report| report.samples.iter().filter(|s| s.error.is_none()).count())
-        .sum();
+    let answered: usize =
+        client_reports.iter().map(|report| report.samples.iter().filter(|s| s.error.is_none()).count()).sum();
     let all: usize = client_reports.iter().map(|report| report.samples.len()).sum();
-    let text = format!(
-        "{} operations, {} successful",
-        count(all as u64),
-        count(answered as u64)
-    );
+    let text = format!("{} operations, {} successful", count(all as u64), count(answered as u64));
     story.detail(None, &text)?;
-    Ok(LoadPhaseResult {
-        run,
-        recovered: context.recovery.times(),
-        incident,
-        client_reports,
-    })
+    Ok(LoadPhaseResult { run, recovered: context.recovery.times(), incident, client_reports })
 }
 
 fn lines(
@@ -335,17 +304,12 @@ fn lines(
         let own: Vec<&[load::Sample]> = own.map(|(_, samples)| samples.as_slice()).collect();
         let judged = judged.iter().find(|judged| judged.mode == series.mode);
         let lost = judged.map_or(0, |judged| {
-            let lost = judged
-                .lost
-                .iter()
-                .filter(|(client, _)| clients_of.get(client) == Some(&place));
+            let lost = judged.lost.iter().filter(|(client, _)| clients_of.get(client) == Some(&place));
             lost.map(|(_, count)| count).sum()
         });
         ResultRow {
             seen: SeriesResults::of(series, &own, run, after),
-            served: judged
-                .and_then(|judged| judged.served.get(series.level.name()).cloned())
-                .unwrap_or_default(),
+            served: judged.and_then(|judged| judged.served.get(series.level.name()).cloned()).unwrap_or_default(),
             lost,
         }
     };

@@ -49,9 +49,7 @@ impl DemoResults {
         }
         if let Some(missing) = &self.healed.missing {
             let within = super::incident::HEAL_WITHIN.as_secs();
-            problems.push(format!(
-                "the cluster has not recovered {within} s after the load: {missing}"
-            ));
+            problems.push(format!("the cluster has not recovered {within} s after the load: {missing}"));
         }
         for (group, _) in self.recovered.iter().filter(|(_, took)| took.is_none()) {
             problems.push(format!("{group} acknowledged no write after the crash"));
@@ -63,11 +61,7 @@ impl DemoResults {
     pub(super) fn all_checks(&self) -> Vec<(&'static str, Check)> {
         let of = |judged: &KeyspaceChecks| {
             let keyspace = keyspace_of(judged.mode);
-            judged
-                .checks
-                .iter()
-                .map(|check| (keyspace, check.clone()))
-                .collect::<Vec<_>>()
+            judged.checks.iter().map(|check| (keyspace, check.clone())).collect::<Vec<_>>()
         };
         let bank = self.bank.checks().map(|check| ("bank", check));
         self.judged.iter().flat_map(of).chain(bank).collect()
@@ -116,10 +110,7 @@ impl DemoResults {
     fn failover_json(&self, keyspace: &str) -> Value {
         let phases = PHASES.map(|phase| {
             let mean = self.after.mean_since(&self.before, keyspace, phase);
-            (
-                phase.to_owned(),
-                mean.map_or(Value::Null, |(mean, _)| mean.as_secs_f64().into()),
-            )
+            (phase.to_owned(), mean.map_or(Value::Null, |(mean, _)| mean.as_secs_f64().into()))
         });
         let judged = self.judged.iter().find(|judged| keyspace_of(judged.mode) == keyspace);
         json!({
@@ -150,9 +141,7 @@ fn check_json((keyspace, check): &(&'static str, Check)) -> Value {
 
 fn line_json(line: &ResultRow, run: Window) -> Value {
     let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let SeriesResults {
-        series, reads, writes, ..
-    } = &line.seen;
+    let SeriesResults { series, reads, writes, .. } = &line.seen;
     json!({
         "mode": series.mode.name(),
         "level": series.level.to_string(),

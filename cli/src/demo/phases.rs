@@ -111,19 +111,12 @@ mod tests {
         let line = |suffix: &str, value: &str| format!("{METRIC}_{suffix}{{keyspace=\"a\",phase=\"fence\"}} {value}\n");
         let before = of(&(line("sum", "3.0") + &line("count", "1")));
         let after = of(&(line("sum", "4.0") + &line("count", "3") + "# HELP x\nnonsense{ 1\n"));
-        assert_eq!(
-            after.mean_since(&before, "a", "fence"),
-            Some((Duration::from_millis(500), 2))
-        );
+        assert_eq!(after.mean_since(&before, "a", "fence"), Some((Duration::from_millis(500), 2)));
         assert_eq!(after.mean_since(&after.clone(), "a", "fence"), None);
         assert_eq!(after.mean_since(&before, "b", "fence"), None);
         let mut with_the_lost = before.clone();
         with_the_lost.take(NodeId(2), &(line("sum", "9.0") + &line("count", "7")));
         let mean = after.mean_since(&with_the_lost, "a", "fence");
-        assert_eq!(
-            mean,
-            Some((Duration::from_millis(500), 2)),
-            "a node without new metrics does not count"
-        );
+        assert_eq!(mean, Some((Duration::from_millis(500), 2)), "a node without new metrics does not count");
     }
 }

@@ -47,12 +47,8 @@ pub(super) struct Series {
 /// `sync`.
 pub(super) fn all_series() -> Vec<Series> {
     let weaker = [Level::Bounded(BOUND), Level::Session, Level::Eventual];
-    let of = |mode, levels: &[Level]| {
-        levels
-            .iter()
-            .map(move |level| Series { mode, level: *level })
-            .collect::<Vec<_>>()
-    };
+    let of =
+        |mode, levels: &[Level]| levels.iter().map(move |level| Series { mode, level: *level }).collect::<Vec<_>>();
     let mut all = of(Mode::Sync, &[Level::Linearizable]);
     all.extend(of(Mode::Sync, &weaker));
     all.extend(of(Mode::Async, &weaker));

@@ -46,10 +46,7 @@ impl DemoResults {
             text.push('\n');
             text.push_str(&wrap(&format!("  {line}"), COLUMNS, 4));
         }
-        text.push_str(&format!(
-            "\nRepeat the demo with the same load: fulcrum demo --seed {}",
-            self.seed
-        ));
+        text.push_str(&format!("\nRepeat the demo with the same load: fulcrum demo --seed {}", self.seed));
         text
     }
 
@@ -58,18 +55,14 @@ impl DemoResults {
         let mut table = by_mode("crash while the metadata store is down");
         let judged = |mode: Mode| self.judged.iter().find(|judged| judged.mode == mode);
         let lost = |mode| judged(mode).map_or(0, |judged| judged.lost.values().sum::<usize>());
-        add_row(&mut table, "acknowledged writes that were lost", |mode| {
-            count(lost(mode) as u64)
-        });
-        add_row(
-            &mut table,
-            "a loss certificate lists each of them",
-            |mode| match judged(mode).is_some_and(|judged| judged.certificates_match) {
+        add_row(&mut table, "acknowledged writes that were lost", |mode| count(lost(mode) as u64));
+        add_row(&mut table, "a loss certificate lists each of them", |mode| {
+            match judged(mode).is_some_and(|judged| judged.certificates_match) {
                 true if lost(mode) == 0 => "-".to_owned(),
                 true => "yes".to_owned(),
                 false => paint.red("NO"),
-            },
-        );
+            }
+        });
         add_row(&mut table, "shard groups that lost their primary", |mode| {
             count(self.groups_led(keyspace_of(mode)) as u64)
         });
@@ -114,18 +107,9 @@ impl DemoResults {
         let table = self.by_series(&columns, |row| {
             let served = &row.served;
             let proved = |bound| {
-                if served.bounded == 0 {
-                    "-".to_owned()
-                } else {
-                    latency(bound)
-                }
+                if served.bounded == 0 { "-".to_owned() } else { latency(bound) }
             };
-            vec![
-                count(served.stale as u64),
-                latency(served.max),
-                proved(served.bound_p50),
-                proved(served.bound_max),
-            ]
+            vec![count(served.stale as u64), latency(served.max), proved(served.bound_p50), proved(served.bound_max)]
         });
         let notes = [
             "stale reads: reads that missed a write acknowledged before they began",
@@ -218,11 +202,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(9_999);
 
     fn row(series: super::super::plan::Series) -> ResultRow {
-        let latencies = || Latencies {
-            count: LARGE as u64,
-            p50: LONG,
-            p99: LONG,
-        };
+        let latencies = || Latencies { count: LARGE as u64, p50: LONG, p99: LONG };
         ResultRow {
             seen: SeriesResults {
                 series,
@@ -269,10 +249,7 @@ mod tests {
 
     fn phases() -> FailoverPhases {
         let mut phases = FailoverPhases::default();
-        for (keyspace, phase) in MODES
-            .into_iter()
-            .flat_map(|mode| PHASES.map(|phase| (keyspace_of(mode), phase)))
-        {
+        for (keyspace, phase) in MODES.into_iter().flat_map(|mode| PHASES.map(|phase| (keyspace_of(mode), phase))) {
             for (kind, value) in [("sum", LONG.as_secs()), ("count", 1)] {
                 let labels = format!("keyspace=\"{keyspace}\",phase=\"{phase}\"");
                 let line = format!("fulcrum_shard_node_failover_phase_seconds_{kind}{{{labels}}} {value}");
@@ -294,9 +271,7 @@ mod tests {
             incident: Incident {
                 victim: NodeId(LARGE as u64),
                 crashed_at: 0,
-                led: groups()
-                    .map(|(mode, id)| (GroupId(id), keyspace_of(mode).to_owned()))
-                    .collect(),
+                led: groups().map(|(mode, id)| (GroupId(id), keyspace_of(mode).to_owned())).collect(),
                 outage: LONG,
                 restarted_at: None,
             },
@@ -313,10 +288,7 @@ mod tests {
                     metadata_rollback: None,
                     unreadable_keyspaces: Vec::new(),
                 },
-                report: FailoverReport {
-                    certificates: Vec::new(),
-                    unreachable: Vec::new(),
-                },
+                report: FailoverReport { certificates: Vec::new(), unreachable: Vec::new() },
                 missing: None,
                 took: LONG,
             },

@@ -21,10 +21,7 @@ impl Window {
     /// first, at `until`.
     pub(super) fn after(crashed_at: u64, until: u64) -> Self {
         let end = crashed_at.saturating_add(super::incident::nanos(AFTERMATH));
-        Window {
-            from: crashed_at,
-            to: end.min(until),
-        }
+        Window { from: crashed_at, to: end.min(until) }
     }
 }
 
@@ -72,11 +69,7 @@ impl SeriesResults {
 
 fn latencies<'a>(samples: impl Iterator<Item = &'a Sample>) -> Latencies {
     let answered = samples.filter(|sample| sample.error.is_none());
-    Latencies::of(
-        answered
-            .map(|sample| sample.ended.saturating_sub(sample.began) / 1_000)
-            .collect(),
-    )
+    Latencies::of(answered.map(|sample| sample.ended.saturating_sub(sample.began) / 1_000).collect())
 }
 
 impl Latencies {
@@ -87,11 +80,7 @@ impl Latencies {
             let rank = (micros.len() * percent).div_ceil(100).saturating_sub(1);
             Duration::from_micros(micros.get(rank).copied().unwrap_or(0))
         };
-        Latencies {
-            count: micros.len() as u64,
-            p50: quantile(50),
-            p99: quantile(99),
-        }
+        Latencies { count: micros.len() as u64, p50: quantile(50), p99: quantile(99) }
     }
 }
 
@@ -105,11 +94,7 @@ fn availability(clients: &[&[Sample]], window: Window) -> f64 {
     if total == 0.0 {
         return 1.0;
     }
-    let lost: u64 = clients
-        .iter()
-        .flat_map(|samples| samples.iter())
-        .map(|sample| lost_to(sample, window))
-        .sum();
+    let lost: u64 = clients.iter().flat_map(|samples| samples.iter()).map(|sample| lost_to(sample, window)).sum();
     1.0 - lost as f64 / total
 }
 
@@ -130,19 +115,11 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     fn sample(began: u64, ended: u64, error: Option<&'static str>) -> Sample {
-        Sample {
-            kind: OperationKind::Read,
-            began: began * MS,
-            ended: ended * MS,
-            error,
-        }
+        Sample { kind: OperationKind::Read, began: began * MS, ended: ended * MS, error }
     }
 
     fn window(from: u64, to: u64) -> Window {
-        Window {
-            from: from * MS,
-            to: to * MS,
-        }
+        Window { from: from * MS, to: to * MS }
     }
 
     #[test]
@@ -151,10 +128,7 @@ mod tests {
         let blocked = [sample(0, 500, Some("NOT_READY")), sample(500, 1_000, None)];
         let run = window(0, 1_000);
         assert!((availability(&[&quick], run) - 1.0).abs() < 1e-9);
-        assert!(
-            availability(&[&blocked], run).abs() < 1e-9,
-            "one operation failed and one was too slow"
-        );
+        assert!(availability(&[&blocked], run).abs() < 1e-9, "one operation failed and one was too slow");
         assert!((availability(&[&quick, &blocked], run) - 0.5).abs() < 1e-9);
     }
 
@@ -167,15 +141,8 @@ mod tests {
 
     #[test]
     fn a_series_counts_results_latencies_and_errors() {
-        let series = Series {
-            mode: Mode::Sync,
-            level: Level::Eventual,
-        };
-        let samples = [
-            sample(0, 10, None),
-            sample(10, 30, None),
-            sample(30, 40, Some("FENCED")),
-        ];
+        let series = Series { mode: Mode::Sync, level: Level::Eventual };
+        let samples = [sample(0, 10, None), sample(10, 30, None), sample(30, 40, Some("FENCED"))];
         let run = window(0, 100);
         let seen = SeriesResults::of(series, &[&samples], run, Window::after(50 * MS, 100 * MS));
         assert_eq!((seen.answered, seen.reads.count, seen.writes.count), (2, 2, 0));

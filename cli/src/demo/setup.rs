@@ -94,18 +94,10 @@ pub(super) async fn import(
     });
     let (writing, shown) = (Arc::clone(&log), Arc::clone(progress));
     let observe = move |attempt: &BatchAttempt<'_>| {
-        write_down(
-            &mut writing.lock().unwrap_or_else(PoisonError::into_inner),
-            attempt,
-            &groups,
-        );
+        write_down(&mut writing.lock().unwrap_or_else(PoisonError::into_inner), attempt, &groups);
         shown.add(attempt.answer.as_ref().map_or(0, |_| attempt.records.len() as u64));
     };
-    let options = LoadOptions {
-        batch: 256,
-        parallel: 8,
-        values: LoadedValues::Single,
-    };
+    let options = LoadOptions { batch: 256, parallel: 8, values: LoadedValues::Single };
     let loaded = load(&client.keyspace(name), source, options, observe, |_| true).await;
     feeding.abort();
     if let Some(refused) = loaded.refused.first() {
@@ -118,11 +110,7 @@ pub(super) async fn import(
 /// Logs each record of a batch as a separate operation. Records of the same group share a receipt.
 fn write_down(log: &mut ClientLog, attempt: &BatchAttempt<'_>, groups: &GroupLookup) {
     let receipts: BTreeMap<GroupId, &Receipt> = match attempt.answer {
-        Ok(written) => written
-            .receipts
-            .iter()
-            .map(|receipt| (receipt.group, receipt))
-            .collect(),
+        Ok(written) => written.receipts.iter().map(|receipt| (receipt.group, receipt)).collect(),
         Err(_) => BTreeMap::new(),
     };
     for (place, numbered) in attempt.records.iter().enumerate() {
@@ -130,9 +118,7 @@ fn write_down(log: &mut ClientLog, attempt: &BatchAttempt<'_>, groups: &GroupLoo
         let ticket = log.begin(attempt.began.0, key.clone(), Call::Put(ValueId::of(value)));
         let outcome = match attempt.answer {
             Ok(written) => match written.items.get(place) {
-                Some(Ok(WriteOutcome::Applied { version, .. })) => Outcome::Written {
-                    version: Some(Index(version.0)),
-                },
+                Some(Ok(WriteOutcome::Applied { version, .. })) => Outcome::Written { version: Some(Index(version.0)) },
                 Some(Ok(WriteOutcome::ConditionFailed { .. })) => Outcome::Failed,
                 Some(Err(error)) if Error::Request(error.clone()).nothing_applied() => Outcome::Failed,
                 _ => Outcome::Unknown,
@@ -140,16 +126,13 @@ fn write_down(log: &mut ClientLog, attempt: &BatchAttempt<'_>, groups: &GroupLoo
             Err(error) if error.nothing_applied() => Outcome::Failed,
             Err(_) => Outcome::Unknown,
         };
-        let facts = groups
-            .group_of(key)
-            .and_then(|group| receipts.get(&group))
-            .map(|receipt| {
-                let mut facts = Facts::from(*receipt);
-                if let Outcome::Written { version: Some(version) } = outcome {
-                    facts.position.index = version;
-                }
-                facts
-            });
+        let facts = groups.group_of(key).and_then(|group| receipts.get(&group)).map(|receipt| {
+            let mut facts = Facts::from(*receipt);
+            if let Outcome::Written { version: Some(version) } = outcome {
+                facts.position.index = version;
+            }
+            facts
+        });
         let facts = facts.filter(|_| matches!(outcome, Outcome::Written { .. }));
         log.end(ticket, attempt.ended.0.max(attempt.began.0), outcome, facts);
     }

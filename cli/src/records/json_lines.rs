@@ -46,9 +46,7 @@ pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
 fn either(name: &str, plain: Option<String>, coded: Option<String>) -> Result<Vec<u8>, String> {
     match (plain, coded) {
         (None, None) => Err(format!("missing field: set \"{name}\" or \"{name}_base64\"")),
-        (Some(_), Some(_)) => Err(format!(
-            "both \"{name}\" and \"{name}_base64\" are set; use only one of them"
-        )),
+        (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}_base64\" are set; use only one of them")),
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(text)) => from_base64(&text).map_err(|why| format!("\"{name}_base64\": {why}")),
     }
@@ -77,10 +75,7 @@ mod tests {
         let record = parse(br#"{"key":"k","value":"v\u00e9"}"#).unwrap();
         assert_eq!((&record.key[..], &record.value[..]), (&b"k"[..], "vé".as_bytes()));
         let record = parse(br#"{"value_base64":"/wA=","key_base64":"AAE="}"#).unwrap();
-        assert_eq!(
-            (&record.key[..], &record.value[..]),
-            (&b"\x00\x01"[..], &b"\xff\x00"[..])
-        );
+        assert_eq!((&record.key[..], &record.value[..]), (&b"\x00\x01"[..], &b"\xff\x00"[..]));
         let record = parse(br#"{"key":"k","value":{"a":[1,2]}}"#).unwrap();
         assert_eq!(record.value, r#"{"a":[1,2]}"#);
     }

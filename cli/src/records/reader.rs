@@ -55,10 +55,7 @@ impl RecordReader {
     pub fn open(input: impl Read + Send + 'static, format: Option<Format>) -> Result<Self, ReadError> {
         let wrong = |source| ReadError { line: 0, source };
         let consumed = Arc::new(AtomicU64::new(0));
-        let counting_reader = CountingReader {
-            inner: input,
-            consumed: Arc::clone(&consumed),
-        };
+        let counting_reader = CountingReader { inner: input, consumed: Arc::clone(&consumed) };
         let mut raw = BufReader::with_capacity(64 * 1024, FullReader(counting_reader));
         let compressed = raw.fill_buf().map_err(wrong)?.starts_with(&GZIP_MAGIC);
         let mut input: Box<dyn BufRead + Send> = match compressed {
@@ -71,13 +68,7 @@ impl RecordReader {
             return Err(wrong(io::Error::new(io::ErrorKind::InvalidData, reason)));
         }
         let format = format.unwrap_or_else(|| sniff(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(start)));
-        Ok(RecordReader {
-            input,
-            format,
-            line: 0,
-            consumed,
-            failed: false,
-        })
+        Ok(RecordReader { input, format, line: 0, consumed, failed: false })
     }
 
     /// Returns the number of input bytes consumed so far, for progress displays. For gzip, this counts compressed
@@ -98,10 +89,7 @@ impl RecordReader {
     }
 
     fn refused(&self, reason: String) -> LineError {
-        LineError {
-            line: self.line,
-            reason,
-        }
+        LineError { line: self.line, reason }
     }
 
     /// Reads the next line, including its line break. `line` is empty at the end of the input.
@@ -175,10 +163,7 @@ impl Iterator for RecordReader {
             Ok(whole) => whole,
             Err(source) => {
                 self.failed = true;
-                return Some(Err(ReadError {
-                    line: self.line,
-                    source,
-                }));
+                return Some(Err(ReadError { line: self.line, source }));
             }
         };
         if line.is_empty() {

@@ -42,9 +42,7 @@ fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
             Some(b'x') => hexadecimal([bytes.next(), bytes.next()])?,
             Some(other) => {
                 let found = other.escape_ascii();
-                return Err(format!(
-                    "unknown escape '\\{found}': use \\\\, \\t, \\n, \\r or a form such as \\x7f"
-                ));
+                return Err(format!("unknown escape '\\{found}': use \\\\, \\t, \\n, \\r or a form such as \\x7f"));
             }
             None => return Err("a backslash at the end of a field: write it as \\\\".to_owned()),
         });
@@ -101,10 +99,7 @@ mod tests {
         assert_eq!(parse(b"key\t").unwrap().value, "");
         assert_eq!(parse(b"\\xefk\t\\x7B").unwrap().value, "{");
         let expiring = parse(b"k\tv\texpires_at_ms=1766000000123").unwrap();
-        assert_eq!(
-            (&expiring.value[..], expiring.expires_at_ms),
-            (&b"v"[..], 1_766_000_000_123)
-        );
+        assert_eq!((&expiring.value[..], expiring.expires_at_ms), (&b"v"[..], 1_766_000_000_123));
     }
 
     #[test]

@@ -26,12 +26,7 @@ impl RecordWriter {
             true => Sink::Gzip(GzEncoder::new(output, Compression::default())),
             false => Sink::Plain(output),
         };
-        RecordWriter {
-            sink,
-            format,
-            line: Vec::new(),
-            has_begun: false,
-        }
+        RecordWriter { sink, format, line: Vec::new(), has_begun: false }
     }
 
     /// Writes a record.
@@ -106,22 +101,11 @@ mod tests {
 
     #[test]
     fn a_first_key_that_looks_like_another_format_reads_back() {
-        let keys: [&[u8]; 8] = [
-            b"{\"a\":1}",
-            b" {}",
-            b"{tag}",
-            b"\x1f\x8b",
-            b"\xef\xbb\xbfk",
-            b"\xff\xfek",
-            b"\xfe\xffk",
-            b"plain",
-        ];
+        let keys: [&[u8]; 8] =
+            [b"{\"a\":1}", b" {}", b"{tag}", b"\x1f\x8b", b"\xef\xbb\xbfk", b"\xff\xfek", b"\xfe\xffk", b"plain"];
         for key in keys {
-            let record = KeyValueRecord {
-                key: Bytes::from_static(key),
-                value: Bytes::from_static(b"v"),
-                expires_at_ms: 0,
-            };
+            let record =
+                KeyValueRecord { key: Bytes::from_static(key), value: Bytes::from_static(b"v"), expires_at_ms: 0 };
             let file = SharedBuffer::default();
             let mut writer = RecordWriter::new(Box::new(file.clone()), Format::Tsv, false);
             writer.write(&record).unwrap();
@@ -129,12 +113,7 @@ mod tests {
             let bytes = file.0.lock().unwrap().clone();
             let read: Vec<_> = RecordReader::open(Cursor::new(bytes), None).unwrap().collect();
             assert_eq!(read.len(), 1);
-            assert_eq!(
-                read[0].as_ref().unwrap().as_ref(),
-                Ok(&record),
-                "{}",
-                key.escape_ascii()
-            );
+            assert_eq!(read[0].as_ref().unwrap().as_ref(), Ok(&record), "{}", key.escape_ascii());
         }
     }
 }

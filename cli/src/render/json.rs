@@ -50,9 +50,7 @@ fn exact(value: &Value) -> Cow<'_, Value> {
     Cow::Owned(match value {
         Value::Array(items) => items.iter().map(|item| exact(item).into_owned()).collect(),
         Value::Object(fields) => {
-            let fields = fields
-                .iter()
-                .map(|(name, value)| (name.clone(), exact(value).into_owned()));
+            let fields = fields.iter().map(|(name, value)| (name.clone(), exact(value).into_owned()));
             Value::Object(fields.collect())
         }
         other => Value::String(other.to_string()),
@@ -165,12 +163,7 @@ mod tests {
             read_receipt_line(&stale),
             "eventual read (requested: bounded:500ms), n2 of g3 (backup, epoch 4), index 17, at most 700 ms stale (heartbeat_ack), 0 rounds in 120 us"
         );
-        let write = Receipt {
-            acknowledged_by: vec![NodeId(1), NodeId(2)],
-            durable: true,
-            rounds: 1,
-            ..read()
-        };
+        let write = Receipt { acknowledged_by: vec![NodeId(1), NodeId(2)], durable: true, rounds: 1, ..read() };
         assert_eq!(
             write_receipt_line(&write),
             "sync write, durable on n1+n2, n2 of g3 (primary, epoch 4), index 17, 1 round in 120 us"
@@ -179,11 +172,7 @@ mod tests {
 
     #[test]
     fn a_leaderless_receipt_line_states_replicas_quorum_and_siblings() {
-        let quorum = QuorumReceipt {
-            required: 2,
-            siblings: 3,
-            ..QuorumReceipt::default()
-        };
+        let quorum = QuorumReceipt { required: 2, siblings: 3, ..QuorumReceipt::default() };
         let receipt = Receipt {
             mode: Mode::Leaderless,
             asked: Level::Session,
@@ -219,10 +208,7 @@ mod tests {
         let has = |json: &Value, fields: [&str; 4]| fields.map(|field| json.get(field).is_some());
         let fields = ["acknowledged_by", "durable", "staleness_us", "staleness_basis"];
         assert_eq!(has(&receipt_json(&read()), fields), [false, false, true, true]);
-        let write = Receipt {
-            acknowledged_by: vec![NodeId(1)],
-            ..read()
-        };
+        let write = Receipt { acknowledged_by: vec![NodeId(1)], ..read() };
         assert_eq!(has(&receipt_json(&write), fields), [true, true, false, false]);
     }
 
@@ -242,9 +228,6 @@ mod tests {
         bytes_field(&mut object, "a", b"text", Encoding::Text);
         bytes_field(&mut object, "b", b"\xff", Encoding::Text);
         bytes_field(&mut object, "c", b"text", Encoding::Hex);
-        assert_eq!(
-            Value::Object(object),
-            json!({"a": "text", "b_base64": "/w==", "c_hex": "74657874"})
-        );
+        assert_eq!(Value::Object(object), json!({"a": "text", "b_base64": "/w==", "c_hex": "74657874"}));
     }
 }

@@ -16,19 +16,13 @@ impl Paint {
     /// Returns settings without colours and without a width limit.
     #[must_use]
     pub const fn plain() -> Self {
-        Paint {
-            on: false,
-            columns: None,
-        }
+        Paint { on: false, columns: None }
     }
 
     /// Returns settings with colours and without a width limit.
     #[must_use]
     pub const fn colour() -> Self {
-        Paint {
-            on: true,
-            columns: None,
-        }
+        Paint { on: true, columns: None }
     }
 
     /// Settings for standard output. Colours and the width limit apply only on a terminal.
@@ -38,19 +32,13 @@ impl Paint {
         let is_terminal = output.is_terminal();
         let size = rustix::termios::tcgetwinsize(output).map_or(0, |size| size.ws_col);
         let columns = if size == 0 { USUAL_COLUMNS } else { size.into() };
-        Paint {
-            on: is_terminal && wanted(),
-            columns: is_terminal.then_some(columns),
-        }
+        Paint { on: is_terminal && wanted(), columns: is_terminal.then_some(columns) }
     }
 
     /// Returns a copy of these settings with the terminal width set to `columns`.
     #[must_use]
     pub const fn fitting(self, columns: usize) -> Self {
-        Paint {
-            columns: Some(columns),
-            ..self
-        }
+        Paint { columns: Some(columns), ..self }
     }
 
     /// Width of the terminal in columns. `None` if the output is not a terminal.
@@ -62,10 +50,7 @@ impl Paint {
     /// Settings for standard error, without a width limit. Colours apply only on a terminal.
     #[must_use]
     pub fn for_stderr() -> Self {
-        Paint {
-            on: std::io::stderr().is_terminal() && wanted(),
-            columns: None,
-        }
+        Paint { on: std::io::stderr().is_terminal() && wanted(), columns: None }
     }
 
     /// Makes text bold, for headings.

@@ -36,13 +36,7 @@ impl Table {
     /// Creates a table with these columns.
     #[must_use]
     pub fn new(columns: &[(&str, Align)]) -> Self {
-        Table {
-            columns: columns
-                .iter()
-                .map(|(name, align)| ((*name).to_owned(), *align))
-                .collect(),
-            rows: Vec::new(),
-        }
+        Table { columns: columns.iter().map(|(name, align)| ((*name).to_owned(), *align)).collect(), rows: Vec::new() }
     }
 
     /// Adds a row. Missing cells stay empty. The caller must escape user-supplied text with [`super::visible`].
@@ -76,11 +70,7 @@ impl Table {
             self.fit(&mut widths, columns);
         }
         let names: Vec<String> = self.columns.iter().map(|(name, _)| name.clone()).collect();
-        let rule: String = widths
-            .iter()
-            .map(|width| "─".repeat(*width))
-            .collect::<Vec<_>>()
-            .join("──");
+        let rule: String = widths.iter().map(|width| "─".repeat(*width)).collect::<Vec<_>>().join("──");
         let mut text = format!("{}\n{}\n", paint.bold(&self.line(&names, &widths)), paint.dim(&rule));
         for row in &self.rows {
             match row {
@@ -97,11 +87,7 @@ impl Table {
         let gaps = GAP * widths.len().saturating_sub(1);
         widths.iter_mut().for_each(|width| *width = (*width).min(columns));
         while widths.iter().sum::<usize>() + gaps > columns {
-            let words = self
-                .columns
-                .iter()
-                .zip(&mut *widths)
-                .filter(|((_, align), _)| *align == Align::Left);
+            let words = self.columns.iter().zip(&mut *widths).filter(|((_, align), _)| *align == Align::Left);
             match words.map(|(_, width)| width).max() {
                 Some(widest) if *widest > NARROW => *widest -= 1,
                 _ => return,
@@ -168,9 +154,6 @@ g12345   12
         let columns: Vec<usize> = text.lines().map(width).collect();
         assert_eq!(columns, [19, 40, 40]);
         assert!(text.contains("1234567") && text.ends_with("x…\n"), "{text}");
-        assert!(
-            table.render(Paint::plain()).len() > 1_000_000,
-            "output to a pipe is not shortened"
-        );
+        assert!(table.render(Paint::plain()).len() > 1_000_000, "output to a pipe is not shortened");
     }
 }

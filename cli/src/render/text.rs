@@ -125,10 +125,7 @@ mod tests {
             (b"\x1b[2J\x1b]0;title\x07", "\\x1b[2J\\x1b]0;title\\x07"),
             (b"a\r\n\tb\x7f", "a\\r\\n\\tb\\x7f"),
             (b"\xff\x9b31m\xc3", "\\xff\\x9b31m\\xc3"),
-            (
-                "\u{9b}31m \u{202e}evil\u{2028}".as_bytes(),
-                "\\u{9b}31m \\u{202e}evil\\u{2028}",
-            ),
+            ("\u{9b}31m \u{202e}evil\u{2028}".as_bytes(), "\\u{9b}31m \\u{202e}evil\\u{2028}"),
         ] {
             assert_eq!(visible(bytes), shown);
         }
@@ -151,9 +148,6 @@ mod tests {
         assert_eq!(wrap("one two three", 12, 2), "one two\n  three");
         assert_eq!(wrap("  one two\nthree", 8, 4), "  one\n    two\nthree");
         assert_eq!(wrap("a very-long-word b", 6, 2), "a\n  very-long-word\n  b");
-        assert_eq!(
-            wrap(&Paint::colour().red("one two"), 7, 0),
-            "\u{1b}[31mone two\u{1b}[0m"
-        );
+        assert_eq!(wrap(&Paint::colour().red("one two"), 7, 0), "\u{1b}[31mone two\u{1b}[0m");
     }
 }

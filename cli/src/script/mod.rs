@@ -119,10 +119,7 @@ fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<Script
     let Some(verb) = words.next() else { return Ok(None) };
     const VERBS: &str = "use get, put, delete or if";
     if !matches!(verb.text.as_str(), "get" | "put" | "delete" | "if") {
-        return Err(SyntaxError::at(
-            verb.column,
-            format!("unknown command '{}': {VERBS}", shown(&verb.text)),
-        ));
+        return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", shown(&verb.text))));
     }
     let keyspace = words.need("the keyspace")?.text;
     let key = key(&words.need("the key")?, encodings)?;
@@ -157,20 +154,16 @@ fn condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condit
             Ok(Condition::VersionIs(Version(version)))
         }
         other => {
-            let reason = format!(
-                "unknown condition '{}': use {CONDITIONS}; put a space before and after `=`",
-                shown(other)
-            );
+            let reason =
+                format!("unknown condition '{}': use {CONDITIONS}; put a space before and after `=`", shown(other));
             Err(SyntaxError::at(word.column, reason))
         }
     }
 }
 
 fn key(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
-    let key = encodings
-        .keys
-        .decode(&word.text)
-        .map_err(|why| SyntaxError::at(word.column, format!("the key is {why}")))?;
+    let key =
+        encodings.keys.decode(&word.text).map_err(|why| SyntaxError::at(word.column, format!("the key is {why}")))?;
     match key.len() {
         0 => Err(SyntaxError::at(word.column, "the key is empty")),
         length if length > MAX_KEY_BYTES => {
@@ -185,10 +178,7 @@ fn value(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> 
     let value = encodings.values.decode(&word.text);
     let value = value.map_err(|why| SyntaxError::at(word.column, format!("the value is {why}")))?;
     if value.len() > MAX_VALUE_BYTES {
-        let reason = format!(
-            "the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed",
-            value.len()
-        );
+        let reason = format!("the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed", value.len());
         return Err(SyntaxError::at(word.column, reason));
     }
     Ok(value.into())
@@ -216,19 +206,14 @@ impl LineWords {
 
     fn need(&mut self, what: &str) -> Result<Word, SyntaxError> {
         let end = self.end;
-        self.words
-            .next()
-            .ok_or_else(|| SyntaxError::at(end, format!("unexpected end of line: expected {what}")))
+        self.words.next().ok_or_else(|| SyntaxError::at(end, format!("unexpected end of line: expected {what}")))
     }
 
     fn end(&mut self) -> Result<(), SyntaxError> {
         match self.words.next() {
             None => Ok(()),
             Some(word) => {
-                let reason = format!(
-                    "unexpected '{}': quote any text that contains spaces",
-                    shown(&word.text)
-                );
+                let reason = format!("unexpected '{}': quote any text that contains spaces", shown(&word.text));
                 Err(SyntaxError::at(word.column, reason))
             }
         }
@@ -245,11 +230,7 @@ mod tests {
     }
 
     fn one(keyspace: &str, key: &str, verb: Verb) -> ScriptCommand {
-        ScriptCommand {
-            keyspace: keyspace.to_owned(),
-            key: key.to_owned().into(),
-            verb,
-        }
+        ScriptCommand { keyspace: keyspace.to_owned(), key: key.to_owned().into(), verb }
     }
 
     #[test]
@@ -282,15 +263,9 @@ mod tests {
 
     #[test]
     fn keys_and_values_may_be_encoded() {
-        let encodings = ScriptEncodings {
-            keys: Encoding::Hex,
-            values: Encoding::Base64,
-        };
+        let encodings = ScriptEncodings { keys: Encoding::Hex, values: Encoding::Base64 };
         let read = parse(b"put k ff00 Zm9v", encodings).unwrap();
-        assert_eq!(
-            (read[0].key.as_ref(), &read[0].verb),
-            ([0xff, 0].as_slice(), &Verb::Put("foo".into()))
-        );
+        assert_eq!((read[0].key.as_ref(), &read[0].verb), ([0xff, 0].as_slice(), &Verb::Put("foo".into())));
         let wrong = parse(b"get k ff00\nput k f Zm9v", encodings).unwrap_err();
         assert_eq!((wrong.line, wrong.column), (2, 7), "{wrong}");
     }
@@ -347,15 +322,9 @@ mod tests {
             };
             let lines = source.split(|byte| *byte == b'\n').count();
             if let Err(wrong) = parse(&source, ScriptEncodings::default()) {
-                let line = source
-                    .split(|byte| *byte == b'\n')
-                    .nth(wrong.line - 1)
-                    .unwrap_or_default();
+                let line = source.split(|byte| *byte == b'\n').nth(wrong.line - 1).unwrap_or_default();
                 let within = String::from_utf8_lossy(line).chars().count() + 1;
-                assert!(
-                    wrong.line <= lines && (1..=within).contains(&wrong.column),
-                    "{source:?}: {wrong}"
-                );
+                assert!(wrong.line <= lines && (1..=within).contains(&wrong.column), "{source:?}: {wrong}");
             }
         }
     }

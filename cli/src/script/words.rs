@@ -32,10 +32,7 @@ impl CharReader<'_> {
 
 pub(super) fn words(line: &str) -> Result<LineWords, SyntaxError> {
     let line = line.strip_suffix('\r').unwrap_or(line);
-    let mut chars = CharReader {
-        rest: line.chars().peekable(),
-        column: 1,
-    };
+    let mut chars = CharReader { rest: line.chars().peekable(), column: 1 };
     let mut words = Vec::new();
     let mut end = 1;
     while let Some(first) = chars.peek() {
@@ -52,10 +49,7 @@ pub(super) fn words(line: &str) -> Result<LineWords, SyntaxError> {
         words.push(Word { text, column });
         end = chars.column;
     }
-    Ok(LineWords {
-        words: words.into_iter(),
-        end,
-    })
+    Ok(LineWords { words: words.into_iter(), end })
 }
 
 fn bare(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
@@ -64,10 +58,7 @@ fn bare(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
         match letter {
             ' ' | '\t' => break,
             '\'' | '"' => {
-                return Err(SyntaxError::at(
-                    chars.column,
-                    "a quote within a word: quote the whole word",
-                ));
+                return Err(SyntaxError::at(chars.column, "a quote within a word: quote the whole word"));
             }
             _ => text.push(letter),
         }
@@ -91,10 +82,7 @@ fn quoted(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
             let escaped = chars.next().ok_or_else(open)?;
             text.push(unescaped(escaped).ok_or_else(|| {
                 let found = escaped.escape_debug();
-                SyntaxError::at(
-                    column,
-                    format!("unknown escape '\\{found}': use \\\\, \\\", \\t, \\n or \\r"),
-                )
+                SyntaxError::at(column, format!("unknown escape '\\{found}': use \\\\, \\\", \\t, \\n or \\r"))
             })?);
             continue;
         }

@@ -32,14 +32,10 @@ impl FromStr for KeyDistribution {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        [
-            KeyDistribution::Zipfian,
-            KeyDistribution::Latest,
-            KeyDistribution::Uniform,
-        ]
-        .into_iter()
-        .find(|choice| choice.name() == text)
-        .ok_or_else(|| format!("unknown distribution '{text}': use zipfian, latest or uniform"))
+        [KeyDistribution::Zipfian, KeyDistribution::Latest, KeyDistribution::Uniform]
+            .into_iter()
+            .find(|choice| choice.name() == text)
+            .ok_or_else(|| format!("unknown distribution '{text}': use zipfian, latest or uniform"))
     }
 }
 
@@ -55,11 +51,7 @@ impl KeyChooser {
     /// Creates a chooser for this number of records, at least one.
     #[must_use]
     pub fn new(choice: KeyDistribution, records: u64) -> Self {
-        KeyChooser {
-            choice,
-            records: records.max(1),
-            zipfian: Zipfian::new(records),
-        }
+        KeyChooser { choice, records: records.max(1), zipfian: Zipfian::new(records) }
     }
 
     /// Extends the range of selectable records to `records`, after inserts.
@@ -110,10 +102,7 @@ mod tests {
     #[test]
     fn latest_prefers_new_keys_and_zipfian_spreads_popular_keys() {
         let latest = histogram(KeyDistribution::Latest, 1000);
-        assert_eq!(
-            latest.iter().max_by_key(|(_, count)| **count).map(|(key, _)| *key),
-            Some(999)
-        );
+        assert_eq!(latest.iter().max_by_key(|(_, count)| **count).map(|(key, _)| *key), Some(999));
         let zipfian = histogram(KeyDistribution::Zipfian, 1000);
         let favourite = zipfian.iter().max_by_key(|(_, count)| **count).map(|(key, _)| *key);
         assert_eq!(favourite, Some(mix(1) % 1000));

@@ -27,11 +27,7 @@ impl Zipfian {
     fn with(items: u64, zeta_all: f64) -> Self {
         let zeta_two = zeta(0, 2, 0.0);
         let eta = (1.0 - (2.0 / items as f64).powf(1.0 - THETA)) / (1.0 - zeta_two / zeta_all);
-        Zipfian {
-            items,
-            zeta: zeta_all,
-            eta,
-        }
+        Zipfian { items, zeta: zeta_all, eta }
     }
 
     /// Extends the distribution to more items. Reuses the sum over the existing items.
@@ -79,20 +75,10 @@ mod tests {
         let shares = shares(&zipfian, 200_000);
         for rank in [0, 1] {
             let expected = 1.0 / ((rank + 1) as f64).powf(THETA) / zipfian.zeta;
-            assert!(
-                (shares[rank] - expected).abs() < 0.005,
-                "{rank}: {} for {expected}",
-                shares[rank]
-            );
+            assert!((shares[rank] - expected).abs() < 0.005, "{rank}: {} for {expected}", shares[rank]);
         }
-        assert!(
-            shares[..100].iter().sum::<f64>() > 0.6,
-            "a tenth of the items receives most requests"
-        );
-        assert!(
-            shares[500..].iter().sum::<f64>() > 0.03,
-            "the long tail is also requested"
-        );
+        assert!(shares[..100].iter().sum::<f64>() > 0.6, "a tenth of the items receives most requests");
+        assert!(shares[500..].iter().sum::<f64>() > 0.03, "the long tail is also requested");
     }
 
     #[test]

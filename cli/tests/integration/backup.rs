@@ -31,9 +31,7 @@ fn key(account: u64) -> String {
 async fn teller(client: Client, number: u64, moved: Sender<()>, over: Arc<AtomicBool>) {
     let mut turn = number;
     while !over.load(Ordering::Relaxed) {
-        turn = turn
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
+        turn = turn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let (from, to) = ((turn >> 33) % ACCOUNTS, (turn >> 40) % ACCOUNTS);
         if from == to {
             continue;
@@ -92,11 +90,7 @@ fn backups_during_transfers_contain_all_the_money() {
             assert_eq!(made["keys"], ACCOUNTS + 1, "{made}");
         }
     });
-    assert_eq!(
-        dev.exit(&["backup", "create", &shown(&backups[0])]),
-        Some(1),
-        "the directory exists already"
-    );
+    assert_eq!(dev.exit(&["backup", "create", &shown(&backups[0])]), Some(1), "the directory exists already");
     for (number, backup) in backups.iter().enumerate() {
         restored(&dev, backup, number);
     }
@@ -115,10 +109,7 @@ fn while_money_moves(dev: &DevProcess, work: impl FnOnce(&Receiver<()>)) {
     let router = dev.router.clone();
     let ended = over.clone();
     let tellers = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let config = Config::new(router).deadline(Duration::from_secs(20));
             let client = Client::connect(config).await.unwrap();
@@ -146,12 +137,7 @@ fn restored(dev: &DevProcess, backup: &Path, number: usize) {
         .as_array()
         .unwrap()
         .iter()
-        .map(|one| {
-            (
-                one["written"].as_u64().unwrap(),
-                one["verified"]["same"].as_u64().unwrap(),
-            )
-        })
+        .map(|one| (one["written"].as_u64().unwrap(), one["verified"]["same"].as_u64().unwrap()))
         .collect();
     assert_eq!(all, [(ACCOUNTS / 2, ACCOUNTS / 2); 2], "{reported}");
     assert_eq!(total(dev, [&even, &odd]), (ACCOUNTS as usize, ACCOUNTS as i64 * EACH));
@@ -172,25 +158,17 @@ fn restored(dev: &DevProcess, backup: &Path, number: usize) {
 fn into_another_cluster(folder: &Path, backup: &Path) {
     let other = DevProcess::start(&folder.join("other"));
     other.ok(&["backup", "restore", &shown(backup), "--groups", "2"]);
-    assert_eq!(
-        total(&other, ["even", "odd"]),
-        (ACCOUNTS as usize, ACCOUNTS as i64 * EACH)
-    );
+    assert_eq!(total(&other, ["even", "odd"]), (ACCOUNTS as usize, ACCOUNTS as i64 * EACH));
     let note = other.json(&["get", "notes", "hello", "--level", "session"]);
     assert_eq!(note["value"], "world", "{note}");
     let left = note["expires_at_ms"].as_u64();
     assert!(left.is_some_and(|left| left > 0), "{note}");
-    assert_eq!(
-        other.exit(&["backup", "restore", &shown(backup), "--as", "gone=new"]),
-        Some(2)
-    );
+    assert_eq!(other.exit(&["backup", "restore", &shown(backup), "--as", "gone=new"]), Some(2));
 }
 
 fn a_changed_byte(dev: &DevProcess, backup: &Path) {
     let entry = std::fs::read_dir(backup).unwrap().flatten();
-    let data = entry
-        .map(|entry| entry.path())
-        .find(|path| path.extension().is_some_and(|end| end == "data"));
+    let data = entry.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|end| end == "data"));
     let data = data.unwrap();
     let mut bytes = std::fs::read(&data).unwrap();
     let middle = bytes.len() / 2;
@@ -236,8 +214,5 @@ fn verification_sees_all_writes_and_existing_keyspaces_must_match() {
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");
         assert!(text(&refused.stderr).contains(why), "{refused:?}");
     }
-    assert!(
-        dev.run(&["keyspace", "show", "one"]).status.code() != Some(0),
-        "no keyspace was created"
-    );
+    assert!(dev.run(&["keyspace", "show", "one"]).status.code() != Some(0), "no keyspace was created");
 }

@@ -34,9 +34,7 @@ const SLOWLY: &str = "10000";
 fn value(number: u64) -> String {
     let mut state = number + 1;
     let mut next = || {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         format!("{:016x}", state)
     };
     let mut value = String::new();
@@ -66,10 +64,7 @@ fn partial(backup: &Path) -> PathBuf {
 }
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap()
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
 fn pass(time: Duration) {
@@ -98,17 +93,11 @@ fn pins(dev: &DevProcess) -> f64 {
     let nodes = dev.reported["nodes"].as_array().unwrap();
     let of_node = |node: &serde_json::Value| {
         let mut stream = TcpStream::connect(node["metrics"].as_str().unwrap()).unwrap();
-        stream
-            .write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n")
-            .unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n").unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
-        let line = answer
-            .lines()
-            .find_map(|line| line.strip_prefix("fulcrum_shard_node_backup_snapshots "));
-        line.expect("the node has a metric for pinned snapshots")
-            .parse::<f64>()
-            .unwrap()
+        let line = answer.lines().find_map(|line| line.strip_prefix("fulcrum_shard_node_backup_snapshots "));
+        line.expect("the node has a metric for pinned snapshots").parse::<f64>().unwrap()
     };
     nodes.iter().map(of_node).sum()
 }
@@ -120,9 +109,7 @@ fn is_free(dev: &DevProcess) {
 
 fn has_data_file(folder: &Path) -> bool {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries
-        .map(|entry| entry.path())
-        .any(|path| path.extension().is_some_and(|end| end == "data"))
+    entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|end| end == "data"))
 }
 
 /// Starts a backup that is too slow to finish during the test.
@@ -167,11 +154,7 @@ fn an_interrupted_backup_leaves_nothing_behind() {
         let stopped = signalled(creating(&dev, &backup), signal);
         reported(&stopped, 130, &["interrupted", "was removed"]);
         leaves_nothing(&backup);
-        reported(
-            &dev.run(&["backup", "verify", &shown(&backup)]),
-            1,
-            &["no such directory"],
-        );
+        reported(&dev.run(&["backup", "verify", &shown(&backup)]), 1, &["no such directory"]);
         is_free(&dev);
     }
     the_next_backup_succeeds(&dev, &backup);
@@ -184,21 +167,9 @@ fn an_interrupted_backup_leaves_nothing_behind() {
 fn killed(dev: &DevProcess, backup: &Path) {
     let stopped = signalled(creating(dev, backup), Signal::KILL);
     assert_eq!(stopped.status.code(), None, "{stopped:?}");
-    reported(
-        &dev.run(&["backup", "verify", &shown(&partial(backup))]),
-        1,
-        &["never finished"],
-    );
-    reported(
-        &dev.run(&["backup", "verify", &shown(backup)]),
-        1,
-        &["never finished", "killed.partial"],
-    );
-    reported(
-        &dev.run(&["backup", "create", &shown(backup)]),
-        1,
-        &["killed.partial", "remove it"],
-    );
+    reported(&dev.run(&["backup", "verify", &shown(&partial(backup))]), 1, &["never finished"]);
+    reported(&dev.run(&["backup", "verify", &shown(backup)]), 1, &["never finished", "killed.partial"]);
+    reported(&dev.run(&["backup", "create", &shown(backup)]), 1, &["killed.partial", "remove it"]);
     fs::remove_dir_all(partial(backup)).unwrap();
     // The killed command did not notify the nodes, so they still pin its snapshot. The next backup must succeed without
     // waiting for the nodes to drop that snapshot.
@@ -244,17 +215,7 @@ fn an_interrupted_restore_can_be_continued() {
     let dev = filled(folder.path(), MANY);
     let backup = shown(&folder.path().join("backup"));
     dev.ok(&["backup", "create", &backup]);
-    let restore = [
-        "backup",
-        "restore",
-        &backup,
-        "--as",
-        "orders=again",
-        "--groups",
-        "5",
-        "--parallel",
-        "1",
-    ];
+    let restore = ["backup", "restore", &backup, "--as", "orders=again", "--groups", "5", "--parallel", "1"];
     let child = begin(&dev.router, &restore);
     first_key(&dev, "again");
     let stopped = signalled(child, Signal::INT);
@@ -330,10 +291,7 @@ fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
         let small = format!("mount -t tmpfs -o size={size} none \"$ROOM\" || exit 77");
         let full = in_shell(&dev, true, &small, &backup);
         if matches!(full.status.code(), None | Some(77)) || text(&full.stderr).contains("unshare:") {
-            eprintln!(
-                "SKIPPED: a small file system needs `unshare -Urm` and a mount in it: {}",
-                text(&full.stderr)
-            );
+            eprintln!("SKIPPED: a small file system needs `unshare -Urm` and a mount in it: {}", text(&full.stderr));
             return the_next_backup_succeeds(&dev, &backup);
         }
         reported(&full, 1, &["group-", ".data", "No space left", "was removed"]);
@@ -373,11 +331,7 @@ fn unusable_directories_are_reported() {
     let child = begin(&dev.router, &["backup", "create", &shown(&backup), "--rate", "400000"]);
     until("the backup is in progress", WITHIN, || has_data_file(&partial(&backup)));
     fs::remove_dir_all(partial(&backup)).unwrap();
-    reported(
-        &child.wait_with_output().unwrap(),
-        1,
-        &["vanishes.partial", "No such file"],
-    );
+    reported(&child.wait_with_output().unwrap(), 1, &["vanishes.partial", "No such file"]);
     leaves_nothing(&backup);
     is_free(&dev);
     dev.kill();

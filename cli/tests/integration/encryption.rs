@@ -43,11 +43,7 @@ impl DevProcess {
         let output = child.stdout.take().unwrap();
         BufReader::new(output).read_line(&mut line).unwrap();
         let reported: Value = serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line}"));
-        Self {
-            child,
-            router: reported["router"].as_str().unwrap().to_owned(),
-            dir: dir.to_owned(),
-        }
+        Self { child, router: reported["router"].as_str().unwrap().to_owned(), dir: dir.to_owned() }
     }
 
     fn file(&self, name: &str) -> String {
@@ -91,18 +87,8 @@ async fn certificates_have_names_permissions_and_are_not_overwritten() {
     let made = cert_dev(&dir, &["--host", "db.example", "--host", "10.0.0.7"]);
     let said = String::from_utf8_lossy(&made.stdout);
     assert!(made.status.success(), "{made:?}");
-    assert_eq!(
-        said.lines().count(),
-        3,
-        "one line about the certificates and two about their use: {said}"
-    );
-    for word in [
-        "db.example",
-        "10.0.0.7",
-        "fulcrum-service",
-        "--tls-ca",
-        "FULCRUM_TLS_CA",
-    ] {
+    assert_eq!(said.lines().count(), 3, "one line about the certificates and two about their use: {said}");
+    for word in ["db.example", "10.0.0.7", "fulcrum-service", "--tls-ca", "FULCRUM_TLS_CA"] {
         assert!(said.contains(word), "'{word}' is not in: {said}");
     }
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -115,31 +101,18 @@ async fn certificates_have_names_permissions_and_are_not_overwritten() {
     let again = cert_dev(&dir, &[]);
     assert_eq!(again.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&again.stderr).contains("--force"), "{again:?}");
-    assert_eq!(
-        std::fs::read(dir.join("ca.pem")).unwrap(),
-        before,
-        "nothing is overwritten"
-    );
+    assert_eq!(std::fs::read(dir.join("ca.pem")).unwrap(), before, "nothing is overwritten");
     std::fs::set_permissions(dir.join("ca.key"), PermissionsExt::from_mode(0o644)).unwrap();
     assert!(cert_dev(&dir, &["--force"]).status.success());
     assert_ne!(std::fs::read(dir.join("ca.pem")).unwrap(), before);
-    assert_eq!(
-        mode(&dir.join("ca.key")),
-        0o600,
-        "a replaced key is readable only by its owner"
-    );
+    assert_eq!(mode(&dir.join("ca.key")), 0o600, "a replaced key is readable only by its owner");
     assert_eq!(cert_dev(&dir, &["--force", "--host", "no name"]).status.code(), Some(2));
 
     let config = config_of(&dir);
     let metrics = Metrics::new();
-    assert!(
-        Encryption::open(&config, &metrics).unwrap().is_some(),
-        "services accept the certificates"
-    );
+    assert!(Encryption::open(&config, &metrics).unwrap().is_some(), "services accept the certificates");
     let until = metrics.registry().gather();
-    let until = until
-        .iter()
-        .find(|family| family.name() == "fulcrum_tls_certificate_expires_seconds");
+    let until = until.iter().find(|family| family.name() == "fulcrum_tls_certificate_expires_seconds");
     assert!(until.unwrap().get_metric()[0].get_gauge().get_value() > 1_700_000_000.0);
 }
 
@@ -171,34 +144,16 @@ fn an_encrypted_cluster_accepts_only_clients_with_valid_certificates() {
         &["not signed by the given authority", "--tls-ca"],
     );
     dev.fails(&[], 6, &["accepts only TLS", "--tls-ca"]);
-    let named = [
-        "--tls-ca",
-        &ca,
-        "--tls-cert",
-        &cert,
-        "--tls-key",
-        &key,
-        "--tls-server-name",
-    ];
-    dev.fails(
-        &[named.as_slice(), &["elsewhere"]].concat(),
-        6,
-        &["valid for other names", "--tls-server-name"],
-    );
+    let named = ["--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key, "--tls-server-name"];
+    dev.fails(&[named.as_slice(), &["elsewhere"]].concat(), 6, &["valid for other names", "--tls-server-name"]);
     let by_role = [named.as_slice(), &["fulcrum-service"]].concat();
-    assert!(
-        dev.run(&by_role, &["get", "k", "key"]).status.success(),
-        "the service name is valid for any address"
-    );
+    assert!(dev.run(&by_role, &["get", "k", "key"]).status.success(), "the service name is valid for any address");
     dev.fails(&["--tls-cert", &cert], 2, &["--tls-ca"]);
     dev.fails(&["--tls-ca", &ca, "--tls-cert", &cert], 2, &["used together"]);
     dev.fails(&["--tls-ca", "/no/such.pem"], 2, &["/no/such.pem"]);
     let plain = fulcrum(&["--router", &format!("http://{}", dev.router), "--tls-ca", &ca, "status"]);
     let said = String::from_utf8_lossy(&plain.stderr);
-    assert!(
-        plain.status.code() == Some(2) && said.contains("configured to use https"),
-        "{said}"
-    );
+    assert!(plain.status.code() == Some(2) && said.contains("configured to use https"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -207,20 +162,11 @@ async fn routers_and_nodes_accept_clients_as_configured() {
     let dir = folder.path().join("certs");
     assert!(cert_dev(&dir, &[]).status.success());
     let nameless = Tls::by(dir.join("ca.pem"));
-    let named = nameless
-        .clone()
-        .certificate(dir.join("client.pem"), dir.join("client.key"));
+    let named = nameless.clone().certificate(dir.join("client.pem"), dir.join("client.key"));
     let ways = [(false, ClientCertificates::None), (true, ClientCertificates::Optional)];
     for (direct_clients, client_certificates) in ways {
-        let tls = TlsConfig {
-            direct_clients,
-            client_certificates,
-            ..config_of(&dir)
-        };
-        let options = LocalClusterOptions {
-            tls,
-            ..LocalClusterOptions::default()
-        };
+        let tls = TlsConfig { direct_clients, client_certificates, ..config_of(&dir) };
+        let options = LocalClusterOptions { tls, ..LocalClusterOptions::default() };
         let cluster = LocalCluster::start(options).await.unwrap();
         let to = |tls: &Tls| {
             let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
@@ -259,24 +205,11 @@ fn a_client_with_tls_sends_no_plain_text() {
         }
     });
     let ca = dir.join("ca.pem").display().to_string();
-    let output = fulcrum(&[
-        "--router",
-        &address,
-        "--deadline",
-        "1s",
-        "--tls-ca",
-        &ca,
-        "get",
-        "k",
-        "key",
-    ]);
+    let output = fulcrum(&["--router", &address, "--deadline", "1s", "--tls-ca", &ca, "get", "k", "key"]);
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(6), "{said}");
     assert!(said.contains("does not use TLS"), "{said}");
     let all: Vec<[u8; 2]> = heard.try_iter().collect();
     assert!(!all.is_empty());
-    assert!(
-        all.iter().all(|first| *first == [22, 3]),
-        "the client sent something other than a TLS handshake: {all:?}"
-    );
+    assert!(all.iter().all(|first| *first == [22, 3]), "the client sent something other than a TLS handshake: {all:?}");
 }

@@ -22,22 +22,13 @@ fn typical_commands_work_and_data_survives_a_kill() {
     a_small_benchmark(&dev);
     mode_changes(&dev);
 
-    let second = Command::new(FULCRUM)
-        .args(["dev", "--listen", "127.0.0.1:0", "--data-dir"])
-        .arg(&data)
-        .output()
-        .unwrap();
+    let second =
+        Command::new(FULCRUM).args(["dev", "--listen", "127.0.0.1:0", "--data-dir"]).arg(&data).output().unwrap();
     assert_eq!(second.status.code(), Some(1));
     assert!(text(&second.stderr).contains("in use by another process"), "{second:?}");
-    let taken = Command::new(FULCRUM)
-        .args(["dev", "--listen", &dev.router])
-        .output()
-        .unwrap();
+    let taken = Command::new(FULCRUM).args(["dev", "--listen", &dev.router]).output().unwrap();
     assert_eq!(taken.status.code(), Some(1));
-    assert!(
-        text(&taken.stderr).contains(&format!("{} is in use", dev.router)),
-        "{taken:?}"
-    );
+    assert!(text(&taken.stderr).contains(&format!("{} is in use", dev.router)), "{taken:?}");
 
     dev.kill();
     let dev = DevProcess::start(&data);
@@ -51,11 +42,7 @@ fn typical_commands_work_and_data_survives_a_kill() {
 fn mode_changes(dev: &DevProcess) {
     dev.ok(&["keyspace", "create", "changed", "--mode", "async", "--groups", "1"]);
     dev.ok(&["put", "changed", "k", "v"]);
-    assert_eq!(
-        dev.exit(&["keyspace", "alter", "changed"]),
-        Some(2),
-        "nothing to change"
-    );
+    assert_eq!(dev.exit(&["keyspace", "alter", "changed"]), Some(2), "nothing to change");
     let changed = dev.run(&["keyspace", "alter", "changed", "--mode", "raft"]);
     assert!(
         text(&changed.stdout).contains("raft, 3 replicas, min_in_sync 2, default level linearizable"),
@@ -68,15 +55,8 @@ fn mode_changes(dev: &DevProcess) {
 fn keyspaces_and_keys(dev: &DevProcess) {
     dev.ok(&["keyspace", "create", "users"]);
     assert_eq!(dev.json(&["keyspace", "show", "users"])["options"]["mode"], "sync");
-    assert_eq!(
-        dev.exit(&["keyspace", "create", "users"]),
-        Some(1),
-        "the keyspace exists already"
-    );
-    assert_eq!(
-        dev.exit(&["keyspace", "create", "x", "--mode", "raft", "--fsync", "never"]),
-        Some(2)
-    );
+    assert_eq!(dev.exit(&["keyspace", "create", "users"]), Some(1), "the keyspace exists already");
+    assert_eq!(dev.exit(&["keyspace", "create", "x", "--mode", "raft", "--fsync", "never"]), Some(2));
     assert_eq!(dev.exit(&["keyspace", "drop", "users"]), Some(2), "--yes is required");
 
     let put = dev.json(&["put", "users", "alice", "1"]);
@@ -91,10 +71,7 @@ fn keyspaces_and_keys(dev: &DevProcess) {
     assert_eq!(dev.exit(&["cas", "users", "alice", "2", "--expect", "9"]), Some(4));
     assert_eq!(dev.exit(&["cas", "users", "alice", "2", "--expect", "1"]), Some(0));
     assert_eq!(dev.exit(&["cas", "users", "new", "x", "--expect-absent"]), Some(0));
-    assert_eq!(
-        dev.exit(&["delete", "users", "new", "--if-version", "1000000"]),
-        Some(4)
-    );
+    assert_eq!(dev.exit(&["delete", "users", "new", "--if-version", "1000000"]), Some(4));
     assert_eq!(dev.exit(&["delete", "users", "new"]), Some(0));
     assert_eq!(dev.exit(&["get", "users", "new"]), Some(3));
 
@@ -123,11 +100,7 @@ fn levels_and_sessions(dev: &DevProcess, folder: &Path) {
         let value = turn.to_string();
         dev.ok(&["put", "fast", "k", &value, "--session", session]);
         let got = dev.json(&["get", "fast", "k", "--level", "session", "--session", session]);
-        assert_eq!(
-            got["value"],
-            value.as_str(),
-            "a session reads its own writes on any replica"
-        );
+        assert_eq!(got["value"], value.as_str(), "a session reads its own writes on any replica");
     }
     std::fs::write(session, "garbage").unwrap();
     assert_eq!(dev.exit(&["get", "fast", "k", "--session", session]), Some(2));
@@ -164,10 +137,7 @@ impl WatchProcess {
     /// Returns the next output line whose event type is `event`.
     fn next(&self, event: &str) -> Value {
         loop {
-            let line = self
-                .lines
-                .recv_timeout(START_WITHIN)
-                .expect("the watch prints a line in time");
+            let line = self.lines.recv_timeout(START_WITHIN).expect("the watch prints a line in time");
             if line["event"] == event {
                 return line;
             }
@@ -187,25 +157,15 @@ fn watches(dev: &DevProcess) {
     dev.ok(&["put", "users", "elsewhere", "x"]);
     let put = dev.json(&["put", "users", "watched/1", "a"]);
     let reported = first.next("put");
-    assert_eq!(
-        (&reported["key"], &reported["value"]),
-        (&"watched/1".into(), &"a".into())
-    );
-    assert_eq!(
-        (&reported["version"], &reported["index"]),
-        (&put["version"], &put["receipt"]["index"])
-    );
+    assert_eq!((&reported["key"], &reported["value"]), (&"watched/1".into(), &"a".into()));
+    assert_eq!((&reported["version"], &reported["index"]), (&put["version"], &put["receipt"]["index"]));
     dev.ok(&["delete", "users", "watched/1"]);
     assert_eq!(first.next("delete")["key"], "watched/1");
     let token = first.ends()["token"].as_str().unwrap().to_owned();
 
     dev.ok(&["put", "users", "watched/2", "b"]);
     let second = WatchProcess::start(dev, &["--prefix", "watched/", "--from", &token, "--count", "1"]);
-    assert_eq!(
-        second.next("put")["key"],
-        "watched/2",
-        "the watch continues without gaps and repetitions"
-    );
+    assert_eq!(second.next("put")["key"], "watched/2", "the watch continues without gaps and repetitions");
     second.ends();
     let current = WatchProcess::start(dev, &["--prefix", "watched/", "--include-current", "--for", "2s"]);
     assert_eq!(current.next("current")["value"], "b");
@@ -231,10 +191,7 @@ fn transactions(dev: &DevProcess) {
     let done = dev.json(&["txn", "run", script]);
     assert_eq!(done["committed"], true, "{done}");
     assert_eq!(done["versions"].as_array().map(Vec::len), Some(2));
-    assert_eq!(
-        (&done["reads"][0]["value"], &done["reads"][1]["value"]),
-        (&"3".into(), &"2".into())
-    );
+    assert_eq!((&done["reads"][0]["value"], &done["reads"][1]["value"]), (&"3".into(), &"2".into()));
     assert_eq!(dev.ok(&["get", "orders", "order 7"]), "1\tapple\n");
     assert_eq!(dev.ok(&["get", "stock", "apples"]), "2\n");
 
@@ -244,11 +201,7 @@ fn transactions(dev: &DevProcess) {
     let reported: Value = serde_json::from_slice(&again.stdout).unwrap();
     assert_eq!(reported["condition_failed"]["key"], "order 7");
     assert_eq!(reported["condition_failed"]["version"], done["versions"][1]);
-    let piped = fulcrum(
-        &dev.router,
-        &["txn", "run", "-"],
-        b"if stock apples = 3\r\ndelete stock apples\r\n",
-    );
+    let piped = fulcrum(&dev.router, &["txn", "run", "-"], b"if stock apples = 3\r\ndelete stock apples\r\n");
     assert!(piped.status.success(), "{piped:?}");
     assert_eq!(dev.exit(&["get", "stock", "apples"]), Some(3));
 
@@ -256,11 +209,7 @@ fn transactions(dev: &DevProcess) {
     assert_eq!(wrong.status.code(), Some(2));
     assert!(text(&wrong.stderr).contains("line 2, column 17: "), "{wrong:?}");
     let fast = dev.run(&["txn", "run", "-e", "put fast k v", "-o", "json"]);
-    assert_eq!(
-        fast.status.code(),
-        Some(1),
-        "async keyspaces do not support transactions: {fast:?}"
-    );
+    assert_eq!(fast.status.code(), Some(1), "async keyspaces do not support transactions: {fast:?}");
     let error: Value = serde_json::from_slice(&fast.stderr).unwrap();
     assert_eq!(error["error"]["code"], "NO_TRANSACTIONS");
 
@@ -272,16 +221,8 @@ fn transactions(dev: &DevProcess) {
 
 fn outcomes_can_be_shown_and_resolved(dev: &DevProcess, id: &str) {
     let shown = dev.json(&["txn", "show", id, "--keyspace", "stock", "--key", "apples"]);
-    assert_eq!(
-        (&shown["state"], &shown["id"]),
-        (&"committed".into(), &id.into()),
-        "{shown}"
-    );
-    assert_eq!(
-        dev.json(&["txn", "show", id])["parts"],
-        shown["parts"],
-        "the outcome is also found without the key"
-    );
+    assert_eq!((&shown["state"], &shown["id"]), (&"committed".into(), &id.into()), "{shown}");
+    assert_eq!(dev.json(&["txn", "show", id])["parts"], shown["parts"], "the outcome is also found without the key");
     let (begun, _) = id.split_once('-').unwrap();
     let never = format!("{begun}-1-1");
     assert_eq!(dev.exit(&["txn", "show", &never]), Some(3));
@@ -290,16 +231,8 @@ fn outcomes_can_be_shown_and_resolved(dev: &DevProcess, id: &str) {
     let listed = dev.json(&["txn", "list", "stock", "--state", "all"]);
     assert_eq!(listed["silent_groups"], Value::Array(Vec::new()), "{listed}");
     let home = shown["parts"][0]["group"].to_string();
-    assert_eq!(
-        dev.exit(&["txn", "resolve", &never, "--abort"]),
-        Some(2),
-        "--yes is required"
-    );
-    assert_eq!(
-        dev.exit(&["txn", "resolve", &never, "--abort", "--yes"]),
-        Some(3),
-        "the transaction is not in doubt"
-    );
+    assert_eq!(dev.exit(&["txn", "resolve", &never, "--abort"]), Some(2), "--yes is required");
+    assert_eq!(dev.exit(&["txn", "resolve", &never, "--abort", "--yes"]), Some(3), "the transaction is not in doubt");
     for group in 1..=3 {
         let group = group.to_string();
         let late = dev.run(&["txn", "resolve", id, "--abort", "--yes", "--home", &group, "-o", "json"]);
@@ -311,15 +244,8 @@ fn outcomes_can_be_shown_and_resolved(dev: &DevProcess, id: &str) {
         );
     }
     let aborted = dev.json(&["txn", "resolve", &never, "--abort", "--yes", "--home", &home]);
-    assert_eq!(
-        (&aborted["state"], &aborted["cause"]),
-        (&"aborted".into(), &"operator".into())
-    );
-    assert_eq!(
-        dev.json(&["txn", "show", &never])["cause"],
-        "operator",
-        "the abort is recorded"
-    );
+    assert_eq!((&aborted["state"], &aborted["cause"]), (&"aborted".into(), &"operator".into()));
+    assert_eq!(dev.json(&["txn", "show", &never])["cause"], "operator", "the abort is recorded");
 }
 
 /// Tests import, scan and export. Returns the exported data as tab-separated lines.
@@ -333,10 +259,7 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     let kept = dev.run(&["import", "users", mixed, "--keep-going"]);
     assert_eq!(kept.status.code(), Some(7));
     let said = text(&kept.stderr);
-    assert!(
-        said.contains("line 501: no tab") && said.contains("line 502: the key is empty"),
-        "{said}"
-    );
+    assert!(said.contains("line 501: no tab") && said.contains("line 502: the key is empty"), "{said}");
 
     let scanned = dev.json(&["scan", "users", "--prefix", "key/", "--limit", "300"]);
     assert_eq!(scanned["rows"].as_array().map(Vec::len), Some(300));
@@ -373,11 +296,7 @@ fn status_and_failovers(dev: &DevProcess) {
     assert!(groups.iter().all(|group| group["ready"] == true), "{status}");
     assert!(dev.ok(&["status"]).contains("users"));
     assert!(dev.ok(&["failover", "report"]).contains("no loss certificates"));
-    assert_eq!(
-        dev.exit(&["failover", "force", "g1", "n1"]),
-        Some(2),
-        "--accept-loss is required"
-    );
+    assert_eq!(dev.exit(&["failover", "force", "g1", "n1"]), Some(2), "--accept-loss is required");
 }
 
 fn a_small_benchmark(dev: &DevProcess) {
@@ -409,10 +328,7 @@ fn usage_errors_have_exit_code_2() {
     assert_eq!(help.status.code(), Some(0));
     assert!(text(&help.stdout).contains("Exit codes:"));
     let completions = text(&run(&["completions", "bash"]).stdout);
-    assert!(
-        completions.contains("fulcrum") && completions.contains("resolve"),
-        "{completions}"
-    );
+    assert!(completions.contains("fulcrum") && completions.contains("resolve"), "{completions}");
     let language = text(&run(&["txn", "run", "--help"]).stdout);
     assert!(language.contains("if KEYSPACE KEY version = N"), "{language}");
 }

@@ -25,16 +25,10 @@ fn a_read_without_a_session_finds_the_last_write(dev: &DevProcess) {
     for number in 0..20 {
         let key = format!("k{number}");
         let put = dev.json(&["put", "fast", &key, "v"]);
-        assert!(
-            put["idempotency"]["client"].is_string(),
-            "jq would round a number: {put}"
-        );
+        assert!(put["idempotency"]["client"].is_string(), "jq would round a number: {put}");
         let got = dev.json(&["get", "fast", &key]);
         assert_eq!(got["value"], "v", "{got}");
-        assert_eq!(
-            (&got["receipt"]["achieved"], &got["receipt"]["role"]),
-            (&json!("session"), &json!("primary"))
-        );
+        assert_eq!((&got["receipt"]["achieved"], &got["receipt"]["role"]), (&json!("session"), &json!("primary")));
     }
 }
 
@@ -90,8 +84,5 @@ fn devices_pipes_and_links_are_not_replaced(dev: &DevProcess, folder: &Path) {
     export("pipe");
     assert_eq!(reader.join().unwrap(), exported);
     assert!(fs::symlink_metadata(path("pipe")).unwrap().file_type().is_fifo());
-    assert_eq!(
-        dev.ok(&["export", "from", "/dev/stdout", "--format", "jsonl"]),
-        exported
-    );
+    assert_eq!(dev.ok(&["export", "from", "/dev/stdout", "--format", "jsonl"]), exported);
 }

@@ -22,22 +22,11 @@ struct World {
 impl World {
     async fn new() -> Self {
         let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
-        let client = Client::connect(Config::new(cluster.router_address().to_string()))
-            .await
-            .unwrap();
-        let spec = KeyspaceSpec {
-            mode: Some("async".into()),
-            groups: Some(1),
-            ..KeyspaceSpec::default()
-        };
+        let client = Client::connect(Config::new(cluster.router_address().to_string())).await.unwrap();
+        let spec = KeyspaceSpec { mode: Some("async".into()), groups: Some(1), ..KeyspaceSpec::default() };
         let made = client.admin().create_keyspace("carts", spec).await.unwrap();
         let keyspace = client.keyspace("carts").at(Level::Bounded(Duration::from_millis(500)));
-        World {
-            cluster,
-            client,
-            keyspace,
-            group: made.groups[0],
-        }
+        World { cluster, client, keyspace, group: made.groups[0] }
     }
 
     async fn put(&self, key: &str, value: &str) {
@@ -57,13 +46,8 @@ impl World {
     async fn leader(&self, not: Option<NodeId>) -> NodeId {
         for _ in 0..TRIES {
             let status = self.client.admin().status(Some("carts")).await;
-            let led = status
-                .ok()
-                .and_then(|status| status.groups.into_iter().find(|group| group.ready));
-            if let Some(primary) = led
-                .and_then(|group| group.primary)
-                .filter(|primary| Some(*primary) != not)
-            {
+            let led = status.ok().and_then(|status| status.groups.into_iter().find(|group| group.ready));
+            if let Some(primary) = led.and_then(|group| group.primary).filter(|primary| Some(*primary) != not) {
                 return primary;
             }
             tokio::time::sleep(POLL).await;
@@ -100,9 +84,7 @@ impl World {
             .args(["failover", "replay", &self.group.to_string(), "--deadline", "20s"])
             .args(flags)
             .env("FULCRUM_ROUTER", self.cluster.router_address().to_string());
-        tokio::task::spawn_blocking(move || command.output().unwrap())
-            .await
-            .unwrap()
+        tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
     }
 
     async fn reported(&self, flags: &[&str]) -> serde_json::Value {
@@ -116,11 +98,7 @@ impl World {
 async fn lost_writes_are_restored_unless_the_key_was_written_since() {
     let mut world = World::new().await;
     let output = world.replay(&[]).await;
-    assert_eq!(
-        output.status.code(),
-        Some(3),
-        "there is nothing to replay without a failover: {output:?}"
-    );
+    assert_eq!(output.status.code(), Some(3), "there is nothing to replay without a failover: {output:?}");
     for key in ["kept", "taken", "gone", "changed"] {
         world.put(key, "old").await;
     }
@@ -143,8 +121,7 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
         world.keyspace.delete("gone").await?;
         world.keyspace.put("new", "lost, and last").await
     };
-    lost.await
-        .expect("the primary still acknowledges writes until its lease expires");
+    lost.await.expect("the primary still acknowledges writes until its lease expires");
     world.leader(Some(primary)).await;
     world.put("taken", "newer").await;
     world.cluster.heal_network();
@@ -156,26 +133,14 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
     // those writes are older than the staleness bound.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let shown = world.reported(&[]).await;
-    assert_eq!(
-        (&shown["done"], &shown["put"], &shown["deleted"]),
-        (&false.into(), &2.into(), &1.into()),
-        "{shown}"
-    );
+    assert_eq!((&shown["done"], &shown["put"], &shown["deleted"]), (&false.into(), &2.into(), &1.into()), "{shown}");
     assert_eq!(shown["written_since_keys"], serde_json::json!(["taken"]), "{shown}");
-    assert_eq!(
-        world.get("kept").await.as_deref(),
-        Some("old"),
-        "nothing is written without --yes"
-    );
+    assert_eq!(world.get("kept").await.as_deref(), Some("old"), "nothing is written without --yes");
 
     assert_eq!(world.gauges(), [certificate.acknowledged_lost; 2], "the loss is open");
 
     let done = world.reported(&["--yes"]).await;
-    assert_eq!(
-        (&done["done"], &done["put"], &done["deleted"]),
-        (&true.into(), &2.into(), &1.into()),
-        "{done}"
-    );
+    assert_eq!((&done["done"], &done["put"], &done["deleted"]), (&true.into(), &2.into(), &1.into()), "{done}");
     let expected = [
         ("kept", Some("lost")),
         ("new", Some("lost, and last")),
@@ -196,9 +161,6 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
     // The certificate outlasts the only node that stores it.
     world.cluster.crash_node(primary).await;
     let kept = world.certificate().await;
-    assert_eq!(
-        (kept.acknowledged_lost, kept.closed),
-        (certificate.acknowledged_lost, true)
-    );
+    assert_eq!((kept.acknowledged_lost, kept.closed), (certificate.acknowledged_lost, true));
     assert_eq!(world.gauges(), [certificate.acknowledged_lost, 0]);
 }

@@ -31,11 +31,7 @@ fn leaderless_keyspaces_work_with_all_commands() {
     siblings_are_shown_and_merged(&dev);
     counters_are_incremented(&dev);
     // Two of the three siblings have the same value, and one of these expires.
-    for line in [
-        "put carts bob tea",
-        "put carts bob tea --blind --ttl 1h",
-        "put carts bob jam --blind",
-    ] {
+    for line in ["put carts bob tea", "put carts bob tea --blind --ttl 1h", "put carts bob jam --blind"] {
         dev.ok(&words(line));
     }
     assert_eq!(siblings(&dev, "carts", "bob").len(), 3);
@@ -45,11 +41,7 @@ fn leaderless_keyspaces_work_with_all_commands() {
 }
 
 fn siblings_are_shown_and_merged(dev: &DevProcess) {
-    for line in [
-        "put carts alice figs",
-        "put carts alice apples",
-        "put carts alice pears --blind",
-    ] {
+    for line in ["put carts alice figs", "put carts alice apples", "put carts alice pears --blind"] {
         dev.ok(&words(line));
     }
     let got = dev.run(&words("get carts alice"));
@@ -71,10 +63,7 @@ fn siblings_are_shown_and_merged(dev: &DevProcess) {
     assert_eq!(dev.exit(&words("get carts alice")), Some(3));
 
     let rejected = text(&dev.run(&words("cas carts alice 1 --expect-absent")).stderr);
-    assert!(
-        rejected.contains("leaderless keyspaces do not support conditions"),
-        "{rejected}"
-    );
+    assert!(rejected.contains("leaderless keyspaces do not support conditions"), "{rejected}");
 }
 
 fn counters_are_incremented(dev: &DevProcess) {
@@ -119,23 +108,14 @@ fn an_import_keeps_siblings_only_on_request(dev: &DevProcess) {
     assert_eq!(import("import carts2 - --siblings", &exported.stdout), Some(0));
     assert_eq!(siblings(dev, "carts2", "bob"), siblings(dev, "carts", "bob"));
     assert_eq!(import("import orders2 - --siblings", b""), Some(2));
-    assert_eq!(
-        import("import stock2 - --keep-going", b"apples\t40\npears\tmany\n"),
-        Some(7)
-    );
+    assert_eq!(import("import stock2 - --keep-going", b"apples\t40\npears\tmany\n"), Some(7));
     assert_eq!(dev.ok(&words("get stock2 apples")), "40\n");
 }
 
 fn the_benchmark_replaces_siblings(dev: &DevProcess) {
-    dev.ok(&words(
-        "bench carts2 --workload A --records 2 --clients 4 --duration 500ms",
-    ));
+    dev.ok(&words("bench carts2 --workload A --records 2 --clients 4 --duration 500ms"));
     let rows = dev.json(&words("scan carts2"));
-    let siblings = rows["rows"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|row| row["siblings"].as_u64().unwrap());
+    let siblings = rows["rows"].as_array().unwrap().iter().map(|row| row["siblings"].as_u64().unwrap());
     // Only concurrent puts leave siblings. Without contexts, each put would add one.
     assert!(siblings.max().unwrap() <= 16, "{rows}");
 }

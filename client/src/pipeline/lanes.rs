@@ -21,11 +21,7 @@ pub(super) struct Lanes {
 
 impl Lanes {
     pub(super) fn new(inner: Arc<ClientInner>) -> Self {
-        Self {
-            routers: begin(&inner, LaneTarget::Routers),
-            nodes: Mutex::default(),
-            inner,
-        }
+        Self { routers: begin(&inner, LaneTarget::Routers), nodes: Mutex::default(), inner }
     }
 
     /// Returns the lane for a request. A client from `Client::connect_smart` uses the lane of a shard-node that can
@@ -35,9 +31,8 @@ impl Lanes {
             return self.routers.clone();
         };
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        let lane = nodes
-            .entry(node)
-            .or_insert_with(|| begin(&self.inner, LaneTarget::Node(node, self.routers.clone())));
+        let lane =
+            nodes.entry(node).or_insert_with(|| begin(&self.inner, LaneTarget::Node(node, self.routers.clone())));
         lane.clone()
     }
 

@@ -71,9 +71,7 @@ type PipelineResult = Result<EncodedResponse, FinalError>;
 
 impl Pipeline {
     pub(crate) fn start(client: Client) -> Self {
-        Self {
-            lanes: Arc::new(Lanes::new(client.inner)),
-        }
+        Self { lanes: Arc::new(Lanes::new(client.inner)) }
     }
 
     pub(crate) async fn get(
@@ -84,11 +82,7 @@ impl Pipeline {
     ) -> Result<PendingResponse<GetResult>, Error> {
         let subject = Subject::Get(request.key.clone());
         let reply = self.submit(Op::Get(request), Guess::None, until).await?;
-        Ok(PendingResponse {
-            reply,
-            request: Some(RequestContext { options, subject }),
-            finish: got,
-        })
+        Ok(PendingResponse { reply, request: Some(RequestContext { options, subject }), finish: got })
     }
 
     pub(crate) async fn write(
@@ -105,20 +99,13 @@ impl Pipeline {
             Op::Delete(request) => (&request.keyspace, &request.key),
             Op::Increment(request) => (&request.keyspace, &request.key),
         };
-        let write = Box::new(UnfinishedWrite {
-            keyspace: keyspace.clone(),
-            key: key.clone(),
-            key_guard,
-            is_leaderless: false,
-        });
+        let write =
+            Box::new(UnfinishedWrite { keyspace: keyspace.clone(), key: key.clone(), key_guard, is_leaderless: false });
         let is_put = matches!(op, Op::Put(_));
         let reply = self.submit(op, guess, until).await?;
         Ok(PendingResponse {
             reply,
-            request: Some(RequestContext {
-                options,
-                subject: Subject::Write { write, is_put, guess },
-            }),
+            request: Some(RequestContext { options, subject: Subject::Write { write, is_put, guess } }),
             finish: written,
         })
     }
@@ -205,12 +192,7 @@ fn got(request: RequestContext, reply: Option<PipelineResult>) -> Result<GetResu
 }
 
 fn written(request: RequestContext, reply: Option<PipelineResult>) -> Result<WriteResult, Error> {
-    let Subject::Write {
-        mut write,
-        is_put,
-        guess,
-    } = request.subject
-    else {
+    let Subject::Write { mut write, is_put, guess } = request.subject else {
         return Err(Malformed("internal error: a get was handled as a write".into()).into());
     };
     let reason = match reply {

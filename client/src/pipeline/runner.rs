@@ -59,21 +59,8 @@ impl QueuedRequest {
             Op::Delete(delete) => Retries::of(delete),
             Op::Increment(increment) => Retries::of(increment),
         };
-        let op = v1::PipelineOp {
-            id: 0,
-            op: Some(op),
-            deadline_ms: 0,
-            trace: to_wire(span.context()),
-        };
-        Self {
-            op,
-            until,
-            reply,
-            retries,
-            guess: Guess::None,
-            share: None,
-            span,
-        }
+        let op = v1::PipelineOp { id: 0, op: Some(op), deadline_ms: 0, trace: to_wire(span.context()) };
+        Self { op, until, reply, retries, guess: Guess::None, share: None, span }
     }
 
     fn bytes(&self) -> usize {
@@ -300,12 +287,9 @@ impl Runner {
                 (_, _, Some(error)) => self.rejected(queued, status::error_from_wire(*error)),
                 (Some(get), _, None) => queued.reply(Ok(EncodedResponse::Get(get))),
                 (None, Some(write), None) => queued.reply(Ok(EncodedResponse::Write(write))),
-                (None, None, None) => self.rejected(
-                    queued,
-                    RequestError::Unknown {
-                        reason: "the response is empty".into(),
-                    },
-                ),
+                (None, None, None) => {
+                    self.rejected(queued, RequestError::Unknown { reason: "the response is empty".into() })
+                }
             }
         }
         Ok(())
@@ -314,10 +298,7 @@ impl Runner {
     fn rejected(&mut self, mut queued: Box<QueuedRequest>, error: RequestError) {
         // If a shard-node returns `IllegalLevel`, retry through a router. The keyspace's replication mode may just have
         // changed, and the router reads at the new mode's default level.
-        let asks_router = matches!(
-            (&self.target, &error),
-            (LaneTarget::Node(..), RequestError::IllegalLevel { .. })
-        );
+        let asks_router = matches!((&self.target, &error), (LaneTarget::Node(..), RequestError::IllegalLevel { .. }));
         if let RetryDecision::Fail(final_error) = queued.retries.after(AttemptError::Rejected(error))
             && !asks_router
         {
@@ -372,9 +353,7 @@ impl Runner {
             AttemptError::Rejected(_) | AttemptError::Lost(_) => {}
         }
         if let LaneTarget::Node(_, routers) = &self.target {
-            self.waiting
-                .drain(..)
-                .for_each(|queued| retry_elsewhere(routers, queued));
+            self.waiting.drain(..).for_each(|queued| retry_elsewhere(routers, queued));
         }
     }
 
@@ -432,10 +411,7 @@ mod tests {
         let until = Instant::now() + Duration::from_millis(20);
         let queued = |reply| {
             let idempotency = Some(v1::IdempotencyKey::default());
-            let op = Op::Put(v1::PutRequest {
-                idempotency,
-                ..Default::default()
-            });
+            let op = Op::Put(v1::PutRequest { idempotency, ..Default::default() });
             Box::new(QueuedRequest::new(op, until, reply, Span::none()))
         };
         retry_elsewhere(&routers, queued(oneshot::channel().0));

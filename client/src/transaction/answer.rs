@@ -74,10 +74,7 @@ pub struct Snapshot {
 impl Snapshot {
     pub(super) fn new(values: TransactionValues) -> Self {
         let value = |observed: Observed| observed.value;
-        Self {
-            values: values.observed.into_iter().map(value).collect(),
-            receipts: values.receipts,
-        }
+        Self { values: values.observed.into_iter().map(value).collect(), receipts: values.receipts }
     }
 }
 

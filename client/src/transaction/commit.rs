@@ -50,13 +50,7 @@ impl From<Error> for CommitError {
 /// Whether a new attempt may commit after this error. An abort with `AbortCause::Client` counts as retryable. Only this
 /// client knows the transaction id, so its own outcome lookup must have caused that abort.
 fn may_commit_anew(error: &RequestError) -> bool {
-    let for_us = matches!(
-        error,
-        RequestError::Aborted {
-            cause: AbortCause::Client,
-            ..
-        }
-    );
+    let for_us = matches!(error, RequestError::Aborted { cause: AbortCause::Client, .. });
     for_us || error.action() == ErrorAction::RestartTransaction
 }
 
@@ -171,10 +165,7 @@ fn checked(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error
 }
 
 fn known_to_be_committed(receipt: Receipt) -> Committed {
-    let outcome = CommitOutcome::Committed {
-        versions: Vec::new(),
-        rounds: 0,
-    };
+    let outcome = CommitOutcome::Committed { versions: Vec::new(), rounds: 0 };
     let receipts = vec![receipt];
     Committed { outcome, receipts }
 }

@@ -70,10 +70,7 @@ impl AttemptController {
     }
 
     pub(super) fn gave_up(&self, last: RequestError) -> Error {
-        Error::GaveUp {
-            attempts: self.attempts,
-            last,
-        }
+        Error::GaveUp { attempts: self.attempts, last }
     }
 
     pub(super) fn was_refused(&self) -> bool {
@@ -98,11 +95,7 @@ impl AttemptController {
         let (outcome, versions, rounds) = match committed.outcome {
             CommitOutcome::Committed { versions, rounds } => (Ok(value), versions, rounds),
             CommitOutcome::ConditionFailed { key, current } => {
-                let failed = ConditionFailed {
-                    keyspace: key.keyspace,
-                    key: key.what,
-                    current,
-                };
+                let failed = ConditionFailed { keyspace: key.keyspace, key: key.what, current };
                 (Err(failed), Vec::new(), 0)
             }
         };
@@ -138,10 +131,7 @@ mod tests {
     fn an_expired_deadline_reports_the_last_abort() {
         let late = || Error::Request(RequestError::DeadlineExceeded);
         let mut controller = AttemptController::new(Instant::now(), 5);
-        assert_eq!(
-            controller.explained(late()).request_error(),
-            Some(&RequestError::DeadlineExceeded)
-        );
+        assert_eq!(controller.explained(late()).request_error(), Some(&RequestError::DeadlineExceeded));
         let id = TransactionId::default();
         let cause = AbortCause::LockTimeout { by: id };
         let aborted = RequestError::Aborted { id, cause };

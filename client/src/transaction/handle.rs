@@ -68,9 +68,7 @@ pub(super) struct FinishedAttempt {
 
 impl Transaction {
     pub(super) fn of(attempt: &Arc<Attempt>) -> Self {
-        Self {
-            attempt: attempt.clone(),
-        }
+        Self { attempt: attempt.clone() }
     }
 
     /// The id of this attempt, for logs.
@@ -108,9 +106,7 @@ impl Transaction {
                 }
             }
         }
-        Ok(self
-            .attempt
-            .with(|contents| keys.iter().map(|key| contents.value(key)).collect()))
+        Ok(self.attempt.with(|contents| keys.iter().map(|key| contents.value(key)).collect()))
     }
 
     /// Sets the value of a key when the transaction commits. The group of the first written key records the decision.
@@ -158,8 +154,7 @@ impl Transaction {
     pub fn only_if(&self, keyspace: &str, key: impl IntoBytes, condition: Condition) {
         let InKeyspace { keyspace, what: key } = named((keyspace, key));
         let what = KeyCondition { key, condition };
-        self.attempt
-            .with(|contents| contents.conditions.push(InKeyspace { keyspace, what }));
+        self.attempt.with(|contents| contents.conditions.push(InKeyspace { keyspace, what }));
     }
 }
 
@@ -177,10 +172,7 @@ impl Put<'_> {
 }
 
 pub(super) fn named<S: Into<String>, K: IntoBytes>((keyspace, key): (S, K)) -> NamedKey {
-    InKeyspace {
-        keyspace: keyspace.into(),
-        what: key.into_bytes(),
-    }
+    InKeyspace { keyspace: keyspace.into(), what: key.into_bytes() }
 }
 
 /// Whether a read error means that this attempt cannot commit and must be replaced by a new one.
@@ -190,25 +182,14 @@ pub(super) fn is_over(error: &RequestError) -> bool {
 
 impl Attempt {
     pub(super) fn new(client: Client, id: TransactionId, until: Instant, session: Option<Session>) -> Self {
-        Self {
-            client,
-            id,
-            begun: Instant::now(),
-            until,
-            session,
-            contents: Mutex::default(),
-        }
+        Self { client, id, begun: Instant::now(), until, session, contents: Mutex::default() }
     }
 
     /// Reads the current values of `keys` from the servers, even if this attempt has read them before.
     pub(super) async fn read(&self, keys: Vec<NamedKey>, consistent: bool) -> Result<TransactionValues, Error> {
         let asked = keys.len();
-        let request = v1::TransactionReadRequest::from(TransactionRead {
-            id: self.id,
-            keys,
-            consistent,
-            session: self.seen(),
-        });
+        let request =
+            v1::TransactionReadRequest::from(TransactionRead { id: self.id, keys, consistent, session: self.seen() });
         let answer = self
             .client
             .inner
@@ -316,21 +297,12 @@ impl FinishedAttempt {
     /// attempt, and a commit request would only fail with `OutcomeExpired`.
     pub(super) fn past_max_age(&self, now: Instant) -> Option<RequestError> {
         let past = now.saturating_duration_since(self.begun) > MAX_TRANSACTION_AGE;
-        past.then_some(RequestError::Aborted {
-            id: self.id,
-            cause: AbortCause::Expired,
-        })
+        past.then_some(RequestError::Aborted { id: self.id, cause: AbortCause::Expired })
     }
 
     /// Builds the commit request. Returns `None` if there is nothing to commit or check, or if a read failed.
     pub(super) fn request(&self, priority: Priority) -> Option<CommitRequest> {
-        let AttemptContents {
-            reads,
-            conditions,
-            writes,
-            failed,
-            ..
-        } = &self.contents;
+        let AttemptContents { reads, conditions, writes, failed, .. } = &self.contents;
         if failed.is_some() || self.contents.asks_nothing() {
             return None;
         }
@@ -353,10 +325,7 @@ impl FinishedAttempt {
         match self.contents.failed {
             Some(error) => Err(CommitError::Final(error)),
             None => Ok(Committed {
-                outcome: CommitOutcome::Committed {
-                    versions: Vec::new(),
-                    rounds: 0,
-                },
+                outcome: CommitOutcome::Committed { versions: Vec::new(), rounds: 0 },
                 receipts: self.contents.receipts,
             }),
         }

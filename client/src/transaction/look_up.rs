@@ -19,15 +19,11 @@ pub struct UnfinishedTransaction {
 
 impl UnfinishedTransaction {
     pub(super) fn of(request: &CommitRequest) -> Self {
-        let first = request.writes.first().map(|write| NamedKey {
-            keyspace: write.keyspace.clone(),
-            what: write.what.key.clone(),
-        });
-        Self {
-            id: request.id,
-            verified: first.is_some(),
-            first_written: first,
-        }
+        let first = request
+            .writes
+            .first()
+            .map(|write| NamedKey { keyspace: write.keyspace.clone(), what: write.what.key.clone() });
+        Self { id: request.id, verified: first.is_some(), first_written: first }
     }
 
     /// The id of the transaction.
@@ -43,32 +39,18 @@ impl UnfinishedTransaction {
     }
 
     pub(super) fn request(&self, settle: bool) -> v1::TransactionOutcomeRequest {
-        let request = OutcomeRequest {
-            id: self.id,
-            first_written: self.first_written.clone(),
-            settle,
-        };
-        v1::TransactionOutcomeRequest {
-            first_written_verified: self.verified,
-            ..request.into()
-        }
+        let request = OutcomeRequest { id: self.id, first_written: self.first_written.clone(), settle };
+        v1::TransactionOutcomeRequest { first_written_verified: self.verified, ..request.into() }
     }
 
     pub(super) fn unknown(self, reason: String) -> Error {
-        Error::UnknownTransaction {
-            reason,
-            transaction: self,
-        }
+        Error::UnknownTransaction { reason, transaction: self }
     }
 }
 
 impl From<TransactionId> for UnfinishedTransaction {
     fn from(id: TransactionId) -> Self {
-        Self {
-            id,
-            first_written: None,
-            verified: false,
-        }
+        Self { id, first_written: None, verified: false }
     }
 }
 
@@ -94,12 +76,7 @@ impl Client {
     /// If the caller supplies only the id, the lookup must query all groups. Use [`TransactionLookUp::first_written`]
     /// to avoid this.
     pub fn transaction_outcome(&self, transaction: impl Into<UnfinishedTransaction>) -> TransactionLookUp {
-        TransactionLookUp {
-            client: self.clone(),
-            transaction: transaction.into(),
-            settle: false,
-            deadline: None,
-        }
+        TransactionLookUp { client: self.clone(), transaction: transaction.into(), settle: false, deadline: None }
     }
 }
 

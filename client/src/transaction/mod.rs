@@ -81,11 +81,7 @@ struct TransactionOptions {
 
 impl Default for TransactionOptions {
     fn default() -> Self {
-        Self {
-            session: None,
-            deadline: None,
-            attempts: ATTEMPTS,
-        }
+        Self { session: None, deadline: None, attempts: ATTEMPTS }
     }
 }
 
@@ -129,10 +125,7 @@ impl Client {
     /// Returns a `Transactions` handle, on which the caller can set the session, the deadline and the maximum number of
     /// attempts.
     pub fn transactions(&self) -> Transactions {
-        Transactions {
-            client: self.clone(),
-            options: TransactionOptions::default(),
-        }
+        Transactions { client: self.clone(), options: TransactionOptions::default() }
     }
 
     /// Writes keys of any keyspaces atomically, optionally with conditions. See [`Commit`].
@@ -178,9 +171,7 @@ impl Transactions {
             let value = match ran {
                 Ok(ran) if !late_again => ran?,
                 _ => {
-                    return Err(controller
-                        .explained(Error::Request(RequestError::DeadlineExceeded))
-                        .into());
+                    return Err(controller.explained(Error::Request(RequestError::DeadlineExceeded)).into());
                 }
             };
             match self.commit(&mut controller, finished).await {

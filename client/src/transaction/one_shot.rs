@@ -48,11 +48,7 @@ enum StepAction {
 
 impl Commit {
     pub(super) fn new(client: Client) -> Self {
-        Self {
-            client,
-            options: TransactionOptions::default(),
-            steps: Vec::new(),
-        }
+        Self { client, options: TransactionOptions::default(), steps: Vec::new() }
     }
 
     options!();
@@ -102,11 +98,7 @@ impl Commit {
     }
 
     fn step(mut self, keyspace: &str, key: impl IntoBytes, what: StepAction) -> Self {
-        self.steps.push(CommitStep {
-            keyspace: keyspace.to_owned(),
-            key: key.into_bytes(),
-            what,
-        });
+        self.steps.push(CommitStep { keyspace: keyspace.to_owned(), key: key.into_bytes(), what });
         self
     }
 

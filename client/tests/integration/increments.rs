@@ -33,10 +33,7 @@ async fn a_leaderless_increment_is_retried_only_if_it_was_not_applied() {
         for expected in [1, 2] {
             fake.react([Reaction::Refuse(RequestError::Overloaded), Reaction::Lose]);
             let error = add(&client, is_pipelined).await.unwrap_err();
-            assert!(
-                matches!(&error, Error::Unknown { write, .. } if !write.can_be_looked_up()),
-                "{error}"
-            );
+            assert!(matches!(&error, Error::Unknown { write, .. } if !write.can_be_looked_up()), "{error}");
             assert_eq!(fake.with(|state| state.counter), expected);
         }
         assert_eq!(add(&client, is_pipelined).await.unwrap().counter(), Some(3));

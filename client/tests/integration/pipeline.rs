@@ -11,13 +11,7 @@ async fn each_response_reaches_its_request() {
     let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
     let mut pending = Vec::new();
     for n in 0..3_000 {
-        pending.push(
-            orders
-                .put(format!("{n:04}"), format!("v{n}"))
-                .submit(&pipeline)
-                .await
-                .unwrap(),
-        );
+        pending.push(orders.put(format!("{n:04}"), format!("v{n}")).submit(&pipeline).await.unwrap());
     }
     for written in pending {
         assert!(written.await.unwrap().applied());
@@ -36,12 +30,7 @@ async fn a_broken_stream_is_reopened_and_no_write_is_applied_twice() {
     let (fake, client) = connected().await;
     let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
     let error = RequestError::NotReady;
-    fake.react([
-        Reaction::Answer,
-        Reaction::Lose,
-        Reaction::Refuse(error),
-        Reaction::Lose,
-    ]);
+    fake.react([Reaction::Answer, Reaction::Lose, Reaction::Refuse(error), Reaction::Lose]);
     let mut pending = Vec::new();
     for n in 0..20 {
         pending.push(orders.put(format!("{n}"), "v").submit(&pipeline).await.unwrap());
@@ -65,10 +54,7 @@ async fn requests_without_a_response_fail_at_their_deadline() {
     let written = orders.put("a", "v").within(short).submit(&pipeline).await.unwrap();
     assert_eq!(got.await.unwrap_err().action(), ErrorAction::Retry);
     assert_eq!(written.await.unwrap_err().action(), ErrorAction::CheckOutcome);
-    assert!(
-        orders.get("a").submit(&pipeline).await.unwrap().await.is_ok(),
-        "the stream still works"
-    );
+    assert!(orders.get("a").submit(&pipeline).await.unwrap().await.is_ok(), "the stream still works");
 }
 
 #[tokio::test]

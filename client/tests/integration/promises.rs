@@ -52,10 +52,7 @@ async fn an_error_that_needs_another_request_is_not_retried() {
     fake.react([Reaction::Refuse(expected.clone())]);
     let error = client.keyspace("k").get("a").await.unwrap_err();
     assert_eq!(error.request_error(), Some(&expected));
-    assert_eq!(
-        (error.action(), error.code()),
-        (ErrorAction::FixRequest, "UNKNOWN_KEYSPACE")
-    );
+    assert_eq!((error.action(), error.code()), (ErrorAction::FixRequest, "UNKNOWN_KEYSPACE"));
     assert!(error.nothing_applied());
     assert_eq!(fake.with(|state| state.requests), 1);
 }
@@ -132,11 +129,6 @@ async fn a_scan_resumes_after_its_stream_has_broken() {
 
     let pages: Vec<_> = orders.scan(Range::all()).limit(2).pages().try_collect().await.unwrap();
     assert_eq!(pages.iter().map(|page| page.rows.len()).sum::<usize>(), 2);
-    let none: Vec<_> = orders
-        .scan(Range::prefix("c"))
-        .rows()
-        .try_collect()
-        .await
-        .unwrap_or_default();
+    let none: Vec<_> = orders.scan(Range::prefix("c")).rows().try_collect().await.unwrap_or_default();
     assert!(none.is_empty());
 }

@@ -18,12 +18,7 @@ async fn cluster() -> Cluster {
     router.publish(1, &addresses, 1);
     let address = router.start().await;
     let client = Client::connect_smart(Config::new(address.to_string())).await.unwrap();
-    Cluster {
-        router,
-        nodes,
-        addresses,
-        client,
-    }
+    Cluster { router, nodes, addresses, client }
 }
 
 #[tokio::test]
@@ -46,10 +41,7 @@ async fn the_client_follows_redirects_and_newer_maps() {
     cluster.router.publish(2, &cluster.addresses, 2);
     let until = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
     while keyspace.get("a").await.unwrap().receipt.replica != NodeId(2) {
-        assert!(
-            tokio::time::Instant::now() < until,
-            "the client did not apply the newer map within 10 s"
-        );
+        assert!(tokio::time::Instant::now() < until, "the client did not apply the newer map within 10 s");
     }
 }
 
@@ -69,21 +61,14 @@ async fn requests_for_unreachable_nodes_go_through_the_router() {
     router.publish(1, &unreachable, 1);
     let address = router.start().await;
     let client = Client::connect_smart(Config::new(address.to_string())).await.unwrap();
-    assert_eq!(
-        client.keyspace("k").put("a", "1").await.unwrap().receipt.replica,
-        NodeId(99)
-    );
+    assert_eq!(client.keyspace("k").put("a", "1").await.unwrap().receipt.replica, NodeId(99));
 }
 
 #[tokio::test]
 async fn a_pipeline_uses_the_router_after_errors_of_the_primary() {
     let cluster = cluster().await;
     let (pipeline, keyspace) = (cluster.client.pipeline(), cluster.client.keyspace("k"));
-    let reactions = [
-        Reaction::Answer,
-        Reaction::Refuse(RequestError::NotPrimary { hint: None }),
-        Reaction::Lose,
-    ];
+    let reactions = [Reaction::Answer, Reaction::Refuse(RequestError::NotPrimary { hint: None }), Reaction::Lose];
     cluster.nodes[0].react(reactions);
     let mut pending = Vec::new();
     for n in 0..10 {

@@ -40,9 +40,7 @@ async fn reads_are_cached_and_writes_are_sent_in_one_commit() {
     let (fake, client) = connected().await;
     let done = client
         .transaction(async |t| -> Result<_, Error> {
-            let found = t
-                .get_many([("accounts", "anne"), ("savings", "missing"), ("accounts", "anne")])
-                .await?;
+            let found = t.get_many([("accounts", "anne"), ("savings", "missing"), ("accounts", "anne")]).await?;
             assert_eq!(found, [Some("10".into()), None, Some("10".into())]);
             assert_eq!(t.get("accounts", "anne").await?.unwrap(), "10");
             t.put("savings", "bert", "2").expires_in(Duration::from_secs(9));
@@ -67,11 +65,7 @@ async fn reads_are_cached_and_writes_are_sent_in_one_commit() {
         let commit = &transactions.commits[0];
         assert_eq!((commit.id, commit.priority), (done.id, Priority(done.id)));
         assert_eq!(transactions.reads[0].id, done.id);
-        let reads: Vec<_> = commit
-            .reads
-            .iter()
-            .map(|read| (read.what.version.0, read.what.exists))
-            .collect();
+        let reads: Vec<_> = commit.reads.iter().map(|read| (read.what.version.0, read.what.exists)).collect();
         assert_eq!(reads, [(1, true), (0, false)]);
         assert_eq!((commit.conditions.len(), commit.writes.len()), (1, 3));
         let ttl = Some(Duration::from_secs(9));
@@ -121,10 +115,7 @@ async fn an_aborted_transaction_is_retried_with_a_new_id_and_the_same_priority()
 async fn after_an_expired_attempt_the_client_requests_a_new_client_id() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Refuse(RequestError::OutcomeExpired)]);
-    let done = client
-        .transaction(async |t| -> Result<_, Error> { t.get("accounts", "anne").await })
-        .await
-        .unwrap();
+    let done = client.transaction(async |t| -> Result<_, Error> { t.get("accounts", "anne").await }).await.unwrap();
     assert_eq!(done.retries, [("expired", 1)].into());
     let read_by = |at: usize| fake.with(|state| state.transactions.reads[at].id.client);
     assert_ne!(read_by(0), read_by(1));
@@ -140,11 +131,7 @@ async fn after_an_expired_attempt_the_client_requests_a_new_client_id() {
 #[tokio::test]
 async fn a_transaction_restarts_if_its_reads_expire_before_validation() {
     let (fake, client) = connected().await;
-    fake.react([
-        Reaction::Answer,
-        Reaction::Answer,
-        Reaction::Refuse(RequestError::OutcomeExpired),
-    ]);
+    fake.react([Reaction::Answer, Reaction::Answer, Reaction::Refuse(RequestError::OutcomeExpired)]);
     let done = client
         .transaction(async |t| -> Result<_, Error> {
             t.get("accounts", "anne").await?;
@@ -173,10 +160,7 @@ async fn a_failed_condition_is_an_outcome_and_not_an_error() {
         .unwrap();
     assert!(!done.committed());
     let failed = done.outcome.unwrap_err();
-    assert_eq!(
-        (failed.keyspace.as_str(), failed.current),
-        ("savings", Some(Version(2)))
-    );
+    assert_eq!((failed.keyspace.as_str(), failed.current), ("savings", Some(Version(2))));
     assert_eq!((done.attempts, commits(&fake).len()), (1, 1));
     assert_eq!(value(&fake, "accounts", "anne").as_deref(), Some("10"));
 }
@@ -206,27 +190,18 @@ async fn an_error_of_the_closure_ends_the_transaction_without_a_commit() {
             Ok(())
         })
         .await;
-    assert!(
-        matches!(ended, Err(WithdrawalError::InsufficientFunds(10))),
-        "{ended:?}"
-    );
+    assert!(matches!(ended, Err(WithdrawalError::InsufficientFunds(10))), "{ended:?}");
     fake.react([Reaction::Refuse(RequestError::Invalid { reason: "no".into() })]);
-    let ended = client
-        .transaction(async |t| -> Result<_, WithdrawalError> { Ok(t.get("accounts", "anne").await?) })
-        .await;
-    assert!(
-        matches!(&ended, Err(WithdrawalError::Client(error)) if error.code() == "INVALID"),
-        "{ended:?}"
-    );
+    let ended =
+        client.transaction(async |t| -> Result<_, WithdrawalError> { Ok(t.get("accounts", "anne").await?) }).await;
+    assert!(matches!(&ended, Err(WithdrawalError::Client(error)) if error.code() == "INVALID"), "{ended:?}");
     assert!(commits(&fake).is_empty());
 }
 
 #[tokio::test]
 async fn a_transaction_with_a_failed_read_is_not_committed() {
     let (fake, client) = connected().await;
-    fake.react([Reaction::Refuse(RequestError::UnknownKeyspace {
-        keyspace: "nowhere".into(),
-    })]);
+    fake.react([Reaction::Refuse(RequestError::UnknownKeyspace { keyspace: "nowhere".into() })]);
     let ended = client
         .transaction(async |t| -> Result<_, Error> {
             let seen = t.get("nowhere", "x").await.ok();
@@ -242,10 +217,7 @@ async fn a_transaction_with_a_failed_read_is_not_committed() {
 async fn an_expired_read_restarts_the_transaction() {
     let (fake, client) = connected().await;
     fake.react([Reaction::Refuse(RequestError::OutcomeExpired)]);
-    let done = client
-        .transaction(async |t| t.get("accounts", "anne").await)
-        .await
-        .unwrap();
+    let done = client.transaction(async |t| t.get("accounts", "anne").await).await.unwrap();
     assert_eq!((done.attempts, done.retries), (2, [("expired", 1)].into()));
     assert_eq!(done.outcome.unwrap().unwrap(), "10");
 }
@@ -253,10 +225,7 @@ async fn an_expired_read_restarts_the_transaction() {
 #[tokio::test]
 async fn a_read_only_transaction_validates_two_or_more_reads() {
     let (fake, client) = connected().await;
-    let one = client
-        .transaction(async |t| t.get("accounts", "anne").await)
-        .await
-        .unwrap();
+    let one = client.transaction(async |t| t.get("accounts", "anne").await).await.unwrap();
     assert!(one.committed() && one.receipts.len() == 1 && commits(&fake).is_empty());
     let two = client
         .transaction(async |t| -> Result<_, Error> {
@@ -267,11 +236,7 @@ async fn a_read_only_transaction_validates_two_or_more_reads() {
     assert!(two.committed() && two.versions.is_empty());
     assert_eq!((commits(&fake)[0].reads.len(), two.rounds), (2, 0));
 
-    let snapshot = client
-        .transactions()
-        .snapshot([("accounts", "anne"), ("savings", "x")])
-        .await
-        .unwrap();
+    let snapshot = client.transactions().snapshot([("accounts", "anne"), ("savings", "x")]).await.unwrap();
     assert_eq!(snapshot.values[0].as_ref().unwrap().value, "10");
     assert!(snapshot.values[1].is_none() && snapshot.receipts.len() == 1);
     assert!(fake.with(|state| state.transactions.reads.last().unwrap().consistent));
@@ -304,25 +269,15 @@ async fn write_anne(t: fulcrum_client::Transaction) -> Result<(), Error> {
 #[tokio::test]
 async fn a_closure_that_never_returns_is_cancelled_at_the_deadline() {
     let (_fake, client) = connected().await;
-    let ended = client
-        .transactions()
-        .within(SHORT)
-        .run(async |_t| -> Result<(), Error> { std::future::pending().await })
-        .await;
-    assert_eq!(
-        ended.unwrap_err().request_error(),
-        Some(&RequestError::DeadlineExceeded)
-    );
+    let ended =
+        client.transactions().within(SHORT).run(async |_t| -> Result<(), Error> { std::future::pending().await }).await;
+    assert_eq!(ended.unwrap_err().request_error(), Some(&RequestError::DeadlineExceeded));
 }
 
 #[tokio::test]
 async fn a_commit_with_a_lost_response_is_resent_unchanged() {
     let (fake, client) = connected().await;
-    fake.react([
-        Reaction::Lose,
-        Reaction::Vanish,
-        Reaction::Refuse(RequestError::Overloaded),
-    ]);
+    fake.react([Reaction::Lose, Reaction::Vanish, Reaction::Refuse(RequestError::Overloaded)]);
     let done = client.transaction(write_anne).await.unwrap();
     assert_eq!((done.attempts, done.versions), (1, vec![Version(3)]));
     let sent = commits(&fake);
@@ -345,11 +300,7 @@ async fn concurrent_callers_share_a_stream_and_get_their_own_responses() {
     });
     futures::future::join_all(callers).await;
     assert_eq!(fake.with(|state| state.transactions.streams), 1);
-    assert_eq!(
-        fake.with(|state| state.transactions.version),
-        202,
-        "each commit is applied once"
-    );
+    assert_eq!(fake.with(|state| state.transactions.version), 202, "each commit is applied once");
 }
 
 #[tokio::test]
@@ -372,13 +323,8 @@ fn the_stream_is_reopened_after_its_runtime_has_stopped() {
     let serving = tokio::runtime::Runtime::new().unwrap();
     let (fake, client) = serving.block_on(connected());
     for round in 1..=3 {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime
-            .block_on(async { client.transaction(write_anne).await })
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { client.transaction(write_anne).await }).unwrap();
         assert_eq!(fake.with(|state| state.transactions.version), 2 + round);
     }
 }
@@ -386,10 +332,7 @@ fn the_stream_is_reopened_after_its_runtime_has_stopped() {
 #[tokio::test]
 async fn an_abort_is_certain_even_after_lost_responses() {
     let (fake, client) = connected().await;
-    let aborted = |cause| RequestError::Aborted {
-        id: TransactionId::default(),
-        cause,
-    };
+    let aborted = |cause| RequestError::Aborted { id: TransactionId::default(), cause };
     let lost_then = |error| [Reaction::Vanish, Reaction::Refuse(error)];
     fake.react(lost_then(aborted(AbortCause::Abandoned)));
     fake.react(lost_then(aborted(AbortCause::Client)));
@@ -397,11 +340,7 @@ async fn an_abort_is_certain_even_after_lost_responses() {
     assert_eq!(done.retries, [("abandoned", 1), ("client", 1)].into());
     fake.react(lost_then(aborted(AbortCause::Operator)));
     let ended = client.transaction(write_anne).await.unwrap_err();
-    assert_eq!(
-        ended.action(),
-        ErrorAction::FixRequest,
-        "the client must not retry after an operator's abort: {ended}"
-    );
+    assert_eq!(ended.action(), ErrorAction::FixRequest, "the client must not retry after an operator's abort: {ended}");
     assert!(ended.nothing_applied());
 }
 
@@ -414,11 +353,7 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     let in_time = client.transactions().within(deadline);
     fake.react([Reaction::Hang]);
     let done = in_time.run(write_anne).await.unwrap();
-    assert_eq!(
-        done.versions,
-        [Version(3)],
-        "after the lookup, the client requests the complete response"
-    );
+    assert_eq!(done.versions, [Version(3)], "after the lookup, the client requests the complete response");
     let look_ups = fake.with(|state| state.transactions.look_ups.clone());
     assert!(look_ups[0].settle);
     assert_eq!(look_ups[0].first_written.as_ref().unwrap().keyspace, "accounts");
@@ -426,12 +361,7 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     // The commit gets no response and its condition fails. The client must still report the failed condition after the
     // outcome lookup.
     fake.react([Reaction::Hang]);
-    let done = client
-        .commit()
-        .if_absent("savings", "bert")
-        .put("a", "b", "c")
-        .within(deadline)
-        .await;
+    let done = client.commit().if_absent("savings", "bert").put("a", "b", "c").within(deadline).await;
     assert_eq!(done.unwrap().outcome.unwrap_err().current, Some(Version(2)));
 
     // The fake server drops every commit without applying it. The outcome lookup then aborts the transaction, and no
@@ -443,16 +373,7 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
         matches!(ended, Error::GaveUp { attempts: 1, .. }),
         "another attempt would leave too little time for its own outcome lookup: {ended}"
     );
-    assert!(
-        matches!(
-            ended.request_error(),
-            Some(RequestError::Aborted {
-                cause: AbortCause::Client,
-                ..
-            })
-        ),
-        "{ended}"
-    );
+    assert!(matches!(ended.request_error(), Some(RequestError::Aborted { cause: AbortCause::Client, .. })), "{ended}");
 }
 
 /// A commit's response is lost, and the outcome lookup returns only the receipt of the home group. The session
@@ -465,11 +386,7 @@ async fn a_commit_in_a_session_stays_unknown_if_receipts_are_missing() {
     let hang = || fake.react(std::iter::repeat_n(Reaction::Hang, 2));
     hang();
     let done = in_session().run(write_anne).await.unwrap();
-    assert_eq!(
-        (done.versions.len(), done.receipts.len()),
-        (0, 1),
-        "a commit in one group has one receipt"
-    );
+    assert_eq!((done.versions.len(), done.receipts.len()), (0, 1), "a commit in one group has one receipt");
 
     fake.with(|state| state.transactions.spanning = true);
     hang();
@@ -478,10 +395,7 @@ async fn a_commit_in_a_session_stays_unknown_if_receipts_are_missing() {
     assert!(error.to_string().contains("is committed"), "{error}");
     hang();
     let done = client.transactions().within(SHORT).run(write_anne).await.unwrap();
-    assert!(
-        done.committed() && done.versions.is_empty(),
-        "without a session, missing receipts do not matter"
-    );
+    assert!(done.committed() && done.versions.is_empty(), "without a session, missing receipts do not matter");
 }
 
 #[tokio::test]
@@ -490,10 +404,7 @@ async fn an_unknown_outcome_is_reported_and_can_be_looked_up() {
     fake.with(|state| state.transactions.forgetful = true);
     fake.react([Reaction::Hang]);
     let error = client.transactions().within(SHORT).run(write_anne).await.unwrap_err();
-    assert_eq!(
-        (error.action(), error.code(), error.nothing_applied()),
-        (ErrorAction::CheckOutcome, "UNKNOWN", false)
-    );
+    assert_eq!((error.action(), error.code(), error.nothing_applied()), (ErrorAction::CheckOutcome, "UNKNOWN", false));
     let Error::UnknownTransaction { transaction, .. } = error else {
         panic!("{error}");
     };
@@ -501,20 +412,9 @@ async fn an_unknown_outcome_is_reported_and_can_be_looked_up() {
     let outcome = client.transaction_outcome(&transaction).await.unwrap();
     assert!(matches!(outcome, TransactionOutcome::Committed(parts) if parts.len() == 1));
 
-    let never = TransactionId {
-        begun_at_ms: 5,
-        ..transaction.id()
-    };
-    assert_eq!(
-        client.transaction_outcome(never).await.unwrap(),
-        TransactionOutcome::NotSeen
-    );
-    let settled = client
-        .transaction_outcome(never)
-        .first_written("accounts", "anne")
-        .settle()
-        .await
-        .unwrap();
+    let never = TransactionId { begun_at_ms: 5, ..transaction.id() };
+    assert_eq!(client.transaction_outcome(never).await.unwrap(), TransactionOutcome::NotSeen);
+    let settled = client.transaction_outcome(never).first_written("accounts", "anne").settle().await.unwrap();
     assert_eq!(settled, TransactionOutcome::Aborted(AbortCause::Client));
 }
 
@@ -534,17 +434,9 @@ async fn a_session_is_sent_and_observes_all_receipts() {
     assert_eq!(session.export(), "1;1;1=1.3");
     fake.with(|state| {
         let seen = &state.transactions.commits[0].session.groups[&GroupId(1)];
-        assert_eq!(
-            seen.index.0, 2,
-            "the commit carries the position that the read observed"
-        );
+        assert_eq!(seen.index.0, 2, "the commit carries the position that the read observed");
     });
-    client
-        .commit()
-        .put("accounts", "anne", "4")
-        .in_session(&session)
-        .await
-        .unwrap();
+    client.commit().put("accounts", "anne", "4").in_session(&session).await.unwrap();
     assert_eq!(session.export(), "1;1;1=1.4");
 }
 
@@ -612,10 +504,7 @@ async fn operators_can_list_and_abort_transactions() {
         silent: None,
         keys: 2,
     };
-    let list = InDoubt {
-        transactions: vec![(GroupId(1), info)],
-        silent: vec![GroupId(4)],
-    };
+    let list = InDoubt { transactions: vec![(GroupId(1), info)], silent: vec![GroupId(4)] };
     fake.with(|state| state.transactions.in_doubt = list.clone());
     let admin = client.admin();
     assert_eq!(admin.in_doubt(ListInDoubt::default()).await.unwrap(), list);
@@ -639,9 +528,5 @@ async fn an_abort_without_a_response_has_an_unknown_outcome() {
     let error = look_up().settle().await.unwrap_err();
     assert_eq!(error.action(), ErrorAction::CheckOutcome, "{error}");
     let error = look_up().await.unwrap_err();
-    assert_eq!(
-        error.action(),
-        ErrorAction::Retry,
-        "a plain lookup changes nothing: {error}"
-    );
+    assert_eq!(error.action(), ErrorAction::Retry, "a plain lookup changes nothing: {error}");
 }

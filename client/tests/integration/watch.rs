@@ -15,11 +15,7 @@ fn at(index: u64) -> LogPosition {
 }
 
 fn token(position: WatchPosition) -> WatchToken {
-    WatchToken {
-        map_version: MapVersion(1),
-        groups: [(GroupId(1), position)].into(),
-        slot: None,
-    }
+    WatchToken { map_version: MapVersion(1), groups: [(GroupId(1), position)].into(), slot: None }
 }
 
 fn behind(index: u64) -> WatchPosition {
@@ -27,10 +23,7 @@ fn behind(index: u64) -> WatchPosition {
 }
 
 fn start(position: WatchPosition) -> v1::WatchResponse {
-    v1::WatchResponse {
-        start: Some(token(position).into()),
-        ..Default::default()
-    }
+    v1::WatchResponse { start: Some(token(position).into()), ..Default::default() }
 }
 
 /// Builds a watch response with `puts` changes from the log entry at `index`. The response's watch position is just
@@ -72,9 +65,7 @@ async fn a_broken_watch_resumes_at_its_position() {
     fake.with(|state| {
         state.scripts.push_back(vec![]);
         state.scripts.push_back(vec![start(behind(4)), reported(5, 2)]);
-        state
-            .scripts
-            .push_back(vec![start(behind(5)), reported(6, 1), reported(7, 0)]);
+        state.scripts.push_back(vec![start(behind(5)), reported(6, 1), reported(7, 0)]);
         state.scripts.push_back(vec![start(behind(7)), reported(8, 1)]);
     });
     let mut events = client.keyspace("k").watch().key("a").events();
@@ -86,10 +77,7 @@ async fn a_broken_watch_resumes_at_its_position() {
     }
     assert_eq!(values, ["5.0", "5.1", "6.0", "8.0"]);
     let requests = fake.with(|state| state.watches.clone());
-    let from: Vec<Option<WatchToken>> = requests
-        .into_iter()
-        .map(|request| request.from.map(Into::into))
-        .collect();
+    let from: Vec<Option<WatchToken>> = requests.into_iter().map(|request| request.from.map(Into::into)).collect();
     assert_eq!(
         from,
         [None, None, Some(token(behind(5))), Some(token(behind(7)))],
@@ -104,10 +92,7 @@ async fn the_token_moves_past_each_event() {
     let mut events = client.keyspace("k").watch().events();
     for part in [1, 2] {
         events.try_next().await.unwrap().unwrap();
-        let half = WatchPosition::at(Cursor {
-            position: at(5),
-            part: Some(part),
-        });
+        let half = WatchPosition::at(Cursor { position: at(5), part: Some(part) });
         assert_eq!(events.token(), Some(token(half)));
     }
     assert!(matches!(events.try_next().await, Ok(Some(WatchEvent::Progress(_)))));
@@ -117,20 +102,14 @@ async fn the_token_moves_past_each_event() {
 #[tokio::test]
 async fn a_resumed_watch_repeats_an_incomplete_page_of_current_values() {
     let (fake, client) = connected().await;
-    let to_load = WatchPosition {
-        cursor: Cursor::default(),
-        loading: [("".into(), SlotSet::ALL)].into(),
-    };
+    let to_load = WatchPosition { cursor: Cursor::default(), loading: [("".into(), SlotSet::ALL)].into() };
     let row = |key: &'static str| v1::scan_page::Row {
         key: key.into(),
         value: Some(v1::Value::default()),
         siblings: Vec::new(),
         context: Default::default(),
     };
-    let page = v1::WatchResponse {
-        current: vec![row("a"), row("b")],
-        ..reported(5, 1)
-    };
+    let page = v1::WatchResponse { current: vec![row("a"), row("b")], ..reported(5, 1) };
     fake.with(|state| state.scripts.push_back(vec![start(to_load.clone()), page]));
     let mut events = client.keyspace("k").watch().with_current().events();
     for _ in 0..3 {
@@ -145,20 +124,11 @@ async fn a_resumed_watch_repeats_an_incomplete_page_of_current_values() {
 #[tokio::test]
 async fn a_watch_that_cannot_be_resumed_ends_with_an_error() {
     let (fake, client) = connected().await;
-    let lost = RequestError::HistoryLost {
-        group: GroupId(1),
-        seen: at(5),
-    };
+    let lost = RequestError::HistoryLost { group: GroupId(1), seen: at(5) };
     fake.with(|state| state.scripts.push_back(vec![start(behind(4)), reported(5, 1)]));
-    fake.react([
-        Reaction::Answer,
-        Reaction::Refuse(RequestError::Overloaded),
-        Reaction::Refuse(lost.clone()),
-    ]);
+    fake.react([Reaction::Answer, Reaction::Refuse(RequestError::Overloaded), Reaction::Refuse(lost.clone())]);
     let events: Vec<_> = client.keyspace("k").watch().events().collect().await;
-    let Some(Err(error @ Error::Request(cause))) = events.last() else {
-        panic!("{events:?}")
-    };
+    let Some(Err(error @ Error::Request(cause))) = events.last() else { panic!("{events:?}") };
     assert_eq!((cause, error.action()), (&lost, ErrorAction::FixRequest));
     assert_eq!(fake.with(|state| state.watches.len()), 3);
 }

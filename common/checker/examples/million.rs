@@ -18,11 +18,7 @@ fn main() -> ExitCode {
     let history = atomic_history();
     let with_anomaly = with_stale_read(&history);
     let busiest = history.by_key().iter().map(|(_, places)| places.len()).max();
-    println!(
-        "{} operations, {} on the busiest key",
-        history.operations().len(),
-        busiest.unwrap_or(0)
-    );
+    println!("{} operations, {} on the busiest key", history.operations().len(), busiest.unwrap_or(0));
     let none = BTreeMap::new();
     let broken = [
         timed("linearizability", || {
@@ -32,9 +28,8 @@ fn main() -> ExitCode {
         timed("sessions", || sessions::check(&history, &none).violations.len()),
         timed("staleness", || staleness::check(&history, &none).violations.len()),
     ];
-    let found = timed("linearizability with one added stale read", || {
-        linearizability::check(&with_anomaly).violations.len()
-    });
+    let found =
+        timed("linearizability with one added stale read", || linearizability::check(&with_anomaly).violations.len());
     ExitCode::from(u8::from(broken != [0; 3] || found != 1))
 }
 
@@ -84,14 +79,11 @@ fn atomic_history() -> History {
         let ticket = logs[client].begin(begin, names[key].clone(), call);
         let unanswered = !reads && random.below(200) == 0;
         let outcome = match (reads, unanswered) {
-            (true, _) => Outcome::Read(store[key].map_or(Seen::Absent, |(value, version)| Seen::Present {
-                value,
-                version: Some(version),
-            })),
+            (true, _) => Outcome::Read(
+                store[key].map_or(Seen::Absent, |(value, version)| Seen::Present { value, version: Some(version) }),
+            ),
             (false, true) => Outcome::Unknown,
-            (false, false) => Outcome::Written {
-                version: Some(Index(n)),
-            },
+            (false, false) => Outcome::Written { version: Some(Index(n)) },
         };
         if !reads && (!unanswered || random.below(2) == 0) {
             store[key] = Some((value, Index(n)));

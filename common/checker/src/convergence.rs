@@ -69,12 +69,7 @@ mod tests {
     use super::*;
 
     fn state(node: u64, applied: u64, checksum: u64) -> ReplicaState {
-        ReplicaState {
-            group: GroupId(1),
-            node: NodeId(node),
-            applied: Index(applied),
-            checksum,
-        }
+        ReplicaState { group: GroupId(1), node: NodeId(node), applied: Index(applied), checksum }
     }
 
     #[test]

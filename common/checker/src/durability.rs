@@ -71,9 +71,7 @@ pub fn check(
             true if named || certificates.open.contains(&group) => continue,
             true => format!("entry {at} of {group} was acknowledged, but it is lost and no certificate lists it"),
         };
-        report
-            .violations
-            .push(Violation::new("durability", vec![place], why).on_key(&operation.key));
+        report.violations.push(Violation::new("durability", vec![place], why).on_key(&operation.key));
     }
     report.violations.extend(certified_survivors(logs, certificates));
     report
@@ -153,19 +151,13 @@ mod tests {
 
     /// A log in which epoch 2 starts at index 6.
     fn logs() -> BTreeMap<GroupId, SurvivingLog> {
-        let log = SurvivingLog {
-            starts: [(Epoch(1), Index(1)), (Epoch(2), Index(6))].into(),
-            last: Index(9),
-        };
+        let log = SurvivingLog { starts: [(Epoch(1), Index(1)), (Epoch(2), Index(6))].into(), last: Index(9) };
         [(GroupId(1), log)].into()
     }
 
     fn naming(entries: &[(u64, u64)]) -> Certificates {
         let name = |&(epoch, index): &(u64, u64)| (GroupId(1), Epoch(epoch), Index(index));
-        Certificates {
-            lost: entries.iter().map(name).collect(),
-            open: BTreeSet::new(),
-        }
+        Certificates { lost: entries.iter().map(name).collect(), open: BTreeSet::new() }
     }
 
     fn failover() -> History {
@@ -188,10 +180,7 @@ mod tests {
     fn a_loss_that_no_certificate_lists_is_found() {
         let report = check(&failover(), Mode::Async, &logs(), &naming(&[]));
         assert_eq!(report.violations[0].operations, [1]);
-        let open = Certificates {
-            open: [GroupId(1)].into(),
-            ..naming(&[])
-        };
+        let open = Certificates { open: [GroupId(1)].into(), ..naming(&[]) };
         assert_eq!(check(&failover(), Mode::Async, &logs(), &open).violations, []);
     }
 
@@ -226,19 +215,12 @@ mod tests {
         let wrote = history([put((0, 10), 1, 5), put((20, 30), 2, 6), put_unknown(20, 3)]);
         let lost = |seen| check_final(&wrote, &finals(seen), |_| true).lost;
         assert!(lost(present(2, 6)).is_empty());
-        assert!(
-            lost(present(3, 9)).is_empty(),
-            "the write with an unknown outcome took effect"
-        );
+        assert!(lost(present(3, 9)).is_empty(), "the write with an unknown outcome took effect");
         let newest = |place: &usize| history_version(&wrote, *place) == Some(Index(6));
         assert!(matches!(lost(present(1, 5)).as_slice(), [place] if newest(place)));
         assert_eq!(lost(Seen::Absent).len(), 2);
         let already_known = |place| history_version(&wrote, place) != Some(Index(6));
-        assert!(
-            check_final(&wrote, &finals(present(1, 5)), already_known)
-                .lost
-                .is_empty()
-        );
+        assert!(check_final(&wrote, &finals(present(1, 5)), already_known).lost.is_empty());
     }
 
     fn history_version(history: &History, place: usize) -> Option<Index> {

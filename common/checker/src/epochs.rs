@@ -132,10 +132,8 @@ fn check_fencing(
     violations: &mut Vec<Violation>,
 ) {
     let order = |p: LogPosition| (p.epoch, p.index);
-    let mut by_end: Vec<(u64, usize, LogPosition)> = acks
-        .iter()
-        .filter_map(|&(place, at)| operations[place].returned.map(|end| (end, place, at)))
-        .collect();
+    let mut by_end: Vec<(u64, usize, LogPosition)> =
+        acks.iter().filter_map(|&(place, at)| operations[place].returned.map(|end| (end, place, at))).collect();
     by_end.sort_unstable_by_key(|(end, place, _)| (*end, *place));
     let mut ended = by_end.into_iter().peekable();
     let mut greatest: Option<(LogPosition, usize)> = None;
@@ -176,10 +174,7 @@ pub fn check_observations(observations: &[Observation]) -> Vec<Violation> {
         }
         let primary = *primaries.entry((o.group, o.epoch)).or_insert(o.node);
         if primary != o.node {
-            let why = format!(
-                "{primary} and {} were both primary of {} in {}",
-                o.node, o.group, o.epoch
-            );
+            let why = format!("{primary} and {} were both primary of {} in {}", o.node, o.group, o.epoch);
             violations.push(Violation::new("one primary per epoch", Vec::new(), why));
         }
     }
@@ -216,10 +211,7 @@ mod tests {
         let next_epoch = ack(30, 8, 2).with(|r| r.position = at(3, 8));
         let retried = [ack(0, 5, 1), ack(10, 6, 2), next_epoch];
         assert!(broken(retried).is_empty());
-        let overlapping = Operation {
-            invoked: 12,
-            ..ack(20, 7, 1)
-        };
+        let overlapping = Operation { invoked: 12, ..ack(20, 7, 1) };
         assert!(broken([ack(0, 5, 1), ack(10, 6, 2), overlapping]).is_empty());
     }
 
@@ -239,20 +231,13 @@ mod tests {
         assert_eq!(broken([first.clone(), second]), ["fencing"]);
         let used_again = put((20, 30), 2, 4).on("other").receipt(2, 4);
         let after_a_loss = used_again.with(|r| r.replica = NodeId(2));
-        assert!(
-            broken([first, after_a_loss]).is_empty(),
-            "an async keyspace can lose the end of its log"
-        );
+        assert!(broken([first, after_a_loss]).is_empty(), "an async keyspace can lose the end of its log");
     }
 
     #[test]
     fn contradictory_reports_of_nodes_are_found() {
-        let reported = |node, epoch, role| Observation {
-            node: NodeId(node),
-            group: GroupId(1),
-            epoch: Epoch(epoch),
-            role,
-        };
+        let reported =
+            |node, epoch, role| Observation { node: NodeId(node), group: GroupId(1), epoch: Epoch(epoch), role };
         let one_after_the_other = [
             reported(1, 1, Role::Primary),
             reported(2, 1, Role::Backup),

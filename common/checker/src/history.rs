@@ -274,10 +274,7 @@ impl fmt::Display for Seen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Seen::Absent => f.write_str("absent"),
-            Seen::Present {
-                value,
-                version: Some(v),
-            } => write!(f, "{value} at {v}"),
+            Seen::Present { value, version: Some(v) } => write!(f, "{value} at {v}"),
             Seen::Present { value, version: None } => write!(f, "{value}"),
         }
     }
@@ -299,10 +296,7 @@ impl ClientLog {
     /// An empty log.
     #[must_use]
     pub const fn new(client: ClientId) -> Self {
-        ClientLog {
-            client,
-            operations: Vec::new(),
-        }
+        ClientLog { client, operations: Vec::new() }
     }
 
     /// Records the start of an operation.

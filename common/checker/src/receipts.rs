@@ -43,9 +43,7 @@ pub fn check(history: &History, promise: &Promise) -> Report {
             true => write_claims(receipt, promise),
             false => read_claims(operation, receipt, promise),
         };
-        let broken = broken
-            .into_iter()
-            .map(|why| Violation::new("receipts", vec![place], why));
+        let broken = broken.into_iter().map(|why| Violation::new("receipts", vec![place], why));
         report.violations.extend(broken.map(|v| v.on_key(&operation.key)));
     }
     if !promise.mode.may_lose_writes() {
@@ -67,11 +65,7 @@ fn write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
         broken.push("the list of acknowledging replicas lacks the primary".to_owned());
     }
     if !promise.mode.may_lose_writes() && holders.len() < promise.min_in_sync {
-        broken.push(format!(
-            "acknowledged by {} replicas, but {} are required",
-            holders.len(),
-            promise.min_in_sync
-        ));
+        broken.push(format!("acknowledged by {} replicas, but {} are required", holders.len(), promise.min_in_sync));
     }
     if receipt.durable && promise.fsync != Fsync::Always {
         broken.push(format!("claims durability although fsync is {}", promise.fsync));
@@ -103,10 +97,7 @@ fn read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec
         broken.push(format!("a {} served a linearizable read", receipt.role));
     }
     if !matches!(receipt.basis, StalenessBasis::Lease | StalenessBasis::ConfirmingRound) {
-        broken.push(format!(
-            "a linearizable read with the staleness basis {}",
-            receipt.basis.name()
-        ));
+        broken.push(format!("a linearizable read with the staleness basis {}", receipt.basis.name()));
     }
     broken
 }
@@ -152,17 +143,9 @@ mod tests {
     use fulcrum_types::NodeId;
     use std::time::Duration;
 
-    const PROMISE: Promise = Promise {
-        mode: Mode::Sync,
-        fsync: Fsync::Always,
-        min_in_sync: 2,
-        weaker_accepted: false,
-    };
+    const PROMISE: Promise = Promise { mode: Mode::Sync, fsync: Fsync::Always, min_in_sync: 2, weaker_accepted: false };
 
-    const IN_ASYNC: Promise = Promise {
-        mode: Mode::Async,
-        ..PROMISE
-    };
+    const IN_ASYNC: Promise = Promise { mode: Mode::Async, ..PROMISE };
 
     fn broken(operation: Operation, promise: Promise) -> usize {
         check(&history([operation]), &promise).violations.len()
@@ -219,10 +202,7 @@ mod tests {
     #[test]
     fn an_unrequested_weaker_level_is_found() {
         let weaker = || read(Level::Linearizable).with(|r| r.achieved = Level::Eventual);
-        let accepted = Promise {
-            weaker_accepted: true,
-            ..PROMISE
-        };
+        let accepted = Promise { weaker_accepted: true, ..PROMISE };
         assert_eq!(broken(weaker(), PROMISE), 1);
         assert_eq!(broken(weaker(), accepted), 0);
     }

@@ -25,10 +25,9 @@ impl<'a> Removals<'a> {
         for operation in history.operations() {
             let happened = operation.is_written() || operation.outcome == Outcome::Unknown;
             if operation.call.writes() == Some(None) && happened {
-                keys.entry(&operation.key).or_default().push(Removal {
-                    invoked: operation.invoked,
-                    version: operation.written_version(),
-                });
+                keys.entry(&operation.key)
+                    .or_default()
+                    .push(Removal { invoked: operation.invoked, version: operation.written_version() });
             }
         }
         Removals { keys }
@@ -57,8 +56,5 @@ impl<'a> Removals<'a> {
 
 fn newest(removals: &[Removal], until: u64) -> Index {
     let begun = removals.iter().take_while(|r| r.invoked <= until);
-    begun
-        .map(|r| r.version.unwrap_or(Index(u64::MAX)))
-        .max()
-        .unwrap_or_default()
+    begun.map(|r| r.version.unwrap_or(Index(u64::MAX))).max().unwrap_or_default()
 }

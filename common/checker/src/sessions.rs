@@ -55,11 +55,7 @@ pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Repor
     for (place, operation) in history.operations().iter().enumerate() {
         clients.entry(operation.client).or_default().push(place);
     }
-    let checker = Checker {
-        operations: history.operations(),
-        removals: Removals::of(history),
-        logs,
-    };
+    let checker = Checker { operations: history.operations(), removals: Removals::of(history), logs };
     let mut report = Report::default();
     for places in clients.values() {
         report.sessions += 1;
@@ -77,10 +73,8 @@ struct Checker<'a> {
 impl<'a> Checker<'a> {
     /// Checks the operations of one client in order. Each must respect the operations that ended before it started.
     fn check_session(&self, places: &[usize], report: &mut Report) {
-        let mut by_end: Vec<(u64, usize)> = places
-            .iter()
-            .filter_map(|&p| self.operations[p].returned.map(|end| (end, p)))
-            .collect();
+        let mut by_end: Vec<(u64, usize)> =
+            places.iter().filter_map(|&p| self.operations[p].returned.map(|end| (end, p))).collect();
         by_end.sort_unstable();
         let mut ended = by_end.into_iter().peekable();
         let mut session = Session::default();
@@ -102,9 +96,7 @@ impl<'a> Checker<'a> {
                 ("monotonic reads", session.read.get(&operation.key)),
             ];
             for (name, known) in guarantees {
-                report
-                    .violations
-                    .extend(known.and_then(|k| self.older(name, place, *k)));
+                report.violations.extend(known.and_then(|k| self.older(name, place, *k)));
             }
         } else if operation.is_written() {
             report.writes += 1;
@@ -118,10 +110,7 @@ impl<'a> Checker<'a> {
             true => ("monotonic writes", "writes follow reads"),
             false => ("read your writes", "monotonic reads"),
         };
-        let guarantees = [
-            (after_write, session.wrote_in.get(&group)),
-            (after_read, session.read_in.get(&group)),
-        ];
+        let guarantees = [(after_write, session.wrote_in.get(&group)), (after_read, session.read_in.get(&group))];
         for (name, known) in guarantees {
             let broken = known.and_then(|k| self.behind(name, place, group, position, *k));
             report.violations.extend(broken);
@@ -135,10 +124,7 @@ impl<'a> Checker<'a> {
         let why = match operation.seen()? {
             Seen::Present { version, .. } => {
                 let version = version.filter(|v| *v < known.what)?;
-                format!(
-                    "returned version {version}, but the session had already seen version {}",
-                    known.what
-                )
+                format!("returned version {version}, but the session had already seen version {}", known.what)
             }
             Seen::Absent => {
                 if self.removals.may_explain(operation, known.what) {
@@ -237,10 +223,7 @@ mod tests {
         let with = |read: Operation| broken(wrote.iter().cloned().chain([read]));
         assert_eq!(with(old.clone()), ["read your writes"]);
         assert!(with(old.clone().by(3)).is_empty(), "another client wrote the value");
-        assert!(
-            with(Operation { invoked: 25, ..old }).is_empty(),
-            "the operations overlap"
-        );
+        assert!(with(Operation { invoked: 25, ..old }).is_empty(), "the operations overlap");
     }
 
     #[test]
@@ -250,10 +233,7 @@ mod tests {
         assert_eq!(broken([first.clone(), second.clone()]), ["monotonic reads"]);
         let call = Call::Get(Level::Eventual);
         let eventual = Operation { call, ..second };
-        assert!(
-            broken([first, eventual]).is_empty(),
-            "eventual reads have no session guarantees"
-        );
+        assert!(broken([first, eventual]).is_empty(), "eventual reads have no session guarantees");
     }
 
     #[test]
@@ -261,16 +241,8 @@ mod tests {
         let vanished = [session_get((0, 10), present(1, 5)), session_get((20, 30), Seen::Absent)];
         let with = |removal: Operation| broken(vanished.iter().cloned().chain([removal.by(2)]));
         assert_eq!(broken(vanished.clone()), ["monotonic reads"]);
-        assert_eq!(
-            with(delete((0, 1), 4)),
-            ["monotonic reads"],
-            "the deletion is older than the value"
-        );
-        assert_eq!(
-            with(delete((31, 40), 6)),
-            ["monotonic reads"],
-            "the deletion started after the read"
-        );
+        assert_eq!(with(delete((0, 1), 4)), ["monotonic reads"], "the deletion is older than the value");
+        assert_eq!(with(delete((31, 40), 6)), ["monotonic reads"], "the deletion started after the read");
         assert!(with(delete((15, 40), 6)).is_empty());
         assert!(with(op((15, 0), Call::Delete, Outcome::Unknown)).is_empty());
     }

@@ -152,14 +152,7 @@ impl<'a> KeyChecker<'a> {
             };
             by_end.push((ack, newest));
         }
-        KeyChecker {
-            by_end,
-            by_version,
-            lost,
-            by_position,
-            removals,
-            first_unseen,
-        }
+        KeyChecker { by_end, by_version, lost, by_position, removals, first_unseen }
     }
 
     fn check_read(
@@ -341,11 +334,7 @@ mod tests {
     fn acknowledgements_can_arrive_in_another_order_than_versions() {
         let newer_first = [put((0, 10), 2, 6), put((0, 50), 1, 5)];
         let report = judge(newer_first.into_iter().chain([old_read(40)]));
-        assert_eq!(
-            report.violations[0].operations,
-            [2, 0],
-            "version 6 was acknowledged at 10"
-        );
+        assert_eq!(report.violations[0].operations, [2, 0], "version 6 was acknowledged at 10");
     }
 
     #[test]
@@ -371,11 +360,7 @@ mod tests {
         let with = |index| judge(removed.iter().cloned().chain([read(index)])).violations.len();
         assert_eq!(with(6), 0);
         assert_eq!(with(5), 1, "the replica had not applied the deletion");
-        assert_eq!(
-            judge([put((0, 10), 1, 5), read(9)]).violations.len(),
-            1,
-            "no client deleted the key"
-        );
+        assert_eq!(judge([put((0, 10), 1, 5), read(9)]).violations.len(), 1, "no client deleted the key");
         let unknown = op((20, 0), Call::Delete, Outcome::Unknown);
         assert_eq!(judge([put((0, 10), 1, 5), unknown, read(9)]).violations.len(), 0);
     }
@@ -397,48 +382,22 @@ mod tests {
 
     #[test]
     fn a_lost_write_is_not_missed_and_its_readers_reflect_only_the_shared_log() {
-        let log = SurvivingLog {
-            starts: [(Epoch(1), Index(1)), (Epoch(2), Index(6))].into(),
-            last: Index(20),
-        };
-        let operations = [
-            put((0, 10), 1, 5).receipt(1, 5),
-            put((20, 30), 2, 8).receipt(1, 8),
-            put((50, 60), 3, 6).receipt(2, 6),
-        ];
+        let log = SurvivingLog { starts: [(Epoch(1), Index(1)), (Epoch(2), Index(6))].into(), last: Index(20) };
+        let operations =
+            [put((0, 10), 1, 5).receipt(1, 5), put((20, 30), 2, 8).receipt(1, 8), put((50, 60), 3, 6).receipt(2, 6)];
         let judge = |read: Operation| {
             let history = history(operations.iter().cloned().chain([read]));
             check(&history, &[(GroupId(1), log.clone())].into()).violations
         };
-        let before = Operation {
-            invoked: 45,
-            ..old_read(0)
-        };
+        let before = Operation { invoked: 45, ..old_read(0) };
         assert_eq!(judge(before), [], "index 8 of epoch 1 was lost");
         let looked_up = put((20, 30), 2, 8).found(1, 8);
-        let others = operations
-            .iter()
-            .filter(|o| o.written_version() != Some(Index(8)))
-            .cloned();
-        let later = Operation {
-            invoked: 45,
-            ..old_read(0)
-        };
-        let found = check(
-            &history(others.chain([looked_up, later])),
-            &[(GroupId(1), log.clone())].into(),
-        );
-        assert_eq!(
-            found.violations,
-            [],
-            "same result if an outcome lookup returned the position"
-        );
+        let others = operations.iter().filter(|o| o.written_version() != Some(Index(8))).cloned();
+        let later = Operation { invoked: 45, ..old_read(0) };
+        let found = check(&history(others.chain([looked_up, later])), &[(GroupId(1), log.clone())].into());
+        assert_eq!(found.violations, [], "same result if an outcome lookup returned the position");
         let outcome = Outcome::Read(present(2, 8));
         let lost_value = Operation { outcome, ..old_read(0) };
-        assert_eq!(
-            judge(lost_value)[0].operations,
-            [3, 2],
-            "the read misses index 6 of epoch 2"
-        );
+        assert_eq!(judge(lost_value)[0].operations, [3, 2], "the read misses index 6 of epoch 2");
     }
 }

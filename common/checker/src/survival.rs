@@ -46,10 +46,7 @@ mod tests {
 
     #[test]
     fn an_epoch_owns_all_indices_up_to_the_next_epoch() {
-        let log = SurvivingLog {
-            starts: [(Epoch(1), Index(1)), (Epoch(3), Index(10))].into(),
-            last: Index(20),
-        };
+        let log = SurvivingLog { starts: [(Epoch(1), Index(1)), (Epoch(3), Index(10))].into(), last: Index(20) };
         assert!(log.contains(at(0, 0)), "every log contains index 0");
         assert!(log.contains(at(1, 9)));
         assert!(!log.contains(at(1, 10)), "overwritten by epoch 3");

@@ -41,16 +41,11 @@ pub(crate) fn op(times: (u64, u64), call: Call, outcome: Outcome) -> Operation {
 }
 
 pub(crate) fn written(version: u64) -> Outcome {
-    Outcome::Written {
-        version: Some(Index(version)),
-    }
+    Outcome::Written { version: Some(Index(version)) }
 }
 
 pub(crate) fn present(value: u64, version: u64) -> Seen {
-    Seen::Present {
-        value: ValueId(value),
-        version: Some(Index(version)),
-    }
+    Seen::Present { value: ValueId(value), version: Some(Index(version)) }
 }
 
 pub(crate) fn put(times: (u64, u64), value: u64, version: u64) -> Operation {
@@ -146,10 +141,7 @@ impl Shape for Operation {
 pub(crate) fn transaction(times: (u64, u64), steps: &str) -> Transaction {
     let number = |text: &str| Element(text.parse().expect("a number"));
     let step = |text: &str| match (text.split_once('+'), text.split_once('=')) {
-        (Some((name, element)), _) => Step::Append {
-            key: transaction_key(name),
-            element: number(element),
-        },
+        (Some((name, element)), _) => Step::Append { key: transaction_key(name), element: number(element) },
         (None, Some((name, seen))) => Step::Read {
             key: transaction_key(name),
             seen: seen.split(',').filter(|e| !e.is_empty()).map(number).collect(),
@@ -180,10 +172,6 @@ impl Transaction {
     }
 
     pub(crate) fn unknown(self) -> Self {
-        Transaction {
-            outcome: TransactionOutcome::Unknown,
-            returned: None,
-            ..self
-        }
+        Transaction { outcome: TransactionOutcome::Unknown, returned: None, ..self }
     }
 }

@@ -140,12 +140,7 @@ impl TransactionLog {
     /// An empty log.
     #[must_use]
     pub const fn new(client: ClientId) -> Self {
-        TransactionLog {
-            client,
-            transactions: Vec::new(),
-            lengths: BTreeMap::new(),
-            failed_conditions: Vec::new(),
-        }
+        TransactionLog { client, transactions: Vec::new(), lengths: BTreeMap::new(), failed_conditions: Vec::new() }
     }
 
     /// Records the start of a transaction.
@@ -188,16 +183,10 @@ impl TransactionLog {
         found: Option<Version>,
     ) {
         let mut transaction = self.transactions[ticket.0].clone();
-        transaction
-            .steps
-            .retain(|step| matches!(step, Step::Read { key, .. } if held.contains(key)));
+        transaction.steps.retain(|step| matches!(step, Step::Read { key, .. } if held.contains(key)));
         transaction.returned = Some(now);
         transaction.outcome = TransactionOutcome::Committed;
-        self.failed_conditions.push(FailedCondition {
-            transaction,
-            key,
-            found,
-        });
+        self.failed_conditions.push(FailedCondition { transaction, key, found });
         self.end(ticket, now, TransactionOutcome::Failed);
     }
 
@@ -234,11 +223,7 @@ impl TransactionHistory {
         }
         let lists = longest_lists(&transactions);
         let as_reads = failed.into_iter().filter_map(|failed| {
-            let FailedCondition {
-                mut transaction,
-                key,
-                found,
-            } = failed;
+            let FailedCondition { mut transaction, key, found } = failed;
             let seen = match found {
                 None => Vec::new(),
                 Some(version) => {
@@ -333,17 +318,11 @@ mod tests {
     use crate::serializability::{self, Verdict};
 
     fn key(name: &'static str) -> TransactionKey {
-        TransactionKey {
-            keyspace: KeyspaceId(1),
-            key: Bytes::from_static(name.as_bytes()),
-        }
+        TransactionKey { keyspace: KeyspaceId(1), key: Bytes::from_static(name.as_bytes()) }
     }
 
     fn read(name: &'static str, seen: &[u64]) -> Step {
-        Step::Read {
-            key: key(name),
-            seen: seen.iter().copied().map(Element).collect(),
-        }
+        Step::Read { key: key(name), seen: seen.iter().copied().map(Element).collect() }
     }
 
     /// Checks a history in which two transactions append to both x and y. A third transaction reads x, and its

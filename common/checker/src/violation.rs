@@ -20,12 +20,7 @@ pub struct Violation {
 
 impl Violation {
     pub(crate) fn new(property: &'static str, operations: Vec<usize>, explanation: String) -> Self {
-        Violation {
-            property,
-            key: None,
-            operations,
-            explanation,
-        }
+        Violation { property, key: None, operations, explanation }
     }
 
     pub(crate) fn on_key(mut self, key: &Bytes) -> Self {

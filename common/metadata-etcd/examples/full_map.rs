@@ -26,9 +26,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1).map(|argument| argument.parse::<u32>());
     let each = arguments.next().transpose()?.unwrap_or(8);
     let total = arguments.next().transpose()?.unwrap_or(10_000);
-    let etcd = Etcd::start()
-        .await
-        .ok_or("etcd not found; set FULCRUM_ETCD to its path")?;
+    let etcd = Etcd::start().await.ok_or("etcd not found; set FULCRUM_ETCD to its path")?;
     let metadata = Arc::new(etcd.metadata());
     let store = ClusterStore::open(metadata.clone(), ClusterId::new("test")?).await?;
     for node in 1..=3 {
@@ -36,10 +34,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         store.register_node(NodeId(node), info, TTL).await?;
     }
     let mut seen = follow(&store);
-    let options = KeyspaceOptions {
-        groups: each,
-        ..KeyspaceOptions::of(Mode::Sync, 3)
-    };
+    let options = KeyspaceOptions { groups: each, ..KeyspaceOptions::of(Mode::Sync, 3) };
     let mut slowest = Duration::ZERO;
     for i in 0..total / each {
         let began = Instant::now();
@@ -79,11 +74,7 @@ async fn report(store: &ClusterStore, metadata: &dyn Metadata) -> Result<(), Box
         let found = all.iter().filter(|kv| kv.key.contains(part));
         found.map(|kv| kv.key.len() + kv.value.len()).sum()
     };
-    println!(
-        "map: {} bytes, configurations: {} bytes",
-        bytes_of("/map"),
-        bytes_of("/groups/")
-    );
+    println!("map: {} bytes, configurations: {} bytes", bytes_of("/map"), bytes_of("/groups/"));
     let began = Instant::now();
     let map = store.load_map().await?;
     println!("load_map: {:?}", began.elapsed());

@@ -88,10 +88,7 @@ impl EtcdConfig {
 
     fn validate_endpoints(&self) -> Result<(), ConfigError> {
         if self.endpoints.is_empty() {
-            return Err(invalid(
-                "etcd.endpoints",
-                "no endpoint; set one, for example http://127.0.0.1:2379",
-            ));
+            return Err(invalid("etcd.endpoints", "no endpoint; set one, for example http://127.0.0.1:2379"));
         }
         for endpoint in &self.endpoints {
             let has_scheme = endpoint.starts_with(PLAIN) || endpoint.starts_with(ENCRYPTED);
@@ -123,14 +120,8 @@ impl EtcdConfig {
             return Err(invalid(*key, reason));
         }
         match (&self.certificate_file, &self.key_file) {
-            (Some(_), None) => Err(invalid(
-                "etcd.key_file",
-                "missing; etcd.certificate_file needs its private key",
-            )),
-            (None, Some(_)) => Err(invalid(
-                "etcd.certificate_file",
-                "missing; etcd.key_file needs its certificate",
-            )),
+            (Some(_), None) => Err(invalid("etcd.key_file", "missing; etcd.certificate_file needs its private key")),
+            (None, Some(_)) => Err(invalid("etcd.certificate_file", "missing; etcd.key_file needs its certificate")),
             _ => Ok(()),
         }
     }
@@ -145,10 +136,7 @@ impl Validate for EtcdConfig {
             (None, Some(_)) => return Err(invalid("etcd.user", "missing; etcd.password needs a user")),
             _ => {}
         }
-        let times = [
-            ("etcd.connect_timeout", self.connect_timeout),
-            ("etcd.request_timeout", self.request_timeout),
-        ];
+        let times = [("etcd.connect_timeout", self.connect_timeout), ("etcd.request_timeout", self.request_timeout)];
         match times.into_iter().find(|(_, time)| time.is_zero()) {
             Some((key, _)) => Err(invalid(key, "must be at least 1ms")),
             None => Ok(()),
@@ -181,10 +169,7 @@ mod tests {
         let two = ["http://a:1", "http://b:2"];
         let settings: TestSettings = load_from(Some(&file), [], &Overrides::default()).unwrap();
         assert_eq!(settings.etcd.endpoints, two);
-        let environment = [(
-            "FULCRUM__ETCD__ENDPOINTS".to_owned(),
-            "http://a:1, http://b:2".to_owned(),
-        )];
+        let environment = [("FULCRUM__ETCD__ENDPOINTS".to_owned(), "http://a:1, http://b:2".to_owned())];
         let settings: TestSettings = load_from(None, environment, &Overrides::default()).unwrap();
         assert_eq!(settings.etcd.endpoints, two);
         let flags = Overrides::default().set("etcd.endpoints", Some("http://c:3"));
@@ -229,11 +214,7 @@ mod tests {
 
     #[test]
     fn debug_output_omits_the_password() {
-        let config = EtcdConfig {
-            user: Some("u".into()),
-            password: Some("secret".into()),
-            ..EtcdConfig::default()
-        };
+        let config = EtcdConfig { user: Some("u".into()), password: Some("secret".into()), ..EtcdConfig::default() };
         assert!(!format!("{config:?}").contains("secret"));
     }
 }

@@ -68,10 +68,7 @@ const SAID: [(&str, Fate); 17] = [
     ("etcdserver: revision of auth store is old", Fate::NotNow),
     ("etcdserver: user name is empty", Fate::NotNow),
     ("etcdserver: permission denied", Fate::NotNow),
-    (
-        "etcdserver: authentication failed, invalid user ID or password",
-        Fate::NotNow,
-    ),
+    ("etcdserver: authentication failed, invalid user ID or password", Fate::NotNow),
     // etcd checks all operations of a transaction before it applies the first one.
     ("etcdserver: requested lease not found", Fate::NoLease),
     ("lease not found", Fate::NoLease),
@@ -85,9 +82,9 @@ pub fn fate_of(error: &Error) -> Fate {
         // `etcd-client` reports the renewal of an unknown lease as a `LeaseKeepAliveError` with the text "lease not
         // found". etcd itself responds with a time to live of 0. Every other `LeaseKeepAliveError` comes from the
         // client's internal channels.
-        Error::LeaseKeepAliveError(said) => said_by_etcd(said)
-            .filter(|fate| *fate == Fate::NoLease)
-            .unwrap_or(Fate::Unknown),
+        Error::LeaseKeepAliveError(said) => {
+            said_by_etcd(said).filter(|fate| *fate == Fate::NoLease).unwrap_or(Fate::Unknown)
+        }
         // The client detects these errors before it sends anything.
         Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::InvalidMetadataValue(_) => Fate::Never,
         _ => Fate::Unknown,
@@ -110,11 +107,8 @@ fn said_by_etcd(message: &str) -> Option<Fate> {
 
 /// Error messages with which etcd rejects a stale token. A token is stale if it has expired, predates the last change
 /// of users or permissions, or is unknown to etcd. For example, etcd forgets tokens of type `simple` when it restarts.
-const STALE: [&str; 3] = [
-    "etcdserver: invalid auth token",
-    "etcdserver: revision of auth store is old",
-    "etcdserver: user name is empty",
-];
+const STALE: [&str; 3] =
+    ["etcdserver: invalid auth token", "etcdserver: revision of auth store is old", "etcdserver: user name is empty"];
 const WATCH_REFUSED: &str = "etcd refused the watch: ";
 /// etcd 3.4 rejects a watch with this message both for an expired token and for missing permissions.
 const NO_RIGHTS: &str = "etcdserver: permission denied";
@@ -196,14 +190,8 @@ mod tests {
     fn the_outcome_is_unknown_if_the_write_may_still_be_applied() {
         for (code, message) in [
             (Code::Unavailable, "etcdserver: request timed out"),
-            (
-                Code::Unavailable,
-                "etcdserver: request timed out, possibly due to previous leader failure",
-            ),
-            (
-                Code::Unavailable,
-                "etcdserver: request timed out, possibly due to connection lost",
-            ),
+            (Code::Unavailable, "etcdserver: request timed out, possibly due to previous leader failure"),
+            (Code::Unavailable, "etcdserver: request timed out, possibly due to connection lost"),
             (Code::Unavailable, "etcdserver: leader changed"),
             (Code::Unavailable, "etcdserver: server stopped"),
             (Code::DataLoss, "etcdserver: corrupt cluster"),
@@ -214,14 +202,8 @@ mod tests {
         ] {
             assert_eq!(fate_of(&status(code, message)), Fate::Unknown, "{message}");
         }
-        assert_eq!(
-            fate_of(&Error::LeaseKeepAliveError("channel closed".into())),
-            Fate::Unknown
-        );
-        assert_eq!(
-            fate_of(&Error::WatchError("failed to create lease keeper".into())),
-            Fate::Unknown
-        );
+        assert_eq!(fate_of(&Error::LeaseKeepAliveError("channel closed".into())), Fate::Unknown);
+        assert_eq!(fate_of(&Error::WatchError("failed to create lease keeper".into())), Fate::Unknown);
     }
 
     #[test]
@@ -239,11 +221,7 @@ mod tests {
         let status = Status::from_error(Box::new(ConnectError(Box::new(refused))));
         let error = Error::GRpcStatus(status);
         assert_eq!(fate_of(&error), Fate::NotSent);
-        assert!(
-            explained(&error).contains("connection refused"),
-            "{}",
-            explained(&error)
-        );
+        assert!(explained(&error).contains("connection refused"), "{}", explained(&error));
         let broken = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         let error = Error::GRpcStatus(Status::from_error(Box::new(broken)));
         assert_eq!(fate_of(&error), Fate::Unknown);

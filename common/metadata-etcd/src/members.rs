@@ -87,11 +87,7 @@ impl Members {
         config.validate()?;
         tls::options(&config)?;
         let connections = config.endpoints.iter().map(|_| Mutex::default()).collect();
-        Ok(Self {
-            config,
-            connections,
-            preferred: AtomicUsize::new(0),
-        })
+        Ok(Self { config, connections, preferred: AtomicUsize::new(0) })
     }
 
     pub(crate) fn config(&self) -> &EtcdConfig {
@@ -206,11 +202,7 @@ struct Turn<'a> {
 
 impl<'a> Turn<'a> {
     fn of(members: &'a Members) -> Self {
-        Self {
-            members,
-            at: AtomicUsize::new(members.preferred.load(Ordering::Relaxed)),
-            was_good: false,
-        }
+        Self { members, at: AtomicUsize::new(members.preferred.load(Ordering::Relaxed)), was_good: false }
     }
 
     fn at(&self) -> usize {
@@ -221,9 +213,7 @@ impl<'a> Turn<'a> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let next = self.at() + usize::from(!self.was_good);
-        self.members
-            .preferred
-            .store(next % self.members.connections.len(), Ordering::Relaxed);
+        self.members.preferred.store(next % self.members.connections.len(), Ordering::Relaxed);
     }
 }
 

@@ -61,9 +61,7 @@ impl EtcdMetadata {
 }
 
 fn revision(header: Option<&ResponseHeader>) -> Option<Revision> {
-    header
-        .and_then(|header| u64::try_from(header.revision()).ok())
-        .map(Revision)
+    header.and_then(|header| u64::try_from(header.revision()).ok()).map(Revision)
 }
 
 /// Converts a revision to etcd's `i64`. A revision above `i64::MAX` becomes `i64::MAX`. etcd never reaches that
@@ -113,13 +111,7 @@ impl Metadata for EtcdMetadata {
         let key = self.key(key);
         let get = |client: Client| {
             let key = key.clone();
-            async move {
-                client
-                    .kv_client()
-                    .max_decoding_message_size(MAX_ANSWER_BYTES)
-                    .get(key, None)
-                    .await
-            }
+            async move { client.kv_client().max_decoding_message_size(MAX_ANSWER_BYTES).get(key, None).await }
         };
         let answer = self.members.ask(get).await.of_read()?;
         Ok(answer.kvs().first().and_then(|found| self.key_value(found)))
@@ -186,17 +178,10 @@ impl Metadata for EtcdMetadata {
         };
         let (changes, first) = self.members.ask(create).await.of_read()?;
         if first.is_none() {
-            return Err(MetadataError::Unavailable(
-                "etcd closed the watch before its first response".to_owned(),
-            ));
+            return Err(MetadataError::Unavailable("etcd closed the watch before its first response".to_owned()));
         }
         let forgotten = self.is_compaction(&key, from).await?;
-        Ok(watch::stream(
-            self.config().prefix.clone(),
-            changes,
-            first,
-            forgotten.then_some(from),
-        ))
+        Ok(watch::stream(self.config().prefix.clone(), changes, first, forgotten.then_some(from)))
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
@@ -250,10 +235,7 @@ impl EtcdMetadata {
     /// Whether etcd rejects a read at this revision because the revision is older than the last compaction.
     async fn is_compacted(&self, key: &[u8], revision: i64) -> Result<bool, MetadataError> {
         let look = |client: Client| {
-            let options = GetOptions::new()
-                .with_prefix()
-                .with_revision(revision)
-                .with_count_only();
+            let options = GetOptions::new().with_prefix().with_revision(revision).with_count_only();
             let key = key.to_vec();
             async move { client.kv_client().get(key, Some(options)).await }
         };

@@ -61,11 +61,7 @@ pub fn program() -> Option<PathBuf> {
         return None;
     }
     if let Some(named) = named.map(PathBuf::from) {
-        assert!(
-            named.is_file(),
-            "FULCRUM_ETCD is {}, which is not a file",
-            named.display()
-        );
+        assert!(named.is_file(), "FULCRUM_ETCD is {}, which is not a file", named.display());
         return Some(named);
     }
     let fetched = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/etcd/usr/bin/etcd");
@@ -152,11 +148,7 @@ impl Etcd {
             .unwrap();
         self.child = Some(child);
         for _ in 0..START_LOOKS {
-            if self
-                .child
-                .as_mut()
-                .is_none_or(|child| child.try_wait().unwrap().is_some())
-            {
+            if self.child.as_mut().is_none_or(|child| child.try_wait().unwrap().is_some()) {
                 return false;
             }
             if self.is_healthy().unwrap_or(false) {
@@ -194,10 +186,7 @@ impl Etcd {
     /// Settings for a connection to this etcd.
     #[must_use]
     pub fn config(&self) -> EtcdConfig {
-        EtcdConfig {
-            endpoints: vec![self.endpoint()],
-            ..EtcdConfig::default()
-        }
+        EtcdConfig { endpoints: vec![self.endpoint()], ..EtcdConfig::default() }
     }
 
     /// Creates a metadata store over this etcd.
@@ -234,9 +223,7 @@ impl Etcd {
         let snapshot = self.directory.path().join(name);
         if let Some(mut etcdctl) = self.etcdctl() {
             let endpoint = self.endpoint();
-            run(etcdctl
-                .args(["--endpoints", &endpoint, "snapshot", "save"])
-                .arg(&snapshot));
+            run(etcdctl.args(["--endpoints", &endpoint, "snapshot", "save"]).arg(&snapshot));
             return snapshot;
         }
         // Without `etcdctl`, copy the data directory, as a volume snapshot would.

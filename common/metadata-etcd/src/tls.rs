@@ -18,9 +18,8 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
         return Ok(None);
     };
     let authority = read("etcd.ca_file", ca_file, CERTIFICATE)?;
-    let mut options = TlsOptions::new()
-        .ca_certificate(Certificate::from_pem(&authority))
-        .timeout(config.connect_timeout);
+    let mut options =
+        TlsOptions::new().ca_certificate(Certificate::from_pem(&authority)).timeout(config.connect_timeout);
     if let (Some(file), Some(key)) = (&config.certificate_file, &config.key_file) {
         let certificate = read("etcd.certificate_file", file, CERTIFICATE)?;
         // Check the expiry here, because etcd rejects an expired certificate by closing the connection without a
@@ -42,10 +41,7 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
 fn check(options: TlsOptions) -> Result<TlsOptions, ConfigError> {
     let endpoint = Endpoint::from_static("https://localhost").tls_config(options.clone());
     endpoint.map_err(|error| {
-        let reason = format!(
-            "cannot use the certificate, key or server name: {}",
-            chain_of(error.to_string(), &error)
-        );
+        let reason = format!("cannot use the certificate, key or server name: {}", chain_of(error.to_string(), &error));
         invalid("etcd.certificate_file", reason)
     })?;
     Ok(options)
@@ -81,20 +77,14 @@ pub(crate) fn advice(text: &str) -> Option<&'static str> {
         ("CertificateExpired", OURS_REFUSED),
         ("BadCertificate", OURS_REFUSED),
         ("UnknownCA", OURS_REFUSED),
-        (
-            "CertificateRequired",
-            "etcd requires a client certificate: set etcd.certificate_file and etcd.key_file",
-        ),
+        ("CertificateRequired", "etcd requires a client certificate: set etcd.certificate_file and etcd.key_file"),
         ("connection closed", HUNG_UP),
         ("broken pipe", HUNG_UP),
         ("Broken pipe", HUNG_UP),
         ("connection reset", HUNG_UP),
         ("Connection reset", HUNG_UP),
         ("without sending TLS close_notify", HUNG_UP),
-        (
-            "InvalidContentType",
-            "the endpoint does not use TLS: use http:// in etcd.endpoints, or enable TLS in etcd",
-        ),
+        ("InvalidContentType", "the endpoint does not use TLS: use http:// in etcd.endpoints, or enable TLS in etcd"),
     ];
     let found = ADVICE.iter().find(|(said, _)| text.contains(said));
     found.map(|(_, advice)| *advice)

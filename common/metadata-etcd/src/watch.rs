@@ -44,13 +44,7 @@ pub(crate) fn stream(
     first: Option<WatchResponse>,
     forgotten: Option<Revision>,
 ) -> WatchStream {
-    let mut follower = Follower {
-        prefix,
-        changes,
-        ready: VecDeque::new(),
-        end: None,
-        ended: false,
-    };
+    let mut follower = Follower { prefix, changes, ready: VecDeque::new(), end: None, ended: false };
     match forgotten {
         Some(from) => follower.end = Some(WatchError::Compacted { compacted: from }),
         None => first.iter().for_each(|first| follower.take(first)),
@@ -95,10 +89,7 @@ impl Follower {
             let found = event.kv()?;
             // An existing key has a version of at least 1. etcd reports a delete as a key with version 0.
             match found.version() {
-                0 => Some(WatchEvent::Delete {
-                    key: own_key(&self.prefix, found)?,
-                    revision: revision_of(found),
-                }),
+                0 => Some(WatchEvent::Delete { key: own_key(&self.prefix, found)?, revision: revision_of(found) }),
                 _ => key_value(&self.prefix, found).map(WatchEvent::Put),
             }
         }));

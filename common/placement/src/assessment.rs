@@ -76,10 +76,7 @@ pub(crate) fn living_members(cluster_state: &ClusterState, group: &GroupEntry) -
 /// Replicas that are not in sync, on nodes with a valid lease.
 pub(crate) fn learners(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
     let c = &group.configuration;
-    c.replicas
-        .iter()
-        .copied()
-        .filter(|node| !c.is_in_sync(*node) && cluster_state.is_alive(*node))
+    c.replicas.iter().copied().filter(|node| !c.is_in_sync(*node) && cluster_state.is_alive(*node))
 }
 
 /// Returns the learners that are being rebuilt to replace other replicas. A learner counts only while the group has

@@ -115,10 +115,7 @@ impl Balancer {
             }
         }
         let (loads, lightest) = (cluster_state.loads(), totals.lightest(self.fit.iter().copied())?);
-        let groups = cluster_state
-            .groups
-            .iter()
-            .filter(|(id, group)| self.is_free(**id, group));
+        let groups = cluster_state.groups.iter().filter(|(id, group)| self.is_free(**id, group));
         let best = groups.filter_map(|(id, _)| self.best_of_group(cluster_state, &loads, &totals, lightest, *id));
         best.max().map(|(_, Reverse(shift))| shift)
     }

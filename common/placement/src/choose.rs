@@ -105,13 +105,7 @@ mod tests {
         (1..=n)
             .map(|i| {
                 let zone = (zones > 0).then(|| format!("z{}", i % zones));
-                (
-                    NodeId(i),
-                    Load {
-                        zone,
-                        ..Load::default()
-                    },
-                )
+                (NodeId(i), Load { zone, ..Load::default() })
             })
             .collect()
     }
@@ -125,10 +119,8 @@ mod tests {
                 assert_eq!(chosen.iter().collect::<BTreeSet<_>>().len(), 3);
             }
             let spread = |count: fn(&Load) -> usize| {
-                let (least, most) = (
-                    loads.values().map(count).min().unwrap(),
-                    loads.values().map(count).max().unwrap(),
-                );
+                let (least, most) =
+                    (loads.values().map(count).min().unwrap(), loads.values().map(count).max().unwrap());
                 most - least
             };
             assert!(spread(|l| l.replicas) <= 1, "{n} nodes, {groups} groups: {loads:?}");
@@ -175,9 +167,8 @@ mod tests {
     #[test]
     fn placement_of_a_known_cluster_does_not_change() {
         let mut loads = nodes(5, 0);
-        let placed: Vec<Vec<u64>> = (1..=4)
-            .map(|g| place(GroupId(g), 3, &mut loads).unwrap().iter().map(|n| n.0).collect())
-            .collect();
+        let placed: Vec<Vec<u64>> =
+            (1..=4).map(|g| place(GroupId(g), 3, &mut loads).unwrap().iter().map(|n| n.0).collect()).collect();
         assert_eq!(placed, [[5, 3, 1], [4, 2, 1], [2, 3, 5], [1, 4, 3]]);
     }
 }

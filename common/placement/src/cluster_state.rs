@@ -182,11 +182,7 @@ impl ClusterState {
     /// Number of replicas and primaries on each node.
     #[must_use]
     pub fn loads(&self) -> BTreeMap<NodeId, Load> {
-        let fresh = |n: &NodeEntry| Load {
-            zone: n.zone.clone(),
-            unfit: !n.alive || n.draining,
-            ..Load::default()
-        };
+        let fresh = |n: &NodeEntry| Load { zone: n.zone.clone(), unfit: !n.alive || n.draining, ..Load::default() };
         let mut loads: BTreeMap<NodeId, Load> = self.nodes.iter().map(|(id, n)| (*id, fresh(n))).collect();
         for group in self.groups.values() {
             for node in &group.configuration.replicas {

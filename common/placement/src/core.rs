@@ -180,8 +180,7 @@ impl Placement {
         if self.looked.is_none_or(|looked| now.since(looked) > self.gap_max) {
             self.gone.clear();
         }
-        self.gone
-            .retain(|node, _| cluster_state.nodes.get(node).is_some_and(|n| !n.alive));
+        self.gone.retain(|node, _| cluster_state.nodes.get(node).is_some_and(|n| !n.alive));
         for (node, _) in cluster_state.nodes.iter().filter(|(_, n)| !n.alive) {
             self.gone.entry(*node).or_insert(now);
         }

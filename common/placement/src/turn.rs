@@ -65,13 +65,7 @@ impl<'a> Turn<'a> {
     pub(crate) fn add(&mut self, id: GroupId, node: NodeId, reason: Reason, effects: &mut Vec<Effect>) {
         let group = &self.cluster_state.groups[&id];
         let with = |nodes: &[NodeId]| nodes.iter().copied().chain([node]).collect();
-        self.place(
-            id,
-            with(&group.placed),
-            with(&group.configuration.replicas),
-            reason,
-            effects,
-        );
+        self.place(id, with(&group.placed), with(&group.configuration.replicas), reason, effects);
     }
 
     /// Lets nodes delete a group's data once they are neither replicas of the group nor in its in-sync set.
@@ -123,11 +117,7 @@ impl<'a> Turn<'a> {
         let needed = self.needed_dead(group);
         let can_leave = |node| !needed.contains(&node) && (whole_without(node) || self.is_replaced(group, node));
         let relocated = self.relocations.get(&id).map(|shift| shift.from);
-        let candidates = c
-            .replicas
-            .iter()
-            .copied()
-            .filter(|node| relocated.is_none_or(|from| from == *node));
+        let candidates = c.replicas.iter().copied().filter(|node| relocated.is_none_or(|from| from == *node));
         let candidates = candidates.filter(|node| Some(*node) != c.primary && can_leave(*node));
         candidates.max_by_key(|node| {
             let crowded = self.cluster_state.zone(*node).and_then(|zone| zones.get(zone)).copied();
@@ -207,9 +197,7 @@ impl<'a> Turn<'a> {
         let holds = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
         let nodes = self.cluster_state.nodes.iter();
         let alive = nodes.clone().filter(|(_, node)| node.alive).count();
-        let gone = nodes
-            .filter(|(id, node)| !node.alive && !node.draining && holds(id))
-            .count();
+        let gone = nodes.filter(|(id, node)| !node.alive && !node.draining && holds(id)).count();
         let of = gone + alive;
         (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of })
     }
@@ -219,11 +207,8 @@ impl<'a> Turn<'a> {
     /// suitable node is left.
     pub(crate) fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
-        let mut receiving: BTreeSet<NodeId> = cluster_state
-            .groups
-            .values()
-            .flat_map(|g| learners(cluster_state, g))
-            .collect();
+        let mut receiving: BTreeSet<NodeId> =
+            cluster_state.groups.values().flat_map(|g| learners(cluster_state, g)).collect();
         let mut short: Vec<(usize, GroupId)> = cluster_state
             .groups
             .iter()
@@ -309,18 +294,13 @@ impl<'a> Turn<'a> {
     /// been replaced by a relocation. Another member must be able to take over.
     pub(crate) fn primary_that_must_go(&self) -> Option<Shift> {
         self.cluster_state.groups.iter().find_map(|(id, group)| {
-            let from = group
-                .configuration
-                .primary
-                .filter(|p| self.cluster_state.is_alive(*p))?;
+            let from = group.configuration.primary.filter(|p| self.cluster_state.is_alive(*p))?;
             let stays = !self.cluster_state.is_draining(from) && group.configuration.replicas.contains(&from);
             let replaced = |shift: &Shift| shift.from == from && group.configuration.is_in_sync(shift.to);
             if (stays && !self.relocations.get(id).is_some_and(replaced)) || self.touched.contains(id) {
                 return None;
             }
-            let to = self
-                .successors(group, from)
-                .min_by_key(|node| (self.led(*node), *node))?;
+            let to = self.successors(group, from).min_by_key(|node| (self.led(*node), *node))?;
             Some(Shift { group: *id, from, to })
         })
     }

@@ -87,10 +87,7 @@ impl Weights {
 }
 
 fn weight(bytes: i64, load: i64) -> Weight {
-    Weight {
-        value: UNIT + bytes + load,
-        noise: (bytes * BYTES_NOISE + load * LOAD_NOISE) / 100,
-    }
+    Weight { value: UNIT + bytes + load, noise: (bytes * BYTES_NOISE + load * LOAD_NOISE) / 100 }
 }
 
 fn relative(groups: &BTreeMap<GroupId, Usage>) -> BTreeMap<GroupId, (i64, i64)> {
@@ -100,10 +97,7 @@ fn relative(groups: &BTreeMap<GroupId, Usage>) -> BTreeMap<GroupId, (i64, i64)> 
         move |usage: &Usage| i64::try_from(u128::from(measure(usage)) * MEAN_WEIGHT / mean).unwrap_or(0)
     };
     let bytes = scale(|usage| usage.bytes, MEAN_BYTES_MIN);
-    let load = scale(
-        |usage| usage.rate.requests.saturating_add(usage.rate.bytes / BYTES_PER_REQUEST),
-        MEAN_LOAD_MIN,
-    );
+    let load = scale(|usage| usage.rate.requests.saturating_add(usage.rate.bytes / BYTES_PER_REQUEST), MEAN_LOAD_MIN);
     let both = groups.iter().map(|(id, usage)| (*id, (bytes(usage), load(usage))));
     both.collect()
 }

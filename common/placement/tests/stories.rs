@@ -34,20 +34,13 @@ fn rebuild_a_dead_node(create: Create) {
     let mut world = create(6, 3, 12, 3);
     world.set_alive(1, false);
     assert_eq!(world.run_for(29), [], "nothing moves before rebuild_after");
-    assert_eq!(
-        assess(&world.cluster_state).under_replicated.len(),
-        world.replicas_of(1)
-    );
+    assert_eq!(assess(&world.cluster_state).under_replicated.len(), world.replicas_of(1));
     let held = world.replicas_of(1);
     world.run_for(300);
     assert!(world.is_whole(), "{:?}", world.cluster_state);
     assert_eq!((world.replicas_of(1), world.rebuilds, world.rebuilt), (0, held, held));
     let assessment = assess(&world.cluster_state);
-    assert!(
-        assessment.narrow.is_empty(),
-        "groups use too few zones: {:?}",
-        assessment.narrow
-    );
+    assert!(assessment.narrow.is_empty(), "groups use too few zones: {:?}", assessment.narrow);
     assert_eq!(world.run_for(300), []);
 }
 
@@ -101,10 +94,7 @@ fn nothing_is_rebuilt_while_half_of_the_nodes_are_gone() {
     }
     world.run_for(100);
     assert_eq!(world.rebuilds, 0);
-    assert_eq!(
-        world.placement.rebuild_blocked(),
-        Some(&RebuildBlocked::TooManyGone { gone: 3, of: 6 })
-    );
+    assert_eq!(world.placement.rebuild_blocked(), Some(&RebuildBlocked::TooManyGone { gone: 3, of: 6 }));
 }
 
 #[test]
@@ -195,10 +185,7 @@ fn a_rebuild_adds_a_replica_and_then_removes_the_dead_one() {
     };
     assert_eq!(
         effects(World::new),
-        [
-            "rebuild g1: replicas n3 n1 n4 n2, data n3 n1 n4 n2",
-            "remove g1: replicas n1 n4 n2, data n1 n4 n2",
-        ]
+        ["rebuild g1: replicas n3 n1 n4 n2, data n3 n1 n4 n2", "remove g1: replicas n1 n4 n2, data n1 n4 n2",]
     );
     // In a `raft` group, the dead replica is still a voter when placement removes it from `replicas`. Placement
     // therefore releases its data only in a later step.
@@ -247,18 +234,9 @@ fn a_voting_group_without_a_majority_gets_no_replicas() {
 fn show(effect: &Effect) -> String {
     let names = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ");
     match effect {
-        Effect::Place {
-            group,
-            placed,
-            replicas,
-            reason,
-            ..
-        } => format!(
-            "{} {group}: replicas {}, data {}",
-            reason.name(),
-            names(replicas),
-            names(placed)
-        ),
+        Effect::Place { group, placed, replicas, reason, .. } => {
+            format!("{} {group}: replicas {}, data {}", reason.name(), names(replicas), names(placed))
+        }
         Effect::HandOver { group, from, to } => format!("transfer {group}: {from} to {to}"),
     }
 }
@@ -289,11 +267,7 @@ fn random_failures_and_drains_end_fully_replicated() {
                 world.set_alive(node, !dead.contains(&node));
             }
             if rng.below(60) == 0 {
-                let node = world
-                    .cluster_state
-                    .nodes
-                    .get_mut(&NodeId(1 + rng.below(nodes)))
-                    .unwrap();
+                let node = world.cluster_state.nodes.get_mut(&NodeId(1 + rng.below(nodes))).unwrap();
                 node.draining = !node.draining;
             }
             let mut chance = Rng(rng.below(u64::MAX));
@@ -315,11 +289,7 @@ fn no_single_transfer_improves_the_balance(world: &World, seed: u64) {
         let primary = group.configuration.primary.unwrap();
         for member in &group.configuration.in_sync {
             let (more, less) = (world.led_by(primary.0), world.led_by(member.node.0));
-            assert!(
-                more < less + 2,
-                "seed {seed}: {primary} leads {more}, {} {less}",
-                member.node
-            );
+            assert!(more < less + 2, "seed {seed}: {primary} leads {more}, {} {less}", member.node);
         }
     }
 }

@@ -15,9 +15,6 @@ pub struct AuditConfig {
 
 impl Default for AuditConfig {
     fn default() -> Self {
-        Self {
-            file: None,
-            required: true,
-        }
+        Self { file: None, required: true }
     }
 }

@@ -61,11 +61,7 @@ impl Writer {
     }
 
     fn to(path: &Path, jobs: SyncSender<Job>) -> Self {
-        Self {
-            path: path.into(),
-            jobs,
-            rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)),
-        }
+        Self { path: path.into(), jobs, rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)) }
     }
 
     pub(super) fn path(&self) -> std::path::Display<'_> {
@@ -88,11 +84,7 @@ impl Writer {
 
     async fn write_at(&self, line: String, place: Option<OwnedSemaphorePermit>) -> Result<(), String> {
         let (written, answer) = oneshot::channel();
-        self.send(Job {
-            line,
-            written: Some(written),
-            _place: place,
-        })?;
+        self.send(Job { line, written: Some(written), _place: place })?;
         match tokio::time::timeout(WITHIN, answer).await {
             Ok(Ok(result)) => result.map_err(|error| error.to_string()),
             Ok(Err(_)) => Err("the audit thread has stopped".to_owned()),
@@ -102,11 +94,7 @@ impl Writer {
 
     /// Queues a line without waiting for the result.
     pub(super) fn write_later(&self, line: String) {
-        let job = Job {
-            line,
-            written: None,
-            _place: None,
-        };
+        let job = Job { line, written: None, _place: None };
         if let Err(reason) = self.send(job) {
             tracing::error!(%reason, "cannot write an entry to the audit file; it appears only in this log");
         }
@@ -177,11 +165,7 @@ mod tests {
     use super::*;
 
     fn lines(path: &Path) -> Vec<String> {
-        std::fs::read_to_string(path)
-            .unwrap()
-            .lines()
-            .map(str::to_owned)
-            .collect()
+        std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
     }
 
     #[tokio::test]
@@ -192,10 +176,7 @@ mod tests {
         writer.write("a".into()).await.unwrap();
         std::fs::rename(&path, &old).unwrap();
         writer.write("b".into()).await.unwrap();
-        assert_eq!(
-            (lines(&old), lines(&path)),
-            (vec!["a".to_owned()], vec!["b".to_owned()])
-        );
+        assert_eq!((lines(&old), lines(&path)), (vec!["a".to_owned()], vec!["b".to_owned()]));
         let another = Writer::start(&path).unwrap();
         another.write("c".into()).await.unwrap();
         assert_eq!(lines(&path), ["b", "c"], "a restart must append to the file");
@@ -205,23 +186,14 @@ mod tests {
     async fn rejections_leave_room_for_permitted_actions() {
         let (jobs, waiting) = sync_channel(QUEUE);
         let writer = Writer::to(Path::new("audit"), jobs);
-        let mut rejections: Vec<_> = (0..2 * QUEUE)
-            .map(|_| Box::pin(writer.write_rejection("r".into())))
-            .collect();
+        let mut rejections: Vec<_> = (0..2 * QUEUE).map(|_| Box::pin(writer.write_rejection("r".into()))).collect();
         let mut reported = 0;
         for rejection in &mut rejections {
             reported += usize::from(futures::poll!(rejection).is_ready());
         }
-        assert_eq!(
-            reported,
-            2 * QUEUE - MAX_REJECTIONS,
-            "rejections above the limit must fail at once"
-        );
+        assert_eq!(reported, 2 * QUEUE - MAX_REJECTIONS, "rejections above the limit must fail at once");
         let mut permitted = Box::pin(writer.write("p".into()));
-        assert!(
-            futures::poll!(&mut permitted).is_pending(),
-            "a permitted action must still be queued"
-        );
+        assert!(futures::poll!(&mut permitted).is_pending(), "a permitted action must still be queued");
         assert_eq!(waiting.try_iter().count(), MAX_REJECTIONS + 1);
     }
 

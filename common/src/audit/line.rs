@@ -111,10 +111,7 @@ mod tests {
         let long = "x".repeat(5_000);
         let shown = bounded(json!({"name": long, "rights": [long, "orders:read"], "group": 7}));
         assert!(shown.to_string().len() < 3 * LONGEST, "{shown}");
-        assert_eq!(
-            (&shown["rights"][1], &shown["group"]),
-            (&json!("orders:read"), &json!(7))
-        );
+        assert_eq!((&shown["rights"][1], &shown["group"]), (&json!("orders:read"), &json!(7)));
     }
 
     #[test]
@@ -127,9 +124,6 @@ mod tests {
         let shown = Line::new(&call, 1).to_json(0, AuditPhase::End, Some(outcome), None);
         assert!(shown.to_string().len() < 4_096, "{}", shown.to_string().len());
         let shown = &shown["arguments"]["rights"];
-        assert_eq!(
-            (&shown[0], &shown[MOST]),
-            (&json!("orders:read"), &json!("... (100000 items)"))
-        );
+        assert_eq!((&shown[0], &shown[MOST]), (&json!("orders:read"), &json!("... (100000 items)")));
     }
 }

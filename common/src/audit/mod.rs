@@ -150,12 +150,7 @@ impl Audit {
         let begin = line.to_json(begun.wall_ms, AuditPhase::Begin, None, None);
         // Create the `AuditScope` guard before writing the first entry, because the client can disconnect during the
         // write.
-        let mut scope = AuditScope {
-            audit: self,
-            line,
-            begun: begun.mono,
-            ended: false,
-        };
+        let mut scope = AuditScope { audit: self, line, begun: begun.mono, ended: false };
         if let Err(reason) = self.write(begin, AuditPhase::Begin).await
             && self.required
         {
@@ -260,8 +255,7 @@ impl AuditScope<'_> {
         self.ended = true;
         let now = self.audit.clock.now();
         let took = now.mono.since(self.begun);
-        self.line
-            .to_json(now.wall_ms, AuditPhase::End, Some(outcome), Some(took))
+        self.line.to_json(now.wall_ms, AuditPhase::End, Some(outcome), Some(took))
     }
 }
 

@@ -155,13 +155,7 @@ struct AuthorizedBody {
 
 impl AuthorizedBody {
     fn new(inner: Body, side: Side, caller: Caller, ends: CancellationToken) -> Self {
-        Self {
-            inner: Some(inner),
-            side,
-            caller,
-            ends,
-            waiting: None,
-        }
+        Self { inner: Some(inner), side, caller, ends, waiting: None }
     }
 
     fn last(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
@@ -171,9 +165,7 @@ impl AuthorizedBody {
             return Poll::Ready(Some(Err(status)));
         }
         let mut trailers = HeaderMap::new();
-        Poll::Ready(Some(
-            status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)),
-        ))
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }
 }
 
@@ -193,9 +185,7 @@ impl HttpBody for AuthorizedBody {
             return Poll::Ready(frame);
         }
         let ends = &this.ends;
-        let waiting = this
-            .waiting
-            .get_or_insert_with(|| Box::pin(ends.clone().cancelled_owned()));
+        let waiting = this.waiting.get_or_insert_with(|| Box::pin(ends.clone().cancelled_owned()));
         ready!(waiting.as_mut().poll(context));
         this.last()
     }

@@ -31,13 +31,7 @@ pub(super) enum Over {
 
 impl InForce {
     pub(super) fn new(id: TokenId, record: TokenRecord, rejections: Arc<RejectionLog>) -> Self {
-        Self {
-            id,
-            record,
-            rejections,
-            why: OnceLock::new(),
-            over: CancellationToken::new(),
-        }
+        Self { id, record, rejections, why: OnceLock::new(), over: CancellationToken::new() }
     }
 
     /// Ends all calls and streams of the token. If called more than once, the first reason is kept.
@@ -121,10 +115,7 @@ impl Caller {
         if self.grants().iter().any(|grant| grant.right.covers(Right::Read)) {
             return Ok(());
         }
-        self.log_denial(Err(RequestError::Denied {
-            scope: "any keyspace".to_owned(),
-            right: Right::Read,
-        }))
+        self.log_denial(Err(RequestError::Denied { scope: "any keyspace".to_owned(), right: Right::Read }))
     }
 
     /// Whether the caller has any right in the keyspace. Such a caller may see where the keyspace's keys are stored.
@@ -178,9 +169,9 @@ impl Caller {
     /// The error for calls and streams that end because their token was revoked, has expired or has new rights.
     pub(super) fn end_error(&self) -> RequestError {
         match &self.0 {
-            CallerKind::Token(token) if token.why.get() == Some(&Over::Changed) => RequestError::Unknown {
-                reason: "the rights of the caller's token have changed".to_owned(),
-            },
+            CallerKind::Token(token) if token.why.get() == Some(&Over::Changed) => {
+                RequestError::Unknown { reason: "the rights of the caller's token have changed".to_owned() }
+            }
             _ => RequestError::Unauthenticated,
         }
     }

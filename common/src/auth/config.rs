@@ -37,10 +37,7 @@ mod tests {
     #[test]
     fn requiring_tokens_needs_an_internal_secret() {
         assert!(AuthConfig::default().validate().is_ok());
-        let mut config = AuthConfig {
-            required: true,
-            ..AuthConfig::default()
-        };
+        let mut config = AuthConfig { required: true, ..AuthConfig::default() };
         let refused = config.validate().unwrap_err().to_string();
         assert!(refused.contains("auth.internal_secret_file"), "{refused}");
         config.internal_secret_file = Some("secret".into());

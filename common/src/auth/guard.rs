@@ -241,8 +241,7 @@ impl Guard {
             return Ok(Caller::anyone());
         }
         let (id, secret) = self.read(shown)?;
-        self.recognise(id, &secret)
-            .map_err(|reason| self.refuse(reason, Some(id), shown))
+        self.recognise(id, &secret).map_err(|reason| self.refuse(reason, Some(id), shown))
     }
 
     /// Checks that the caller is another service of the cluster.
@@ -258,9 +257,7 @@ impl Guard {
     }
 
     fn read<'a>(&self, shown: &Shown<'a>) -> Result<(&'a str, Secret), RequestError> {
-        let header = shown
-            .authorization
-            .ok_or_else(|| self.refuse(Reason::Missing, None, shown))?;
+        let header = shown.authorization.ok_or_else(|| self.refuse(Reason::Missing, None, shown))?;
         std::str::from_utf8(header)
             .ok()
             .and_then(|header| text::parse(header.strip_prefix(SCHEME)?))

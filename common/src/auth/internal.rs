@@ -21,10 +21,7 @@ impl InternalSecret {
         if let Some(shown) = &mut shown {
             shown.set_sensitive(true);
         }
-        Self {
-            shown: Internal(shown),
-            hash: secret.hash(),
-        }
+        Self { shown: Internal(shown), hash: secret.hash() }
     }
 
     /// Returns the interceptor that adds the secret to this service's outgoing calls.
@@ -45,11 +42,7 @@ pub struct Internal(Option<MetadataValue<Ascii>>);
 
 impl std::fmt::Debug for Internal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.0.is_some() {
-            "Internal(..)"
-        } else {
-            "Internal(none)"
-        })
+        f.write_str(if self.0.is_some() { "Internal(..)" } else { "Internal(none)" })
     }
 }
 

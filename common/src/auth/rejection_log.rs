@@ -95,11 +95,7 @@ impl RejectionLog {
         for reason in Reason::ALL {
             count.with_label_values(&[reason.label()]);
         }
-        Ok(Self {
-            clock,
-            count,
-            recent: Mutex::default(),
-        })
+        Ok(Self { clock, count, recent: Mutex::default() })
     }
 
     /// Records a rejected call. `id` is the id of the call's token, if that id is well-formed. The secret is never

@@ -58,10 +58,7 @@ impl Grant {
     /// All rights in all keyspaces.
     #[must_use]
     pub const fn of_root() -> Self {
-        Self {
-            scope: Scope::All,
-            right: Right::Admin,
-        }
+        Self { scope: Scope::All, right: Right::Admin }
     }
 }
 
@@ -75,16 +72,10 @@ impl FromStr for Grant {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (scope, right) = text
-            .rsplit_once(':')
-            .filter(|(scope, _)| !scope.is_empty())
-            .ok_or_else(|| {
-                format!("'{text}' is not a valid KEYSPACE:RIGHT pair; use for example orders:read or '*:admin'")
-            })?;
-        Ok(Self {
-            scope: Scope::of(scope),
-            right: right.parse()?,
-        })
+        let (scope, right) = text.rsplit_once(':').filter(|(scope, _)| !scope.is_empty()).ok_or_else(|| {
+            format!("'{text}' is not a valid KEYSPACE:RIGHT pair; use for example orders:read or '*:admin'")
+        })?;
+        Ok(Self { scope: Scope::of(scope), right: right.parse()? })
     }
 }
 
@@ -104,10 +95,7 @@ pub fn authorize(grants: &[Grant], keyspace: &str, right: Right) -> Result<(), R
     }
     // The client chooses the keyspace name, and the name appears in logs. Truncate it and escape control characters.
     let shown = keyspace.chars().take(MAX_NAME_BYTES).flat_map(char::escape_debug);
-    Err(RequestError::Denied {
-        scope: shown.collect(),
-        right,
-    })
+    Err(RequestError::Denied { scope: shown.collect(), right })
 }
 
 #[cfg(test)]
@@ -144,11 +132,7 @@ mod tests {
             assert_eq!(allowed(held, "b"), in_b, "{held:?} in b");
             assert_eq!(allowed(held, "*"), in_all, "{held:?} in all");
         }
-        assert_eq!(
-            allowed(&["a:admin"], "ab"),
-            NONE,
-            "a keyspace name must not match as a prefix"
-        );
+        assert_eq!(allowed(&["a:admin"], "ab"), NONE, "a keyspace name must not match as a prefix");
         assert_eq!(allowed(&["a:admin"], ""), NONE);
     }
 
@@ -162,15 +146,9 @@ mod tests {
 
     #[test]
     fn a_keyspace_name_in_an_error_is_escaped_and_truncated() {
-        let forged = format!(
-            "a\n2026-01-01T00:00:00Z INFO fulcrum::audit: line={{}}{}",
-            "x".repeat(1 << 20)
-        );
+        let forged = format!("a\n2026-01-01T00:00:00Z INFO fulcrum::audit: line={{}}{}", "x".repeat(1 << 20));
         let refused = authorize(&[], &forged, Right::Read).unwrap_err().to_string();
-        assert!(
-            !refused.contains('\n') && refused.contains("'a\\n2026"),
-            "{refused:.200}"
-        );
+        assert!(!refused.contains('\n') && refused.contains("'a\\n2026"), "{refused:.200}");
         assert!(refused.len() < 500, "{}", refused.len());
     }
 

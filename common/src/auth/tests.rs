@@ -39,10 +39,7 @@ impl Service<http::Request<Body>> for Echo {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        assert!(
-            request.headers().get("authorization").is_none(),
-            "the service must not receive the token"
-        );
+        assert!(request.headers().get("authorization").is_none(), "the service must not receive the token");
         let caller = request.extensions().get::<Caller>().cloned();
         let _ = self.0.try_send(caller);
         Box::pin(std::future::ready(Ok(http::Response::new(request.into_body()))))
@@ -79,23 +76,11 @@ impl World {
             root_token_file: Some(file(folder.path(), "root", &root.to_text(ROOT))),
             internal_secret_file: Some(file(folder.path(), "internal", &internal.to_text(INTERNAL))),
         };
-        let clock = Arc::new(ManualClock::new(Now {
-            wall_ms: 1_000,
-            ..Now::default()
-        }));
+        let clock = Arc::new(ManualClock::new(Now { wall_ms: 1_000, ..Now::default() }));
         let metrics = Metrics::new();
         let guard = Guard::open(&config, clock.clone(), &metrics).unwrap();
         let (sender, calls) = mpsc::channel(16);
-        Self {
-            clock,
-            metrics,
-            guard,
-            root,
-            internal,
-            app,
-            calls,
-            echo: Echo(sender),
-        }
+        Self { clock, metrics, guard, root, internal, app, calls, echo: Echo(sender) }
     }
 
     /// Gives the guard a table with one token at this revision.
@@ -107,10 +92,7 @@ impl World {
             created_ms: 0,
             expires_ms,
         };
-        let mut table = TokenTable {
-            revision: Revision(revision),
-            ..TokenTable::default()
-        };
+        let mut table = TokenTable { revision: Revision(revision), ..TokenTable::default() };
         table.tokens.insert(APP, record);
         self.guard.learn(&table);
     }
@@ -124,10 +106,7 @@ impl World {
         if let Some(shown) = authorization {
             request.headers_mut().insert("authorization", shown.parse().unwrap());
         }
-        AuthenticationCheck::for_clients(&self.guard, self.echo.clone())
-            .call(request)
-            .await
-            .unwrap()
+        AuthenticationCheck::for_clients(&self.guard, self.echo.clone()).call(request).await.unwrap()
     }
 
     /// The error that a client receives. `None` if the call is accepted.
@@ -166,10 +145,7 @@ async fn all_authentication_failures_return_the_same_error() {
         (Some(format!("Basic {}", &app[7..])), "malformed"),
         (Some(format!("Bearer {digits}")), "malformed"),
         (Some(format!("{app}0")), "malformed"),
-        (
-            Some(format!("Bearer {}", wrong.to_text(&APP.to_string()))),
-            "wrong_secret",
-        ),
+        (Some(format!("Bearer {}", wrong.to_text(&APP.to_string()))), "wrong_secret"),
         (Some(format!("Bearer {}", wrong.to_text(ROOT))), "wrong_secret"),
         (Some(format!("Bearer {}", wrong.to_text("000000000000000b"))), "unknown"),
         (Some(format!("Bearer {}", world.internal.to_text(INTERNAL))), "unknown"),
@@ -195,15 +171,8 @@ async fn a_caller_has_the_rights_of_its_token() {
     assert_eq!(world.reported(Some(&world.bearer())).await, None);
     let app = world.calls.recv().await.unwrap().unwrap();
     assert!(app.may(Right::Read, "orders").is_ok() && app.sees("orders") && !app.sees("users"));
-    let denied = RequestError::Denied {
-        scope: "orders".into(),
-        right: Right::Write,
-    };
-    assert_eq!(
-        world.refused("denied"),
-        0,
-        "checking what is visible must not count as a rejection"
-    );
+    let denied = RequestError::Denied { scope: "orders".into(), right: Right::Write };
+    assert_eq!(world.refused("denied"), 0, "checking what is visible must not count as a rejection");
     assert_eq!(app.may(Right::Write, "orders"), Err(denied));
     assert_eq!(world.refused("denied"), 1);
     assert!(app.may_use(Verb::DropKeyspace, Some("orders")).is_err());
@@ -212,11 +181,7 @@ async fn a_caller_has_the_rights_of_its_token() {
     let root = format!("Bearer {}", world.root.to_text(ROOT));
     assert_eq!(world.reported(Some(&root)).await, None);
     let root = world.calls.recv().await.unwrap().unwrap();
-    assert!(
-        Verb::ALL
-            .into_iter()
-            .all(|verb| root.may_use(verb, Some("orders")).is_ok())
-    );
+    assert!(Verb::ALL.into_iter().all(|verb| root.may_use(verb, Some("orders")).is_ok()));
 }
 
 #[test]
@@ -224,18 +189,10 @@ fn admin_in_one_keyspace_does_not_allow_cluster_actions() {
     let world = World::new(true);
     world.learn(1, &["orders:admin"], None);
     let app = world.bearer();
-    let shown = guard::Shown {
-        authorization: Some(app.as_bytes()),
-        peer: None,
-        path: "/",
-    };
+    let shown = guard::Shown { authorization: Some(app.as_bytes()), peer: None, path: "/" };
     let caller = world.guard.client(&shown).unwrap();
     for verb in Verb::ALL {
-        assert_eq!(
-            caller.may_use(verb, Some("orders")).is_ok(),
-            verb.is_of_one_keyspace(),
-            "{verb:?}"
-        );
+        assert_eq!(caller.may_use(verb, Some("orders")).is_ok(), verb.is_of_one_keyspace(), "{verb:?}");
         assert!(caller.may_use(verb, Some("users")).is_err(), "{verb:?}");
         assert!(caller.may_use(verb, None).is_err(), "{verb:?}");
     }
@@ -292,9 +249,9 @@ async fn stream(world: &World) -> (mpsc::Sender<Result<Frame<Bytes>, Status>>, B
 async fn end(mut response: Body) -> Code {
     let waited = tokio::time::timeout(Duration::from_secs(5), response.frame());
     match waited.await.expect("the stream must end") {
-        Some(Ok(frame)) => Status::from_header_map(frame.trailers_ref().expect("the last frame must have trailers"))
-            .unwrap()
-            .code(),
+        Some(Ok(frame)) => {
+            Status::from_header_map(frame.trailers_ref().expect("the last frame must have trailers")).unwrap().code()
+        }
         // The request stream was cancelled first, and the echo service passed that error on in its response.
         Some(Err(status)) => status.code(),
         None => panic!("the stream ended without a status"),
@@ -309,23 +266,14 @@ async fn streams_end_when_their_token_is_revoked() {
     world.learn(2, &["orders:read"], None);
     send.send(Ok(Frame::data(Bytes::from_static(b"b")))).await.unwrap();
     let mut response = response;
-    assert!(
-        response.frame().await.unwrap().is_ok(),
-        "a new table with the same token must not end the stream"
-    );
+    assert!(response.frame().await.unwrap().is_ok(), "a new table with the same token must not end the stream");
 
-    world.guard.learn(&TokenTable {
-        revision: Revision(3),
-        ..TokenTable::default()
-    });
+    world.guard.learn(&TokenTable { revision: Revision(3), ..TokenTable::default() });
     assert_eq!(end(response).await, Code::Unauthenticated);
     assert!(send.is_closed(), "the service must stop reading the stream");
     assert!(world.reported(Some(&world.bearer())).await.is_some());
     world.learn(2, &["orders:read"], None);
-    assert!(
-        world.reported(Some(&world.bearer())).await.is_some(),
-        "an older table must not restore the token"
-    );
+    assert!(world.reported(Some(&world.bearer())).await.is_some(), "an older table must not restore the token");
 }
 
 #[tokio::test]
@@ -335,11 +283,7 @@ async fn streams_end_when_the_rights_of_their_token_change() {
     let (_send, response) = stream(&world).await;
     world.learn(2, &["orders:write"], None);
     assert_eq!(end(response).await, Code::Unknown);
-    assert_eq!(
-        world.reported(Some(&world.bearer())).await,
-        None,
-        "new calls with the token must be accepted"
-    );
+    assert_eq!(world.reported(Some(&world.bearer())).await, None, "new calls with the token must be accepted");
 }
 
 #[tokio::test]

@@ -232,16 +232,10 @@ mod tests {
             hash_in_file("auth.root_token_file", &path, ROOT)
         };
         assert_eq!(hashed(&format!("{}\n", secret.to_text(ROOT))).unwrap(), secret.hash());
-        assert_eq!(
-            hashed(&format!("sha256:{}", secret.hash().to_hex())).unwrap(),
-            secret.hash()
-        );
+        assert_eq!(hashed(&format!("sha256:{}", secret.hash().to_hex())).unwrap(), secret.hash());
         let other = secret.to_text(INTERNAL);
         let refused = hashed(&other).unwrap_err().to_string();
-        assert!(
-            refused.contains("auth.root_token_file") && !refused.contains(&other),
-            "{refused}"
-        );
+        assert!(refused.contains("auth.root_token_file") && !refused.contains(&other), "{refused}");
         assert!(secret_in_file("key", &path, INTERNAL).is_ok());
         assert!(secret_in_file("key", &folder.path().join("none"), INTERNAL).is_err());
     }

@@ -125,9 +125,7 @@ impl TokenTable {
     pub fn find(&self, id_or_name: &str) -> Result<TokenId, NotAToken> {
         let by_id = super::text::id_of(id_or_name).filter(|id| self.tokens.contains_key(id));
         let by_name = || self.tokens.iter().find(|(_, record)| record.name == id_or_name);
-        by_id
-            .or_else(|| by_name().map(|(id, _)| *id))
-            .ok_or_else(|| NotAToken::Unknown(id_or_name.to_owned()))
+        by_id.or_else(|| by_name().map(|(id, _)| *id)).ok_or_else(|| NotAToken::Unknown(id_or_name.to_owned()))
     }
 
     /// Removes expired tokens, which would otherwise count towards the maximum.

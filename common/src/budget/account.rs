@@ -68,22 +68,12 @@ impl Charge {
 }
 
 fn demand(pool: Pool, bytes: usize, awaits: Awaits) -> Demand {
-    Demand {
-        pool,
-        bytes,
-        awaits,
-        may_overdraw: false,
-    }
+    Demand { pool, bytes, awaits, may_overdraw: false }
 }
 
 impl Account {
     fn of(call: Arc<Call>, gathers: bool, message: Account) -> Self {
-        Self(Some(Arc::new(Inner {
-            call,
-            gathers,
-            kept: Mutex::default(),
-            _message: message,
-        })))
+        Self(Some(Arc::new(Inner { call, gathers, kept: Mutex::default(), _message: message })))
     }
 
     /// Opens the account of a new call.
@@ -103,11 +93,7 @@ impl Account {
     #[must_use]
     pub fn for_nested_call(&self) -> Self {
         let of = |inner: &Arc<Inner>| {
-            Self::of(
-                inner.call.connection.call(inner.call.class.load(Relaxed)),
-                true,
-                self.clone(),
-            )
+            Self::of(inner.call.connection.call(inner.call.class.load(Relaxed)), true, self.clone())
         };
         self.0.as_ref().map(of).unwrap_or_default()
     }
@@ -156,12 +142,7 @@ impl Account {
     /// Charges bytes that are already in memory, even above the limit.
     #[must_use]
     pub fn take(&self, pool: Pool, bytes: usize) -> Charge {
-        let take = |inner: &Arc<Inner>| {
-            inner
-                .call
-                .pools()
-                .take(&inner.call, &demand(pool, bytes, Awaits::Reader))
-        };
+        let take = |inner: &Arc<Inner>| inner.call.pools().take(&inner.call, &demand(pool, bytes, Awaits::Reader));
         self.0.as_ref().map(take).unwrap_or_default()
     }
 
@@ -205,10 +186,7 @@ impl Account {
     /// Waits for bytes for a request. `is_received` tells that the call already holds the request's encoded bytes.
     pub(crate) async fn reserve_request(&self, bytes: usize, is_received: bool) -> Result<Charge, RequestError> {
         let awaits = if is_received { Awaits::Cluster } else { Awaits::Sender };
-        let demand = Demand {
-            may_overdraw: is_received,
-            ..demand(Pool::Requests, bytes, awaits)
-        };
+        let demand = Demand { may_overdraw: is_received, ..demand(Pool::Requests, bytes, awaits) };
         self.reserve(demand).await
     }
 
@@ -253,12 +231,7 @@ impl Account {
         };
         // The response can grow until the next attempt.
         let bytes = bytes + bytes / 16 + UNRESERVED_BYTES;
-        Ok(Some(Allowance {
-            bytes,
-            charge: Some(self.reserve_response(bytes).await?),
-            account: self.clone(),
-            shape,
-        }))
+        Ok(Some(Allowance { bytes, charge: Some(self.reserve_response(bytes).await?), account: self.clone(), shape }))
     }
 }
 
@@ -287,11 +260,7 @@ impl Shape {
             Operation::Cut(CutOperation::Read { max_bytes, .. }) => page(max_bytes / 64, *max_bytes),
             _ => return None,
         };
-        Some(Self {
-            keys,
-            page_bytes,
-            page_rows,
-        })
+        Some(Self { keys, page_bytes, page_rows })
     }
 }
 

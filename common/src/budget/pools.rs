@@ -253,9 +253,7 @@ impl PoolState {
             let uncapped = self.heads().filter(|waiter| !self.is_capped(&waiter.call, pool));
             let held = |waiter: &&Waiter| waiter.call.connection.held(pool) / SMALL_BYTES;
             let least = match self.prefers_newest {
-                true => uncapped
-                    .rev()
-                    .min_by_key(|waiter| held(waiter) + waiter.demand.bytes / SMALL_BYTES),
+                true => uncapped.rev().min_by_key(|waiter| held(waiter) + waiter.demand.bytes / SMALL_BYTES),
                 false => uncapped.min_by_key(held),
             };
             least.filter(|waiter| self.has_room(waiter.demand.bytes))
@@ -378,12 +376,7 @@ impl State {
             waiter.call.held(pool) >= state.overdraft_bytes() && self.tick >= waiter.since + CLIENT_TICKS
         };
         let stuck = state.heads().filter(is_stuck).map(|waiter| waiter.call.connection.id);
-        self.holdings
-            .keys()
-            .filter(is_late)
-            .map(|key| key.0)
-            .chain(stuck)
-            .collect()
+        self.holdings.keys().filter(is_late).map(|key| key.0).chain(stuck).collect()
     }
 
     /// Evicts stalled connections, if a connection that holds far less is starved.
@@ -435,15 +428,8 @@ impl Pools {
             by_class: vec![0; CLASSES],
             ..PoolState::default()
         };
-        let state = State {
-            tick: 0,
-            pools: [4, 2, 3].map(pool),
-            holdings: HashMap::default(),
-        };
-        Arc::new(Self {
-            state: Mutex::new(state),
-            last_id: AtomicU64::new(0),
-        })
+        let state = State { tick: 0, pools: [4, 2, 3].map(pool), holdings: HashMap::default() };
+        Arc::new(Self { state: Mutex::new(state), last_id: AtomicU64::new(0) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

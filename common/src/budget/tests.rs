@@ -44,10 +44,7 @@ fn a_dropped_share_returns_its_bytes() {
 fn a_full_pool_passes_small_demands_and_serves_the_least_holder_first() {
     let pools = pools();
     let [first, greedy, modest] = [1, 2, 3].map(|port| client(&pools, port));
-    let _held = [
-        first.take(Pool::Responses, 40 * MIB),
-        greedy.take(Pool::Responses, 6 * MIB),
-    ];
+    let _held = [first.take(Pool::Responses, 40 * MIB), greedy.take(Pool::Responses, 6 * MIB)];
     let last = first.take(Pool::Responses, 2 * MIB);
     assert!(modest.reserve_response(1000).now_or_never().is_some());
     let (mut early, late) = (waiting(&greedy, 2 * MIB), waiting(&modest, 2 * MIB));

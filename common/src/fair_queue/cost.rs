@@ -19,10 +19,7 @@ const READ_BYTES: usize = 2048;
 pub(super) fn request_cost(operation: &Operation) -> Option<(u64, bool)> {
     let written = |bytes: usize| WRITE + (bytes / WRITTEN_BYTES) as u64;
     let of_part = |part: &Part| {
-        let sizes = part
-            .writes
-            .iter()
-            .map(|write| write.key.len() + write.mutation.value().map_or(0, Bytes::len));
+        let sizes = part.writes.iter().map(|write| write.key.len() + write.mutation.value().map_or(0, Bytes::len));
         (part.reads.len() + part.conditions.len()) as u64 + sizes.map(written).sum::<u64>()
     };
     let (cost, is_write) = match operation {

@@ -199,20 +199,11 @@ impl<T> FairQueue<T> {
         let cost = cost + if is_write { 0 } else { lane.response_cost };
         lane.unanswered += cost;
         lane.peaks[0] = lane.peaks[0].max(lane.unanswered);
-        if lane
-            .last_arrival
-            .replace(now)
-            .is_some_and(|last| now.since(last) <= IN_USE_FOR)
-        {
+        if lane.last_arrival.replace(now).is_some_and(|last| now.since(last) <= IN_USE_FOR) {
             lane.in_use_until = now + IN_USE_FOR;
         }
         self.unanswered += cost;
-        let ticket = Ticket {
-            keyspace: Some(keyspace),
-            cost,
-            is_write,
-            arrived: now,
-        };
+        let ticket = Ticket { keyspace: Some(keyspace), cost, is_write, arrived: now };
         lane.bulk += ticket.bulk();
         ticket
     }
@@ -236,10 +227,7 @@ impl<T> FairQueue<T> {
             lane.deficit = QUANTUM;
             self.turns.push_back(ticket.keyspace);
         }
-        let (cost, due) = (
-            ticket.cost.max(cost::REQUEST),
-            ticket.arrived + DELAY_MAX.min(deadline / 2),
-        );
+        let (cost, due) = (ticket.cost.max(cost::REQUEST), ticket.arrived + DELAY_MAX.min(deadline / 2));
         let bulk = ticket.bulk();
         lane.queued_bulk += bulk;
         lane.queue.push_back(Queued { item, cost, bulk, due });
@@ -285,11 +273,7 @@ impl<T> FairQueue<T> {
 
     /// Ends a request. `response_cost` is `None` if the request has failed or was cancelled.
     pub fn complete(&mut self, now: Mono, ticket: &Ticket, response_cost: Option<u64>) {
-        let Some(lane) = self
-            .lanes
-            .get_mut(&ticket.keyspace)
-            .filter(|_| ticket.keyspace.is_some())
-        else {
+        let Some(lane) = self.lanes.get_mut(&ticket.keyspace).filter(|_| ticket.keyspace.is_some()) else {
             return;
         };
         lane.unanswered -= ticket.cost;
@@ -301,8 +285,7 @@ impl<T> FairQueue<T> {
         }
         if now < lane.in_use_until && !lane.floods(ticket.keyspace, self.lightest) {
             let baseline = &mut lane.baselines[usize::from(ticket.is_write)];
-            self.pace
-                .observe(now, baseline, now.since(ticket.arrived), self.has_flood);
+            self.pace.observe(now, baseline, now.since(ticket.arrived), self.has_flood);
         }
     }
 

@@ -57,12 +57,7 @@ pub(super) struct Pace {
 
 impl Default for Pace {
     fn default() -> Self {
-        Self {
-            rate: RATE_MIN,
-            next_step: Mono(0),
-            unthrottled_at: Mono(0),
-            is_limiting: false,
-        }
+        Self { rate: RATE_MIN, next_step: Mono(0), unthrottled_at: Mono(0), is_limiting: false }
     }
 }
 

@@ -31,15 +31,7 @@ fn floods() -> [(Operation, u64); 6] {
         (puts(1, 1 << 20), 0),
         (read(Query::get(vec![Bytes::new(); 256])), 0),
         (read(Query::get(vec![Bytes::new()])), 512),
-        (
-            read(Query::Scan {
-                start,
-                end,
-                limit,
-                max_bytes,
-            }),
-            256,
-        ),
+        (read(Query::Scan { start, end, limit, max_bytes }), 256),
     ]
 }
 
@@ -73,11 +65,7 @@ fn simulate(flood: Option<&(Operation, u64)>, has_quiet: bool, is_fair: bool) ->
         for (keyspace, operation, response) in flooding.chain(probing) {
             let ticket = queue.arrive(now, keyspace, operation);
             let total = cost::request_cost(operation).unwrap().0 + response;
-            queue.push(
-                &ticket,
-                if is_fair { DEADLINE } else { Duration::ZERO },
-                (ticket, response, total),
-            );
+            queue.push(&ticket, if is_fair { DEADLINE } else { Duration::ZERO }, (ticket, response, total));
         }
         while let Some((ticket, response, total)) = queue.pop(now) {
             busy_until = busy_until.max(now) + UNIT * total as u32;
@@ -96,16 +84,8 @@ fn a_flood_raises_the_median_latency_of_another_keyspace_at_most_3_times() {
     let calm = simulate(None, true, true).median;
     for (number, flood) in floods().iter().enumerate() {
         let (unpaced, paced) = (simulate(Some(flood), true, false), simulate(Some(flood), true, true));
-        assert!(
-            unpaced.median > 10 * calm,
-            "flood {number} is too weak: {:?}",
-            unpaced.median
-        );
-        assert!(
-            paced.median <= 3 * calm,
-            "flood {number}: {:?} instead of {calm:?}",
-            paced.median
-        );
+        assert!(unpaced.median > 10 * calm, "flood {number} is too weak: {:?}", unpaced.median);
+        assert!(paced.median <= 3 * calm, "flood {number}: {:?} instead of {calm:?}", paced.median);
         assert!(paced.flood_share > 0.2, "flood {number} got {}", paced.flood_share);
     }
 }

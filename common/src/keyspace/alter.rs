@@ -29,11 +29,7 @@ impl KeyspaceSpec {
     /// default value for it, the option takes the default for the new mode and replication factor.
     fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
         let is_other_kind = |mode: Mode| mode.is_ordered() != current.mode.is_ordered();
-        if self
-            .mode
-            .as_ref()
-            .is_some_and(|mode| mode.parse().is_ok_and(is_other_kind))
-        {
+        if self.mode.as_ref().is_some_and(|mode| mode.parse().is_ok_and(is_other_kind)) {
             let reason = format!("a keyspace cannot change to or from leaderless; {COPY_INSTEAD}");
             return Err(value("mode", reason));
         }
@@ -105,9 +101,7 @@ impl Keyspace {
 
     /// The mode that the groups have or are changing to.
     fn requested_mode(&self) -> Mode {
-        self.alteration
-            .mode_change
-            .map_or(self.options.mode, |change| change.to)
+        self.alteration.mode_change.map_or(self.options.mode, |change| change.to)
     }
 
     /// Begins a change, or amends the change in progress.
@@ -151,11 +145,7 @@ impl Keyspace {
             return false;
         };
         let from = self.requested_mode();
-        let next = if from.can_change_to(target.mode) {
-            target.mode
-        } else {
-            Mode::Sync
-        };
+        let next = if from.can_change_to(target.mode) { target.mode } else { Mode::Sync };
         // Start a change from `sync` to another mode only when all groups are ready and every replica is in sync. The
         // reasons: `async` disables transactions, and a group that is still in `async` cannot change to `raft` or
         // `paxos`. A return to the kind of mode that the keyspace still states cancels a change and need not wait.
@@ -331,16 +321,8 @@ mod tests {
     #[test]
     fn impossible_changes_are_rejected_and_change_nothing() {
         let mut k = keyspace(Mode::Raft);
-        assert!(
-            alter(&mut k, |spec| spec.replication_factor = Some(4))
-                .unwrap_err()
-                .contains("use 3 or 5")
-        );
-        assert!(
-            alter(&mut k, |spec| spec.groups = Some(2))
-                .unwrap_err()
-                .contains("can be changed")
-        );
+        assert!(alter(&mut k, |spec| spec.replication_factor = Some(4)).unwrap_err().contains("use 3 or 5"));
+        assert!(alter(&mut k, |spec| spec.groups = Some(2)).unwrap_err().contains("can be changed"));
         assert_eq!(k, keyspace(Mode::Raft));
         let mut k = keyspace(Mode::Sync);
         k.options.fsync = Fsync::Never;

@@ -91,14 +91,11 @@ impl Keyspace {
     pub fn check_operation(&self, operation: &Operation) -> Result<(), RequestError> {
         match operation {
             Operation::Read(read) => self.check_read(read),
-            Operation::Write(requests) => requests
-                .iter()
-                .try_for_each(|one| self.check_batch(&one.ops, one.quorum)),
+            Operation::Write(requests) => requests.iter().try_for_each(|one| self.check_batch(&one.ops, one.quorum)),
             Operation::Outcome { .. } if self.is_leaderless() => Err(needs_order(Feature::OutcomeLookups)),
-            Operation::Transaction(_) if self.is_leaderless() => Err(RequestError::NoTransactions {
-                keyspace: self.name.clone(),
-                mode: Mode::Leaderless,
-            }),
+            Operation::Transaction(_) if self.is_leaderless() => {
+                Err(RequestError::NoTransactions { keyspace: self.name.clone(), mode: Mode::Leaderless })
+            }
             Operation::Outcome { .. } | Operation::Transaction(_) | Operation::Cut(_) | Operation::Move(_) => Ok(()),
         }
     }
@@ -177,24 +174,16 @@ mod tests {
     use fulcrum_types::{Conflicts, Level};
 
     fn spec(mode: &str, change: fn(&mut KeyspaceSpec)) -> KeyspaceSpec {
-        let mut spec = KeyspaceSpec {
-            mode: Some(mode.into()),
-            ..KeyspaceSpec::default()
-        };
+        let mut spec = KeyspaceSpec { mode: Some(mode.into()), ..KeyspaceSpec::default() };
         change(&mut spec);
         spec
     }
 
     #[test]
     fn quorums_default_to_a_majority() {
-        let options = spec("leaderless", |s| s.replication_factor = Some(4))
-            .resolve()
-            .unwrap();
+        let options = spec("leaderless", |s| s.replication_factor = Some(4)).resolve().unwrap();
         assert_eq!((options.write_quorum, options.read_quorum), (3, 3));
-        assert_eq!(
-            (options.default_level, options.conflicts),
-            (Level::Session, Conflicts::Siblings)
-        );
+        assert_eq!((options.default_level, options.conflicts), (Level::Session, Conflicts::Siblings));
     }
 
     #[test]
@@ -205,27 +194,11 @@ mod tests {
         };
         let mode = "leaderless";
         rejects(mode, |s| s.write_quorum = Some(0), "write_quorum: use 1 or more");
-        rejects(
-            mode,
-            |s| s.read_quorum = Some(4),
-            "read_quorum = 4 and replication_factor = 3",
-        );
+        rejects(mode, |s| s.read_quorum = Some(4), "read_quorum = 4 and replication_factor = 3");
         rejects(mode, |s| s.min_in_sync = Some(2), "omit min_in_sync");
-        rejects(
-            mode,
-            |s| s.conflicts = Some("newest".into()),
-            "last_writer_wins or counter",
-        );
-        rejects(
-            mode,
-            |s| s.default_level = Some("linearizable".into()),
-            "sync, raft or paxos",
-        );
+        rejects(mode, |s| s.conflicts = Some("newest".into()), "last_writer_wins or counter");
+        rejects(mode, |s| s.default_level = Some("linearizable".into()), "sync, raft or paxos");
         rejects("raft", |s| s.write_quorum = Some(2), "mode = raft and write_quorum = 2");
-        rejects(
-            "sync",
-            |s| s.conflicts = Some("counter".into()),
-            "use mode = leaderless",
-        );
+        rejects("sync", |s| s.conflicts = Some("counter".into()), "use mode = leaderless");
     }
 }

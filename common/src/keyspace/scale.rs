@@ -180,9 +180,8 @@ impl Keyspace {
         scaling.start_move();
         let Some(scale) = &scaling.scale else { return };
         let awaits_slots = |group: GroupId| scale.moves.iter().any(|planned| planned.to == group);
-        let (retired, kept): (Vec<GroupId>, Vec<GroupId>) = groups
-            .iter()
-            .partition(|group| self.slots.set_of(**group).is_empty() && !awaits_slots(**group));
+        let (retired, kept): (Vec<GroupId>, Vec<GroupId>) =
+            groups.iter().partition(|group| self.slots.set_of(**group).is_empty() && !awaits_slots(**group));
         scaling.retired.extend(retired);
         if scale.moves.is_empty() {
             self.options.groups = kept.len() as u32;

@@ -53,26 +53,16 @@ pub struct ConnectionsConfig {
 
 impl Default for ConnectionsConfig {
     fn default() -> Self {
-        Self {
-            max: 10_000,
-            ping_every: Duration::from_secs(10),
-            pong_within: Duration::from_secs(10),
-        }
+        Self { max: 10_000, ping_every: Duration::from_secs(10), pong_within: Duration::from_secs(10) }
     }
 }
 
 impl Validate for ConnectionsConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         if self.max == 0 {
-            return Err(invalid(
-                "connections.max",
-                "with 0, no client can connect; use 1 or more",
-            ));
+            return Err(invalid("connections.max", "with 0, no client can connect; use 1 or more"));
         }
-        let times = [
-            ("connections.ping_every", self.ping_every),
-            ("connections.pong_within", self.pong_within),
-        ];
+        let times = [("connections.ping_every", self.ping_every), ("connections.pong_within", self.pong_within)];
         match times.into_iter().find(|(_, time)| time.is_zero()) {
             Some((key, _)) => Err(invalid(key, "must not be 0; use 1s or more")),
             None => Ok(()),
@@ -158,10 +148,7 @@ impl ConnectionLimits {
                 );
             }
         }
-        place.map(|_permit| Place {
-            _permit,
-            client: self.pools.connection(peer),
-        })
+        place.map(|_permit| Place { _permit, client: self.pools.connection(peer) })
     }
 
     /// Advances the time of the memory budget, and reports the connections that it evicts.
@@ -206,10 +193,7 @@ mod tests {
     }
 
     fn one() -> ConnectionsConfig {
-        ConnectionsConfig {
-            max: 1,
-            ..ConnectionsConfig::default()
-        }
+        ConnectionsConfig { max: 1, ..ConnectionsConfig::default() }
     }
 
     #[tokio::test]
@@ -229,10 +213,7 @@ mod tests {
         drop(held);
         let _third = TcpStream::connect(address).await.unwrap();
         let admitted = tokio::time::timeout(TIMEOUT, incoming.next()).await;
-        assert!(
-            admitted.unwrap().unwrap().is_ok(),
-            "a closed connection must make room for another"
-        );
+        assert!(admitted.unwrap().unwrap().is_ok(), "a closed connection must make room for another");
         assert_eq!(refused.get(), 1);
     }
 
@@ -248,11 +229,7 @@ mod tests {
         let (_health, service) = Health::serving(&[]).await;
         let incoming = connections(listener, None, limits.clone());
         let routes = Routes::new(service).prepare();
-        tokio::spawn(
-            config
-                .server(crate::listener::CLIENT_WINDOW_BYTES)
-                .serve_with_incoming(routes, incoming),
-        );
+        tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
 
         let mut dead = TcpStream::connect(address).await.unwrap();
         dead.write_all(PREFACE).await.unwrap();
@@ -265,9 +242,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, freed)
-            .await
-            .expect("the closed connection must make room for another");
+        tokio::time::timeout(TIMEOUT, freed).await.expect("the closed connection must make room for another");
     }
 
     fn check() -> Request<HealthCheckRequest> {
@@ -289,9 +264,7 @@ mod tests {
                 let incoming = connections(listener, None, limits);
                 let routes = Routes::new(service).prepare();
                 let serving = tokio::spawn(
-                    config
-                        .server(crate::listener::CLIENT_WINDOW_BYTES)
-                        .serve_with_incoming(routes, incoming),
+                    config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming),
                 );
                 loop {
                     match stall.try_recv() {
@@ -326,9 +299,7 @@ mod tests {
         }
         stall.send(()).unwrap();
         let answer = tokio::time::timeout(TIMEOUT, client.check(check())).await;
-        answer
-            .expect("the server did not respond after the stall")
-            .expect("the connection must survive the stall");
+        answer.expect("the server did not respond after the stall").expect("the connection must survive the stall");
         let more = tokio::time::timeout(Duration::from_millis(100), watch.next()).await;
         more.expect_err("an earlier call must continue");
     }

@@ -94,9 +94,7 @@ fn too_late(path: &str) -> fn() -> RequestError {
     if READS.contains(&path) {
         return || RequestError::DeadlineExceeded;
     }
-    || RequestError::Unknown {
-        reason: "the deadline passed before the service responded".into(),
-    }
+    || RequestError::Unknown { reason: "the deadline passed before the service responded".into() }
 }
 
 /// The response future of `DeadlineLayer`. It returns a typed error if it is polled after the call's deadline.
@@ -188,11 +186,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = Server::builder().accept_http1(true);
-        tokio::spawn(async move {
-            server
-                .serve_with_incoming(services, TcpListenerStream::new(listener))
-                .await
-        });
+        tokio::spawn(async move { server.serve_with_incoming(services, TcpListenerStream::new(listener)).await });
         address
     }
 
@@ -220,10 +214,7 @@ mod tests {
     async fn late_calls_get_a_typed_error_instead_of_the_one_of_tonic() {
         let plain = serve(Routes::new(Silent)).await;
         let status = reported(plain, "Get", "20m").await;
-        assert!(
-            status.code() == Code::Cancelled && status.details().is_empty(),
-            "{status:?}"
-        );
+        assert!(status.code() == Code::Cancelled && status.details().is_empty(), "{status:?}");
 
         let address = serve(DeadlineLayer::new(Routes::new(Silent))).await;
         for _ in 0..20 {
@@ -233,10 +224,7 @@ mod tests {
             let write = reported(address, "Put", "20m").await;
             assert_eq!(write.code(), Code::Unknown);
             let error = error_from_status(&write);
-            assert!(
-                matches!(&error, RequestError::Unknown { reason } if reason.contains("deadline")),
-                "{error:?}"
-            );
+            assert!(matches!(&error, RequestError::Unknown { reason } if reason.contains("deadline")), "{error:?}");
             assert!(!write.details().is_empty());
         }
     }

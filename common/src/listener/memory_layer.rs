@@ -75,10 +75,7 @@ where
             _ => return self.inner.call(request).boxed(),
         };
         let (mut head, body) = request.into_parts();
-        let headers = head
-            .headers
-            .iter()
-            .map(|(name, value)| name.as_str().len() + value.len());
+        let headers = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
         let call = match account.admit(CALL_BYTES + headers.sum::<usize>()) {
             Ok(charge) => Arc::new(charge),
             Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
@@ -190,9 +187,7 @@ impl Intake {
             return Err(invalid(reason));
         }
         if framed[0] != 0 {
-            return Err(invalid(
-                "the message is compressed; it was not applied; turn compression off".into(),
-            ));
+            return Err(invalid("the message is compressed; it was not applied; turn compression off".into()));
         }
         self.fill(&mut framed, PREFIX_BYTES + length.min(FIRST_BYTES)).await?;
         let class = self.method.map_or(0, |method| method.class(&framed[PREFIX_BYTES..]));
@@ -234,9 +229,7 @@ impl Intake {
         buffer.reserve(length - buffer.len());
         while buffer.len() < length {
             if !self.refill().await? {
-                return Err(invalid(
-                    "the request ends within a message, which was not applied".into(),
-                ));
+                return Err(invalid("the request ends within a message, which was not applied".into()));
             }
             let part = self.rest.len().min(length - buffer.len());
             buffer.extend_from_slice(&self.rest.split_to(part));

@@ -32,14 +32,8 @@ struct Awaited {
 impl<C> PrefaceTimeout<C> {
     /// Starts the timeout. Must be called within a runtime.
     pub(crate) fn new(connection: C) -> Self {
-        let awaited = Awaited {
-            bytes: PREFACE_BYTES,
-            timeout: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
-        };
-        Self {
-            connection,
-            awaited: Some(awaited),
-        }
+        let awaited = Awaited { bytes: PREFACE_BYTES, timeout: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)) };
+        Self { connection, awaited: Some(awaited) }
     }
 }
 
@@ -60,12 +54,8 @@ impl<C: AsyncRead + Unpin> AsyncRead for PrefaceTimeout<C> {
             return read;
         };
         if read.is_pending() {
-            let late = |()| {
-                Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    "the client sent no complete HTTP/2 preface in time",
-                ))
-            };
+            let late =
+                |()| Err(io::Error::new(io::ErrorKind::TimedOut, "the client sent no complete HTTP/2 preface in time"));
             return awaited.timeout.as_mut().poll(cx).map(late);
         }
         awaited.bytes = awaited.bytes.saturating_sub(buffer.filled().len() - before);

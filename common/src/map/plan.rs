@@ -66,9 +66,7 @@ impl SlotChooser {
     fn new(before: &Counts, after: &Counts) -> Self {
         let excess = |of: &Counts, over: &Counts| -> Counts {
             let less = |group: &GroupId| over.get(group).copied().unwrap_or(0);
-            let excess = of
-                .iter()
-                .map(|(group, count)| (*group, count.saturating_sub(less(group))));
+            let excess = of.iter().map(|(group, count)| (*group, count.saturating_sub(less(group))));
             excess.collect()
         };
         let (mut surplus, mut deficit) = (excess(before, after), excess(after, before));
@@ -91,9 +89,7 @@ impl SlotChooser {
     /// Gives a slot of `from` to the possible owner with the lowest `cost`. Returns that owner.
     fn choose<C: Ord>(&mut self, slot: Slot, from: GroupId, cost: impl Fn(GroupId) -> C) -> GroupId {
         let owners = self.open.range_mut((from, GroupId::ZERO)..=(from, GroupId(u64::MAX)));
-        let best = owners
-            .filter(|(_, open)| **open > 0)
-            .min_by_key(|((_, to), _)| (cost(*to), *to != from));
+        let best = owners.filter(|(_, open)| **open > 0).min_by_key(|((_, to), _)| (cost(*to), *to != from));
         let Some(((_, to), open)) = best else { return from };
         *open -= 1;
         self.chosen.insert(slot, *to);
@@ -178,17 +174,7 @@ mod tests {
 
     #[test]
     fn only_slots_of_new_and_leaving_groups_move_in_few_moves() {
-        for (from, to) in [
-            (1, 2),
-            (3, 6),
-            (8, 9),
-            (1, 100),
-            (2, 127),
-            (64, 127),
-            (6, 3),
-            (9, 8),
-            (127, 1),
-        ] {
+        for (from, to) in [(1, 2), (3, 6), (8, 9), (1, 100), (2, 127), (64, 127), (6, 3), (9, 8), (127, 1)] {
             let before = table(from);
             let moves = plan(&before, &ids(to), false, &Traffic::default());
             assert!((moves.len() as u64) < from.max(to), "{from} to {to}: {moves:?}");
@@ -215,10 +201,7 @@ mod tests {
             let before = table(from);
             let hottest = |group| before.slots_of(group).take(2).collect::<Vec<_>>();
             // The slots of one group are much hotter than those of the next, so load alone would not separate them.
-            let rate = |slot: Slot| Rate {
-                requests: 100u64.pow(before.group_of(slot).0 as u32),
-                bytes: 0,
-            };
+            let rate = |slot: Slot| Rate { requests: 100u64.pow(before.group_of(slot).0 as u32), bytes: 0 };
             let hot: Vec<_> = ids(from).into_iter().flat_map(hottest).map(|s| (s, rate(s))).collect();
             let traffic = Traffic::new(hot.iter().map(|(_, rate)| *rate).sum(), hot);
             let after = applied(&before, &plan(&before, &ids(to), false, &traffic));

@@ -49,10 +49,7 @@ impl ClusterMap {
     pub fn begin_scale(&mut self, id: KeyspaceId, request: &ScaleRequest) -> Result<Option<Vec<GroupId>>, MapError> {
         let found = self.keyspace(id).filter(|keyspace| !keyspace.dropping);
         let mut keyspace = Keyspace::clone(found.ok_or_else(|| MapError::NoSuchKeyspace(id.to_string()))?);
-        let wanted = KeyspaceOptions {
-            groups: request.groups,
-            ..keyspace.options.clone()
-        };
+        let wanted = KeyspaceOptions { groups: request.groups, ..keyspace.options.clone() };
         wanted.validate()?;
         let running = keyspace.scaling.running();
         if running.is_some_and(|scale| scale.to_groups == request.groups && !scale.cancelled) {
@@ -81,28 +78,17 @@ impl ClusterMap {
         }
         let check = |what, present: usize, limit: usize, advice| match present + count <= limit {
             true => Ok(()),
-            false => Err(MapError::Full {
-                what,
-                present,
-                limit,
-                advice,
-            }),
+            false => Err(MapError::Full { what, present, limit, advice }),
         };
         let advice = "drop unused keyspaces, or choose a smaller --groups";
         check("groups in all keyspaces", self.groups.len(), MAX_CLUSTER_GROUPS, advice)?;
-        let (what, present) = (
-            "active and retired groups in this keyspace",
-            self.groups_of(keyspace.id),
-        );
+        let (what, present) = ("active and retired groups in this keyspace", self.groups_of(keyspace.id));
         let advice = "retry when the retired groups are removed, which takes the idempotency_retention";
         check(what, present.count(), MAX_GROUPS_WITH_RETIRED, advice)?;
         let replication_factor = keyspace.options.replication_factor;
         let nodes = self.loads(unfit).values().filter(|load| !load.unfit).count();
         if nodes < replication_factor as usize {
-            return Err(MapError::TooFewLiveNodes {
-                replication_factor,
-                nodes,
-            });
+            return Err(MapError::TooFewLiveNodes { replication_factor, nodes });
         }
         self.add_groups(keyspace.id, count, replication_factor, unfit)
     }
@@ -182,10 +168,7 @@ impl Keyspace {
         match self.scaling.running() {
             None => Ok(()),
             Some(scale) if scale.cancelled => Err(MapError::CancellingScale(self.name.clone())),
-            Some(scale) => Err(MapError::Scaling {
-                keyspace: self.name.clone(),
-                groups: scale.to_groups,
-            }),
+            Some(scale) => Err(MapError::Scaling { keyspace: self.name.clone(), groups: scale.to_groups }),
         }
     }
 }

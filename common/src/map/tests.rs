@@ -6,13 +6,7 @@ use fulcrum_types::Mode;
 fn map(nodes: u64) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
     for i in 1..=nodes {
-        assert!(map.set_node(
-            NodeId(i),
-            NodeInfo {
-                address: format!("127.0.0.1:{}", 7000 + i),
-                zone: None
-            }
-        ));
+        assert!(map.set_node(NodeId(i), NodeInfo { address: format!("127.0.0.1:{}", 7000 + i), zone: None }));
     }
     map
 }
@@ -23,10 +17,7 @@ fn another_replica_of_a_leaderless_group_ends_the_seal_and_repeats_the_move() {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
     map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
     let id = map.add_keyspace("a", KeyspaceOptions::of(Mode::Leaderless, 1)).unwrap();
-    let request = ScaleRequest {
-        groups: 9,
-        ..ScaleRequest::default()
-    };
+    let request = ScaleRequest { groups: 9, ..ScaleRequest::default() };
     map.begin_scale(id, &request).unwrap();
     let record = |map: &ClusterMap| map.keyspaces[&id].scaling.current.clone().unwrap();
     let first = record(&map);
@@ -76,18 +67,10 @@ fn a_dropped_keyspace_keeps_its_groups_until_they_are_removed() {
     let mut map = map(3);
     let first = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
     assert_eq!(map.begin_drop("a").unwrap(), first);
-    assert_eq!(
-        map.begin_drop("a").unwrap(),
-        first,
-        "a repeated drop must return the same id"
-    );
+    assert_eq!(map.begin_drop("a").unwrap(), first, "a repeated drop must return the same id");
     assert!(map.keyspace_by_name("a").is_none() && map.groups_of(first).count() == 8);
     let refused = map.add_keyspace("a", KeyspaceOptions::default());
-    assert_eq!(
-        refused,
-        Err(MapError::Dropping("a".into())),
-        "the name must not be reused during the drop"
-    );
+    assert_eq!(refused, Err(MapError::Dropping("a".into())), "the name must not be reused during the drop");
 
     let forced = map.finish_drop(first, false);
     let second = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
@@ -107,38 +90,22 @@ fn errors_leave_the_map_unchanged() {
     let before = map.clone();
     let error = map.add_keyspace("a", KeyspaceOptions::default()).unwrap_err();
     assert!(error.to_string().contains("replication_factor = 3"), "{error}");
-    assert!(matches!(
-        map.add_keyspace("A", KeyspaceOptions::of(Mode::Sync, 1)),
-        Err(MapError::Options(_))
-    ));
+    assert!(matches!(map.add_keyspace("A", KeyspaceOptions::of(Mode::Sync, 1)), Err(MapError::Options(_))));
     assert!(matches!(map.remove_keyspace("a"), Err(MapError::NoSuchKeyspace(_))));
     assert_eq!(map, before);
     map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
-    assert!(matches!(
-        map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)),
-        Err(MapError::Exists(_))
-    ));
+    assert!(matches!(map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)), Err(MapError::Exists(_))));
 }
 
 #[test]
 fn slot_tables_survive_a_round_trip_as_ranges() {
     let table = SlotTable::new(propose_slots(&[GroupId(1), GroupId(2)]).unwrap()).unwrap();
     assert_eq!(SlotTable::from_ranges(&table.ranges()), Some(table.clone()));
-    assert_eq!(
-        table.slots_of(GroupId(1)).count() + table.slots_of(GroupId(2)).count(),
-        1024
-    );
+    assert_eq!(table.slots_of(GroupId(1)).count() + table.slots_of(GroupId(2)).count(), 1024);
     let one = SlotTable::new(vec![GroupId(7); 1024]).unwrap();
     assert_eq!(one.ranges(), [(0, 1024, GroupId(7))]);
-    for bad in [
-        vec![],
-        vec![(0, 1023, GroupId(1))],
-        vec![(0, 1000, GroupId(1)), (999, 24, GroupId(2))],
-    ] {
+    for bad in [vec![], vec![(0, 1023, GroupId(1))], vec![(0, 1000, GroupId(1)), (999, 24, GroupId(2))]] {
         assert_eq!(SlotTable::from_ranges(&bad), None, "{bad:?}");
     }
-    assert_eq!(
-        SlotTable::from_ranges(&[(0, 1024, GroupId(1)), (1024, u16::MAX, GroupId(2))]),
-        None
-    );
+    assert_eq!(SlotTable::from_ranges(&[(0, 1024, GroupId(1)), (1024, u16::MAX, GroupId(2))]), None);
 }

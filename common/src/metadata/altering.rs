@@ -20,11 +20,7 @@ impl ClusterStore {
             let replication_factor = keyspace.target().replication_factor;
             let nodes = map.nodes().keys().filter(|node| !drained.contains(node)).count();
             if replication_factor > before.target().replication_factor && replication_factor as usize > nodes {
-                return Err(MapError::TooFewNodes {
-                    replication_factor,
-                    nodes,
-                }
-                .into());
+                return Err(MapError::TooFewNodes { replication_factor, nodes }.into());
             }
             Ok((keyspace != *before).then(|| map.insert_keyspace(keyspace)))
         };

@@ -16,10 +16,7 @@ pub(super) fn read(directory: &Path, name: &str) -> io::Result<Option<Vec<u8>>> 
     };
     match bytes.split_first_chunk::<4>() {
         Some((checksum, content)) if *checksum == crc32fast::hash(content).to_le_bytes() => Ok(Some(content.to_vec())),
-        _ => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the checksum of the file does not match",
-        )),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the checksum of the file does not match")),
     }
 }
 

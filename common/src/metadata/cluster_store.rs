@@ -153,13 +153,7 @@ impl ClusterStore {
         let prefix = format!("/fulcrum/{cluster_id}/");
         let map_keys = MapKeys::new(&prefix);
         let last_read = Arc::new(Mutex::new(MapReader::new(map_keys.clone(), cluster_id.clone())));
-        Self {
-            metadata,
-            cluster_id,
-            prefix,
-            map_keys,
-            last_read,
-        }
+        Self { metadata, cluster_id, prefix, map_keys, last_read }
     }
 
     /// Opens the metadata of a cluster. Creates an empty map if the cluster does not exist yet.
@@ -253,11 +247,7 @@ impl ClusterStore {
     /// the parts that an earlier attempt left behind.
     async fn split_map(&self, map: &ClusterMap, parts: Vec<KeyspaceId>) -> Result<(), StoreError> {
         let stale = parts.into_iter().filter(|id| map.keyspace(*id).is_none());
-        let mut ops: Vec<Op> = stale
-            .map(|id| Op::Delete {
-                key: self.map_keys.part(id),
-            })
-            .collect();
+        let mut ops: Vec<Op> = stale.map(|id| Op::Delete { key: self.map_keys.part(id) }).collect();
         for keyspace in map.keyspaces().values() {
             ops.push(put_part(&self.map_keys, map, keyspace)?);
         }
@@ -337,8 +327,7 @@ impl ClusterStore {
             Ok(Some(id))
         };
         let (id, map) = self.change_map(change).await?;
-        id.map(|id| (id, map))
-            .ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
+        id.map(|id| (id, map)).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
     }
 
     /// Hides a keyspace from clients. Returns its id and the new map. Its groups continue to exist until
@@ -353,8 +342,7 @@ impl ClusterStore {
             Ok(Some(id))
         };
         let (id, map) = self.change_map(change).await?;
-        id.map(|id| (id, map))
-            .ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
+        id.map(|id| (id, map)).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
     }
 
     /// Removes a keyspace with all its groups. Returns the new map. `drained` is true if the groups commit no more
@@ -365,9 +353,7 @@ impl ClusterStore {
                 return Ok(None);
             }
             let groups = map.finish_drop(id, drained).into_iter();
-            ops.extend(groups.map(|group| Op::Delete {
-                key: self.configuration_key(group),
-            }));
+            ops.extend(groups.map(|group| Op::Delete { key: self.configuration_key(group) }));
             Ok(Some(id))
         };
         Ok(self.change_map(change).await?.1)
@@ -382,11 +368,7 @@ impl ClusterStore {
     /// Registers a node in the map with its address and zone, and grants it a lease of duration `ttl`.
     pub async fn register_node(&self, node: NodeId, info: NodeInfo, ttl: Duration) -> Result<NodeLease, StoreError> {
         let lease = self.metadata.grant_lease(ttl).await?;
-        let alive = Op::Put {
-            key: self.node_key(node),
-            value: Bytes::from_static(b"{}"),
-            lease: Some(lease),
-        };
+        let alive = Op::Put { key: self.node_key(node), value: Bytes::from_static(b"{}"), lease: Some(lease) };
         for _ in 0..MAP_ATTEMPTS {
             let map = self.load_map().await?;
             if map.nodes().get(&node) != Some(&info) {
@@ -433,11 +415,7 @@ impl ClusterStore {
     pub async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, StoreError> {
         let prefix = format!("{}nodes/", self.prefix);
         let listing = self.metadata.list(&prefix).await?;
-        Ok(listing
-            .entries
-            .iter()
-            .filter_map(|kv| kv.key.strip_prefix(&prefix)?.parse().ok().map(NodeId))
-            .collect())
+        Ok(listing.entries.iter().filter_map(|kv| kv.key.strip_prefix(&prefix)?.parse().ok().map(NodeId)).collect())
     }
 
     /// Whether a node has a valid lease.
@@ -464,9 +442,7 @@ impl ClusterStore {
         }
         let unchanged = Compare::new(key.clone(), found.map_or(Revision::ABSENT, |found| found.mod_revision));
         // Ignore a failed comparison. If a concurrent write wins, the node records its next disk version later anyway.
-        self.metadata
-            .txn(vec![unchanged], vec![Op::put(key, version.to_string())])
-            .await?;
+        self.metadata.txn(vec![unchanged], vec![Op::put(key, version.to_string())]).await?;
         Ok(())
     }
 
@@ -479,13 +455,8 @@ impl ClusterStore {
     /// Returns the configurations of all groups, as of one revision.
     pub async fn configurations(&self) -> Result<BTreeMap<GroupId, GroupConfiguration>, StoreError> {
         let listing = self.metadata.list(&format!("{}groups/", self.prefix)).await?;
-        let of_groups = listing
-            .entries
-            .iter()
-            .filter_map(|kv| Some((self.group_of_key(&kv.key)?, kv)));
-        of_groups
-            .map(|(group, kv)| Ok((group, configuration_from(kv)?)))
-            .collect()
+        let of_groups = listing.entries.iter().filter_map(|kv| Some((self.group_of_key(&kv.key)?, kv)));
+        of_groups.map(|(group, kv)| Ok((group, configuration_from(kv)?))).collect()
     }
 
     /// Replaces a group's configuration if `expected` is its current `store_version`. `raft` and `paxos` groups assign
@@ -515,10 +486,7 @@ impl ClusterStore {
     }
 
     async fn lost(&self, group: GroupId) -> Result<CasResult, StoreError> {
-        Ok(self
-            .configuration(group)
-            .await?
-            .map_or(CasResult::Dropped, CasResult::Lost))
+        Ok(self.configuration(group).await?.map_or(CasResult::Dropped, CasResult::Lost))
     }
 
     pub(super) fn group_of_key(&self, key: &str) -> Option<GroupId> {
@@ -532,9 +500,7 @@ fn map_is_busy() -> StoreError {
 }
 
 fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
-    let version = std::str::from_utf8(&found.value)
-        .ok()
-        .and_then(|text| text.parse().ok());
+    let version = std::str::from_utf8(&found.value).ok().and_then(|text| text.parse().ok());
     version.ok_or_else(|| StoreError::Corrupt {
         key: found.key.clone(),
         detail: "the disk version is not a decimal number".to_owned(),

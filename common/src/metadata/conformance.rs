@@ -80,11 +80,7 @@ pub(super) fn delete(key: &str) -> Op {
 }
 
 pub(super) fn leased(key: &str, lease: LeaseId) -> Op {
-    Op::Put {
-        key: key.to_owned(),
-        value: "x".into(),
-        lease: Some(lease),
-    }
+    Op::Put { key: key.to_owned(), value: "x".into(), lease: Some(lease) }
 }
 
 /// Sets a key unconditionally. Returns its revision.
@@ -103,9 +99,7 @@ pub fn succeeded(outcome: Result<TxnOutcome, MetadataError>) -> Revision {
 /// Waits up to 20 s for the next item of a stream.
 pub async fn next<T>(stream: &mut (impl futures::Stream<Item = T> + Unpin)) -> T {
     let waited = tokio::time::timeout(Duration::from_secs(20), stream.next()).await;
-    waited
-        .expect("the watch reported nothing within 20 s")
-        .expect("the watch ended")
+    waited.expect("the watch reported nothing within 20 s").expect("the watch ended")
 }
 
 /// Returns the configuration that results when node `by` becomes primary and the only in-sync replica.
@@ -135,11 +129,7 @@ fn after(start: Revision, changes: u64) -> Revision {
 pub async fn a_transaction_applies_all_or_nothing(subject: &dyn Subject) {
     let store = subject.store();
     assert_eq!(store.get("/a").await, Ok(None));
-    let first = succeeded(
-        store
-            .txn(vec![absent("/a")], vec![Op::put("/a", "1"), Op::put("/b", "1")])
-            .await,
-    );
+    let first = succeeded(store.txn(vec![absent("/a")], vec![Op::put("/a", "1"), Op::put("/b", "1")]).await);
     let a = store.get("/a").await.unwrap().unwrap();
     assert_eq!((a.value.as_ref(), a.mod_revision, a.lease), (&b"1"[..], first, None));
 
@@ -148,11 +138,7 @@ pub async fn a_transaction_applies_all_or_nothing(subject: &dyn Subject) {
     assert_eq!(lost, Ok(TxnOutcome::Failed { revision: first }));
     assert_eq!(store.get("/a").await.unwrap().unwrap(), a);
 
-    let second = succeeded(
-        store
-            .txn(vec![at("/a", first)], vec![delete("/a"), Op::put("/c", "3")])
-            .await,
-    );
+    let second = succeeded(store.txn(vec![at("/a", first)], vec![delete("/a"), Op::put("/c", "3")]).await);
     assert_eq!(second, first.next());
     assert_eq!(store.get("/a").await, Ok(None));
     // A key that is created again gets a new revision.
@@ -165,9 +151,7 @@ pub async fn the_largest_transaction_is_one_change(subject: &dyn Subject) {
     let start = start_of(&*store).await;
     let mut changes = store.watch("/", start.next()).await.unwrap();
     // Use keys in unsorted order, to check that the watch reports them in the order of the operations.
-    let keys: Vec<String> = (0..MAX_TXN_OPS)
-        .map(|i| format!("/{}", (i * 7) % MAX_TXN_OPS))
-        .collect();
+    let keys: Vec<String> = (0..MAX_TXN_OPS).map(|i| format!("/{}", (i * 7) % MAX_TXN_OPS)).collect();
     let conditions: Vec<Compare> = keys.iter().take(MAX_TXN_COMPARISONS).map(|key| absent(key)).collect();
     let puts = keys.iter().map(|key| Op::put(key.clone(), "x")).collect();
     assert_eq!(succeeded(store.txn(conditions.clone(), puts).await), start.next());
@@ -188,11 +172,7 @@ pub async fn exactly_one_of_many_concurrent_swaps_succeeds(subject: &dyn Subject
     let from = put(&*store, "/a", "0").await;
     let swaps = (0..20).map(|i| {
         let store = store.clone();
-        tokio::spawn(async move {
-            store
-                .txn(vec![at("/a", from)], vec![Op::put("/a", format!("{i}"))])
-                .await
-        })
+        tokio::spawn(async move { store.txn(vec![at("/a", from)], vec![Op::put("/a", format!("{i}"))]).await })
     });
     let mut won = 0;
     for swap in swaps.collect::<Vec<_>>() {
@@ -229,10 +209,7 @@ pub async fn invalid_transactions_are_rejected(subject: &dyn Subject) {
     refused(vec![Op::put("/a", vec![0; 2_000_000])]).await;
     refused((0..=MAX_TXN_OPS).map(|i| Op::put(format!("/{i}"), "x")).collect()).await;
     let lease = LeaseId(77);
-    assert_eq!(
-        store.txn(vec![], vec![leased("/a", lease)]).await,
-        Err(MetadataError::NoSuchLease { lease })
-    );
+    assert_eq!(store.txn(vec![], vec![leased("/a", lease)]).await, Err(MetadataError::NoSuchLease { lease }));
     // The revision is still `start`, because the rejected transactions applied nothing. The next transaction succeeds
     // but changes nothing, so it does not increment the revision either.
     let untouched = TxnOutcome::Succeeded { revision: start };
@@ -248,11 +225,7 @@ pub async fn a_watch_reports_every_change_once_and_in_order(subject: &dyn Subjec
     let writer = store.clone();
     let writing = tokio::spawn(async move {
         for i in 0..ROUNDS {
-            let ops = vec![
-                Op::put("/w/x", format!("{i}")),
-                Op::put("/else", "x"),
-                Op::put("/w/y", format!("{i}")),
-            ];
+            let ops = vec![Op::put("/w/x", format!("{i}")), Op::put("/else", "x"), Op::put("/w/y", format!("{i}"))];
             succeeded(writer.txn(vec![], ops).await);
         }
         succeeded(writer.txn(vec![], vec![delete("/w/x")]).await);
@@ -266,10 +239,7 @@ pub async fn a_watch_reports_every_change_once_and_in_order(subject: &dyn Subjec
             assert_eq!(kv.value, format!("{i}"));
         }
     }
-    let gone = WatchEvent::Delete {
-        key: "/w/x".into(),
-        revision: after(start, ROUNDS + 1),
-    };
+    let gone = WatchEvent::Delete { key: "/w/x".into(), revision: after(start, ROUNDS + 1) };
     assert_eq!(next(&mut changes).await, Ok(gone));
     writing.await.unwrap();
 }
@@ -306,10 +276,7 @@ pub async fn a_watch_of_dropped_changes_ends_with_an_error(subject: &dyn Subject
     };
     assert!(old.next().await.is_none(), "a watch must end after an error");
     let now = store.list("").await.unwrap().revision;
-    assert!(
-        start < compacted && compacted <= now,
-        "compacted {compacted}, current revision {now}"
-    );
+    assert!(start < compacted && compacted <= now, "compacted {compacted}, current revision {now}");
     // After the error, the watcher lists the keys again. A new watch that starts right after the listing's revision
     // must miss no change.
     let mut changes = store.watch("/a", now.next()).await.unwrap();
@@ -326,24 +293,15 @@ pub async fn an_expired_lease_deletes_its_keys(subject: &dyn Subject) {
     let mut changes = store.watch("/n/", put.next()).await.unwrap();
     subject.pass(ttl / 2).await;
     let listing = store.list("/n/").await.unwrap();
-    assert!(
-        listing.entries.len() == 3 || subject.now() >= granted + ttl,
-        "a key was deleted before its lease expired"
-    );
+    assert!(listing.entries.len() == 3 || subject.now() >= granted + ttl, "a key was deleted before its lease expired");
     subject.pass(ttl / 2).await;
     for key in ["/n/1", "/n/2"] {
-        let gone = WatchEvent::Delete {
-            key: key.into(),
-            revision: put.next(),
-        };
+        let gone = WatchEvent::Delete { key: key.into(), revision: put.next() };
         assert_eq!(next(&mut changes).await, Ok(gone));
     }
     assert_eq!(store.list("/n/").await.unwrap().entries.len(), 1);
     assert_eq!(store.keep_alive(lease).await, Err(MetadataError::NoSuchLease { lease }));
-    assert_eq!(
-        store.revoke_lease(lease).await,
-        Err(MetadataError::NoSuchLease { lease })
-    );
+    assert_eq!(store.revoke_lease(lease).await, Err(MetadataError::NoSuchLease { lease }));
     assert_ne!(store.grant_lease(ttl).await.unwrap(), lease);
 }
 
@@ -374,10 +332,7 @@ pub async fn a_key_belongs_to_the_lease_of_its_last_write(subject: &dyn Subject)
     let (store, ttl) = (subject.store(), subject.ttl());
     let old = store.grant_lease(ttl).await.unwrap();
     let both = vec![leased("/n/1", old), leased("/n/2", old)];
-    let mut changes = store
-        .watch("/n/2", succeeded(store.txn(vec![], both).await).next())
-        .await
-        .unwrap();
+    let mut changes = store.watch("/n/2", succeeded(store.txn(vec![], both).await).next()).await.unwrap();
     subject.pass(ttl / 2).await;
     let granted = subject.now();
     let new = store.grant_lease(ttl).await.unwrap();

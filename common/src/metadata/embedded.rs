@@ -198,9 +198,7 @@ impl Inner {
                 return Decision::Answer(Err(MetadataError::NoSuchLease { lease }));
             }
             if !state.holds(compare) {
-                return Decision::Answer(Ok(TxnOutcome::Failed {
-                    revision: state.revision(),
-                }));
+                return Decision::Answer(Ok(TxnOutcome::Failed { revision: state.revision() }));
             }
             match state.change(ops, Vec::new()) {
                 MetadataChange::Transaction { revision, ops, .. } if ops.is_empty() => {
@@ -253,9 +251,7 @@ impl Metadata for EmbeddedMetadata {
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
         if ttl.is_zero() {
-            return Err(MetadataError::Invalid(
-                "the duration of a lease must not be 0".to_owned(),
-            ));
+            return Err(MetadataError::Invalid("the duration of a lease must not be 0".to_owned()));
         }
         self.blocking(move |inner| {
             inner.write(|state| {

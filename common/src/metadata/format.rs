@@ -57,17 +57,11 @@ pub(super) struct ModeChangeV1 {
 
 impl ModeChangeV1 {
     pub(super) fn of(change: ModeChange) -> Self {
-        Self {
-            number: change.number,
-            to: change.to.to_string(),
-        }
+        Self { number: change.number, to: change.to.to_string() }
     }
 
     pub(super) fn decode(self, key: &str) -> Result<ModeChange, StoreError> {
-        Ok(ModeChange {
-            number: self.number,
-            to: self.to.parse().map_err(|error| corrupt(key, error))?,
-        })
+        Ok(ModeChange { number: self.number, to: self.to.parse().map_err(|error| corrupt(key, error))? })
     }
 }
 
@@ -135,11 +129,7 @@ fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, StoreError>
 pub(super) fn probe(key: &str, bytes: &[u8], supported: u32) -> Result<u32, StoreError> {
     let found = parse::<Probe>(key, bytes)?.format;
     if found > supported {
-        return Err(StoreError::NewerFormat {
-            key: key.to_owned(),
-            found,
-            supported,
-        });
+        return Err(StoreError::NewerFormat { key: key.to_owned(), found, supported });
     }
     Ok(found)
 }
@@ -149,10 +139,7 @@ pub(super) fn parse<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, S
 }
 
 pub(super) fn corrupt(key: &str, detail: impl ToString) -> StoreError {
-    StoreError::Corrupt {
-        key: key.to_owned(),
-        detail: detail.to_string(),
-    }
+    StoreError::Corrupt { key: key.to_owned(), detail: detail.to_string() }
 }
 
 pub(super) fn millis(time: Duration) -> u64 {
@@ -215,11 +202,7 @@ pub(super) fn decode_configuration(
         version: ConfigVersion(after_votes.or(stored.version).unwrap_or_default()),
         epoch: Epoch(stored.epoch),
         primary: stored.primary.map(NodeId),
-        in_sync: stored
-            .in_sync
-            .into_iter()
-            .map(|(node, data)| Member::new(node, data))
-            .collect(),
+        in_sync: stored.in_sync.into_iter().map(|(node, data)| Member::new(node, data)).collect(),
         replicas: stored.replicas.into_iter().map(NodeId).collect(),
         replicas_version: after_votes.map_or(ConfigVersion::ZERO, |_| revision),
         mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
@@ -239,10 +222,7 @@ pub(super) fn encode_tokens(key: &str, table: &TokenTable) -> Result<Bytes, Stor
         created_ms: token.created_ms,
         expires_ms: token.expires_ms,
     });
-    let stored = TokensV1 {
-        format: FORMAT,
-        tokens: tokens.collect(),
-    };
+    let stored = TokensV1 { format: FORMAT, tokens: tokens.collect() };
     encode(key, &stored, |bytes| decode_tokens(key, bytes, Revision(1)))
 }
 
@@ -261,14 +241,7 @@ pub(super) fn decode_tokens(key: &str, bytes: &[u8], revision: Revision) -> Resu
         };
         Ok((TokenId(stored.id), record))
     };
-    Ok(TokenTable {
-        revision,
-        tokens: stored
-            .tokens
-            .into_iter()
-            .map(token)
-            .collect::<Result<_, StoreError>>()?,
-    })
+    Ok(TokenTable { revision, tokens: stored.tokens.into_iter().map(token).collect::<Result<_, StoreError>>()? })
 }
 
 #[cfg(test)]
@@ -300,10 +273,7 @@ mod tests {
             in_sync: vec![Member::new(2, 5)],
             replicas: vec![NodeId(1), NodeId(2)],
             replicas_version: ConfigVersion(4),
-            mode_change: Some(ModeChange {
-                number: 2,
-                to: fulcrum_types::Mode::Raft,
-            }),
+            mode_change: Some(ModeChange { number: 2, to: fulcrum_types::Mode::Raft }),
             left_async_in: Epoch(1),
             unverified: Epoch(2),
             leaving_votes: false,
@@ -354,10 +324,7 @@ mod tests {
             created_ms: 5,
             expires_ms: None,
         };
-        let table = TokenTable {
-            revision: Revision(4),
-            tokens: [(TokenId(7), record)].into(),
-        };
+        let table = TokenTable { revision: Revision(4), tokens: [(TokenId(7), record)].into() };
         let bytes = encode_tokens("tokens", &table).unwrap();
         assert_eq!(decode_tokens("tokens", &bytes, Revision(4)).unwrap(), table);
         let golden = format!(
@@ -372,14 +339,7 @@ mod tests {
     #[test]
     fn errors_about_unreadable_values_name_the_key() {
         let newer = decode_configuration("g1", br#"{"format":2,"quorums":[]}"#, ConfigVersion(1)).unwrap_err();
-        assert!(matches!(
-            newer,
-            StoreError::NewerFormat {
-                found: 2,
-                supported: 1,
-                ..
-            }
-        ));
+        assert!(matches!(newer, StoreError::NewerFormat { found: 2, supported: 1, .. }));
         for bad in ["", "{}", "[]", r#"{"format":1}"#, r#"{"format":1,"epoch":-1}"#, "\u{0}"] {
             let error = decode_configuration("the-group", bad.as_bytes(), ConfigVersion(1)).unwrap_err();
             assert!(error.to_string().contains("the-group"), "{error}");

@@ -66,9 +66,9 @@ impl ClusterStore {
         };
         match self.metadata.txn(vec![unchanged], vec![change]).await? {
             TxnOutcome::Succeeded { .. } => Ok(()),
-            TxnOutcome::Failed { .. } => Err(StoreError::Unavailable(format!(
-                "another router has changed the losses of {group}; retry"
-            ))),
+            TxnOutcome::Failed { .. } => {
+                Err(StoreError::Unavailable(format!("another router has changed the losses of {group}; retry")))
+            }
         }
     }
 }

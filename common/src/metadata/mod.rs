@@ -147,11 +147,7 @@ pub enum Op {
 impl Op {
     /// Sets a key without a lease.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        Op::Put {
-            key: key.into(),
-            value: value.into(),
-            lease: None,
-        }
+        Op::Put { key: key.into(), value: value.into(), lease: None }
     }
 }
 
@@ -190,20 +186,14 @@ pub fn check_txn(compare: &[Compare], ops: &[Op]) -> Result<(), MetadataError> {
         };
         bytes += key.len() + value_len;
         if key.is_empty() {
-            return Err(MetadataError::Invalid(
-                "the transaction contains an empty key".to_owned(),
-            ));
+            return Err(MetadataError::Invalid("the transaction contains an empty key".to_owned()));
         }
         if !keys.insert(key) {
-            return Err(MetadataError::Invalid(format!(
-                "the transaction changes key {key} twice"
-            )));
+            return Err(MetadataError::Invalid(format!("the transaction changes key {key} twice")));
         }
     }
     if bytes > MAX_TXN_BYTES {
-        return Err(MetadataError::Invalid(format!(
-            "the transaction has {bytes} bytes, the limit is {MAX_TXN_BYTES}"
-        )));
+        return Err(MetadataError::Invalid(format!("the transaction has {bytes} bytes, the limit is {MAX_TXN_BYTES}")));
     }
     Ok(())
 }

@@ -103,11 +103,7 @@ impl ClusterStore {
     pub async fn lead_placement(&self, node: NodeId, lease: NodeLease) -> Result<(), StoreError> {
         let key = self.leader_key();
         let absent = Compare::new(key.clone(), Revision::ABSENT);
-        let put = Op::Put {
-            key,
-            value: Bytes::from(node.0.to_string()),
-            lease: Some(lease.lease),
-        };
+        let put = Op::Put { key, value: Bytes::from(node.0.to_string()), lease: Some(lease.lease) };
         self.metadata.txn(vec![absent], vec![put]).await?;
         Ok(())
     }
@@ -124,10 +120,7 @@ impl ClusterStore {
             return Ok(false);
         }
         let key = self.configuration_key(change.group);
-        let mut configuration = GroupConfiguration {
-            replicas: change.replicas.clone(),
-            ..current
-        };
+        let mut configuration = GroupConfiguration { replicas: change.replicas.clone(), ..current };
         // A leaderless group has no primary that could remove the member. A member that keeps its data removes itself.
         if map.is_leaderless(change.group) {
             let in_sync = &mut configuration.in_sync;
@@ -188,12 +181,8 @@ impl ClusterStore {
         if cluster_state.is_alive(node) {
             return Err(MapError::NodeAlive(node).into());
         }
-        let groups = cluster_state
-            .groups
-            .values()
-            .filter(|group| group.involves(node))
-            .count()
-            .max(map.groups_on(node).count());
+        let groups =
+            cluster_state.groups.values().filter(|group| group.involves(node)).count().max(map.groups_on(node).count());
         // The node may hold replicas of an unreadable keyspace.
         map.check_readable(None)?;
         if groups > 0 {
@@ -205,9 +194,7 @@ impl ClusterStore {
         // map's version, and a started node would have a lease.
         let no_lease = Compare::new(self.node_key(node), Revision::ABSENT);
         let mut ops = changes(&self.map_keys, &map, &changed)?;
-        ops.push(Op::Delete {
-            key: format!("{}{}", self.drained_prefix(), node.0),
-        });
+        ops.push(Op::Delete { key: format!("{}{}", self.drained_prefix(), node.0) });
         ops.extend(retire_witness(&*self.metadata, &self.prefix, node).await?);
         let unchanged = vec![self.map_unchanged(map.version()), no_lease];
         match self.metadata.txn(unchanged, ops).await? {
@@ -233,10 +220,7 @@ fn numbered(kv: &KeyValue, prefix: &str) -> Option<NodeId> {
 
 fn leader(kv: &KeyValue) -> Option<Leader> {
     let node = std::str::from_utf8(&kv.value).ok()?.parse().ok().map(NodeId)?;
-    Some(Leader {
-        node,
-        revision: kv.mod_revision,
-    })
+    Some(Leader { node, revision: kv.mod_revision })
 }
 
 fn fill(
@@ -246,11 +230,7 @@ fn fill(
     (alive, drained): (&BTreeSet<NodeId>, &BTreeSet<NodeId>),
 ) {
     for (id, info) in map.nodes() {
-        let entry = NodeEntry {
-            zone: info.zone.clone(),
-            alive: alive.contains(id),
-            draining: drained.contains(id),
-        };
+        let entry = NodeEntry { zone: info.zone.clone(), alive: alive.contains(id), draining: drained.contains(id) };
         cluster_state.nodes.insert(*id, entry);
     }
     for (id, group) in map.groups() {

@@ -35,12 +35,7 @@ impl ClusterStore {
         let (live, drained) = self.live_and_drained().await?;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             map.skip_ids(self.id_gap());
-            let request = ScaleRequest {
-                groups,
-                unfit: map.unfit(&live, &drained),
-                traffic: traffic.clone(),
-                now_ms,
-            };
+            let request = ScaleRequest { groups, unfit: map.unfit(&live, &drained), traffic: traffic.clone(), now_ms };
             let id = id_of(map, name)?;
             let added = map.begin_scale(id, &request)?;
             for group in added.iter().flatten() {

@@ -52,9 +52,7 @@ impl MetadataSnapshot {
         Ok(Self {
             revision: Revision(decoder.varint()?),
             next_lease: LeaseId(decoder.varint()?),
-            leases: get_list(decoder, |d| {
-                Ok((LeaseId(d.varint()?), Duration::from_millis(d.varint()?)))
-            })?,
+            leases: get_list(decoder, |d| Ok((LeaseId(d.varint()?), Duration::from_millis(d.varint()?))))?,
             entries: get_list(decoder, |d| {
                 Ok(KeyValue {
                     key: String::from_utf8(d.bytes()?.into()).map_err(|_| Malformed::Text)?,

@@ -19,11 +19,7 @@ struct Lease {
 #[derive(Clone, Debug)]
 pub(super) enum MetadataChange {
     /// A transaction: its revision, its operations, and the leases that it ends.
-    Transaction {
-        revision: Revision,
-        ops: Vec<Op>,
-        ended: Vec<LeaseId>,
-    },
+    Transaction { revision: Revision, ops: Vec<Op>, ended: Vec<LeaseId> },
     /// A new lease.
     Grant { lease: LeaseId, ttl: Duration },
 }
@@ -55,10 +51,7 @@ impl MetadataState {
     /// not renew them while the store was down. The history is empty, so watchers must list the keys again.
     pub(super) fn restore(snapshot: MetadataSnapshot, now: Mono) -> Self {
         let entries = snapshot.entries.into_iter().map(|kv| (kv.key.clone(), kv));
-        let lease = |ttl| Lease {
-            ttl,
-            deadline: now + ttl,
-        };
+        let lease = |ttl| Lease { ttl, deadline: now + ttl };
         let leases = snapshot.leases.into_iter().map(|(id, ttl)| (id, lease(ttl)));
         Self {
             revision: snapshot.revision,
@@ -88,20 +81,12 @@ impl MetadataState {
 
     pub(super) fn list(&self, prefix: &str) -> Listing {
         let from_prefix = self.entries.range(prefix.to_owned()..);
-        let entries = from_prefix
-            .take_while(|(key, _)| key.starts_with(prefix))
-            .map(|(_, kv)| kv.clone())
-            .collect();
-        Listing {
-            revision: self.revision,
-            entries,
-        }
+        let entries = from_prefix.take_while(|(key, _)| key.starts_with(prefix)).map(|(_, kv)| kv.clone()).collect();
+        Listing { revision: self.revision, entries }
     }
 
     pub(super) fn holds(&self, compare: &[Compare]) -> bool {
-        compare
-            .iter()
-            .all(|c| self.get(&c.key).map_or(Revision::ABSENT, |kv| kv.mod_revision) == c.mod_revision)
+        compare.iter().all(|c| self.get(&c.key).map_or(Revision::ABSENT, |kv| kv.mod_revision) == c.mod_revision)
     }
 
     /// Returns the change for a transaction. Omits deletes of keys that do not exist. A transaction without changes
@@ -112,29 +97,18 @@ impl MetadataState {
             Op::Delete { key } => self.entries.contains_key(key),
         };
         let ops: Vec<Op> = ops.into_iter().filter(changes).collect();
-        let revision = if ops.is_empty() {
-            self.revision
-        } else {
-            self.revision.next()
-        };
+        let revision = if ops.is_empty() { self.revision } else { self.revision.next() };
         MetadataChange::Transaction { revision, ops, ended }
     }
 
     /// Returns the change that ends these leases and deletes their keys.
     pub(super) fn end_leases(&self, ended: Vec<LeaseId>) -> MetadataChange {
-        let theirs = self
-            .entries
-            .values()
-            .filter(|kv| kv.lease.is_some_and(|lease| ended.contains(&lease)));
+        let theirs = self.entries.values().filter(|kv| kv.lease.is_some_and(|lease| ended.contains(&lease)));
         self.change(theirs.map(|kv| Op::Delete { key: kv.key.clone() }).collect(), ended)
     }
 
     pub(super) fn expired(&self, now: Mono) -> Vec<LeaseId> {
-        self.leases
-            .iter()
-            .filter(|(_, lease)| lease.deadline <= now)
-            .map(|(id, _)| *id)
-            .collect()
+        self.leases.iter().filter(|(_, lease)| lease.deadline <= now).map(|(id, _)| *id).collect()
     }
 
     /// Renews a lease. Returns false if it does not exist.
@@ -185,12 +159,7 @@ impl MetadataState {
     fn apply_op(&mut self, op: Op, revision: Revision) {
         match op {
             Op::Put { key, value, lease } => {
-                let kv = KeyValue {
-                    key: key.clone(),
-                    value,
-                    mod_revision: revision,
-                    lease,
-                };
+                let kv = KeyValue { key: key.clone(), value, mod_revision: revision, lease };
                 self.history.push_back(WatchEvent::Put(kv.clone()));
                 self.entries.insert(key, kv);
             }
@@ -206,11 +175,7 @@ impl MetadataState {
         while self.history.len() > HISTORY {
             let Some(oldest) = self.history.pop_front() else { return };
             self.compacted = oldest.revision();
-            while self
-                .history
-                .front()
-                .is_some_and(|event| event.revision() == self.compacted)
-            {
+            while self.history.front().is_some_and(|event| event.revision() == self.compacted) {
                 self.history.pop_front();
             }
         }
@@ -228,9 +193,7 @@ impl MetadataState {
         limit: usize,
     ) -> Result<(Vec<WatchEvent>, Revision), WatchError> {
         if from <= self.compacted {
-            return Err(WatchError::Compacted {
-                compacted: self.compacted,
-            });
+            return Err(WatchError::Compacted { compacted: self.compacted });
         }
         let mut found: Vec<WatchEvent> = Vec::new();
         let start = self.history.partition_point(|event| event.revision() < from);

@@ -50,11 +50,7 @@ impl StoreFile {
                 expected: expected.to_string(),
             });
         }
-        let file = Self {
-            directory: directory.to_owned(),
-            cluster_id,
-            _lock: lock,
-        };
+        let file = Self { directory: directory.to_owned(), cluster_id, _lock: lock };
         Ok((file, snapshot))
     }
 
@@ -78,9 +74,7 @@ fn lock(directory: &Path) -> Result<File, StartError> {
     let file = opened.map_err(|error| StartError::file("open", &path, error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(StartError::DirectoryLocked {
-            path: directory.to_owned(),
-        }),
+        Err(TryLockError::WouldBlock) => Err(StartError::DirectoryLocked { path: directory.to_owned() }),
         Err(TryLockError::Error(error)) => Err(StartError::file("lock", &path, error)),
     }
 }
@@ -103,11 +97,7 @@ fn decode(path: &Path, content: &[u8]) -> Result<(ClusterId, MetadataSnapshot), 
     let invalid = || corrupt(path, "this release cannot decode it");
     let (format, cluster_id, snapshot) = split(content).ok_or_else(invalid)?;
     if format > FORMAT {
-        return Err(StartError::NewerFormat {
-            path: path.to_owned(),
-            found: format,
-            supported: FORMAT,
-        });
+        return Err(StartError::NewerFormat { path: path.to_owned(), found: format, supported: FORMAT });
     }
     let cluster_id = ClusterId::new(cluster_id).map_err(|error| corrupt(path, error))?;
     let snapshot = MetadataSnapshot::decode(snapshot).ok_or_else(invalid)?;
@@ -122,8 +112,5 @@ fn split(content: &[u8]) -> Option<(u32, &str, &[u8])> {
 }
 
 fn corrupt(path: &Path, detail: impl ToString) -> StartError {
-    StartError::Corrupt {
-        path: path.to_owned(),
-        detail: detail.to_string(),
-    }
+    StartError::Corrupt { path: path.to_owned(), detail: detail.to_string() }
 }

@@ -142,10 +142,7 @@ pub(super) struct MapKeys {
 
 impl MapKeys {
     pub(super) fn new(prefix: &str) -> Self {
-        Self {
-            head: format!("{prefix}map"),
-            parts: format!("{prefix}map/keyspaces/"),
-        }
+        Self { head: format!("{prefix}map"), parts: format!("{prefix}map/keyspaces/") }
     }
 
     /// The key of the head, which is also the prefix of all keys of the map.
@@ -186,12 +183,7 @@ enum Head {
 
 impl MapReader {
     pub(super) fn new(keys: MapKeys, cluster: ClusterId) -> Self {
-        Self {
-            keys,
-            parts: BTreeMap::new(),
-            map: ClusterMap::new(cluster),
-            head: Head::Missing,
-        }
+        Self { keys, parts: BTreeMap::new(), map: ClusterMap::new(cluster), head: Head::Missing }
     }
 
     /// Loads the map from a listing that contains all its keys. Ignores other keys.
@@ -222,11 +214,7 @@ impl MapReader {
             Err(error) => {
                 let keyspace = salvage(found, id, error);
                 let (name, reason) = (&keyspace.name, &keyspace.reason);
-                tracing::error!(
-                    keyspace = name,
-                    reason,
-                    "a keyspace is unreadable; repair its key, or drop it"
-                );
+                tracing::error!(keyspace = name, reason, "a keyspace is unreadable; repair its key, or drop it");
                 self.map.insert_unreadable(id, keyspace);
             }
         }
@@ -303,27 +291,16 @@ fn changed_keyspaces(before: &ClusterMap, after: &ClusterMap) -> BTreeSet<Keyspa
     let mut changed: BTreeSet<KeyspaceId> = dropped.copied().collect();
     for (one, other) in [(before, after), (after, before)] {
         let keyspaces = one.keyspaces.iter();
-        changed.extend(
-            keyspaces
-                .filter(|(id, k)| other.keyspaces.get(id) != Some(k))
-                .map(|(id, _)| *id),
-        );
+        changed.extend(keyspaces.filter(|(id, k)| other.keyspaces.get(id) != Some(k)).map(|(id, _)| *id));
         let groups = one.groups.iter();
-        changed.extend(
-            groups
-                .filter(|(id, g)| other.groups.get(id) != Some(g))
-                .map(|(_, g)| g.keyspace),
-        );
+        changed.extend(groups.filter(|(id, g)| other.groups.get(id) != Some(g)).map(|(_, g)| g.keyspace));
     }
     changed
 }
 
 pub(super) fn put_head(keys: &MapKeys, map: &ClusterMap) -> Result<Op, StoreError> {
     let nodes = map.nodes.iter().map(|(id, node)| {
-        let stored = NodeV1 {
-            address: node.address.clone(),
-            zone: node.zone.clone(),
-        };
+        let stored = NodeV1 { address: node.address.clone(), zone: node.zone.clone() };
         (id.0, stored)
     });
     let head = HeadV2 {
@@ -351,12 +328,8 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         let group = keyspace.slots.group_of(Slot(slot));
         let position = ids.binary_search(&group).ok();
         let position = position.and_then(|position| u16::try_from(position).ok());
-        position.ok_or_else(|| {
-            corrupt(
-                key,
-                format!("slot {slot} maps to {group}, which is not a group of this keyspace"),
-            )
-        })
+        position
+            .ok_or_else(|| corrupt(key, format!("slot {slot} maps to {group}, which is not a group of this keyspace")))
     });
     let slots = slots.collect::<Result<_, _>>()?;
     let groups = ids.iter().map(|id| {
@@ -396,17 +369,10 @@ fn part_from(key: &str, value: &[u8], id: KeyspaceId) -> Result<(Keyspace, BTree
     probe(key, value, PART_FORMAT)?;
     let stored: PartV1 = parse(key, value)?;
     let ids: Vec<GroupId> = stored.groups.keys().copied().map(GroupId).collect();
-    let slots: Option<Vec<GroupId>> = stored
-        .slots
-        .iter()
-        .map(|at| ids.get(usize::from(*at)).copied())
-        .collect();
-    let slots = slots.and_then(SlotTable::new).ok_or_else(|| {
-        corrupt(
-            key,
-            format!("the slot table of keyspace '{}' is incomplete", stored.name),
-        )
-    })?;
+    let slots: Option<Vec<GroupId>> = stored.slots.iter().map(|at| ids.get(usize::from(*at)).copied()).collect();
+    let slots = slots
+        .and_then(SlotTable::new)
+        .ok_or_else(|| corrupt(key, format!("the slot table of keyspace '{}' is incomplete", stored.name)))?;
     let initial_mode = stored.initial_mode.map(|mode| mode.parse()).transpose();
     let keyspace = Keyspace {
         id,
@@ -444,15 +410,9 @@ fn whole_from(found: &KeyValue, version: MapVersion) -> Result<ClusterMap, Store
     }
     for (id, stored) in stored.keyspaces {
         let ranges = stored.slots.into_iter();
-        let ranges: Vec<_> = ranges
-            .map(|(first, count, group)| (first, count, GroupId(group)))
-            .collect();
-        let slots = SlotTable::from_ranges(&ranges).ok_or_else(|| {
-            corrupt(
-                key,
-                format!("the slot table of keyspace '{}' is incomplete", stored.name),
-            )
-        })?;
+        let ranges: Vec<_> = ranges.map(|(first, count, group)| (first, count, GroupId(group))).collect();
+        let slots = SlotTable::from_ranges(&ranges)
+            .ok_or_else(|| corrupt(key, format!("the slot table of keyspace '{}' is incomplete", stored.name)))?;
         map.insert_keyspace(Keyspace {
             id: KeyspaceId(id),
             name: stored.name,
@@ -469,10 +429,7 @@ fn whole_from(found: &KeyValue, version: MapVersion) -> Result<ClusterMap, Store
 
 fn nodes_from(stored: BTreeMap<u64, NodeV1>) -> BTreeMap<NodeId, NodeInfo> {
     let nodes = stored.into_iter().map(|(id, node)| {
-        let info = NodeInfo {
-            address: node.address,
-            zone: node.zone,
-        };
+        let info = NodeInfo { address: node.address, zone: node.zone };
         (NodeId(id), info)
     });
     nodes.collect()
@@ -504,11 +461,7 @@ fn options_v1(options: &KeyspaceOptions) -> OptionsV1 {
 fn options_from(key: &str, stored: OptionsV1) -> Result<KeyspaceOptions, StoreError> {
     let unknown = |error: String| corrupt(key, error);
     let (conflicts, write_quorum, read_quorum) = match stored.leaderless {
-        Some(own) => (
-            own.conflicts.parse().map_err(unknown)?,
-            own.write_quorum,
-            own.read_quorum,
-        ),
+        Some(own) => (own.conflicts.parse().map_err(unknown)?, own.write_quorum, own.read_quorum),
         None => (Conflicts::default(), 0, 0),
     };
     let options = KeyspaceOptions {

@@ -125,10 +125,7 @@ impl MoveV1 {
             decided: self.decided.map(|seal| Seal {
                 round: seal.round,
                 slots: set(seal.slots),
-                position: LogPosition {
-                    epoch: Epoch(seal.epoch),
-                    index: Index(seal.index),
-                },
+                position: LogPosition { epoch: Epoch(seal.epoch), index: Index(seal.index) },
                 time: ReplicatedTime(seal.time),
                 version: Version(seal.version),
             }),
@@ -154,11 +151,7 @@ impl ScaleV1 {
     }
 
     fn decode(self) -> Scale {
-        let planned = |(from, to, slots)| PlannedMove {
-            from: GroupId(from),
-            to: GroupId(to),
-            slots: set(slots),
-        };
+        let planned = |(from, to, slots)| PlannedMove { from: GroupId(from), to: GroupId(to), slots: set(slots) };
         Scale {
             first_move: MoveId(self.first_move),
             from_groups: self.from_groups,

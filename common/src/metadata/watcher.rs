@@ -89,10 +89,8 @@ impl Watcher {
                 is_configuration && configuration_from(found).is_ok_and(|found| found.in_sync.is_empty())
             };
             let is_reported = |found: &KeyValue| self.reported.get(&found.key) >= Some(&found.mod_revision);
-            copy.entries
-                .retain(|found| is_reported(found) || !has_no_members(found));
-            self.reported
-                .retain(|key, _| copy.entries.binary_search_by(|found| found.key.cmp(key)).is_ok());
+            copy.entries.retain(|found| is_reported(found) || !has_no_members(found));
+            self.reported.retain(|key, _| copy.entries.binary_search_by(|found| found.key.cmp(key)).is_ok());
             self.report_all(&copy, None).await?;
         }
     }
@@ -140,13 +138,9 @@ impl Watcher {
         // has lost all its data, so keep the tokens until a listing contains a map again.
         let has_map = is_there(&map_key);
         let removed = self.reported.contains_key(&tokens_key) && !is_there(&tokens_key) && has_map;
-        self.reported
-            .retain(|key, _| is_there(key) || (*key == tokens_key && !has_map));
+        self.reported.retain(|key, _| is_there(key) || (*key == tokens_key && !has_map));
         if removed {
-            let table = Arc::new(TokenTable {
-                revision: listing.revision,
-                ..TokenTable::default()
-            });
+            let table = Arc::new(TokenTable { revision: listing.revision, ..TokenTable::default() });
             let sent = self.sender.send(ClusterEvent::Tokens { table, asked }).await;
             sent.map_err(|_| ReceiverDropped)?;
         }

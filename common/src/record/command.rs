@@ -185,10 +185,9 @@ impl Command {
         }
         let command = match decoder.u8()? {
             kind::WRITE => Command::Write(get_write_requests(&mut decoder)?),
-            kind::TRANSACT => Command::Transact {
-                at: get_participant(&mut decoder)?,
-                request: Box::new(get_transact(&mut decoder)?),
-            },
+            kind::TRANSACT => {
+                Command::Transact { at: get_participant(&mut decoder)?, request: Box::new(get_transact(&mut decoder)?) }
+            }
             kind::PREPARE => Command::Prepare {
                 request: Box::new(get_prepare(&mut decoder)?),
                 give_way: get_option(&mut decoder, get_id)?,
@@ -250,10 +249,7 @@ fn get_cut(decoder: &mut Decoder) -> Result<CutStep, Malformed> {
     let tag = decoder.u8()?;
     let id = CutId(decoder.varint()?);
     Ok(match tag {
-        cut_step::PAUSE => CutStep::Pause {
-            id,
-            pause: Duration::from_millis(decoder.varint()?),
-        },
+        cut_step::PAUSE => CutStep::Pause { id, pause: Duration::from_millis(decoder.varint()?) },
         cut_step::RESUME => CutStep::Resume { id },
         cut_step::KEEP => CutStep::Keep { id },
         cut_step::END => CutStep::End { id },
@@ -272,12 +268,7 @@ fn put_prepare(buffer: &mut BytesMut, request: &PrepareRequest) {
 }
 
 fn get_transact(decoder: &mut Decoder) -> Result<Transact, Malformed> {
-    Ok(Transact {
-        id: get_id(decoder)?,
-        fingerprint: get_fingerprint(decoder)?,
-        seen: None,
-        part: get_part(decoder)?,
-    })
+    Ok(Transact { id: get_id(decoder)?, fingerprint: get_fingerprint(decoder)?, seen: None, part: get_part(decoder)? })
 }
 
 fn get_prepare(decoder: &mut Decoder) -> Result<PrepareRequest, Malformed> {
@@ -302,11 +293,7 @@ pub fn encode_writes(requests: &[WriteRequest]) -> Bytes {
     buffer.put_u8(kind::WRITE);
     for (number, request) in (1..).zip(requests) {
         let more = if number < requests.len() { request_flag::MORE } else { 0 };
-        let flags = if request.quorum == 0 {
-            more
-        } else {
-            more | request_flag::QUORUM
-        };
+        let flags = if request.quorum == 0 { more } else { more | request_flag::QUORUM };
         match &request.idempotency {
             None => buffer.put_u8(flags),
             Some(key) => {
@@ -337,10 +324,7 @@ fn get_write_requests(decoder: &mut Decoder) -> Result<Vec<WriteRequest>, Malfor
             0 => 0,
             _ => u32::try_from(decoder.varint()?).map_err(|_| Malformed::Number)?,
         };
-        requests.push(WriteRequest {
-            quorum,
-            ..WriteRequest::new(idempotency, get_list(decoder, get_op)?)
-        });
+        requests.push(WriteRequest { quorum, ..WriteRequest::new(idempotency, get_list(decoder, get_op)?) });
         if flags & request_flag::MORE == 0 {
             return Ok(requests);
         }

@@ -28,10 +28,7 @@ pub fn put_position(buffer: &mut BytesMut, position: LogPosition) {
 /// # Errors
 /// The position is malformed.
 pub fn get_position(decoder: &mut Decoder) -> Result<LogPosition, Malformed> {
-    Ok(LogPosition {
-        epoch: Epoch(decoder.varint()?),
-        index: Index(decoder.varint()?),
-    })
+    Ok(LogPosition { epoch: Epoch(decoder.varint()?), index: Index(decoder.varint()?) })
 }
 
 /// Writes a log entry.
@@ -90,10 +87,7 @@ pub fn put_member(buffer: &mut BytesMut, member: Member) {
 /// # Errors
 /// The member is malformed.
 pub fn get_member(decoder: &mut Decoder) -> Result<Member, Malformed> {
-    Ok(Member {
-        node: NodeId(decoder.varint()?),
-        data: DataId(decoder.varint()?),
-    })
+    Ok(Member { node: NodeId(decoder.varint()?), data: DataId(decoder.varint()?) })
 }
 
 /// Writes the configuration of a group.
@@ -115,12 +109,8 @@ pub fn put_configuration(buffer: &mut BytesMut, configuration: &GroupConfigurati
     if let Some(node) = primary {
         put_varint(buffer, node.0);
     }
-    put_list(buffer, &configuration.in_sync, |buffer, member| {
-        put_member(buffer, *member)
-    });
-    put_list(buffer, &configuration.replicas, |buffer, node| {
-        put_varint(buffer, node.0)
-    });
+    put_list(buffer, &configuration.in_sync, |buffer, member| put_member(buffer, *member));
+    put_list(buffer, &configuration.replicas, |buffer, node| put_varint(buffer, node.0));
     if configuration.version.is_assigned_by_group() {
         put_varint(buffer, configuration.replicas_version.0);
     }

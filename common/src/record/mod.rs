@@ -205,10 +205,6 @@ impl Decoder {
 
     /// Checks that everything was read.
     pub fn finish(self) -> Result<(), Malformed> {
-        if self.rest.is_empty() {
-            Ok(())
-        } else {
-            Err(Malformed::TooLong)
-        }
+        if self.rest.is_empty() { Ok(()) } else { Err(Malformed::TooLong) }
     }
 }

@@ -84,10 +84,7 @@ pub fn put_adoption(buffer: &mut BytesMut, adoption: Adoption) {
 
 /// Reads an adoption written by [`put_adoption`].
 pub fn get_adoption(decoder: &mut Decoder) -> Result<Adoption, Malformed> {
-    Ok(Adoption {
-        position: get_position(decoder)?,
-        first: get_position(decoder)?,
-    })
+    Ok(Adoption { position: get_position(decoder)?, first: get_position(decoder)? })
 }
 
 /// Writes a byte string that may be absent.
@@ -142,13 +139,7 @@ fn put_pull(buffer: &mut BytesMut, pull: &Pull) {
             buffer.put_u8(request::PULL_COPY);
             put_bytes(buffer, start);
         }
-        Pull::Changes {
-            slots,
-            keys_after,
-            keys_through,
-            markers_after,
-            resume,
-        } => {
+        Pull::Changes { slots, keys_after, keys_through, markers_after, resume } => {
             buffer.put_u8(request::PULL_CHANGES);
             put_slots(buffer, slots);
             put_varint(buffer, keys_after.0);
@@ -176,11 +167,7 @@ fn put_step(buffer: &mut BytesMut, step: &MoveStep) {
             buffer.put_u8(request::CONFIRM);
             put_position(buffer, *read_at);
         }
-        MoveStep::Import {
-            page,
-            copy_start,
-            after,
-        } => {
+        MoveStep::Import { page, copy_start, after } => {
             buffer.put_u8(request::IMPORT);
             put_page(buffer, page);
             put_optional_bytes(buffer, copy_start.as_ref());
@@ -221,9 +208,7 @@ fn put_step(buffer: &mut BytesMut, step: &MoveStep) {
 pub fn get_operation(decoder: &mut Decoder) -> Result<MoveOperation, Malformed> {
     let id = MoveId(decoder.varint()?);
     let pull = match decoder.u8()? {
-        request::PULL_COPY => Pull::Copy {
-            start: decoder.bytes()?,
-        },
+        request::PULL_COPY => Pull::Copy { start: decoder.bytes()? },
         request::PULL_CHANGES => Pull::Changes {
             slots: get_slots(decoder)?,
             keys_after: Version(decoder.varint()?),
@@ -243,45 +228,26 @@ pub fn get_operation(decoder: &mut Decoder) -> Result<MoveOperation, Malformed> 
 
 fn get_step(decoder: &mut Decoder, tag: u8) -> Result<MoveStep, Malformed> {
     Ok(match tag {
-        request::BEGIN => MoveStep::Begin {
-            owned: get_slots(decoder)?,
-            moving: get_slots(decoder)?,
-        },
-        request::OPEN => MoveStep::Open {
-            owned: get_slots(decoder)?,
-            moving: get_slots(decoder)?,
-            begun: get_position(decoder)?,
-        },
-        request::CONFIRM => MoveStep::Confirm {
-            read_at: get_position(decoder)?,
-        },
+        request::BEGIN => MoveStep::Begin { owned: get_slots(decoder)?, moving: get_slots(decoder)? },
+        request::OPEN => {
+            MoveStep::Open { owned: get_slots(decoder)?, moving: get_slots(decoder)?, begun: get_position(decoder)? }
+        }
+        request::CONFIRM => MoveStep::Confirm { read_at: get_position(decoder)? },
         request::IMPORT => MoveStep::Import {
             page: get_page(decoder)?,
             copy_start: get_option(decoder, Decoder::bytes)?,
             after: Index(decoder.varint()?),
         },
-        request::SEAL => MoveStep::Seal {
-            round: decoder.varint()?,
-            slots: get_slots(decoder)?,
-        },
-        request::UNSEAL => MoveStep::Unseal {
-            round: decoder.varint()?,
-        },
-        request::ADOPT => MoveStep::Adopt {
-            from: GroupId(decoder.varint()?),
-            seal: get_seal(decoder)?,
-        },
+        request::SEAL => MoveStep::Seal { round: decoder.varint()?, slots: get_slots(decoder)? },
+        request::UNSEAL => MoveStep::Unseal { round: decoder.varint()? },
+        request::ADOPT => MoveStep::Adopt { from: GroupId(decoder.varint()?), seal: get_seal(decoder)? },
         request::RELEASE => MoveStep::Release {
             slots: get_slots(decoder)?,
             to: GroupId(decoder.varint()?),
             adoption: get_adoption(decoder)?,
         },
-        request::END => MoveStep::End {
-            owned: get_slots(decoder)?,
-        },
-        request::PURGE => MoveStep::Purge {
-            budget: get_u32(decoder)?,
-        },
+        request::END => MoveStep::End { owned: get_slots(decoder)? },
+        request::PURGE => MoveStep::Purge { budget: get_u32(decoder)? },
         other => return Err(Malformed::Tag(other)),
     })
 }
@@ -294,26 +260,14 @@ pub fn put_answer(buffer: &mut BytesMut, answer: &MoveAnswer) {
     put_varint(buffer, answer.added);
     put_option(buffer, answer.time, |buffer, time| put_varint(buffer, time.0));
     match &answer.state {
-        MoveState::Source {
-            begun,
-            is_swept,
-            owned,
-            seal,
-        } => {
+        MoveState::Source { begun, is_swept, owned, seal } => {
             buffer.put_u8(state::SOURCE);
             put_position(buffer, *begun);
             buffer.put_u8((*is_swept).into());
             put_slots(buffer, owned);
             put_option(buffer, seal.as_ref(), put_seal);
         }
-        MoveState::Destination {
-            begun,
-            time,
-            copy_start,
-            imported,
-            stored,
-            adoption,
-        } => {
+        MoveState::Destination { begun, time, copy_start, imported, stored, adoption } => {
             buffer.put_u8(state::DESTINATION);
             put_position(buffer, *begun);
             put_varint(buffer, time.0);
@@ -358,24 +312,14 @@ pub fn get_answer(decoder: &mut Decoder) -> Result<MoveAnswer, Malformed> {
         state::NOT_BEGUN => MoveState::NotBegun,
         other => return Err(Malformed::Tag(other)),
     };
-    Ok(MoveAnswer {
-        state,
-        write_latency,
-        added,
-        time,
-    })
+    Ok(MoveAnswer { state, write_latency, added, time })
 }
 
 /// Writes a change of ownership.
 pub fn put_ownership_change(buffer: &mut BytesMut, change: &OwnershipChange) {
     buffer.put_u8(matches!(change, OwnershipChange::Adopted { .. }).into());
     match change {
-        OwnershipChange::Released {
-            slots,
-            to,
-            adoption,
-            was_last,
-        } => {
+        OwnershipChange::Released { slots, to, adoption, was_last } => {
             put_slots(buffer, slots);
             put_varint(buffer, to.0);
             put_adoption(buffer, *adoption);

@@ -72,10 +72,7 @@ pub fn put_participant(buffer: &mut BytesMut, participant: &Participant) {
 /// # Errors
 /// The data is malformed.
 pub fn get_participant(decoder: &mut Decoder) -> Result<Participant, Malformed> {
-    Ok(Participant {
-        keyspace: KeyspaceId(decoder.varint()?),
-        group: GroupId(decoder.varint()?),
-    })
+    Ok(Participant { keyspace: KeyspaceId(decoder.varint()?), group: GroupId(decoder.varint()?) })
 }
 
 pub(super) fn put_part(buffer: &mut BytesMut, part: &Part) {
@@ -97,24 +94,12 @@ pub(super) fn put_part(buffer: &mut BytesMut, part: &Part) {
 pub(super) fn get_part(decoder: &mut Decoder) -> Result<Part, Malformed> {
     Ok(Part {
         reads: get_list(decoder, |decoder| {
-            Ok(ReadCheck {
-                key: decoder.bytes()?,
-                version: Version(decoder.varint()?),
-                exists: decoder.flag()?,
-            })
+            Ok(ReadCheck { key: decoder.bytes()?, version: Version(decoder.varint()?), exists: decoder.flag()? })
         })?,
         conditions: get_list(decoder, |decoder| {
-            Ok(KeyCondition {
-                key: decoder.bytes()?,
-                condition: get_condition(decoder)?,
-            })
+            Ok(KeyCondition { key: decoder.bytes()?, condition: get_condition(decoder)? })
         })?,
-        writes: get_list(decoder, |decoder| {
-            Ok(KeyWrite {
-                key: decoder.bytes()?,
-                mutation: get_mutation(decoder)?,
-            })
-        })?,
+        writes: get_list(decoder, |decoder| Ok(KeyWrite { key: decoder.bytes()?, mutation: get_mutation(decoder)? }))?,
     })
 }
 
@@ -132,10 +117,7 @@ pub fn put_parts(buffer: &mut BytesMut, parts: &[CommittedPart]) {
 /// The data is malformed.
 pub fn get_parts(decoder: &mut Decoder) -> Result<Vec<CommittedPart>, Malformed> {
     get_list(decoder, |decoder| {
-        Ok(CommittedPart {
-            participant: get_participant(decoder)?,
-            version: Version(decoder.varint()?),
-        })
+        Ok(CommittedPart { participant: get_participant(decoder)?, version: Version(decoder.varint()?) })
     })
 }
 
@@ -158,10 +140,7 @@ pub(super) fn get_resolution(decoder: &mut Decoder) -> Result<Resolution, Malfor
     let id = get_id(decoder)?;
     let verdict = match decoder.u8()? {
         verdict::COMMIT => Verdict::Commit(get_fingerprint(decoder)?),
-        verdict::ABORT => Verdict::Abort {
-            of: get_option(decoder, get_fingerprint)?,
-            cause: get_cause(decoder)?,
-        },
+        verdict::ABORT => Verdict::Abort { of: get_option(decoder, get_fingerprint)?, cause: get_cause(decoder)? },
         other => return Err(Malformed::Tag(other)),
     };
     Ok(Resolution { id, verdict })
@@ -183,11 +162,7 @@ pub fn put_cause(buffer: &mut BytesMut, cause: AbortCause) {
             put_varint(buffer, group.0);
             put_varint(buffer, read.into());
         }
-        AbortCause::ConditionFailed {
-            group,
-            condition,
-            current,
-        } => {
+        AbortCause::ConditionFailed { group, condition, current } => {
             buffer.put_u8(cause::CONDITION_FAILED);
             put_varint(buffer, group.0);
             put_varint(buffer, condition.into());
@@ -213,18 +188,15 @@ pub fn get_cause(decoder: &mut Decoder) -> Result<AbortCause, Malformed> {
     Ok(match decoder.u8()? {
         cause::CONFLICT => AbortCause::Conflict { with: get_id(decoder)? },
         cause::LOCK_TIMEOUT => AbortCause::LockTimeout { by: get_id(decoder)? },
-        cause::READ_INVALIDATED => AbortCause::ReadInvalidated {
-            group: GroupId(decoder.varint()?),
-            read: get_u32(decoder)?,
-        },
+        cause::READ_INVALIDATED => {
+            AbortCause::ReadInvalidated { group: GroupId(decoder.varint()?), read: get_u32(decoder)? }
+        }
         cause::CONDITION_FAILED => AbortCause::ConditionFailed {
             group: GroupId(decoder.varint()?),
             condition: get_u32(decoder)?,
             current: get_option(decoder, |decoder| decoder.varint().map(Version))?,
         },
-        cause::NOT_PREPARED => AbortCause::NotPrepared {
-            group: GroupId(decoder.varint()?),
-        },
+        cause::NOT_PREPARED => AbortCause::NotPrepared { group: GroupId(decoder.varint()?) },
         cause::OUT_OF_TIME => AbortCause::OutOfTime,
         cause::ABANDONED => AbortCause::Abandoned,
         cause::CLIENT => AbortCause::Client,

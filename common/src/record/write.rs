@@ -114,12 +114,7 @@ pub(super) fn get_op(decoder: &mut Decoder) -> Result<WriteOp, Malformed> {
         CONTEXT => (decoder.bytes()?, decoder.u8()?),
         tag => (Bytes::new(), tag),
     };
-    Ok(WriteOp {
-        key,
-        context,
-        condition: get_tagged_condition(tag, decoder)?,
-        mutation: get_mutation(decoder)?,
-    })
+    Ok(WriteOp { key, context, condition: get_tagged_condition(tag, decoder)?, mutation: get_mutation(decoder)? })
 }
 
 pub(super) fn get_condition(decoder: &mut Decoder) -> Result<Condition, Malformed> {
@@ -140,18 +135,11 @@ fn get_tagged_condition(tag: u8, decoder: &mut Decoder) -> Result<Condition, Mal
 
 pub(super) fn get_mutation(decoder: &mut Decoder) -> Result<Mutation, Malformed> {
     Ok(match decoder.u8()? {
-        mutation::PUT => Mutation::Put {
-            value: decoder.bytes()?,
-            ttl: None,
-        },
-        mutation::PUT_WITH_TTL => Mutation::Put {
-            ttl: Some(Duration::from_millis(decoder.varint()?)),
-            value: decoder.bytes()?,
-        },
-        mutation::PUT_UNTIL => Mutation::PutUntil {
-            expires_at_ms: decoder.varint()?,
-            value: decoder.bytes()?,
-        },
+        mutation::PUT => Mutation::Put { value: decoder.bytes()?, ttl: None },
+        mutation::PUT_WITH_TTL => {
+            Mutation::Put { ttl: Some(Duration::from_millis(decoder.varint()?)), value: decoder.bytes()? }
+        }
+        mutation::PUT_UNTIL => Mutation::PutUntil { expires_at_ms: decoder.varint()?, value: decoder.bytes()? },
         mutation::DELETE => Mutation::Delete,
         mutation::INCREMENT => Mutation::Increment { by: decoder.signed()? },
         other => return Err(Malformed::Tag(other)),

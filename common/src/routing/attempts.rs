@@ -68,9 +68,9 @@ impl RequestKind {
         match operation {
             Operation::Read(read) => Self::of_read(read.level, read.seen),
             Operation::Outcome { .. } => Self::ReadAtPrimary(Level::Linearizable),
-            Operation::Write(requests) => Self::Write {
-                idempotent: requests.iter().all(|request| request.idempotency.is_some()),
-            },
+            Operation::Write(requests) => {
+                Self::Write { idempotent: requests.iter().all(|request| request.idempotency.is_some()) }
+            }
             // Any replica may report a decision. A replica that does not know the decision redirects to the primary.
             Operation::Transaction(TransactionOperation::LookUp(_) | TransactionOperation::LookUpBySlot { .. }) => {
                 Self::Read(Level::Eventual)
@@ -228,10 +228,7 @@ impl Attempts {
     /// retry, so that the caller can send each operation separately. See [`requires_split`].
     #[must_use]
     pub fn coalesced(self) -> Self {
-        Self {
-            coalesced: true,
-            ..self
-        }
+        Self { coalesced: true, ..self }
     }
 
     /// Sets whether an earlier attempt may have been applied. Use it for an operation that was sent before as part of a
@@ -433,17 +430,15 @@ impl Attempts {
     #[must_use]
     pub fn out_of_time(&self) -> RequestError {
         match (self.last.as_deref(), self.in_doubt) {
-            (Some(last), true) => RequestError::Unknown {
-                reason: format!("the deadline passed; last error: {}", last.why()),
-            },
+            (Some(last), true) => {
+                RequestError::Unknown { reason: format!("the deadline passed; last error: {}", last.why()) }
+            }
             (None | Some(RequestError::Unknown { .. }), false) => RequestError::DeadlineExceeded,
             (Some(RequestError::Unreachable { reason }), false) => RequestError::Unreachable {
                 reason: format!("{reason}; the request was not applied; see `fulcrum status`"),
             },
             (Some(last), false) => last.clone(),
-            (None, true) => RequestError::Unknown {
-                reason: "the deadline passed".into(),
-            },
+            (None, true) => RequestError::Unknown { reason: "the deadline passed".into() },
         }
     }
 
@@ -461,9 +456,7 @@ impl Attempts {
         if !self.in_doubt || matches!(error, RequestError::NotIncremented { .. }) {
             return error;
         }
-        RequestError::Unknown {
-            reason: format!("an earlier attempt got no response; last error: {}", error.why()),
-        }
+        RequestError::Unknown { reason: format!("an earlier attempt got no response; last error: {}", error.why()) }
     }
 
     fn another(&mut self, view: &RoutingView, node: NodeId) -> Next {
@@ -510,11 +503,7 @@ impl Attempts {
         }
         // The first attempt of a read goes to any replica. After a replica has failed to serve the read, prefer the
         // primary.
-        let fallback = if self.unable.is_empty() {
-            None
-        } else {
-            primary.filter(able)
-        };
+        let fallback = if self.unable.is_empty() { None } else { primary.filter(able) };
         fallback.or_else(|| self.rotate(replicas).find(able))
     }
 

@@ -136,11 +136,7 @@ impl Backends {
     /// Creates an empty set of connections. They will use `dialer` and authenticate with `secret`.
     #[must_use]
     pub fn new(dialer: Dialer, secret: Internal) -> Self {
-        Self {
-            dialer,
-            nodes: Arc::default(),
-            secret,
-        }
+        Self { dialer, nodes: Arc::default(), secret }
     }
 
     /// Sends a request to a node and waits for the result. Returns shortly after `give_up` at the latest.
@@ -161,9 +157,7 @@ impl Backends {
             answer,
         };
         self.submit(node, address, Box::new(call), allowance);
-        answered
-            .await
-            .unwrap_or_else(|_| Err(AttemptError::Lost(format!("the connection to {node} ended"))))
+        answered.await.unwrap_or_else(|_| Err(AttemptError::Lost(format!("the connection to {node} ended"))))
     }
 
     /// Sends the request in `handler` to a node and passes the result to `handler`. If the node does not respond in
@@ -174,8 +168,7 @@ impl Backends {
     pub fn submit(&self, node: NodeId, address: &str, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
         let outbox = {
             let mut nodes = self.nodes();
-            self.backend(&mut nodes, node, address)
-                .map(|backend| backend.outbox.clone())
+            self.backend(&mut nodes, node, address).map(|backend| backend.outbox.clone())
         };
         match outbox {
             Ok(outbox) => outbox.submit(handler, allowance),
@@ -187,11 +180,7 @@ impl Backends {
     #[must_use]
     pub fn suspects(&self, replicas: &[NodeId]) -> Vec<NodeId> {
         let nodes = self.nodes();
-        let is_suspected = |node: &NodeId| {
-            nodes
-                .get(node)
-                .is_some_and(|known| known.outbox.liveness.is_suspected())
-        };
+        let is_suspected = |node: &NodeId| nodes.get(node).is_some_and(|known| known.outbox.liveness.is_suspected());
         replicas.iter().copied().filter(is_suspected).collect()
     }
 
@@ -244,11 +233,7 @@ impl Backend {
         let client = node_client(channel.clone(), secret.clone());
         tokio::spawn(liveness::monitor(client.clone(), outbox.clone()));
         tokio::spawn(run(client, outbox.clone()));
-        Ok(Self {
-            address: address.to_owned(),
-            outbox,
-            channel,
-        })
+        Ok(Self { address: address.to_owned(), outbox, channel })
     }
 }
 
@@ -301,20 +286,13 @@ impl SendQueue {
         let (id, allowance) = (self.last_id + 1, allowance.map_or(0, Allowance::bytes));
         let (passthrough, trace) = (attempt.passthrough, attempt.trace);
         shard::push_traced_request(&mut self.requests, id, &attempt.request, passthrough, trace, allowance);
-        self.requests
-            .remove_oversized()
-            .map_or(Ok(()), |error| Err(error.into()))
+        self.requests.remove_oversized().map_or(Ok(()), |error| Err(error.into()))
     }
 }
 
 impl Outbox {
     fn new(node: NodeId) -> Self {
-        Self {
-            node,
-            state: Mutex::default(),
-            filled: Notify::new(),
-            liveness: Liveness::default(),
-        }
+        Self { node, state: Mutex::default(), filled: Notify::new(), liveness: Liveness::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, SendQueue> {
@@ -329,10 +307,7 @@ impl Outbox {
             Some(failure) => Some(failure.clone()),
             None if state.closed => Some(self.closing()),
             None if state.waiting >= QUEUE => Some(AttemptError::Rejected(RequestError::Overloaded)),
-            None => state
-                .encode(&attempt, allowance.as_ref())
-                .err()
-                .map(AttemptError::Rejected),
+            None => state.encode(&attempt, allowance.as_ref()).err().map(AttemptError::Rejected),
         };
         if let Some(failure) = refused {
             drop(state);
@@ -341,15 +316,7 @@ impl Outbox {
         state.last_id += 1;
         state.waiting += 1;
         let id = state.last_id;
-        state.unanswered.insert(
-            id,
-            Unanswered {
-                give_up,
-                on_silence,
-                allowance,
-                handler,
-            },
-        );
+        state.unanswered.insert(id, Unanswered { give_up, on_silence, allowance, handler });
         let first = state.waiting == 1;
         drop(state);
         if first {
@@ -420,10 +387,9 @@ impl Outbox {
             let response = internal::Response::decode(encoded).map_err(|error| Malformed(error.to_string()));
             let outcome = match response.and_then(shard::response_from_wire) {
                 Ok(result) => result.map_err(AttemptError::Rejected),
-                Err(malformed) => Err(AttemptError::Lost(format!(
-                    "cannot decode the response of {}: {malformed}",
-                    self.node
-                ))),
+                Err(malformed) => {
+                    Err(AttemptError::Lost(format!("cannot decode the response of {}: {malformed}", self.node)))
+                }
             };
             handler.answered(outcome, now);
         }
@@ -578,22 +544,13 @@ mod tests {
             deadline: Duration::from_secs(1),
             operation: Operation::Write(vec![WriteRequest::new(None, vec![op])]),
         };
-        outbox.submit(
-            Box::new(Test {
-                request,
-                number,
-                ended: ended.clone(),
-            }),
-            None,
-        );
+        outbox.submit(Box::new(Test { request, number, ended: ended.clone() }), None);
     }
 
     fn take_ended(ended: &Ended) -> (Vec<u64>, bool) {
         let mut all = std::mem::take(&mut *ended.lock().unwrap());
         all.sort_by_key(|(number, _)| *number);
-        let not_sent = all
-            .iter()
-            .all(|(_, outcome)| matches!(outcome, Err(AttemptError::NotSent(_))));
+        let not_sent = all.iter().all(|(_, outcome)| matches!(outcome, Err(AttemptError::NotSent(_))));
         (all.into_iter().map(|(number, _)| number).collect(), not_sent)
     }
 
@@ -643,15 +600,10 @@ mod tests {
         use {AttemptError::Rejected, RequestError::Invalid, RequestError::Throttled};
         let failed = std::mem::take(&mut *ended.lock().unwrap());
         assert!(
-            matches!(
-                failed[..],
-                [(2, Err(Rejected(Invalid { .. }))), (4, Err(Rejected(Throttled { .. })))]
-            ),
+            matches!(failed[..], [(2, Err(Rejected(Invalid { .. }))), (4, Err(Rejected(Throttled { .. })))]),
             "{failed:?}"
         );
-        let ids = (0..3)
-            .flat_map(|_| outbox.take().items())
-            .map(|request| request.unwrap().id);
+        let ids = (0..3).flat_map(|_| outbox.take().items()).map(|request| request.unwrap().id);
         assert!(ids.eq(1..=3));
     }
 

@@ -72,10 +72,7 @@ impl Clock for ClusterClock {
         let now = self.machine.now();
         let anchor = *self.anchor.read().unwrap_or_else(PoisonError::into_inner);
         let Some((time_ms, since)) = anchor else { return now };
-        Now {
-            wall_ms: time_ms.saturating_add(millis(now.mono.since(since))),
-            ..now
-        }
+        Now { wall_ms: time_ms.saturating_add(millis(now.mono.since(since))), ..now }
     }
 }
 
@@ -136,11 +133,7 @@ impl ClusterClock {
         let mut readings = self.readings.lock().unwrap_or_else(PoisonError::into_inner);
         readings.retain(|_, reading| now.since(reading.read_at) < READING_MAX_AGE);
         if newest_ms > 0 {
-            let reading = GroupTimes {
-                oldest_ms,
-                newest_ms,
-                read_at: now,
-            };
+            let reading = GroupTimes { oldest_ms, newest_ms, read_at: now };
             readings.insert(node, reading);
         }
         let Some(newest) = newest_time(readings.values().copied(), now) else {
@@ -169,10 +162,7 @@ mod tests {
     const WALL_MS: u64 = 1_800_000_000_000;
 
     fn clock() -> (Arc<ManualClock>, Arc<ClusterClock>) {
-        let machine = Arc::new(ManualClock::new(Now {
-            mono: Mono(5),
-            wall_ms: WALL_MS,
-        }));
+        let machine = Arc::new(ManualClock::new(Now { mono: Mono(5), wall_ms: WALL_MS }));
         (machine.clone(), ClusterClock::new(machine))
     }
 

@@ -48,9 +48,7 @@ pub trait GroupClient: Send + Sync {
             let asked = self.ask(to, operation, deadline);
             let result = tokio::time::timeout(deadline, asked).await;
             callback(result.unwrap_or_else(|_| {
-                Err(RequestError::Unknown {
-                    reason: format!("group {} did not answer in time", to.group),
-                })
+                Err(RequestError::Unknown { reason: format!("group {} did not answer in time", to.group) })
             }));
         });
     }

@@ -96,10 +96,7 @@ impl<O: RequestOwner> InFlightRequest<O> {
             other => return submitted.go_on(other),
         };
         submitted.node = node;
-        let allowance = submitted
-            .owner
-            .account()
-            .guess_allowance(submitted.owner.request().operation);
+        let allowance = submitted.owner.account().guess_allowance(submitted.owner.request().operation);
         match view.map.address(node) {
             Some(address) => backends.submit(node, address, submitted, allowance),
             None => submitted.answered(Err(not_in_map(node)), now),

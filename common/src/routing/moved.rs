@@ -55,9 +55,7 @@ fn read_has_moved(read: &ReadRequest, key_left: impl Fn(&Bytes) -> bool, owned: 
 fn keys_of(part: &Part) -> impl Iterator<Item = &Bytes> {
     let reads = part.reads.iter().map(|read| &read.key);
     let conditions = part.conditions.iter().map(|condition| &condition.key);
-    reads
-        .chain(conditions)
-        .chain(part.writes.iter().map(|write| &write.key))
+    reads.chain(conditions).chain(part.writes.iter().map(|write| &write.key))
 }
 
 #[cfg(test)]
@@ -83,12 +81,7 @@ mod tests {
                 home_slot,
             }))
         };
-        let scan = Query::Scan {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            limit: 1,
-            max_bytes: 1,
-        };
+        let scan = Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 1, max_bytes: 1 };
         for operation in [
             Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec!["a".into()]))),
             Operation::Read(ReadRequest {

@@ -87,10 +87,7 @@ impl ReadConsistency {
     /// Returns the read operation for one group that must serve `slots`. See [`ReadRequest::slots`].
     #[must_use]
     pub fn request_of_slots(&self, group: GroupId, slots: SlotSet, query: Query) -> Operation {
-        Operation::Read(ReadRequest {
-            slots: Some(Box::new(slots)),
-            ..self.read(group, query)
-        })
+        Operation::Read(ReadRequest { slots: Some(Box::new(slots)), ..self.read(group, query) })
     }
 
     /// Returns the request kind, which determines the replicas of `group` that can serve the read.
@@ -102,9 +99,7 @@ impl ReadConsistency {
     /// Returns the newest position of a group that the session has seen.
     #[must_use]
     pub fn seen(&self, group: GroupId) -> Option<LogPosition> {
-        self.session
-            .as_ref()
-            .and_then(|token| token.groups.get(&group).copied())
+        self.session.as_ref().and_then(|token| token.groups.get(&group).copied())
     }
 }
 
@@ -184,19 +179,18 @@ impl<'a> RoutedRequestRef<'a> {
                 Next::Send(_) if Instant::now() >= self.until || account.is_evicted() => {
                     return Err(attempts.out_of_time());
                 }
-                Next::Send(node) => match self
-                    .send(table, backends, node, self.allowance(&account, attempts).await?)
-                    .await
-                {
-                    Ok(reply) => {
-                        table.learn_primary(&reply);
-                        return Ok(reply);
+                Next::Send(node) => {
+                    match self.send(table, backends, node, self.allowance(&account, attempts).await?).await {
+                        Ok(reply) => {
+                            table.learn_primary(&reply);
+                            return Ok(reply);
+                        }
+                        Err(failure) => {
+                            let view = self.refresh(table, backends, attempts);
+                            attempts.after(&view, node, failure, started.elapsed())
+                        }
                     }
-                    Err(failure) => {
-                        let view = self.refresh(table, backends, attempts);
-                        attempts.after(&view, node, failure, started.elapsed())
-                    }
-                },
+                }
                 Next::Pause(pause) if Instant::now() + pause >= self.until => return Err(attempts.out_of_time()),
                 Next::Pause(pause) => {
                     let _ = tokio::time::timeout(pause, changes.changed()).await;

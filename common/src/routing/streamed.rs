@@ -26,11 +26,7 @@ impl StreamedGroupClient {
     /// Creates a client that reads the primaries from `table`. The caller keeps that table up to date.
     #[must_use]
     pub fn new(table: Arc<RoutingTable>, backends: Backends) -> Self {
-        Self {
-            table,
-            backends,
-            rotation: AtomicU64::new(0),
-        }
+        Self { table, backends, rotation: AtomicU64::new(0) }
     }
 
     /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
@@ -82,22 +78,12 @@ fn conclude(result: Result<Reply, RequestError>, attempts: &Attempts) -> Result<
 #[async_trait]
 impl GroupClient for StreamedGroupClient {
     async fn ask(&self, to: Participant, operation: Operation, deadline: Duration) -> Result<Answered, RequestError> {
-        let call = GroupCall {
-            to,
-            operation,
-            deadline,
-            trace: None,
-        };
+        let call = GroupCall { to, operation, deadline, trace: None };
         self.call(call).await
     }
 
     fn submit(self: Arc<Self>, to: Participant, operation: Operation, deadline: Duration, callback: ResponseCallback) {
-        let request = GroupCall {
-            to,
-            operation,
-            deadline,
-            trace: None,
-        };
+        let request = GroupCall { to, operation, deadline, trace: None };
         self.submit_traced(request, callback);
     }
 

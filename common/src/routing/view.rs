@@ -33,19 +33,13 @@ impl RoutingView {
     /// Creates a view without known primaries.
     #[must_use]
     pub fn new(map: Arc<ClusterMap>) -> Self {
-        Self {
-            map,
-            primaries: BTreeMap::new(),
-        }
+        Self { map, primaries: BTreeMap::new() }
     }
 
     /// Creates a view with these primaries.
     #[must_use]
     pub fn with_primaries(map: Arc<ClusterMap>, primaries: impl IntoIterator<Item = (GroupId, Primary)>) -> Self {
-        Self {
-            map,
-            primaries: primaries.into_iter().collect(),
-        }
+        Self { map, primaries: primaries.into_iter().collect() }
     }
 
     /// Returns the last known primary of the group.
@@ -76,10 +70,7 @@ impl RoutingTable {
     /// Creates a table with this map and no known primaries.
     #[must_use]
     pub fn new(map: Arc<ClusterMap>) -> Self {
-        Self {
-            view: RwLock::new(Arc::new(RoutingView::new(map))),
-            changed: tokio::sync::watch::Sender::new(0),
-        }
+        Self { view: RwLock::new(Arc::new(RoutingView::new(map))), changed: tokio::sync::watch::Sender::new(0) }
     }
 
     /// Returns the current view.
@@ -159,13 +150,7 @@ impl RoutingTable {
     /// Takes the primary from a group's configuration, unless a primary of the same or a later epoch is known.
     pub fn set_configuration(&self, group: GroupId, configuration: &GroupConfiguration) {
         if let Some(node) = configuration.primary {
-            self.set_primary(
-                group,
-                Primary {
-                    node,
-                    epoch: configuration.epoch,
-                },
-            );
+            self.set_primary(group, Primary { node, epoch: configuration.epoch });
         }
     }
 
@@ -195,10 +180,7 @@ impl RoutingTable {
             Reply::PassthroughMany { messages, .. } => messages.iter().find_map(claims),
         };
         if let Some(claims) = claims.filter(|claims| claims.role == Role::Primary) {
-            let primary = Primary {
-                node: claims.replica,
-                epoch: claims.position.epoch,
-            };
+            let primary = Primary { node: claims.replica, epoch: claims.position.epoch };
             self.set_primary(claims.group, primary);
         }
     }
@@ -231,17 +213,9 @@ mod tests {
             epoch,
             ..v1::Receipt::default()
         };
-        let response = v1::GetResponse {
-            value: None,
-            receipt: Some(receipt),
-            siblings: Vec::new(),
-            context: Default::default(),
-        };
-        Reply::Passthrough {
-            message: response.encode_to_vec().into(),
-            staleness: None,
-            weaker: false,
-        }
+        let response =
+            v1::GetResponse { value: None, receipt: Some(receipt), siblings: Vec::new(), context: Default::default() };
+        Reply::Passthrough { message: response.encode_to_vec().into(), staleness: None, weaker: false }
     }
 
     #[test]
@@ -252,12 +226,7 @@ mod tests {
             epoch: Epoch(epoch),
             ..GroupConfiguration::default()
         };
-        let known = || {
-            table
-                .view()
-                .primary(GROUP)
-                .map(|primary| (primary.node.0, primary.epoch.0))
-        };
+        let known = || table.view().primary(GROUP).map(|primary| (primary.node.0, primary.epoch.0));
         table.set_configuration(GROUP, &record(1, 5));
         table.learn_primary(&response(v1::Role::Backup, 2, 6));
         table.learn_primary(&response(v1::Role::Primary, 2, 5));

@@ -46,10 +46,7 @@ impl ClientTls {
         check_server_name("tls.server_name", files.server_name.as_deref())?;
         let contents = files.read()?;
         let config = material::client(&contents)?;
-        Ok(Self {
-            files,
-            last: Mutex::new((contents.fingerprint(), config)),
-        })
+        Ok(Self { files, last: Mutex::new((contents.fingerprint(), config)) })
     }
 
     /// Returns the configuration built from the current contents of the files. If the contents are invalid or

@@ -106,10 +106,7 @@ impl Validate for TlsConfig {
 /// If `name` is neither a DNS name nor an IP address.
 pub fn check_server_name(key: &str, name: Option<&str>) -> Result<(), ConfigError> {
     match name.map(|name| (name, ServerName::try_from(name))) {
-        Some((name, Err(_))) => Err(invalid(
-            key,
-            format!("'{name}' is neither a DNS name nor an IP address"),
-        )),
+        Some((name, Err(_))) => Err(invalid(key, format!("'{name}' is neither a DNS name nor an IP address"))),
         _ => Ok(()),
     }
 }
@@ -120,12 +117,7 @@ mod tests {
 
     fn refused(change: impl FnOnce(&mut TlsConfig), words: &[&str]) {
         let file = || Some(PathBuf::from("file.pem"));
-        let mut config = TlsConfig {
-            cert: file(),
-            key: file(),
-            ca: file(),
-            ..TlsConfig::default()
-        };
+        let mut config = TlsConfig { cert: file(), key: file(), ca: file(), ..TlsConfig::default() };
         assert_eq!(config.validate(), Ok(()));
         change(&mut config);
         let message = config.validate().unwrap_err().to_string();
@@ -136,11 +128,7 @@ mod tests {
 
     #[test]
     fn errors_about_incomplete_settings_name_the_missing_key() {
-        assert_eq!(
-            TlsConfig::default().validate(),
-            Ok(()),
-            "a configuration without encryption must be valid"
-        );
+        assert_eq!(TlsConfig::default().validate(), Ok(()), "a configuration without encryption must be valid");
         refused(|c| c.ca = None, &["tls.ca", "set this one"]);
         refused(|c| c.key = None, &["tls.key"]);
         refused(|c| c.cert = None, &["tls.cert"]);
@@ -156,10 +144,7 @@ mod tests {
     #[test]
     fn errors_about_invalid_settings_name_the_key() {
         refused(|c| c.reload_every = Duration::ZERO, &["tls.reload_every"]);
-        refused(
-            |c| c.server_name = Some("no name".into()),
-            &["tls.server_name", "no name"],
-        );
+        refused(|c| c.server_name = Some("no name".into()), &["tls.server_name", "no name"]);
         refused(|c| c.service_name = String::new(), &["tls.service_name"]);
         refused(|c| c.service_name = "a.b".into(), &["tls.service_name", "wildcard"]);
     }

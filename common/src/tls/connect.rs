@@ -62,10 +62,7 @@ impl<S> Heard<S> {
     /// fails. Does not call `heard` if the connection is dropped before that read completes.
     pub fn new(stream: S, heard: impl FnOnce(Result<(), String>) + Send + 'static) -> Self {
         let heard: FirstDataReport = Box::new(heard);
-        Self {
-            stream,
-            heard: Some(heard),
-        }
+        Self { stream, heard: Some(heard) }
     }
 }
 
@@ -136,10 +133,7 @@ impl Dialer {
     pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
         match &self.tls {
             None => endpoint.connect_lazy(),
-            Some(tls) => endpoint.connect_with_connector_lazy(Connector {
-                tls: tls.clone(),
-                heard: None,
-            }),
+            Some(tls) => endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), heard: None }),
         }
     }
 
@@ -153,10 +147,7 @@ impl Dialer {
             return endpoint.connect().await.map_err(describe);
         };
         let (heard, word) = oneshot::channel();
-        let connector = Connector {
-            tls: tls.clone(),
-            heard: Some(heard),
-        };
+        let connector = Connector { tls: tls.clone(), heard: Some(heard) };
         let channel = endpoint.connect_with_connector(connector).await.map_err(describe)?;
         // This wait ends even if the server stays silent, because HTTP/2 keepalive closes such a connection.
         match word.await {
@@ -282,11 +273,7 @@ mod tests {
         let (_health, service) = Health::serving(&[]).await;
         let incoming = connections(listener, Some(tls.acceptor(Port::Clients)), limits);
         let routes = Routes::new(service).prepare();
-        tokio::spawn(
-            config
-                .server(crate::listener::CLIENT_WINDOW_BYTES)
-                .serve_with_incoming(routes, incoming),
-        );
+        tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
         endpoint
     }
 

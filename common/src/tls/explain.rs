@@ -26,10 +26,8 @@ pub(super) const TOO_SLOW: HandshakeFailure =
 pub(super) const CROWDED_OUT: HandshakeFailure =
     failure("overload", "too many concurrent TLS handshakes; dropped the oldest");
 /// The client closed the connection before it completed the handshake. Port probes do this.
-pub(super) const HUNG_UP: HandshakeFailure = failure(
-    "hung_up",
-    "the client closed the connection before the TLS handshake was complete",
-);
+pub(super) const HUNG_UP: HandshakeFailure =
+    failure("hung_up", "the client closed the connection before the TLS handshake was complete");
 const OTHER: HandshakeFailure = failure("other", "the client's TLS handshake is invalid");
 
 fn of_rustls(error: &io::Error) -> Option<&Error> {
@@ -42,16 +40,14 @@ pub(super) fn handshake_failure(error: &io::Error) -> HandshakeFailure {
         return HUNG_UP;
     };
     match error {
-        Error::InvalidMessage(InvalidMessage::InvalidContentType) => failure(
-            "plain_text",
-            "the client does not use TLS; configure it with https:// or --tls-ca",
-        ),
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+            failure("plain_text", "the client does not use TLS; configure it with https:// or --tls-ca")
+        }
         Error::PeerIncompatible(_) => failure("version", "the client does not support TLS 1.3; upgrade it"),
         Error::NoApplicationProtocol => failure("protocol", "the client does not support the protocol of this port"),
-        Error::NoCertificatesPresented => failure(
-            "no_certificate",
-            "the client presented no certificate; give it one signed by the CA in tls.ca",
-        ),
+        Error::NoCertificatesPresented => {
+            failure("no_certificate", "the client presented no certificate; give it one signed by the CA in tls.ca")
+        }
         Error::InvalidCertificate(error) => of_certificate(error),
         Error::AlertReceived(alert) => of_alert_from_client(*alert),
         _ => OTHER,
@@ -60,18 +56,16 @@ pub(super) fn handshake_failure(error: &io::Error) -> HandshakeFailure {
 
 fn of_certificate(error: &CertificateError) -> HandshakeFailure {
     match error {
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => failure(
-            "expired",
-            "the client's certificate has expired; renew it, or correct the clock of this machine",
-        ),
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            failure("expired", "the client's certificate has expired; renew it, or correct the clock of this machine")
+        }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => failure(
             "not_yet_valid",
             "the client's certificate is not valid yet; check the clocks of this machine and of the issuer",
         ),
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => failure(
-            "wrong_authority",
-            "the client's certificate is not signed by the authority in tls.ca",
-        ),
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            failure("wrong_authority", "the client's certificate is not signed by the authority in tls.ca")
+        }
         CertificateError::ApplicationVerificationFailure => failure(
             "wrong_role",
             "the client's certificate lacks the name in tls.service_name, and this port accepts only the cluster's own \

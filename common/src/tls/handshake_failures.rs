@@ -33,8 +33,7 @@ impl HandshakeFailures {
 
     pub(super) fn expires(&self, not_after: Option<u64>) {
         let never = i64::MAX;
-        self.expires
-            .set(not_after.map_or(never, |seconds| i64::try_from(seconds).unwrap_or(never)));
+        self.expires.set(not_after.map_or(never, |seconds| i64::try_from(seconds).unwrap_or(never)));
     }
 
     pub(super) fn record(&self, peer: SocketAddr, failure: HandshakeFailure, error: &dyn std::fmt::Display) {

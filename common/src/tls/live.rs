@@ -168,10 +168,7 @@ impl Found {
     }
 
     fn takes(&mut self, fingerprint: u128) {
-        *self = Self {
-            in_force: fingerprint,
-            ..Self::default()
-        };
+        *self = Self { in_force: fingerprint, ..Self::default() };
     }
 }
 
@@ -223,19 +220,13 @@ mod tests {
     fn invalid_files_are_reported_once_when_found_for_the_second_time() {
         let mut found = Found::default();
         found.takes(1);
-        assert!(
-            !found.must_report(2),
-            "the file may be incomplete, so the first check must not report it"
-        );
+        assert!(!found.must_report(2), "the file may be incomplete, so the first check must not report it");
         assert!(found.must_report(2));
         assert!(!found.must_report(2));
         assert!(!found.must_report(3));
         assert!(found.must_report(3), "other invalid contents must be reported");
         found.takes(4);
         assert!(!found.must_report(3));
-        assert!(
-            found.must_report(3),
-            "the same invalid file must be reported again after a valid one"
-        );
+        assert!(found.must_report(3), "the same invalid file must be reported again after a valid one");
     }
 }

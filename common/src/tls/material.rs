@@ -47,10 +47,9 @@ impl Contents {
     pub(super) fn read(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Self, ConfigError> {
         let authority = pem::read("tls.ca", ca, pem::CERTIFICATE)?;
         let identity = match identity {
-            Some((cert, key)) => Some((
-                pem::read("tls.cert", cert, pem::CERTIFICATE)?,
-                pem::read("tls.key", key, pem::KEY)?,
-            )),
+            Some((cert, key)) => {
+                Some((pem::read("tls.cert", cert, pem::CERTIFICATE)?, pem::read("tls.key", key, pem::KEY)?))
+            }
             None => None,
         };
         Ok(Self { authority, identity })
@@ -117,10 +116,7 @@ impl Material {
     pub(super) fn of(config: &TlsConfig, role: &RoleName, contents: &Contents) -> Result<Self, ConfigError> {
         let roots = authorities(contents)?;
         let Some((cert, key)) = &contents.identity else {
-            return Err(invalid(
-                "tls.cert",
-                "a service needs a certificate; set tls.cert and tls.key",
-            ));
+            return Err(invalid("tls.cert", "a service needs a certificate; set tls.cert and tls.key"));
         };
         let identity = CertificateAndKey::of(cert, key)?;
         check(&roots, &identity, role)?;
@@ -168,18 +164,12 @@ fn authorities(contents: &Contents) -> Result<Arc<RootCertStore>, ConfigError> {
 fn as_client(roots: &Arc<RootCertStore>, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
     let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
-    let (own, behind) = identity
-        .chain
-        .split_first()
-        .ok_or(rustls::Error::NoCertificatesPresented)?;
+    let (own, behind) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
     verifier.verify_client_cert(own, behind, wall()).map(|_| ())
 }
 
 fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
-    let (own, behind) = identity
-        .chain
-        .split_first()
-        .ok_or(rustls::Error::NoCertificatesPresented)?;
+    let (own, behind) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
     rustls::client::verify_server_cert_signed_by_trust_anchor(
         &ParsedCertificate::try_from(own)?,
         roots,
@@ -242,18 +232,14 @@ fn client_config(
             let by_authority = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
             let by_authority = by_authority.map_err(|error| invalid("tls.ca", error.to_string()))?;
             let with_role = ServersWithRole::new(by_authority, role.clone());
-            builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(with_role))
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(with_role))
         }
         None => builder.with_root_certificates(roots),
     };
     let mut config = match identity {
         Some(identity) => {
             let (chain, key) = identity.pair();
-            builder
-                .with_client_auth_cert(chain, key)
-                .map_err(|error| mismatch(&error))?
+            builder.with_client_auth_cert(chain, key).map_err(|error| mismatch(&error))?
         }
         None => builder.with_no_client_auth(),
     };

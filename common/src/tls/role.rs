@@ -44,10 +44,7 @@ impl OnlyServices {
     /// Creates the interceptor. `encrypted` is whether the port uses TLS.
     #[must_use]
     pub fn new(encrypted: bool) -> Self {
-        Self {
-            encrypted,
-            log_limiters: Arc::default(),
-        }
+        Self { encrypted, log_limiters: Arc::default() }
     }
 }
 
@@ -61,9 +58,7 @@ impl Interceptor for OnlyServices {
                 let peer = peer.unwrap_or_default();
                 tracing::warn!(%peer, "rejected a client call to an internal service");
             }
-            return Err(Status::permission_denied(
-                "this service accepts only the cluster's own processes",
-            ));
+            return Err(Status::permission_denied("this service accepts only the cluster's own processes"));
         }
         Ok(request)
     }
@@ -197,9 +192,7 @@ impl ServerCertVerifier for ServersWithRole {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self
-            .by_authority
-            .verify_server_cert(certificate, behind, name, ocsp, now)?;
+        let verified = self.by_authority.verify_server_cert(certificate, behind, name, ocsp, now)?;
         self.role.require_in(certificate, verified)
     }
 

@@ -76,9 +76,7 @@ impl Acceptor {
                 Some(Connection::Encrypted(Box::new(stream), caller, place))
             }
             Ok(Err((error, stream))) => {
-                self.tls
-                    .handshake_failures
-                    .record(peer, explain::handshake_failure(&error), &error);
+                self.tls.handshake_failures.record(peer, explain::handshake_failure(&error), &error);
                 let _ = tokio::time::timeout(ALERT_READ_TIMEOUT, await_alert_read(stream)).await;
                 None
             }
@@ -140,14 +138,7 @@ pub fn connections(
 ) -> impl Stream<Item = io::Result<PrefaceTimeout<Connection>>> {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let accepting = Accepting {
-        listener,
-        acceptor,
-        limits,
-        ticks,
-        handshakes: JoinSet::new(),
-        order: VecDeque::new(),
-    };
+    let accepting = Accepting { listener, acceptor, limits, ticks, handshakes: JoinSet::new(), order: VecDeque::new() };
     futures::stream::unfold(accepting, |mut accepting| async {
         let connection = accepting.next().await;
         Some((Ok(PrefaceTimeout::new(connection)), accepting))
@@ -242,11 +233,7 @@ impl Connected for Connection {
             Connection::Plain(stream, _) => (stream, PeerRole::Unencrypted),
             Connection::Encrypted(stream, role, _) => (stream.get_ref().0, *role),
         };
-        ConnectionInfo {
-            peer: stream.peer_addr().ok(),
-            role,
-            client: self.client().cloned(),
-        }
+        ConnectionInfo { peer: stream.peer_addr().ok(), role, client: self.client().cloned() }
     }
 }
 

@@ -17,9 +17,7 @@ const FAR_AHEAD: Duration = Duration::from_secs(253_402_300_799);
 
 /// The error that rustls reports for the certificate at the given time, if any.
 fn judged(roots: Arc<RootCertStore>, certificate: &CertificateDer<'_>, at: UnixTime) -> Option<CertificateError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .build()
-        .ok()?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build().ok()?;
     match verifier.verify_client_cert(certificate, &[], at) {
         Err(Error::InvalidCertificate(error)) => Some(error),
         _ => None,

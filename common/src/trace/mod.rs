@@ -67,9 +67,7 @@ pub fn follow(kind: SpanSide, name: &'static str, parent: Option<TraceContext>) 
 /// Starts a new trace regardless of the sampling ratio. Returns an empty span if this process has no recorder.
 #[must_use]
 pub fn wanted(kind: SpanSide, name: &'static str) -> Span {
-    RECORDER
-        .get()
-        .map_or_else(Span::none, |recorder| recorder.wanted(kind, name))
+    RECORDER.get().map_or_else(Span::none, |recorder| recorder.wanted(kind, name))
 }
 
 /// Reserves the context for a child span of `parent`. The caller creates its [`FinishedSpan`] once the start and end

@@ -29,11 +29,7 @@ impl Recorder {
     pub fn new(sink: impl Sink, ratio: f64) -> Self {
         // Casts from floats saturate, so a ratio of 1 selects every request.
         let threshold = (ratio * u64::MAX as f64) as u64;
-        Self(Arc::new(RecorderInner {
-            sink: Box::new(sink),
-            threshold,
-            drawn: AtomicU64::new(random_u64()),
-        }))
+        Self(Arc::new(RecorderInner { sink: Box::new(sink), threshold, drawn: AtomicU64::new(random_u64()) }))
     }
 
     /// Starts a trace for the configured fraction of calls. Otherwise returns an empty span.
@@ -50,11 +46,7 @@ impl Recorder {
     #[must_use]
     pub fn wanted(&self, kind: SpanSide, name: &'static str) -> Span {
         let trace = u128::from(self.draw()) << 64 | u128::from(self.draw());
-        let context = TraceContext {
-            trace,
-            span: self.draw(),
-            sampled: true,
-        };
+        let context = TraceContext { trace, span: self.draw(), sampled: true };
         Span::open(self.clone(), context, None, kind, name)
     }
 
@@ -67,10 +59,7 @@ impl Recorder {
     /// Reserves the context for a child span of `parent`. The caller records that span later.
     #[must_use]
     pub fn reserve(&self, parent: TraceContext) -> TraceContext {
-        TraceContext {
-            span: self.draw(),
-            ..parent
-        }
+        TraceContext { span: self.draw(), ..parent }
     }
 
     /// Passes a completed span to the exporter.

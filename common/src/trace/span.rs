@@ -55,10 +55,7 @@ pub struct Failed {
 
 impl From<&RequestError> for Failed {
     fn from(error: &RequestError) -> Self {
-        Self {
-            code: error.code(),
-            reason: error.to_string(),
-        }
+        Self { code: error.code(), reason: error.to_string() }
     }
 }
 
@@ -92,10 +89,7 @@ pub struct FinishedSpan {
 pub struct Span(Option<Box<SpanState>>);
 
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "the enum is always boxed, and the small variant is rare"
-)]
+#[expect(clippy::large_enum_variant, reason = "the enum is always boxed, and the small variant is rare")]
 enum SpanState {
     Open(ActiveSpan),
     /// This process has no recorder. The context is only forwarded to other processes.
@@ -141,12 +135,7 @@ impl Span {
             events: Vec::new(),
             failed: None,
         };
-        Self(Some(Box::new(SpanState::Open(ActiveSpan {
-            recorder,
-            anchor,
-            record,
-            ended: false,
-        }))))
+        Self(Some(Box::new(SpanState::Open(ActiveSpan { recorder, anchor, record, ended: false }))))
     }
 
     /// Context for requests that are sent on behalf of this span.

@@ -41,10 +41,7 @@ fn a_child_span_lies_within_its_parent_and_has_an_outcome() {
     assert!(child.events[0].0 >= child.start && child.events[0].0 <= child.end);
     assert_eq!(child.failed.unwrap().code, "FENCED");
     assert!(child.attributes.contains(&("fulcrum.outcome", "FENCED".into())));
-    assert_eq!(
-        parent.attributes,
-        [("fulcrum.group", Value::Number(7)), ("fulcrum.outcome", "ok".into())]
-    );
+    assert_eq!(parent.attributes, [("fulcrum.group", Value::Number(7)), ("fulcrum.outcome", "ok".into())]);
 }
 
 #[test]
@@ -77,17 +74,10 @@ fn requested_traces_are_recorded_at_any_ratio() {
 /// recorder exports nothing.
 #[test]
 fn without_a_recorder_only_sampled_contexts_are_forwarded() {
-    let sampled = TraceContext {
-        trace: 5,
-        span: 6,
-        sampled: true,
-    };
+    let sampled = TraceContext { trace: 5, span: 6, sampled: true };
     let passing = Span::passing(sampled);
     assert_eq!((passing.context(), passing.is_recorded()), (Some(sampled), false));
-    let unsampled = TraceContext {
-        sampled: false,
-        ..sampled
-    };
+    let unsampled = TraceContext { sampled: false, ..sampled };
     assert_eq!(begin(SpanSide::Server, "no", Some(unsampled)).context(), None);
     assert_eq!(follow(SpanSide::Server, "no", None).context(), None);
     assert_eq!(Span::none().child(SpanSide::Client, "no").context(), None);

@@ -28,10 +28,7 @@ pub fn cut_from_wire(wire: &v1::Cut) -> Result<Cut, Malformed> {
         };
         Ok((at, point))
     };
-    Ok(Cut {
-        id: CutId(wire.id),
-        points: wire.groups.iter().map(point).collect::<Result<_, Malformed>>()?,
-    })
+    Ok(Cut { id: CutId(wire.id), points: wire.groups.iter().map(point).collect::<Result<_, Malformed>>()? })
 }
 
 #[cfg(test)]
@@ -42,19 +39,9 @@ mod tests {
     #[test]
     fn a_cut_survives_a_round_trip() {
         let at = |group: u64| Participant::new(1, group);
-        let point = |index: u64| CutPoint {
-            position: LogPosition::new(2, index),
-            time: ReplicatedTime(index * 10),
-        };
-        let cut = Cut {
-            id: CutId(7),
-            points: [(at(3), point(4)), (at(5), point(6))].into(),
-        };
-        let mut wire = v1::Cut {
-            id: 7,
-            groups: points_to_wire(&cut),
-            ..v1::Cut::default()
-        };
+        let point = |index: u64| CutPoint { position: LogPosition::new(2, index), time: ReplicatedTime(index * 10) };
+        let cut = Cut { id: CutId(7), points: [(at(3), point(4)), (at(5), point(6))].into() };
+        let mut wire = v1::Cut { id: 7, groups: points_to_wire(&cut), ..v1::Cut::default() };
         assert_eq!(cut_from_wire(&wire), Ok(cut));
         wire.groups[0].at = None;
         assert!(cut_from_wire(&wire).is_err());

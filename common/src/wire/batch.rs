@@ -83,11 +83,7 @@ impl<M> BatchBuilder<M> {
     /// Creates a builder for responses. They are charged to the current account.
     #[must_use]
     pub fn for_responses() -> Self {
-        Self {
-            most: ANSWER_BYTES,
-            account: Account::current(),
-            ..Self::default()
-        }
+        Self { most: ANSWER_BYTES, account: Account::current(), ..Self::default() }
     }
 }
 
@@ -151,9 +147,7 @@ impl<M: Message> BatchBuilder<M> {
         let bytes = self.encoded.len();
         (bytes > MAX_MESSAGE_BYTES).then(|| {
             drop(self.seal());
-            Malformed(format!(
-                "it has {bytes} bytes, the limit is {MAX_MESSAGE_BYTES}; send or read less at a time"
-            ))
+            Malformed(format!("it has {bytes} bytes, the limit is {MAX_MESSAGE_BYTES}; send or read less at a time"))
         })
     }
 
@@ -213,10 +207,7 @@ impl BatchBuilder<internal::Request> {
     ) {
         const GET: u32 = 4;
         const KEYS: u32 = 1;
-        let flag = internal::read::Keys {
-            keys: Vec::new(),
-            coalesced,
-        };
+        let flag = internal::read::Keys { keys: Vec::new(), coalesced };
         let get = encoding::bytes::encoded_len_repeated(KEYS, keys) + flag.encoded_len();
         self.begin_read(request, read, framed(GET, get));
         self.begin_field(GET, get);
@@ -296,14 +287,7 @@ impl BatchBuilder<internal::Response> {
         about: &About,
     ) {
         let encode = |response: &v1::GetResponse, buffer: &mut BytesMut| response.encode_raw(buffer);
-        self.push_many(
-            id,
-            responses,
-            (Message::encoded_len, encode),
-            receipt,
-            about,
-            Vec::new(),
-        );
+        self.push_many(id, responses, (Message::encoded_len, encode), receipt, about, Vec::new());
     }
 
     /// `length` and `encode` cover all fields of one message except the receipt.
@@ -324,10 +308,7 @@ impl BatchBuilder<internal::Response> {
             weaker: about.weaker,
             errors,
         };
-        let receipt = v1::WriteResponse {
-            outcome: None,
-            receipt: Some(receipt),
-        };
+        let receipt = v1::WriteResponse { outcome: None, receipt: Some(receipt) };
         let receipt = receipt.encode_to_vec();
         let length_of = |value: &T| length(value) + receipt.len();
         let messages: usize = values.iter().map(|value| framed(MESSAGES, length_of(value))).sum();
@@ -350,10 +331,7 @@ impl<M: Message> FromIterator<M> for Batch<M> {
         items.into_iter().for_each(|item| builder.push(&item));
         let full: Vec<Bytes> = std::mem::take(&mut builder.full).into();
         let encoded = [full.concat().as_slice(), &builder.encoded].concat().into();
-        Batch {
-            encoded,
-            item: PhantomData,
-        }
+        Batch { encoded, item: PhantomData }
     }
 }
 
@@ -382,10 +360,7 @@ impl<M: Message + Default> Batch<M> {
     /// Iterates over the items and decodes each one on demand. Stops after an item that is malformed.
     #[must_use]
     pub fn items(self) -> Items<M> {
-        Items {
-            rest: self.encoded,
-            item: PhantomData,
-        }
+        Items { rest: self.encoded, item: PhantomData }
     }
 
     /// Number of items. Reads only the length prefix of each item.
@@ -422,10 +397,7 @@ impl PipelineResponse {
     /// The responses, with their messages still encoded.
     #[must_use]
     pub fn encoded_answers(self) -> Items<EncodedAnswer> {
-        Items {
-            rest: self.encoded,
-            item: PhantomData,
-        }
+        Items { rest: self.encoded, item: PhantomData }
     }
 }
 
@@ -499,19 +471,13 @@ fn too_short() -> DecodeError {
 
 impl<M> Default for Batch<M> {
     fn default() -> Self {
-        Self {
-            encoded: Bytes::new(),
-            item: PhantomData,
-        }
+        Self { encoded: Bytes::new(), item: PhantomData }
     }
 }
 
 impl<M> Clone for Batch<M> {
     fn clone(&self) -> Self {
-        Self {
-            encoded: self.encoded.clone(),
-            item: PhantomData,
-        }
+        Self { encoded: self.encoded.clone(), item: PhantomData }
     }
 }
 
@@ -565,11 +531,7 @@ impl<M> Message for Batch<M> {
     /// Stores the bytes without checking them. [`Items`] checks them during iteration.
     fn merge(&mut self, mut buffer: impl Buf) -> Result<(), DecodeError> {
         let more = buffer.copy_to_bytes(buffer.remaining());
-        self.encoded = if self.encoded.is_empty() {
-            more
-        } else {
-            [&self.encoded[..], &more[..]].concat().into()
-        };
+        self.encoded = if self.encoded.is_empty() { more } else { [&self.encoded[..], &more[..]].concat().into() };
         Ok(())
     }
 }

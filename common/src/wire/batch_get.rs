@@ -25,10 +25,7 @@ impl BatchGetCollector {
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
-            response: BatchGetResponse {
-                items: vec![Item::default(); keys],
-                receipts: Vec::new(),
-            },
+            response: BatchGetResponse { items: vec![Item::default(); keys], receipts: Vec::new() },
             arrived_bytes: 0,
             charge: Account::current().take(Pool::Responses, 0),
         }
@@ -57,8 +54,7 @@ impl BatchGetCollector {
                 }
             }
         }
-        self.charge
-            .renew(self.arrived_bytes.min(MAX_MESSAGE_BYTES), Awaits::Cluster);
+        self.charge.renew(self.arrived_bytes.min(MAX_MESSAGE_BYTES), Awaits::Cluster);
     }
 
     /// Returns the response, with the receipts in the order of their groups.
@@ -100,16 +96,10 @@ mod tests {
 
     fn response(sizes: impl IntoIterator<Item = usize>) -> BatchGetResponse {
         let item = |size| Item {
-            result: Some(R::Value(v1::Value {
-                value: vec![b'x'; size].into(),
-                ..v1::Value::default()
-            })),
+            result: Some(R::Value(v1::Value { value: vec![b'x'; size].into(), ..v1::Value::default() })),
             ..Item::default()
         };
-        BatchGetResponse {
-            items: sizes.into_iter().map(item).collect(),
-            receipts: vec![v1::Receipt::default(); 8],
-        }
+        BatchGetResponse { items: sizes.into_iter().map(item).collect(), receipts: vec![v1::Receipt::default(); 8] }
     }
 
     fn values(response: &BatchGetResponse) -> Vec<bool> {

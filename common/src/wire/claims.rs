@@ -70,10 +70,7 @@ impl Holders {
 impl From<&Receipt> for Claims {
     fn from(receipt: &Receipt) -> Self {
         let mut acknowledged_by = Holders::default();
-        receipt
-            .acknowledged_by
-            .iter()
-            .for_each(|node| acknowledged_by.add(*node));
+        receipt.acknowledged_by.iter().for_each(|node| acknowledged_by.add(*node));
         Self {
             group: receipt.group,
             replica: receipt.replica,
@@ -187,9 +184,7 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<(u32, FieldValue<'a>)>, 
         WireType::Varint => FieldValue::Number(decode_varint(rest).map_err(malformed)?),
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(rest).map_err(malformed)?).unwrap_or(usize::MAX);
-            let (bytes, behind) = rest
-                .split_at_checked(length)
-                .ok_or_else(|| Malformed("it is truncated".into()))?;
+            let (bytes, behind) = rest.split_at_checked(length).ok_or_else(|| Malformed("it is truncated".into()))?;
             *rest = behind;
             FieldValue::Bytes(bytes)
         }
@@ -238,20 +233,9 @@ mod tests {
     }
 
     fn answer(receipt: Receipt) -> Vec<u8> {
-        let value = Some(v1::Value {
-            value: vec![18; 500].into(),
-            version: 9,
-            expires_at_ms: 0,
-            written_at_ms: 0,
-        });
+        let value = Some(v1::Value { value: vec![18; 500].into(), version: 9, expires_at_ms: 0, written_at_ms: 0 });
         let receipt = Some(receipt.into());
-        v1::GetResponse {
-            value,
-            receipt,
-            siblings: Vec::new(),
-            context: Default::default(),
-        }
-        .encode_to_vec()
+        v1::GetResponse { value, receipt, siblings: Vec::new(), context: Default::default() }.encode_to_vec()
     }
 
     #[test]
@@ -264,11 +248,7 @@ mod tests {
                 assert_eq!(read, Ok(Claims::from(&receipt)));
             }
         }
-        let bare = Receipt {
-            staleness: None,
-            basis: StalenessBasis::None,
-            ..receipt(Level::Eventual, [])
-        };
+        let bare = Receipt { staleness: None, basis: StalenessBasis::None, ..receipt(Level::Eventual, []) };
         let wire: v1::Receipt = bare.clone().into();
         assert_eq!(Claims::read(&wire.encode_to_vec()), Ok(Claims::from(&bare)));
     }
@@ -289,10 +269,7 @@ mod tests {
         let mut twice = answer(receipt(Level::Session, []));
         twice.extend_from_slice(&answer(receipt(Level::Session, [])));
         assert!(receipt_of(&twice).is_err());
-        let without_level = v1::Receipt {
-            achieved: None,
-            ..receipt(Level::Session, []).into()
-        };
+        let without_level = v1::Receipt { achieved: None, ..receipt(Level::Session, []).into() };
         assert!(Claims::read(&without_level.encode_to_vec()).is_err());
         assert!(Claims::read(&[]).is_err(), "the role and the level are missing");
 

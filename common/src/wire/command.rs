@@ -85,16 +85,10 @@ mod tests {
             let whole = command.encode();
             assert!(decode(whole.clone()).is_ok(), "{command:?}");
             for length in 0..whole.len() {
-                assert!(
-                    decode(whole.slice(..length)).is_err(),
-                    "{command:?}, truncated to {length}"
-                );
+                assert!(decode(whole.slice(..length)).is_err(), "{command:?}, truncated to {length}");
             }
             for more in [0, 1, 0xff] {
-                assert!(
-                    decode([&whole[..], &[more][..]].concat()).is_err(),
-                    "{command:?}, then {more}"
-                );
+                assert!(decode([&whole[..], &[more][..]].concat()).is_err(), "{command:?}, then {more}");
             }
         }
     }
@@ -110,12 +104,7 @@ mod tests {
     #[test]
     fn a_low_water_mark_counts_only_in_a_tracked_key() {
         let mark = |tracked, low_water| {
-            let wire = crate::wire::v1::IdempotencyKey {
-                sequence: 9,
-                low_water,
-                tracked,
-                ..Default::default()
-            };
+            let wire = crate::wire::v1::IdempotencyKey { sequence: 9, low_water, tracked, ..Default::default() };
             let key = IdempotencyKey::try_from(wire).unwrap();
             assert_eq!(crate::wire::v1::IdempotencyKey::from(key).tracked, tracked);
             key.low_water.0
@@ -125,12 +114,8 @@ mod tests {
 
     #[test]
     fn a_low_water_mark_above_the_sequence_is_rejected() {
-        let idempotency = IdempotencyKey {
-            client: ClientId(1),
-            sequence: Sequence(4),
-            issued_at_ms: 1,
-            low_water: Sequence(5),
-        };
+        let idempotency =
+            IdempotencyKey { client: ClientId(1), sequence: Sequence(4), issued_at_ms: 1, low_water: Sequence(5) };
         let request = WriteRequest::new(Some(idempotency), Vec::new());
         assert!(decode(encode_writes(&[request])).is_err());
     }

@@ -15,12 +15,7 @@ use internal::cut_request as r;
 pub(super) fn operation_to_wire(operation: CutOperation) -> internal::request::Operation {
     let (id, query) = match operation {
         CutOperation::Step(step) => return command_to_wire(None, &Command::Cut(step)),
-        CutOperation::Read {
-            id,
-            at,
-            start,
-            max_bytes,
-        } => {
+        CutOperation::Read { id, at, start, max_bytes } => {
             let at = Some(at.into());
             (id, r::Query::Read(r::Read { at, start, max_bytes }))
         }
@@ -30,10 +25,7 @@ pub(super) fn operation_to_wire(operation: CutOperation) -> internal::request::O
             (id, r::Query::LookUp(r::LookUp { at, transactions }))
         }
     };
-    internal::request::Operation::Cut(Box::new(internal::CutRequest {
-        id: id.0,
-        query: Some(query),
-    }))
+    internal::request::Operation::Cut(Box::new(internal::CutRequest { id: id.0, query: Some(query) }))
 }
 
 impl TryFrom<internal::CutRequest> for CutOperation {
@@ -42,12 +34,9 @@ impl TryFrom<internal::CutRequest> for CutOperation {
     fn try_from(wire: internal::CutRequest) -> Result<Self, Malformed> {
         let id = CutId(wire.id);
         Ok(match wire.query.ok_or_else(|| Malformed::missing("cut.query"))? {
-            r::Query::Read(read) => CutOperation::Read {
-                id,
-                at: position(read.at)?,
-                start: read.start,
-                max_bytes: read.max_bytes,
-            },
+            r::Query::Read(read) => {
+                CutOperation::Read { id, at: position(read.at)?, start: read.start, max_bytes: read.max_bytes }
+            }
             r::Query::LookUp(look_up) => CutOperation::LookUp {
                 id,
                 at: position(look_up.at)?,
@@ -64,26 +53,22 @@ fn position(wire: Option<v1::LogPosition>) -> Result<LogPosition, Malformed> {
 impl From<CutAnswer> for internal::CutAnswer {
     fn from(answer: CutAnswer) -> Self {
         let answer = match answer {
-            CutAnswer::Paused(point) => a::Answer::Paused(a::Paused {
-                at: Some(point.position.into()),
-                time_ms: point.time.0,
-            }),
+            CutAnswer::Paused(point) => {
+                a::Answer::Paused(a::Paused { at: Some(point.position.into()), time_ms: point.time.0 })
+            }
             CutAnswer::Lapsed => a::Answer::Lapsed(a::None {}),
             CutAnswer::Done => a::Answer::Done(a::None {}),
             CutAnswer::Page(page) => a::Answer::Page(page_to_wire(page)),
-            CutAnswer::Verdicts(verdicts) => a::Answer::Verdicts(a::Verdicts {
-                verdicts: verdicts.into_iter().map(verdict_to_wire).collect(),
-            }),
+            CutAnswer::Verdicts(verdicts) => {
+                a::Answer::Verdicts(a::Verdicts { verdicts: verdicts.into_iter().map(verdict_to_wire).collect() })
+            }
         };
         Self { answer: Some(answer) }
     }
 }
 
 fn page_to_wire(page: CutPage) -> a::Page {
-    let rows = page.rows.into_iter().map(|(key, value)| a::Row {
-        key,
-        value: Some(value.into()),
-    });
+    let rows = page.rows.into_iter().map(|(key, value)| a::Row { key, value: Some(value.into()) });
     let intents = page.intents.into_iter().map(|intent| a::Intent {
         key: intent.key,
         id: Some(intent.id.into()),
@@ -113,10 +98,9 @@ impl TryFrom<internal::CutAnswer> for CutAnswer {
 
     fn try_from(wire: internal::CutAnswer) -> Result<Self, Malformed> {
         Ok(match wire.answer.ok_or_else(|| Malformed::missing("cut.answer"))? {
-            a::Answer::Paused(paused) => CutAnswer::Paused(CutPoint {
-                position: position(paused.at)?,
-                time: ReplicatedTime(paused.time_ms),
-            }),
+            a::Answer::Paused(paused) => {
+                CutAnswer::Paused(CutPoint { position: position(paused.at)?, time: ReplicatedTime(paused.time_ms) })
+            }
             a::Answer::Lapsed(_) => CutAnswer::Lapsed,
             a::Answer::Done(_) => CutAnswer::Done,
             a::Answer::Page(page) => CutAnswer::Page(page_from_wire(page)?),
@@ -186,17 +170,8 @@ mod tests {
             CutOperation::Step(CutStep::Resume { id: ID }),
             CutOperation::Step(CutStep::Keep { id: ID }),
             CutOperation::Step(CutStep::End { id: ID }),
-            CutOperation::Read {
-                id: ID,
-                at: at(),
-                start: "k".into(),
-                max_bytes: 9,
-            },
-            CutOperation::LookUp {
-                id: ID,
-                at: at(),
-                transactions: vec![transaction()],
-            },
+            CutOperation::Read { id: ID, at: at(), start: "k".into(), max_bytes: 9 },
+            CutOperation::LookUp { id: ID, at: at(), transactions: vec![transaction()] },
         ] {
             let request = GroupRequest {
                 keyspace: KeyspaceId(1),
@@ -212,11 +187,7 @@ mod tests {
 
     #[test]
     fn responses_survive_a_round_trip() {
-        let value = Versioned {
-            value: "v".into(),
-            version: Version(9),
-            expires_at_ms: 77,
-        };
+        let value = Versioned { value: "v".into(), version: Version(9), expires_at_ms: 77 };
         let home = Participant::new(1, 2);
         let intent = |becomes| CutIntent {
             key: "k".into(),
@@ -231,15 +202,8 @@ mod tests {
             intents: vec![intent(Some(value)), intent(None)],
             next: Some("".into()),
         };
-        let point = CutPoint {
-            position: at(),
-            time: ReplicatedTime(8),
-        };
-        let verdicts = vec![
-            CutVerdict::Committed(Fingerprint(4)),
-            CutVerdict::NotCommitted,
-            CutVerdict::Expired,
-        ];
+        let point = CutPoint { position: at(), time: ReplicatedTime(8) };
+        let verdicts = vec![CutVerdict::Committed(Fingerprint(4)), CutVerdict::NotCommitted, CutVerdict::Expired];
         for answer in [
             CutAnswer::Paused(point),
             CutAnswer::Lapsed,

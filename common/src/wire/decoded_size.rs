@@ -113,11 +113,7 @@ impl Schema {
                 let path = format!("/fulcrum.v1.{}/{}", service.name(), method.name());
                 let is_pipeline = method.client_streaming();
                 let is_long_lived = method.server_streaming() && !is_pipeline;
-                let of = |request| Method {
-                    request,
-                    is_pipeline,
-                    is_long_lived,
-                };
+                let of = |request| Method { request, is_pipeline, is_long_lived };
                 methods.extend(index(method.input_type()).map(|request| (path, of(request))));
             }
         }
@@ -214,9 +210,7 @@ impl Method {
         let mut rest = batch.items();
         while let Some(item) = rest.next_encoded() {
             let (mut item, mut bytes) = (item?, 0);
-            let measured = items
-                .message
-                .and_then(|of| SCHEMA.measure(of, &item, DEPTH_MAX, &mut bytes));
+            let measured = items.message.and_then(|of| SCHEMA.measure(of, &item, DEPTH_MAX, &mut bytes));
             measured.ok_or_else(damaged)?;
             // Later operations must not overtake one that only lacks room.
             is_full |= bytes <= MAX_DECODED_BYTES && total + bytes > MAX_DECODED_BYTES;
@@ -237,16 +231,11 @@ mod tests {
     use crate::wire::v1;
 
     fn measure(method: &str, request: impl Into<Bytes>) -> Result<(Bytes, usize), Malformed> {
-        Method::at(&format!("/fulcrum.v1.{method}"))
-            .unwrap()
-            .measure(request.into())
+        Method::at(&format!("/fulcrum.v1.{method}")).unwrap().measure(request.into())
     }
 
     fn get(options: v1::ReadOptions) -> v1::GetRequest {
-        v1::GetRequest {
-            options: Some(options),
-            ..Default::default()
-        }
+        v1::GetRequest { options: Some(options), ..Default::default() }
     }
 
     #[test]
@@ -271,12 +260,7 @@ mod tests {
     fn the_beginning_of_a_request_determines_its_class_and_a_huge_name_is_rejected() {
         let put = |keyspace: String| {
             let value = vec![0; 1000].into();
-            v1::PutRequest {
-                keyspace,
-                value,
-                ..Default::default()
-            }
-            .encode_to_vec()
+            v1::PutRequest { keyspace, value, ..Default::default() }.encode_to_vec()
         };
         let class = |encoded: &[u8]| Method::at("/fulcrum.v1.Kv/Put").unwrap().class(encoded);
         assert_eq!(class(&put("a".into())[..20]), class(&put("a".into())));
@@ -297,14 +281,9 @@ mod tests {
         let session = v1::SessionToken {
             map_version: 1,
             groups: groups.clone().map(|id| (id, v1::LogPosition::default())).collect(),
-            clocks: groups
-                .map(|id| (id, v1::VersionVector { dots: dots.clone() }))
-                .collect(),
+            clocks: groups.map(|id| (id, v1::VersionVector { dots: dots.clone() })).collect(),
         };
-        let request = get(v1::ReadOptions {
-            session: Some(session),
-            ..Default::default()
-        });
+        let request = get(v1::ReadOptions { session: Some(session), ..Default::default() });
         assert!(measure("Kv/Get", request.encode_to_vec()).is_ok());
     }
 
@@ -321,10 +300,7 @@ mod tests {
         let batch: Batch<_> = [op(1, 1), op(2, 1_500_000), op(3, 1)].into_iter().collect();
         let (kept, _) = measure("Kv/Pipeline", batch.encode_to_vec()).unwrap();
         let kept: Vec<v1::PipelineOp> = Batch::of(kept).items().map(Result::unwrap).collect();
-        let emptied = v1::PipelineOp {
-            id: 2,
-            ..Default::default()
-        };
+        let emptied = v1::PipelineOp { id: 2, ..Default::default() };
         assert_eq!(kept, [op(1, 1), emptied, op(3, 1)]);
     }
 }

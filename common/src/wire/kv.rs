@@ -111,21 +111,14 @@ pub struct KeyValues {
 
 impl From<Option<Versioned>> for KeyValues {
     fn from(value: Option<Versioned>) -> Self {
-        Self {
-            value: value.map(Into::into),
-            ..Self::default()
-        }
+        Self { value: value.map(Into::into), ..Self::default() }
     }
 }
 
 impl From<Siblings> for KeyValues {
     fn from(Siblings { mut values, context }: Siblings) -> Self {
         let value = if values.len() == 1 { values.pop() } else { None };
-        Self {
-            value: value.map(Into::into),
-            siblings: values.iter().cloned().map(Into::into).collect(),
-            context,
-        }
+        Self { value: value.map(Into::into), siblings: values.iter().cloned().map(Into::into).collect(), context }
     }
 }
 
@@ -145,12 +138,7 @@ impl KeyValues {
     /// Returns the response to a `Get`.
     #[must_use]
     pub fn into_response(self, receipt: Option<v1::Receipt>) -> v1::GetResponse {
-        v1::GetResponse {
-            value: self.value,
-            receipt,
-            siblings: self.siblings,
-            context: self.context,
-        }
+        v1::GetResponse { value: self.value, receipt, siblings: self.siblings, context: self.context }
     }
 
     /// Returns the item of a `BatchGet`.
@@ -162,47 +150,32 @@ impl KeyValues {
             None if self.siblings.is_empty() => R::Missing(Missing {}),
             None => R::Siblings(Siblings { values: self.siblings }),
         };
-        Item {
-            result: Some(result),
-            context: self.context,
-        }
+        Item { result: Some(result), context: self.context }
     }
 
     /// Returns the row of a `Scan`.
     #[must_use]
     pub fn into_row(self, key: Bytes) -> v1::scan_page::Row {
-        v1::scan_page::Row {
-            key,
-            value: self.value,
-            siblings: self.siblings,
-            context: self.context,
-        }
+        v1::scan_page::Row { key, value: self.value, siblings: self.siblings, context: self.context }
     }
 }
 
 impl From<&RequestError> for v1::batch_get_response::Item {
     fn from(error: &RequestError) -> Self {
-        Self {
-            result: Some(v1::batch_get_response::item::Result::Error(error_to_wire(error))),
-            context: Bytes::new(),
-        }
+        Self { result: Some(v1::batch_get_response::item::Result::Error(error_to_wire(error))), context: Bytes::new() }
     }
 }
 
 impl From<&RequestError> for v1::batch_write_response::Item {
     fn from(error: &RequestError) -> Self {
-        Self {
-            result: Some(v1::batch_write_response::item::Result::Error(error_to_wire(error))),
-        }
+        Self { result: Some(v1::batch_write_response::item::Result::Error(error_to_wire(error))) }
     }
 }
 
 impl From<WriteOutcome> for v1::batch_write_response::Item {
     fn from(outcome: WriteOutcome) -> Self {
         match outcome.into_result() {
-            Ok(outcome) => Self {
-                result: Some(v1::batch_write_response::item::Result::Outcome(outcome.into())),
-            },
+            Ok(outcome) => Self { result: Some(v1::batch_write_response::item::Result::Outcome(outcome.into())) },
             Err(error) => Self::from(&error),
         }
     }

@@ -7,40 +7,26 @@ use fulcrum_types::{Conflicts, DataId, Dot, QuorumReceipt, Sibling, Siblings, Ve
 /// Converts a clock to the wire.
 #[must_use]
 pub fn clock_to_wire(clock: &VersionVector) -> Vec<v1::Dot> {
-    let dot = |dot: Dot| v1::Dot {
-        actor: dot.actor.0,
-        counter: dot.counter,
-    };
+    let dot = |dot: Dot| v1::Dot { actor: dot.actor.0, counter: dot.counter };
     clock.iter().map(dot).collect()
 }
 
 /// Converts a clock from the wire. If an actor occurs twice, its higher counter applies.
 #[must_use]
 pub fn clock_from_wire(wire: &[v1::Dot]) -> VersionVector {
-    let dot = |dot: &v1::Dot| Dot {
-        actor: DataId(dot.actor),
-        counter: dot.counter,
-    };
+    let dot = |dot: &v1::Dot| Dot { actor: DataId(dot.actor), counter: dot.counter };
     wire.iter().map(dot).collect()
 }
 
 impl From<QuorumReceipt> for v1::QuorumReceipt {
     fn from(receipt: QuorumReceipt) -> Self {
-        Self {
-            required: receipt.required,
-            siblings: receipt.siblings,
-            clock: clock_to_wire(&receipt.clock),
-        }
+        Self { required: receipt.required, siblings: receipt.siblings, clock: clock_to_wire(&receipt.clock) }
     }
 }
 
 impl From<v1::QuorumReceipt> for QuorumReceipt {
     fn from(wire: v1::QuorumReceipt) -> Self {
-        Self {
-            required: wire.required,
-            siblings: wire.siblings,
-            clock: clock_from_wire(&wire.clock),
-        }
+        Self { required: wire.required, siblings: wire.siblings, clock: clock_from_wire(&wire.clock) }
     }
 }
 
@@ -80,11 +66,7 @@ impl From<Sibling> for v1::Value {
 
 impl From<v1::Value> for Sibling {
     fn from(wire: v1::Value) -> Self {
-        Self {
-            value: wire.value,
-            written_at_ms: wire.written_at_ms,
-            expires_at_ms: wire.expires_at_ms,
-        }
+        Self { value: wire.value, written_at_ms: wire.written_at_ms, expires_at_ms: wire.expires_at_ms }
     }
 }
 

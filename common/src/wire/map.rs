@@ -40,9 +40,7 @@ impl From<&KeyspaceOptions> for v1::KeyspaceOptions {
 impl TryFrom<v1::KeyspaceOptions> for KeyspaceOptions {
     type Error = Malformed;
     fn try_from(wire: v1::KeyspaceOptions) -> Result<Self, Malformed> {
-        let default_level = wire
-            .default_consistency
-            .ok_or_else(|| Malformed::missing("default_consistency"))?;
+        let default_level = wire.default_consistency.ok_or_else(|| Malformed::missing("default_consistency"))?;
         Ok(Self {
             mode: mode(wire.mode)?,
             replication_factor: wire.replication_factor,
@@ -136,11 +134,7 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcru
         groups: groups.map(|group| group.0).collect(),
         dropping: keyspace.dropping,
         becoming: keyspace.alteration.becoming.as_ref().map(Into::into),
-        scaling: keyspace
-            .scaling
-            .running()
-            .filter(|_| !keyspace.dropping)
-            .map(Into::into),
+        scaling: keyspace.scaling.running().filter(|_| !keyspace.dropping).map(Into::into),
         retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
     }
 }
@@ -160,9 +154,7 @@ pub fn view_to_wire(view: &RoutingView) -> v1::ClusterMap {
         id: keyspace.id.0,
         name: keyspace.name.clone(),
         options: Some((&keyspace.options).into()),
-        slots: (0..fulcrum_types::SLOTS)
-            .map(|slot| keyspace.slots.group_of(fulcrum_types::Slot(slot)).0)
-            .collect(),
+        slots: (0..fulcrum_types::SLOTS).map(|slot| keyspace.slots.group_of(fulcrum_types::Slot(slot)).0).collect(),
         moving: keyspace.scaling.current.as_ref().map(|record| m::Move {
             id: record.id.0,
             from: record.from.0,
@@ -197,10 +189,7 @@ pub fn view_from_wire(wire: v1::ClusterMap) -> Result<RoutingView, Malformed> {
     let cluster_id = ClusterId::new(wire.cluster_id).map_err(|error| Malformed(error.to_string()))?;
     let mut map = ClusterMap::new(cluster_id).with_version(MapVersion(wire.version));
     for node in wire.nodes {
-        let info = NodeInfo {
-            address: node.address,
-            zone: Some(node.zone).filter(|zone| !zone.is_empty()),
-        };
+        let info = NodeInfo { address: node.address, zone: Some(node.zone).filter(|zone| !zone.is_empty()) };
         map.set_node(NodeId(node.id), info);
     }
     let mut primaries = Vec::new();
@@ -246,10 +235,7 @@ fn keyspace_from_wire(wire: v1::cluster_map::Keyspace) -> Result<Keyspace, Malfo
         dropping: false,
         version_base: 0,
         alteration: Alteration::default(),
-        scaling: Scaling {
-            current,
-            ..Scaling::default()
-        },
+        scaling: Scaling { current, ..Scaling::default() },
     })
 }
 
@@ -265,10 +251,7 @@ mod tests {
             map.set_node(NodeId(id), NodeInfo { address, zone: None });
         }
         map.add_keyspace("orders", KeyspaceOptions::of(Mode::Async, 2)).unwrap();
-        let primary = Primary {
-            node: NodeId(2),
-            epoch: Epoch(5),
-        };
+        let primary = Primary { node: NodeId(2), epoch: Epoch(5) };
         RoutingView::with_primaries(Arc::new(map.with_version(MapVersion(7))), vec![(GroupId(1), primary)])
     }
 
@@ -287,17 +270,11 @@ mod tests {
     #[test]
     fn a_client_learns_of_the_move_in_progress() {
         let mut map = ClusterMap::clone(&view().map);
-        let request = crate::map::ScaleRequest {
-            groups: 9,
-            ..Default::default()
-        };
+        let request = crate::map::ScaleRequest { groups: 9, ..Default::default() };
         map.begin_scale(KeyspaceId(1), &request).unwrap();
         let got = view_from_wire(view_to_wire(&RoutingView::new(Arc::new(map)))).unwrap();
         let current = got.map.keyspace(KeyspaceId(1)).unwrap().scaling.current.as_ref();
-        assert_eq!(
-            current.map(|record| (record.id, record.to)),
-            Some((MoveId(1), GroupId(9)))
-        );
+        assert_eq!(current.map(|record| (record.id, record.to)), Some((MoveId(1), GroupId(9))));
     }
 
     #[test]

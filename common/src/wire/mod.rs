@@ -82,8 +82,6 @@ impl Malformed {
 
 impl From<Malformed> for fulcrum_types::RequestError {
     fn from(malformed: Malformed) -> Self {
-        fulcrum_types::RequestError::Invalid {
-            reason: malformed.to_string(),
-        }
+        fulcrum_types::RequestError::Invalid { reason: malformed.to_string() }
     }
 }

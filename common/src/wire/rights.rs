@@ -110,9 +110,7 @@ impl Needs for v1::pipeline_op::Op {
 
 impl Needs for v1::TransactionReadRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        self.keys
-            .iter()
-            .try_for_each(|key| caller.may(Right::Read, &key.keyspace))
+        self.keys.iter().try_for_each(|key| caller.may(Right::Read, &key.keyspace))
     }
 }
 
@@ -120,9 +118,7 @@ impl Needs for v1::CommitRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
         let reads = self.reads.iter().map(|read| &read.keyspace);
         let conditions = self.conditions.iter().map(|condition| &condition.keyspace);
-        reads
-            .chain(conditions)
-            .try_for_each(|keyspace| caller.may(Right::Read, keyspace))?;
+        reads.chain(conditions).try_for_each(|keyspace| caller.may(Right::Read, keyspace))?;
         self.writes.iter().try_for_each(|one| {
             let condition = one.write.as_ref().and_then(|write| write.condition.as_ref());
             write(caller, &one.keyspace, is_conditional(condition))
@@ -163,10 +159,7 @@ fn write(caller: &Caller, keyspace: &str, reveals_data: bool) -> Result<(), Requ
 
 impl From<&Grant> for v1::TokenRight {
     fn from(grant: &Grant) -> Self {
-        Self {
-            keyspace: grant.scope.name().to_owned(),
-            right: grant.right.to_string(),
-        }
+        Self { keyspace: grant.scope.name().to_owned(), right: grant.right.to_string() }
     }
 }
 
@@ -174,9 +167,6 @@ impl TryFrom<&v1::TokenRight> for Grant {
     type Error = String;
 
     fn try_from(wire: &v1::TokenRight) -> Result<Self, String> {
-        Ok(Self {
-            scope: Scope::of(&wire.keyspace),
-            right: wire.right.parse()?,
-        })
+        Ok(Self { scope: Scope::of(&wire.keyspace), right: wire.right.parse()? })
     }
 }

@@ -61,15 +61,13 @@ pub fn push_traced_request(
 fn operation_to_wire(request: &GroupRequest<&Operation>) -> internal::request::Operation {
     use internal::request::Operation as Op;
     match request.operation {
-        Operation::Read(read) => Op::Read(internal::Read {
-            query: Some(query_to_wire(&read.query)),
-            ..read_without_query(read)
-        }),
+        Operation::Read(read) => {
+            Op::Read(internal::Read { query: Some(query_to_wire(&read.query)), ..read_without_query(read) })
+        }
         Operation::Write(requests) => writes_to_wire(requests),
-        Operation::Outcome { key, slot } => Op::Outcome(internal::OutcomeQuery {
-            key: Some((*key).into()),
-            slot: slot.0.into(),
-        }),
+        Operation::Outcome { key, slot } => {
+            Op::Outcome(internal::OutcomeQuery { key: Some((*key).into()), slot: slot.0.into() })
+        }
         Operation::Move(operation) => move_to_wire(operation),
         Operation::Transaction(step) => {
             let at = Participant::new(request.keyspace, request.group);
@@ -112,28 +110,15 @@ pub(super) fn slot_from_wire(wire: u32) -> Result<Slot, Malformed> {
 fn query_to_wire(query: &Query) -> internal::read::Query {
     use internal::read as r;
     match query {
-        Query::Get { keys, coalesced } => r::Query::Get(r::Keys {
-            keys: keys.clone(),
-            coalesced: *coalesced,
-        }),
-        Query::Scan {
-            start,
-            end,
-            limit,
-            max_bytes,
-        } => r::Query::Scan(r::Scan {
+        Query::Get { keys, coalesced } => r::Query::Get(r::Keys { keys: keys.clone(), coalesced: *coalesced }),
+        Query::Scan { start, end, limit, max_bytes } => r::Query::Scan(r::Scan {
             start: start.clone(),
             end: end.clone(),
             limit: *limit,
             max_bytes: *max_bytes,
             current: false,
         }),
-        Query::Current {
-            start,
-            end,
-            limit,
-            max_bytes,
-        } => r::Query::Scan(r::Scan {
+        Query::Current { start, end, limit, max_bytes } => r::Query::Scan(r::Scan {
             start: start.clone(),
             end: end.clone(),
             limit: *limit,
@@ -174,27 +159,15 @@ fn read_from_wire(wire: internal::Read) -> Result<ReadRequest, Malformed> {
     let query = match wire.query.ok_or_else(|| Malformed::missing("read.query"))? {
         Q::Key(key) => Query::get(vec![key]),
         Q::Get(internal::read::Keys { keys, coalesced }) => Query::Get { keys, coalesced },
-        Q::Scan(scan) if scan.current => Query::Current {
-            start: scan.start,
-            end: scan.end,
-            limit: scan.limit,
-            max_bytes: scan.max_bytes,
-        },
-        Q::Scan(scan) => Query::Scan {
-            start: scan.start,
-            end: scan.end,
-            limit: scan.limit,
-            max_bytes: scan.max_bytes,
-        },
+        Q::Scan(scan) if scan.current => {
+            Query::Current { start: scan.start, end: scan.end, limit: scan.limit, max_bytes: scan.max_bytes }
+        }
+        Q::Scan(scan) => Query::Scan { start: scan.start, end: scan.end, limit: scan.limit, max_bytes: scan.max_bytes },
         Q::Changes(changes) => Query::Changes(watch::query_from_wire(changes)),
     };
     Ok(ReadRequest {
         level: wire.level.ok_or_else(|| Malformed::missing("read.level"))?.try_into()?,
-        acceptable: wire
-            .acceptable
-            .into_iter()
-            .map(TryInto::try_into)
-            .collect::<Result<_, _>>()?,
+        acceptable: wire.acceptable.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         seen: wire.seen.map(Into::into),
         slots: slots_from_wire(&wire.slots)?,
         quorum: wire.quorum,
@@ -208,11 +181,9 @@ fn read_from_wire(wire: internal::Read) -> Result<ReadRequest, Malformed> {
 pub fn response_to_wire(id: u64, result: Result<Answered, RequestError>) -> internal::Response {
     use internal::response::Result as R;
     match result {
-        Err(error) => internal::Response {
-            id,
-            result: Some(R::Error(Box::new(status::error_to_wire(&error)))),
-            receipt: None,
-        },
+        Err(error) => {
+            internal::Response { id, result: Some(R::Error(Box::new(status::error_to_wire(&error)))), receipt: None }
+        }
         Ok(answered) => internal::Response {
             id,
             result: Some(answer_to_wire(answered.receipt.group, answered.answer)),
@@ -225,21 +196,10 @@ fn answer_to_wire(group: GroupId, answer: Answer) -> internal::response::Result 
     use internal::response::Result as R;
     match answer {
         Answer::Values(values) => R::Values(internal::Values {
-            values: values
-                .into_iter()
-                .map(|value| internal::MaybeValue {
-                    value: value.map(Into::into),
-                })
-                .collect(),
+            values: values.into_iter().map(|value| internal::MaybeValue { value: value.map(Into::into) }).collect(),
         }),
         Answer::Rows { rows, next } => R::Rows(internal::Rows {
-            rows: rows
-                .into_iter()
-                .map(|(key, value)| internal::Row {
-                    key,
-                    value: Some(value.into()),
-                })
-                .collect(),
+            rows: rows.into_iter().map(|(key, value)| internal::Row { key, value: Some(value.into()) }).collect(),
             next,
         }),
         Answer::Objects(objects) => {
@@ -247,17 +207,9 @@ fn answer_to_wire(group: GroupId, answer: Answer) -> internal::response::Result 
             R::Objects(objects_to_wire(without_keys, None))
         }
         Answer::ObjectRows { rows, next } => R::ObjectRows(objects_to_wire(rows.into_iter(), next)),
-        Answer::Changes {
-            changes,
-            reached,
-            time,
-            ownership,
-        } => R::Changes(Box::new(watch::changes_to_wire(
-            changes,
-            reached,
-            time,
-            ownership.as_deref(),
-        ))),
+        Answer::Changes { changes, reached, time, ownership } => {
+            R::Changes(Box::new(watch::changes_to_wire(changes, reached, time, ownership.as_deref())))
+        }
         Answer::Written(results) => R::Written(write_results_to_wire(results)),
         Answer::Outcome(recorded) => R::Recorded(recorded_to_wire(recorded)),
         Answer::Transaction(answer) => R::Transaction(Box::new(steps::answer_to_wire(group, answer))),
@@ -267,9 +219,7 @@ fn answer_to_wire(group: GroupId, answer: Answer) -> internal::response::Result 
 }
 
 fn written_to_wire(outcomes: Vec<WriteOutcome>) -> internal::Written {
-    internal::Written {
-        outcomes: outcomes.into_iter().map(Into::into).collect(),
-    }
+    internal::Written { outcomes: outcomes.into_iter().map(Into::into).collect() }
 }
 
 fn written_from_wire(wire: internal::Written) -> Result<Vec<WriteOutcome>, Malformed> {
@@ -279,10 +229,7 @@ fn written_from_wire(wire: internal::Written) -> Result<Vec<WriteOutcome>, Malfo
 fn write_results_to_wire(results: Vec<Result<Vec<WriteOutcome>, RequestError>>) -> internal::WriteResults {
     let errors = operation_errors(&results);
     let written = |result: Result<Vec<WriteOutcome>, RequestError>| result.map(written_to_wire).unwrap_or_default();
-    internal::WriteResults {
-        results: results.into_iter().map(written).collect(),
-        errors,
-    }
+    internal::WriteResults { results: results.into_iter().map(written).collect(), errors }
 }
 
 /// The failed operations of a coalesced request, with their errors.
@@ -290,10 +237,7 @@ fn write_results_to_wire(results: Vec<Result<Vec<WriteOutcome>, RequestError>>) 
 pub fn operation_errors<T>(results: &[Result<T, RequestError>]) -> Vec<internal::OperationError> {
     let errors = (0..).zip(results).filter_map(|(number, result)| {
         let error = result.as_ref().err()?;
-        Some(internal::OperationError {
-            number,
-            error: Some(status::error_to_wire(error)),
-        })
+        Some(internal::OperationError { number, error: Some(status::error_to_wire(error)) })
     });
     errors.collect()
 }
@@ -308,9 +252,7 @@ fn operation_errors_from_wire(
     let one = |wire: internal::OperationError| {
         let number = usize::try_from(wire.number).unwrap_or(usize::MAX);
         if number < next || number >= count {
-            return Err(Malformed(format!(
-                "errors.number is {number}; it must be at least {next} and below {count}"
-            )));
+            return Err(Malformed(format!("errors.number is {number}; it must be at least {next} and below {count}")));
         }
         next = number + 1;
         let error = wire.error.ok_or_else(|| Malformed::missing("errors.error"))?;
@@ -322,9 +264,8 @@ fn operation_errors_from_wire(
 fn write_results_from_wire(
     wire: internal::WriteResults,
 ) -> Result<Vec<Result<Vec<WriteOutcome>, RequestError>>, Malformed> {
-    let mut errors: BTreeMap<usize, RequestError> = operation_errors_from_wire(wire.errors, wire.results.len())?
-        .into_iter()
-        .collect();
+    let mut errors: BTreeMap<usize, RequestError> =
+        operation_errors_from_wire(wire.errors, wire.results.len())?.into_iter().collect();
     let result = |(number, written): (usize, internal::Written)| match errors.remove(&number) {
         Some(error) => Ok(Err(error)),
         None => written_from_wire(written).map(Ok),
@@ -423,22 +364,14 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
                 weaker: passthrough.weaker,
             }));
         }
-        R::Values(values) => Answer::Values(
-            values
-                .values
-                .into_iter()
-                .map(|value| value.value.map(Into::into))
-                .collect(),
-        ),
-        R::Rows(rows) => Answer::Rows {
-            rows: rows.rows.into_iter().map(row_from_wire).collect::<Result<_, _>>()?,
-            next: rows.next,
-        },
+        R::Values(values) => {
+            Answer::Values(values.values.into_iter().map(|value| value.value.map(Into::into)).collect())
+        }
+        R::Rows(rows) => {
+            Answer::Rows { rows: rows.rows.into_iter().map(row_from_wire).collect::<Result<_, _>>()?, next: rows.next }
+        }
         R::Objects(objects) => Answer::Objects(objects_from_wire(objects).map(|(_, object)| object).collect()),
-        R::ObjectRows(rows) => Answer::ObjectRows {
-            next: rows.next.clone(),
-            rows: objects_from_wire(rows).collect(),
-        },
+        R::ObjectRows(rows) => Answer::ObjectRows { next: rows.next.clone(), rows: objects_from_wire(rows).collect() },
         R::Changes(changes) => watch::changes_from_wire(*changes)?,
         R::Written(results) => Answer::Written(write_results_from_wire(results)?),
         R::Recorded(recorded) => Answer::Outcome(recorded_from_wire(recorded)?),
@@ -495,11 +428,7 @@ pub(super) mod tests {
         for (keys, seen, acceptable) in [
             (vec![], None, vec![]),
             (vec![Bytes::new()], Some(seen), vec![]),
-            (
-                vec![Bytes::from(vec![9; 500])],
-                None,
-                vec![Level::Session, Level::Eventual],
-            ),
+            (vec![Bytes::from(vec![9; 500])], None, vec![Level::Session, Level::Eventual]),
             (vec!["a".into(), "b".into()], Some(seen), vec![Level::Eventual]),
             (many(64), Some(seen), vec![]),
         ] {
@@ -527,41 +456,21 @@ pub(super) mod tests {
     }
 
     fn clock() -> VersionVector {
-        let dot = |(actor, counter)| Dot {
-            actor: DataId(actor),
-            counter,
-        };
+        let dot = |(actor, counter)| Dot { actor: DataId(actor), counter };
         [(u64::MAX, 7), (2, 300)].into_iter().map(dot).collect()
     }
 
     #[test]
     fn the_responses_of_a_leaderless_group_survive_a_round_trip() {
-        let sibling = |value: &'static str| Sibling {
-            value: value.into(),
-            written_at_ms: 5,
-            expires_at_ms: 6,
-        };
-        let object = Siblings {
-            values: vec![sibling("a"), sibling("b")],
-            context: "context".into(),
-        };
+        let sibling = |value: &'static str| Sibling { value: value.into(), written_at_ms: 5, expires_at_ms: 6 };
+        let object = Siblings { values: vec![sibling("a"), sibling("b")], context: "context".into() };
         let outcomes = vec![
-            WriteOutcome::Stored {
-                context: "context".into(),
-                siblings: 2,
-            },
-            WriteOutcome::Incremented {
-                version: Version(3),
-                value: i64::MIN,
-            },
+            WriteOutcome::Stored { context: "context".into(), siblings: 2 },
+            WriteOutcome::Incremented { version: Version(3), value: i64::MIN },
             WriteOutcome::NotIncremented { overflow: true },
             WriteOutcome::TooManySiblings,
         ];
-        let quorum = QuorumReceipt {
-            required: 2,
-            siblings: 3,
-            clock: clock(),
-        };
+        let quorum = QuorumReceipt { required: 2, siblings: 3, clock: clock() };
         let receipt = Receipt {
             mode: Mode::Leaderless,
             role: Role::Peer,
@@ -634,10 +543,7 @@ pub(super) mod tests {
             answer: Answer::Written(vec![
                 Ok(vec![WriteOutcome::ConditionFailed { current: None }]),
                 Err(RequestError::OutcomeExpired),
-                Ok(vec![WriteOutcome::Applied {
-                    version: Version(9),
-                    existed: true,
-                }]),
+                Ok(vec![WriteOutcome::Applied { version: Version(9), existed: true }]),
                 Err(RequestError::Overloaded),
             ]),
             receipt: receipt(),
@@ -648,10 +554,8 @@ pub(super) mod tests {
 
     #[test]
     fn an_error_for_an_unknown_or_repeated_operation_is_malformed() {
-        let error = |number| internal::OperationError {
-            number,
-            error: Some(status::error_to_wire(&RequestError::Overloaded)),
-        };
+        let error =
+            |number| internal::OperationError { number, error: Some(status::error_to_wire(&RequestError::Overloaded)) };
         let response = |numbers: &[u32]| internal::Response {
             id: 1,
             result: Some(internal::response::Result::PassthroughMany(internal::PassthroughMany {

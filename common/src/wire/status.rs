@@ -112,11 +112,7 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.group = group.0;
             wire.seen = Some((*seen).into());
         }
-        RequestError::Compacted {
-            group,
-            after,
-            kept_after,
-        } => {
+        RequestError::Compacted { group, after, kept_after } => {
             wire.group = group.0;
             wire.seen = Some((*after).into());
             wire.kept_after = kept_after.0;
@@ -172,38 +168,19 @@ fn shorten(text: &mut String) {
 #[must_use]
 pub fn error_from_wire(error: v1::Error) -> RequestError {
     let hint = error.primary_hint.map(NodeId);
-    let level = || {
-        error
-            .level
-            .and_then(|level| Level::try_from(level).ok())
-            .unwrap_or(Level::Linearizable)
-    };
+    let level = || error.level.and_then(|level| Level::try_from(level).ok()).unwrap_or(Level::Linearizable);
     let id = || error.transaction.map(Into::into).unwrap_or_default();
     match error.code.as_str() {
-        "WRONG_GROUP" => RequestError::WrongGroup {
-            map_version: MapVersion(error.map_version.unwrap_or(0)),
-        },
+        "WRONG_GROUP" => RequestError::WrongGroup { map_version: MapVersion(error.map_version.unwrap_or(0)) },
         "NOT_PRIMARY" => RequestError::NotPrimary { hint },
-        "CANNOT_SERVE" => RequestError::CannotServe {
-            level: level(),
-            bound: error.bound_us.map(Duration::from_micros),
-            hint,
-        },
+        "CANNOT_SERVE" => {
+            RequestError::CannotServe { level: level(), bound: error.bound_us.map(Duration::from_micros), hint }
+        }
         "NOT_READY" => RequestError::NotReady,
         "FENCED" => RequestError::Fenced,
-        "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas {
-            have: error.have,
-            need: error.need,
-        },
-        "NO_MAJORITY" => RequestError::NoMajority {
-            group: GroupId(error.group),
-            have: error.have,
-            need: error.need,
-        },
-        "NO_QUORUM" => RequestError::NoQuorum {
-            reachable: error.have,
-            required: error.need,
-        },
+        "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas { have: error.have, need: error.need },
+        "NO_MAJORITY" => RequestError::NoMajority { group: GroupId(error.group), have: error.have, need: error.need },
+        "NO_QUORUM" => RequestError::NoQuorum { reachable: error.have, required: error.need },
         "NOT_IN_MODE" => {
             let feature = Feature::ALL.into_iter().find(|known| known.name() == error.feature);
             match (feature, types::mode(error.mode)) {
@@ -212,9 +189,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             }
         }
         "TOO_MANY_SIBLINGS" => RequestError::TooManySiblings,
-        "NOT_INCREMENTED" => RequestError::NotIncremented {
-            overflow: error.overflow,
-        },
+        "NOT_INCREMENTED" => RequestError::NotIncremented { overflow: error.overflow },
         "OVERLOADED" if error.need > 0 => RequestError::Throttled { bytes: error.need },
         "OVERLOADED" => RequestError::Overloaded,
         "DEADLINE_EXCEEDED" => RequestError::DeadlineExceeded,
@@ -227,19 +202,13 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             after: error.seen.map(Into::into).unwrap_or_default(),
             kept_after: Index(error.kept_after),
         },
-        "ILLEGAL_LEVEL" => RequestError::IllegalLevel {
-            level: level(),
-            mode: types::mode(error.mode).unwrap_or(Mode::Async),
-        },
-        "UNKNOWN_KEYSPACE" => RequestError::UnknownKeyspace {
-            keyspace: error.keyspace,
-        },
+        "ILLEGAL_LEVEL" => {
+            RequestError::IllegalLevel { level: level(), mode: types::mode(error.mode).unwrap_or(Mode::Async) }
+        }
+        "UNKNOWN_KEYSPACE" => RequestError::UnknownKeyspace { keyspace: error.keyspace },
         "UNAUTHENTICATED" => RequestError::Unauthenticated,
         "PERMISSION_DENIED" => match error.right.parse() {
-            Ok(right) => RequestError::Denied {
-                scope: error.keyspace,
-                right,
-            },
+            Ok(right) => RequestError::Denied { scope: error.keyspace, right },
             // The error names an access right that this release does not know. Fall back to the error's `action` field,
             // which still says that the request was rejected.
             Err(_) => by_action(error),
@@ -253,13 +222,8 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "LOCKED" => RequestError::Locked { by: id() },
         "SLOT_MOVING" => RequestError::SlotMoving,
         "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
-        "BACKUP_CUT_EXPIRED" => RequestError::BackupCutExpired {
-            group: GroupId(error.group),
-        },
-        "TOO_MANY_BACKUPS" => RequestError::TooManyBackups {
-            group: GroupId(error.group),
-            most: error.have,
-        },
+        "BACKUP_CUT_EXPIRED" => RequestError::BackupCutExpired { group: GroupId(error.group) },
+        "TOO_MANY_BACKUPS" => RequestError::TooManyBackups { group: GroupId(error.group), most: error.have },
         "TRANSACTION_ID_REUSED" => RequestError::TransactionIdReused { id: id() },
         "NO_TRANSACTIONS" => RequestError::NoTransactions {
             keyspace: error.keyspace,
@@ -301,10 +265,7 @@ pub fn error_to_status(error: &RequestError) -> Status {
     let envelope = RpcStatus {
         code: code.into(),
         message: message.clone(),
-        details: vec![prost_types::Any {
-            type_url: ERROR_TYPE.into(),
-            value: wire.encode_to_vec(),
-        }],
+        details: vec![prost_types::Any { type_url: ERROR_TYPE.into(), value: wire.encode_to_vec() }],
     };
     Status::with_details(code, message, envelope.encode_to_vec().into())
 }
@@ -339,9 +300,7 @@ mod tests {
         let reason = || "why".to_string();
         let id = TransactionId::new(5, 6, 7);
         vec![
-            RequestError::WrongGroup {
-                map_version: MapVersion(7),
-            },
+            RequestError::WrongGroup { map_version: MapVersion(7) },
             RequestError::NotPrimary { hint: Some(NodeId(3)) },
             RequestError::NotPrimary { hint: None },
             RequestError::CannotServe {
@@ -352,69 +311,35 @@ mod tests {
             RequestError::NotReady,
             RequestError::Fenced,
             RequestError::NotEnoughReplicas { have: 1, need: 2 },
-            RequestError::NoMajority {
-                group: GroupId(4),
-                have: 1,
-                need: 2,
-            },
-            RequestError::NoQuorum {
-                reachable: 1,
-                required: 2,
-            },
-            RequestError::NotInMode {
-                feature: Feature::OutcomeLookups,
-                mode: Mode::Leaderless,
-            },
+            RequestError::NoMajority { group: GroupId(4), have: 1, need: 2 },
+            RequestError::NoQuorum { reachable: 1, required: 2 },
+            RequestError::NotInMode { feature: Feature::OutcomeLookups, mode: Mode::Leaderless },
             RequestError::TooManySiblings,
             RequestError::NotIncremented { overflow: true },
             RequestError::Overloaded,
             RequestError::Throttled { bytes: 7 },
             RequestError::DeadlineExceeded,
-            RequestError::HistoryLost {
-                group: GroupId(4),
-                seen: LogPosition::new(2, 9),
-            },
-            RequestError::Compacted {
-                group: GroupId(4),
-                after: LogPosition::new(2, 9),
-                kept_after: Index(70),
-            },
-            RequestError::IllegalLevel {
-                level: Level::Linearizable,
-                mode: Mode::Async,
-            },
-            RequestError::UnknownKeyspace {
-                keyspace: "orders".into(),
-            },
+            RequestError::HistoryLost { group: GroupId(4), seen: LogPosition::new(2, 9) },
+            RequestError::Compacted { group: GroupId(4), after: LogPosition::new(2, 9), kept_after: Index(70) },
+            RequestError::IllegalLevel { level: Level::Linearizable, mode: Mode::Async },
+            RequestError::UnknownKeyspace { keyspace: "orders".into() },
             RequestError::Invalid { reason: reason() },
             RequestError::OutcomeExpired,
             RequestError::Unknown { reason: reason() },
             RequestError::Stopped { reason: reason() },
             RequestError::NoDataLeft,
             RequestError::Unfinished { reason: reason() },
-            RequestError::Aborted {
-                id,
-                cause: AbortCause::Conflict { with: id },
-            },
+            RequestError::Aborted { id, cause: AbortCause::Conflict { with: id } },
             RequestError::Locked { by: id },
             RequestError::PausedForBackup,
             RequestError::SlotMoving,
             RequestError::ReceiptViolated { reason: reason() },
             RequestError::BackupCutExpired { group: GroupId(4) },
-            RequestError::TooManyBackups {
-                group: GroupId(4),
-                most: 4,
-            },
+            RequestError::TooManyBackups { group: GroupId(4), most: 4 },
             RequestError::TransactionIdReused { id },
-            RequestError::NoTransactions {
-                keyspace: "sessions".into(),
-                mode: Mode::Async,
-            },
+            RequestError::NoTransactions { keyspace: "sessions".into(), mode: Mode::Async },
             RequestError::Unauthenticated,
-            RequestError::Denied {
-                scope: "orders".into(),
-                right: Right::Write,
-            },
+            RequestError::Denied { scope: "orders".into(), right: Right::Write },
             RequestError::Unreachable { reason: reason() },
         ]
     }
@@ -445,25 +370,17 @@ mod tests {
 
     #[test]
     fn an_unknown_error_code_keeps_its_action() {
-        let error = v1::Error {
-            action: v1::ErrorAction::FixRequest.into(),
-            code: "NEW".into(),
-            ..v1::Error::default()
-        };
+        let error =
+            v1::Error { action: v1::ErrorAction::FixRequest.into(), code: "NEW".into(), ..v1::Error::default() };
         assert_eq!(error_from_wire(error).action(), ErrorAction::FixRequest);
     }
 
     #[test]
     fn a_status_without_details_leaves_the_outcome_unknown() {
-        for status in [
-            Status::unavailable("connection reset"),
-            Status::resource_exhausted("received message larger than max"),
-        ] {
-            assert_eq!(
-                error_from_status(&status).action(),
-                ErrorAction::CheckOutcome,
-                "{status}"
-            );
+        for status in
+            [Status::unavailable("connection reset"), Status::resource_exhausted("received message larger than max")]
+        {
+            assert_eq!(error_from_status(&status).action(), ErrorAction::CheckOutcome, "{status}");
         }
     }
 }

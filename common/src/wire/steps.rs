@@ -27,19 +27,13 @@ fn id(wire: Option<v1::TransactionId>) -> Result<TransactionId, Malformed> {
 
 impl From<Participant> for internal::Participant {
     fn from(participant: Participant) -> Self {
-        Self {
-            keyspace: participant.keyspace.0,
-            group: participant.group.0,
-        }
+        Self { keyspace: participant.keyspace.0, group: participant.group.0 }
     }
 }
 
 impl From<internal::Participant> for Participant {
     fn from(wire: internal::Participant) -> Self {
-        Self {
-            keyspace: KeyspaceId(wire.keyspace),
-            group: GroupId(wire.group),
-        }
+        Self { keyspace: KeyspaceId(wire.keyspace), group: GroupId(wire.group) }
     }
 }
 
@@ -48,20 +42,13 @@ fn participant(wire: Option<internal::Participant>, field: &str) -> Result<Parti
 }
 
 fn reads_to_wire(reads: Vec<ReadCheck>) -> Vec<internal::ReadCheck> {
-    let to_wire = |read: ReadCheck| internal::ReadCheck {
-        key: read.key,
-        version: read.version.0,
-        exists: read.exists,
-    };
+    let to_wire = |read: ReadCheck| internal::ReadCheck { key: read.key, version: read.version.0, exists: read.exists };
     reads.into_iter().map(to_wire).collect()
 }
 
 fn reads_from_wire(wire: Vec<internal::ReadCheck>) -> Vec<ReadCheck> {
-    let from_wire = |read: internal::ReadCheck| ReadCheck {
-        key: read.key,
-        version: Version(read.version),
-        exists: read.exists,
-    };
+    let from_wire =
+        |read: internal::ReadCheck| ReadCheck { key: read.key, version: Version(read.version), exists: read.exists };
     wire.into_iter().map(from_wire).collect()
 }
 
@@ -75,10 +62,7 @@ fn parts_to_wire(parts: Vec<CommittedPart>) -> Vec<internal::CommittedPart> {
 
 fn parts_from_wire(wire: Vec<internal::CommittedPart>) -> Result<Vec<CommittedPart>, Malformed> {
     let from_wire = |part: internal::CommittedPart| {
-        Ok(CommittedPart::new(
-            participant(part.participant, "decision.part.participant")?,
-            Version(part.version),
-        ))
+        Ok(CommittedPart::new(participant(part.participant, "decision.part.participant")?, Version(part.version)))
     };
     wire.into_iter().map(from_wire).collect()
 }
@@ -92,9 +76,7 @@ fn decision_to_wire(decision: Decision) -> internal::Decision {
         }),
         Decision::Aborted(cause) => d::Decision::Aborted(cause.into()),
     };
-    internal::Decision {
-        decision: Some(decision),
-    }
+    internal::Decision { decision: Some(decision) }
 }
 
 fn decision_from_wire(wire: internal::Decision) -> Result<Decision, Malformed> {
@@ -120,27 +102,15 @@ pub(super) fn step_to_wire(at: Participant, step: TransactionOperation) -> inter
         T::Decide(decide) => return command_to_wire(None, &Command::Decide(decide)),
         T::Resolve(resolutions) => return command_to_wire(None, &Command::Resolve(resolutions)),
         T::Forget(ids) => return command_to_wire(None, &Command::Forget(ids)),
-        T::Heartbeat(ids) => s::Step::Heartbeat(s::Heartbeat {
-            ids: ids.into_iter().map(Into::into).collect(),
-        }),
+        T::Heartbeat(ids) => s::Step::Heartbeat(s::Heartbeat { ids: ids.into_iter().map(Into::into).collect() }),
         T::LookUp(id) => s::Step::LookUp(id.into()),
-        T::LookUpBySlot { id, home_slot } => s::Step::LookUpBySlot(s::LookUpBySlot {
-            id: Some(id.into()),
-            home_slot: home_slot.0.into(),
-        }),
-        T::Read {
-            begun_at_ms,
-            seen,
-            keys,
-        } => s::Step::Read(s::Read {
-            begun_at_ms,
-            seen: seen.map(Into::into),
-            keys,
-        }),
-        T::Validate { begun_at_ms, reads } => s::Step::Validate(s::Validate {
-            begun_at_ms,
-            reads: reads_to_wire(reads),
-        }),
+        T::LookUpBySlot { id, home_slot } => {
+            s::Step::LookUpBySlot(s::LookUpBySlot { id: Some(id.into()), home_slot: home_slot.0.into() })
+        }
+        T::Read { begun_at_ms, seen, keys } => s::Step::Read(s::Read { begun_at_ms, seen: seen.map(Into::into), keys }),
+        T::Validate { begun_at_ms, reads } => {
+            s::Step::Validate(s::Validate { begun_at_ms, reads: reads_to_wire(reads) })
+        }
         T::List { limit } => s::Step::List(s::List { limit }),
     };
     internal::request::Operation::Transaction(Box::new(internal::TransactionStep { step: Some(step) }))
@@ -153,19 +123,15 @@ impl TryFrom<internal::TransactionStep> for TransactionOperation {
         Ok(match wire.step.ok_or_else(|| Malformed::missing("transaction.step"))? {
             s::Step::Heartbeat(heartbeat) => T::Heartbeat(heartbeat.ids.into_iter().map(Into::into).collect()),
             s::Step::LookUp(id) => T::LookUp(id.into()),
-            s::Step::LookUpBySlot(query) => T::LookUpBySlot {
-                id: id(query.id)?,
-                home_slot: super::shard::slot_from_wire(query.home_slot)?,
-            },
-            s::Step::Read(read) => T::Read {
-                begun_at_ms: read.begun_at_ms,
-                seen: read.seen.map(Into::into),
-                keys: read.keys,
-            },
-            s::Step::Validate(validate) => T::Validate {
-                begun_at_ms: validate.begun_at_ms,
-                reads: reads_from_wire(validate.reads),
-            },
+            s::Step::LookUpBySlot(query) => {
+                T::LookUpBySlot { id: id(query.id)?, home_slot: super::shard::slot_from_wire(query.home_slot)? }
+            }
+            s::Step::Read(read) => {
+                T::Read { begun_at_ms: read.begun_at_ms, seen: read.seen.map(Into::into), keys: read.keys }
+            }
+            s::Step::Validate(validate) => {
+                T::Validate { begun_at_ms: validate.begun_at_ms, reads: reads_from_wire(validate.reads) }
+            }
             s::Step::List(list) => T::List { limit: list.limit },
         })
     }
@@ -183,13 +149,9 @@ fn vote_to_wire(vote: Vote) -> a::Vote {
 
 fn vote_from_wire(wire: a::Vote) -> Result<Vote, Malformed> {
     Ok(match wire.vote.ok_or_else(|| Malformed::missing("vote"))? {
-        a::vote::Vote::Prepared(version) => Vote::Prepared {
-            version: Version(version),
-        },
+        a::vote::Vote::Prepared(version) => Vote::Prepared { version: Version(version) },
         a::vote::Vote::Refused(cause) => Vote::Refused(cause.try_into()?),
-        a::vote::Vote::Resolved(version) => Vote::Resolved {
-            version: Version(version),
-        },
+        a::vote::Vote::Resolved(version) => Vote::Resolved { version: Version(version) },
         a::vote::Vote::Decided(decision) => Vote::Decided(decision_from_wire(decision)?),
     })
 }
@@ -200,9 +162,7 @@ fn resolved_to_wire(resolved: Vec<Resolved>) -> a::Resolved {
         Resolved::Before => a::resolved::Found::Before.into(),
         Resolved::Nothing => a::resolved::Found::Nothing.into(),
     };
-    a::Resolved {
-        found: resolved.into_iter().map(found).collect(),
-    }
+    a::Resolved { found: resolved.into_iter().map(found).collect() }
 }
 
 fn resolved_from_wire(wire: a::Resolved) -> Result<Vec<Resolved>, Malformed> {
@@ -242,25 +202,17 @@ fn validation_to_wire(validation: Validation) -> a::Validation {
         Validation::Intents(intents) => v::Validation::Intents(v::Intents {
             intents: intents
                 .into_iter()
-                .map(|intent| v::Intent {
-                    id: Some(intent.id.into()),
-                    home: Some(intent.home.into()),
-                })
+                .map(|intent| v::Intent { id: Some(intent.id.into()), home: Some(intent.home.into()) })
                 .collect(),
         }),
     };
-    a::Validation {
-        validation: Some(validation),
-    }
+    a::Validation { validation: Some(validation) }
 }
 
 fn validation_from_wire(wire: a::Validation) -> Result<Validation, Malformed> {
     use a::validation as v;
     let intent = |intent: v::Intent| {
-        Ok(IntentSeen {
-            id: id(intent.id)?,
-            home: participant(intent.home, "validation.intent.home")?,
-        })
+        Ok(IntentSeen { id: id(intent.id)?, home: participant(intent.home, "validation.intent.home")? })
     };
     Ok(match wire.validation.ok_or_else(|| Malformed::missing("validation"))? {
         v::Validation::Valid(_) => Validation::Valid,
@@ -299,26 +251,24 @@ pub fn answer_to_wire(group: GroupId, answer: TransactionAnswer) -> internal::Tr
 /// Names the missing or invalid field.
 pub fn answer_from_wire(wire: internal::TransactionAnswer) -> Result<TransactionAnswer, Malformed> {
     use TransactionAnswer as T;
-    Ok(
-        match wire.answer.ok_or_else(|| Malformed::missing("transaction.answer"))? {
-            a::Answer::Vote(vote) => T::Vote(vote_from_wire(vote)?),
-            a::Answer::Decision(decision) => T::Decision(decision_from_wire(decision)?),
-            a::Answer::Resolved(resolved) => T::Resolved(resolved_from_wire(resolved)?),
-            a::Answer::Done(_) => T::Done,
-            a::Answer::State(state) => T::State(state_from_wire(state)?),
-            a::Answer::Observations(seen) => T::Observations(Observations {
-                observed: seen.observed.into_iter().map(Into::into).collect(),
-                met_intents: seen.met_intents,
-            }),
-            a::Answer::Validation(validation) => T::Validation(validation_from_wire(validation)?),
-            a::Answer::List(list) => T::List(
-                list.transactions
-                    .into_iter()
-                    .map(|info| pending_from_wire(info).map(|(_, info)| info))
-                    .collect::<Result<_, _>>()?,
-            ),
-        },
-    )
+    Ok(match wire.answer.ok_or_else(|| Malformed::missing("transaction.answer"))? {
+        a::Answer::Vote(vote) => T::Vote(vote_from_wire(vote)?),
+        a::Answer::Decision(decision) => T::Decision(decision_from_wire(decision)?),
+        a::Answer::Resolved(resolved) => T::Resolved(resolved_from_wire(resolved)?),
+        a::Answer::Done(_) => T::Done,
+        a::Answer::State(state) => T::State(state_from_wire(state)?),
+        a::Answer::Observations(seen) => T::Observations(Observations {
+            observed: seen.observed.into_iter().map(Into::into).collect(),
+            met_intents: seen.met_intents,
+        }),
+        a::Answer::Validation(validation) => T::Validation(validation_from_wire(validation)?),
+        a::Answer::List(list) => T::List(
+            list.transactions
+                .into_iter()
+                .map(|info| pending_from_wire(info).map(|(_, info)| info))
+                .collect::<Result<_, _>>()?,
+        ),
+    })
 }
 
 #[cfg(test)]
@@ -348,15 +298,8 @@ mod tests {
         let key = Bytes::from_static;
         let put = |ttl| Mutation::Put { value: key(b"v"), ttl };
         Part {
-            reads: vec![ReadCheck {
-                key: key(b"a"),
-                version: Version(4),
-                exists: false,
-            }],
-            conditions: vec![KeyCondition {
-                key: key(b"b"),
-                condition: Condition::ValueIs(key(b"x")),
-            }],
+            reads: vec![ReadCheck { key: key(b"a"), version: Version(4), exists: false }],
+            conditions: vec![KeyCondition { key: key(b"b"), condition: Condition::ValueIs(key(b"x")) }],
             writes: vec![
                 KeyWrite::new(key(b"c"), put(Some(Duration::from_millis(5)))),
                 KeyWrite::new(key(b"d"), Mutation::Delete),
@@ -365,10 +308,7 @@ mod tests {
     }
 
     fn a_commit() -> Decision {
-        Decision::Committed {
-            fingerprint: FINGERPRINT,
-            parts: vec![CommittedPart::new(a_place(2), Version(9))],
-        }
+        Decision::Committed { fingerprint: FINGERPRINT, parts: vec![CommittedPart::new(a_place(2), Version(9))] }
     }
 
     fn an_abort() -> AbortCause {
@@ -380,26 +320,11 @@ mod tests {
         use TransactionOperation as T;
         let seen = Some(LogPosition::new(2, 8));
         let begun_at_ms = 5;
-        let decide = |fingerprint| {
-            T::Decide(Decide {
-                id: an_id(7),
-                fingerprint,
-                cause: an_abort(),
-                home_slot: None,
-            })
-        };
-        let abort = |of| Verdict::Abort {
-            of,
-            cause: AbortCause::Abandoned,
-        };
+        let decide = |fingerprint| T::Decide(Decide { id: an_id(7), fingerprint, cause: an_abort(), home_slot: None });
+        let abort = |of| Verdict::Abort { of, cause: AbortCause::Abandoned };
         let resolution = |verdict| Resolution { id: an_id(7), verdict };
         for step in [
-            T::Transact(Box::new(Transact {
-                id: an_id(7),
-                fingerprint: FINGERPRINT,
-                seen,
-                part: a_part(),
-            })),
+            T::Transact(Box::new(Transact { id: an_id(7), fingerprint: FINGERPRINT, seen, part: a_part() })),
             T::Prepare(Box::new(PrepareRequest {
                 id: an_id(7),
                 priority: Priority(an_id(2)),
@@ -420,15 +345,8 @@ mod tests {
             T::Forget(vec![an_id(1), an_id(2)]),
             T::Heartbeat(vec![an_id(1)]),
             T::LookUp(an_id(3)),
-            T::Read {
-                begun_at_ms,
-                seen,
-                keys: vec![Bytes::from_static(b"k")],
-            },
-            T::Validate {
-                begun_at_ms,
-                reads: a_part().reads,
-            },
+            T::Read { begun_at_ms, seen, keys: vec![Bytes::from_static(b"k")] },
+            T::Validate { begun_at_ms, reads: a_part().reads },
             T::List { limit: 3 },
         ] {
             let request = GroupRequest {
@@ -448,19 +366,9 @@ mod tests {
         let version = Version(6);
         let observed = vec![
             Observed::default(),
-            Observed {
-                version,
-                value: Some(Versioned {
-                    value: Bytes::from_static(b"v"),
-                    version,
-                    expires_at_ms: 0,
-                }),
-            },
+            Observed { version, value: Some(Versioned { value: Bytes::from_static(b"v"), version, expires_at_ms: 0 }) },
         ];
-        let intent = IntentSeen {
-            id: an_id(4),
-            home: a_place(5),
-        };
+        let intent = IntentSeen { id: an_id(4), home: a_place(5) };
         for answer in [
             T::Vote(Vote::Prepared { version }),
             T::Vote(Vote::Refused(an_abort())),
@@ -474,10 +382,7 @@ mod tests {
             T::State(TransactionState::Promised { home: a_place(5) }),
             T::State(TransactionState::NotSeen),
             T::State(TransactionState::Expired),
-            T::Observations(Observations {
-                observed,
-                met_intents: true,
-            }),
+            T::Observations(Observations { observed, met_intents: true }),
             T::Validation(Validation::Valid),
             T::Validation(Validation::Invalidated { read: 0 }),
             T::Validation(Validation::Intents(vec![intent])),

@@ -72,10 +72,7 @@ mod tests {
         assert_eq!(asked(&request), None);
         request.set_timeout(Duration::from_millis(250));
         assert_eq!(asked(&request), Some(Duration::from_millis(250)));
-        assert_eq!(
-            in_headers(request.metadata().as_ref()),
-            Some(Duration::from_millis(250))
-        );
+        assert_eq!(in_headers(request.metadata().as_ref()), Some(Duration::from_millis(250)));
     }
 
     #[test]

@@ -59,11 +59,7 @@ mod tests {
 
     #[test]
     fn contexts_survive_a_round_trip_in_batches_and_headers() {
-        let context = TraceContext {
-            trace: 1 << 100,
-            span: 7,
-            sampled: true,
-        };
+        let context = TraceContext { trace: 1 << 100, span: 7, sampled: true };
         assert_eq!(from_wire(&to_wire(Some(context))), Some(context));
         let mut metadata = MetadataMap::new();
         assert_eq!(from_metadata(&metadata), None);
@@ -71,16 +67,10 @@ mod tests {
         assert!(metadata.is_empty());
         into_metadata(Some(context), &mut metadata);
         assert_eq!(from_metadata(&metadata), Some(context));
-        let unsampled = TraceContext {
-            sampled: false,
-            ..context
-        };
+        let unsampled = TraceContext { sampled: false, ..context };
         assert!(to_wire(Some(unsampled)).is_empty() && to_wire(None).is_empty());
         assert_eq!((from_wire(b""), from_wire(b"nonsense")), (None, None));
         let received = from_wire(&unsampled.to_bytes());
-        assert_eq!(
-            received, None,
-            "the context of a trace that is not recorded must be ignored"
-        );
+        assert_eq!(received, None, "the context of a trace that is not recorded must be ignored");
     }
 }

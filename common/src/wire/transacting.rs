@@ -35,19 +35,13 @@ fn receipts_from_wire(wire: Vec<v1::Receipt>) -> Result<Vec<Receipt>, Malformed>
 
 impl From<NamedKey> for v1::KeyRef {
     fn from(key: NamedKey) -> Self {
-        Self {
-            keyspace: key.keyspace,
-            key: key.what,
-        }
+        Self { keyspace: key.keyspace, key: key.what }
     }
 }
 
 impl From<v1::KeyRef> for NamedKey {
     fn from(wire: v1::KeyRef) -> Self {
-        Self {
-            keyspace: wire.keyspace,
-            what: wire.key,
-        }
+        Self { keyspace: wire.keyspace, what: wire.key }
     }
 }
 
@@ -108,10 +102,7 @@ impl From<CommitRequest> for v1::CommitRequest {
         };
         let write = |InKeyspace { keyspace, what }: InKeyspace<KeyWrite>| {
             let op = WriteOp::new(what.key, what.mutation);
-            r::KeyWrite {
-                keyspace,
-                write: Some(op.into()),
-            }
+            r::KeyWrite { keyspace, write: Some(op.into()) }
         };
         let again = request.priority.0 != request.id;
         Self {
@@ -133,41 +124,26 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
         let id = id(wire.id)?;
         let read = |read: r::CheckedRead| InKeyspace {
             keyspace: read.keyspace,
-            what: ReadCheck {
-                key: read.key,
-                version: Version(read.version),
-                exists: read.exists,
-            },
+            what: ReadCheck { key: read.key, version: Version(read.version), exists: read.exists },
         };
         let condition = |one: r::KeyCondition| InKeyspace {
             keyspace: one.keyspace,
-            what: KeyCondition {
-                key: one.key,
-                condition: types::condition(one.condition),
-            },
+            what: KeyCondition { key: one.key, condition: types::condition(one.condition) },
         };
         let mut conditions: Vec<_> = wire.conditions.into_iter().map(condition).collect();
         let mut writes = Vec::with_capacity(wire.writes.len());
         for r::KeyWrite { keyspace, write } in wire.writes {
             let op = WriteOp::try_from(write.ok_or_else(|| Malformed::missing("writes.write"))?)?;
             if !op.context.is_empty() {
-                return Err(Malformed(
-                    "writes.write.context is set; transactions have no causal contexts".into(),
-                ));
+                return Err(Malformed("writes.write.context is set; transactions have no causal contexts".into()));
             }
             if op.condition != Condition::None {
                 conditions.push(InKeyspace {
                     keyspace: keyspace.clone(),
-                    what: KeyCondition {
-                        key: op.key.clone(),
-                        condition: op.condition,
-                    },
+                    what: KeyCondition { key: op.key.clone(), condition: op.condition },
                 });
             }
-            writes.push(InKeyspace {
-                keyspace,
-                what: KeyWrite::new(op.key, op.mutation),
-            });
+            writes.push(InKeyspace { keyspace, what: KeyWrite::new(op.key, op.mutation) });
         }
         Ok(Self {
             id,
@@ -192,10 +168,7 @@ impl From<Committed> for v1::CommitResponse {
                 current_version: current.map(|version| version.0),
             }),
         };
-        Self {
-            outcome: Some(outcome),
-            receipts: receipts_to_wire(committed.receipts),
-        }
+        Self { outcome: Some(outcome), receipts: receipts_to_wire(committed.receipts) }
     }
 }
 
@@ -208,17 +181,11 @@ impl TryFrom<v1::CommitResponse> for Committed {
                 rounds: committed.rounds,
             },
             c::Outcome::ConditionFailed(failed) => CommitOutcome::ConditionFailed {
-                key: failed
-                    .key
-                    .ok_or_else(|| Malformed::missing("condition_failed.key"))?
-                    .into(),
+                key: failed.key.ok_or_else(|| Malformed::missing("condition_failed.key"))?.into(),
                 current: failed.current_version.map(Version),
             },
         };
-        Ok(Self {
-            outcome,
-            receipts: receipts_from_wire(wire.receipts)?,
-        })
+        Ok(Self { outcome, receipts: receipts_from_wire(wire.receipts)? })
     }
 }
 
@@ -236,20 +203,13 @@ impl From<OutcomeRequest> for v1::TransactionOutcomeRequest {
 impl TryFrom<v1::TransactionOutcomeRequest> for OutcomeRequest {
     type Error = Malformed;
     fn try_from(wire: v1::TransactionOutcomeRequest) -> Result<Self, Malformed> {
-        Ok(Self {
-            id: id(wire.id)?,
-            first_written: wire.first_written.map(Into::into),
-            settle: wire.settle,
-        })
+        Ok(Self { id: id(wire.id)?, first_written: wire.first_written.map(Into::into), settle: wire.settle })
     }
 }
 
 impl From<OutcomeResponse> for v1::TransactionOutcomeResponse {
     fn from(response: OutcomeResponse) -> Self {
-        let mut wire = Self {
-            receipt: Some(response.receipt.into()),
-            ..Self::default()
-        };
+        let mut wire = Self { receipt: Some(response.receipt.into()), ..Self::default() };
         let part = |part: CommittedPart| o::Part {
             keyspace: part.participant.keyspace.0,
             group: part.participant.group.0,
@@ -291,20 +251,13 @@ impl TryFrom<v1::TransactionOutcomeResponse> for OutcomeResponse {
                 return Err(Malformed(format!("unknown state {}", wire.state)));
             }
         };
-        Ok(Self {
-            outcome,
-            receipt: wire.receipt.ok_or_else(|| Malformed::missing("receipt"))?.try_into()?,
-        })
+        Ok(Self { outcome, receipt: wire.receipt.ok_or_else(|| Malformed::missing("receipt"))?.try_into()? })
     }
 }
 
 impl From<ListInDoubt> for v1::ListInDoubtRequest {
     fn from(request: ListInDoubt) -> Self {
-        Self {
-            keyspace: request.keyspace.unwrap_or_default(),
-            limit: request.limit,
-            unresolved: request.unresolved,
-        }
+        Self { keyspace: request.keyspace.unwrap_or_default(), limit: request.limit, unresolved: request.unresolved }
     }
 }
 
@@ -332,11 +285,7 @@ impl TryFrom<v1::ListInDoubtResponse> for InDoubt {
     type Error = Malformed;
     fn try_from(wire: v1::ListInDoubtResponse) -> Result<Self, Malformed> {
         Ok(Self {
-            transactions: wire
-                .transactions
-                .into_iter()
-                .map(pending_from_wire)
-                .collect::<Result<_, _>>()?,
+            transactions: wire.transactions.into_iter().map(pending_from_wire).collect::<Result<_, _>>()?,
             silent: wire.silent_groups.into_iter().map(GroupId).collect(),
         })
     }
@@ -344,30 +293,20 @@ impl TryFrom<v1::ListInDoubtResponse> for InDoubt {
 
 impl From<ResolveRequest> for v1::ResolveRequest {
     fn from(request: ResolveRequest) -> Self {
-        Self {
-            id: Some(request.id.into()),
-            home_group: request.home.0,
-            commit: request.commit,
-        }
+        Self { id: Some(request.id.into()), home_group: request.home.0, commit: request.commit }
     }
 }
 
 impl TryFrom<v1::ResolveRequest> for ResolveRequest {
     type Error = Malformed;
     fn try_from(wire: v1::ResolveRequest) -> Result<Self, Malformed> {
-        Ok(Self {
-            id: id(wire.id)?,
-            home: GroupId(wire.home_group),
-            commit: wire.commit,
-        })
+        Ok(Self { id: id(wire.id)?, home: GroupId(wire.home_group), commit: wire.commit })
     }
 }
 
 impl From<OutcomeResponse> for v1::ResolveResponse {
     fn from(response: OutcomeResponse) -> Self {
-        Self {
-            outcome: Some(response.into()),
-        }
+        Self { outcome: Some(response.into()) }
     }
 }
 
@@ -394,10 +333,7 @@ mod tests {
     }
 
     fn named<T>(what: T) -> InKeyspace<T> {
-        InKeyspace {
-            keyspace: "orders".into(),
-            what,
-        }
+        InKeyspace { keyspace: "orders".into(), what }
     }
 
     fn key() -> Bytes {
@@ -405,10 +341,7 @@ mod tests {
     }
 
     fn session() -> SessionToken {
-        let mut session = SessionToken {
-            map_version: MapVersion(3),
-            ..SessionToken::default()
-        };
+        let mut session = SessionToken { map_version: MapVersion(3), ..SessionToken::default() };
         let position = LogPosition::new(1, 2);
         session.observe(GroupId(4), position);
         session
@@ -447,18 +380,11 @@ mod tests {
     fn commit() -> CommitRequest {
         let condition = |condition| named(KeyCondition { key: key(), condition });
         let write = |mutation| named(KeyWrite { key: key(), mutation });
-        let put = Mutation::Put {
-            value: Bytes::from_static(b"v"),
-            ttl: Some(Duration::from_millis(9)),
-        };
+        let put = Mutation::Put { value: Bytes::from_static(b"v"), ttl: Some(Duration::from_millis(9)) };
         CommitRequest {
             id: attempt(2),
             priority: Priority(attempt(1)),
-            reads: vec![named(ReadCheck {
-                key: key(),
-                version: Version(5),
-                exists: true,
-            })],
+            reads: vec![named(ReadCheck { key: key(), version: Version(5), exists: true })],
             conditions: vec![
                 condition(Condition::Absent),
                 condition(Condition::Exists),
@@ -495,36 +421,19 @@ mod tests {
             unresolved: true,
         });
         survives::<_, v1::ListInDoubtRequest>(ListInDoubt::default());
-        survives::<_, v1::ResolveRequest>(ResolveRequest {
-            id: attempt(1),
-            home: GroupId(4),
-            commit: true,
-        });
+        survives::<_, v1::ResolveRequest>(ResolveRequest { id: attempt(1), home: GroupId(4), commit: true });
     }
 
     #[test]
     fn responses_survive_a_round_trip() {
-        let value = Versioned {
-            value: key(),
-            version: Version(1),
-            expires_at_ms: 2,
-        };
-        let seen = |value| Observed {
-            version: Version(1),
-            value,
-        };
+        let value = Versioned { value: key(), version: Version(1), expires_at_ms: 2 };
+        let seen = |value| Observed { version: Version(1), value };
         survives::<_, v1::TransactionReadResponse>(TransactionValues {
             observed: vec![seen(Some(value)), seen(None)],
             receipts: vec![receipt()],
         });
-        let committed = CommitOutcome::Committed {
-            versions: vec![Version(3), Version(4)],
-            rounds: 2,
-        };
-        let failed = |current| CommitOutcome::ConditionFailed {
-            key: named(key()),
-            current,
-        };
+        let committed = CommitOutcome::Committed { versions: vec![Version(3), Version(4)], rounds: 2 };
+        let failed = |current| CommitOutcome::ConditionFailed { key: named(key()), current };
         for outcome in [committed, failed(None), failed(Some(Version(0)))] {
             let receipts = vec![receipt()];
             survives::<_, v1::CommitResponse>(Committed { outcome, receipts });
@@ -569,15 +478,9 @@ mod tests {
             context: Default::default(),
         };
         let mut wire = v1::CommitRequest::from(commit());
-        wire.writes = vec![r::KeyWrite {
-            keyspace: "orders".into(),
-            write: Some(op.into()),
-        }];
+        wire.writes = vec![r::KeyWrite { keyspace: "orders".into(), write: Some(op.into()) }];
         let request = CommitRequest::try_from(wire).unwrap();
-        let expected = KeyCondition {
-            key: key(),
-            condition: Condition::Exists,
-        };
+        let expected = KeyCondition { key: key(), condition: Condition::Exists };
         assert_eq!(request.conditions.last(), Some(&named(expected)));
         assert_eq!((request.conditions.len(), request.writes.len()), (5, 1));
     }

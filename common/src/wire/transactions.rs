@@ -9,21 +9,13 @@ use std::time::Duration;
 
 impl From<TransactionId> for v1::TransactionId {
     fn from(id: TransactionId) -> Self {
-        Self {
-            begun_at_ms: id.begun_at_ms,
-            client: id.client.0,
-            sequence: id.sequence.0,
-        }
+        Self { begun_at_ms: id.begun_at_ms, client: id.client.0, sequence: id.sequence.0 }
     }
 }
 
 impl From<v1::TransactionId> for TransactionId {
     fn from(wire: v1::TransactionId) -> Self {
-        Self {
-            begun_at_ms: wire.begun_at_ms,
-            client: ClientId(wire.client),
-            sequence: Sequence(wire.sequence),
-        }
+        Self { begun_at_ms: wire.begun_at_ms, client: ClientId(wire.client), sequence: Sequence(wire.sequence) }
     }
 }
 
@@ -45,11 +37,7 @@ impl From<AbortCause> for v1::AbortCause {
                 wire.position = read;
                 Kind::ReadInvalidated
             }
-            AbortCause::ConditionFailed {
-                group,
-                condition,
-                current,
-            } => {
+            AbortCause::ConditionFailed { group, condition, current } => {
                 wire.group = group.0;
                 wire.position = condition;
                 wire.current_version = current.map(|version| version.0);
@@ -82,10 +70,7 @@ impl TryFrom<v1::AbortCause> for AbortCause {
             Kind::Unspecified => return Err(unknown()),
             Kind::Conflict => AbortCause::Conflict { with: other()? },
             Kind::LockTimeout => AbortCause::LockTimeout { by: other()? },
-            Kind::ReadInvalidated => AbortCause::ReadInvalidated {
-                group,
-                read: wire.position,
-            },
+            Kind::ReadInvalidated => AbortCause::ReadInvalidated { group, read: wire.position },
             Kind::ConditionFailed => AbortCause::ConditionFailed {
                 group,
                 condition: wire.position,
@@ -103,27 +88,18 @@ impl TryFrom<v1::AbortCause> for AbortCause {
 
 impl From<Observed> for v1::Observed {
     fn from(observed: Observed) -> Self {
-        Self {
-            version: observed.version.0,
-            value: observed.value.map(Into::into),
-        }
+        Self { version: observed.version.0, value: observed.value.map(Into::into) }
     }
 }
 
 impl From<v1::Observed> for Observed {
     fn from(wire: v1::Observed) -> Self {
-        Self {
-            version: Version(wire.version),
-            value: wire.value.map(Into::into),
-        }
+        Self { version: Version(wire.version), value: wire.value.map(Into::into) }
     }
 }
 
 fn participant_to_wire(participant: Participant) -> v1::pending_transaction::Participant {
-    v1::pending_transaction::Participant {
-        keyspace: participant.keyspace.0,
-        group: participant.group.0,
-    }
+    v1::pending_transaction::Participant { keyspace: participant.keyspace.0, group: participant.group.0 }
 }
 
 fn participant_from_wire(wire: v1::pending_transaction::Participant) -> Participant {
@@ -160,23 +136,14 @@ pub fn pending_from_wire(wire: v1::PendingTransaction) -> Result<(GroupId, Trans
         Ok(P::InDoubt) => Pending::InDoubt,
         Ok(P::Unresolved) => Pending::Unresolved,
         _ => {
-            return Err(Malformed(format!(
-                "unknown pending_transaction.pending {}",
-                wire.pending
-            )));
+            return Err(Malformed(format!("unknown pending_transaction.pending {}", wire.pending)));
         }
     };
     let info = TransactionInfo {
-        id: wire
-            .id
-            .ok_or_else(|| Malformed::missing("pending_transaction.id"))?
-            .into(),
+        id: wire.id.ok_or_else(|| Malformed::missing("pending_transaction.id"))?.into(),
         pending,
         fingerprint: fingerprint_from_wire(&wire.fingerprint)?,
-        home: participant_from_wire(
-            wire.home
-                .ok_or_else(|| Malformed::missing("pending_transaction.home"))?,
-        ),
+        home: participant_from_wire(wire.home.ok_or_else(|| Malformed::missing("pending_transaction.home"))?),
         participants: wire.participants.into_iter().map(participant_from_wire).collect(),
         age: Duration::from_millis(wire.age_ms),
         silent: wire.silent_ms.map(Duration::from_millis),
@@ -193,11 +160,7 @@ mod tests {
     fn every_abort_cause_survives_a_round_trip() {
         let id = TransactionId::new(1, 2, 3);
         let group = GroupId(9);
-        let failed = |current| AbortCause::ConditionFailed {
-            group,
-            condition: 2,
-            current,
-        };
+        let failed = |current| AbortCause::ConditionFailed { group, condition: 2, current };
         for cause in [
             AbortCause::Conflict { with: id },
             AbortCause::LockTimeout { by: id },

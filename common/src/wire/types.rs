@@ -24,19 +24,13 @@ pub fn millis(duration: Duration) -> u64 {
 
 impl From<FailoverPauses> for v1::FailoverPauses {
     fn from(pauses: FailoverPauses) -> Self {
-        Self {
-            first_ms: millis(pauses.first),
-            longest_ms: millis(pauses.longest),
-        }
+        Self { first_ms: millis(pauses.first), longest_ms: millis(pauses.longest) }
     }
 }
 
 impl From<v1::FailoverPauses> for FailoverPauses {
     fn from(wire: v1::FailoverPauses) -> Self {
-        Self {
-            first: Duration::from_millis(wire.first_ms),
-            longest: Duration::from_millis(wire.longest_ms),
-        }
+        Self { first: Duration::from_millis(wire.first_ms), longest: Duration::from_millis(wire.longest_ms) }
     }
 }
 
@@ -59,9 +53,7 @@ impl TryFrom<v1::Consistency> for Level {
         use v1::consistency::Level as L;
         match wire.level {
             Some(L::Linearizable(_)) => Ok(Level::Linearizable),
-            Some(L::BoundedMs(0)) => Err(Malformed(
-                "bounded_ms is 0; use at least 1 ms, or level linearizable".into(),
-            )),
+            Some(L::BoundedMs(0)) => Err(Malformed("bounded_ms is 0; use at least 1 ms, or level linearizable".into())),
             Some(L::BoundedMs(ms)) => Ok(Level::Bounded(Duration::from_millis(ms))),
             Some(L::Session(_)) => Ok(Level::Session),
             Some(L::Eventual(_)) => Ok(Level::Eventual),
@@ -72,39 +64,23 @@ impl TryFrom<v1::Consistency> for Level {
 
 impl From<LogPosition> for v1::LogPosition {
     fn from(position: LogPosition) -> Self {
-        Self {
-            epoch: position.epoch.0,
-            index: position.index.0,
-        }
+        Self { epoch: position.epoch.0, index: position.index.0 }
     }
 }
 
 impl From<v1::LogPosition> for LogPosition {
     fn from(wire: v1::LogPosition) -> Self {
-        Self {
-            epoch: Epoch(wire.epoch),
-            index: Index(wire.index),
-        }
+        Self { epoch: Epoch(wire.epoch), index: Index(wire.index) }
     }
 }
 
 impl From<&SessionToken> for v1::SessionToken {
     fn from(token: &SessionToken) -> Self {
-        let clock = |clock| v1::VersionVector {
-            dots: clock_to_wire(clock),
-        };
+        let clock = |clock| v1::VersionVector { dots: clock_to_wire(clock) };
         Self {
-            clocks: token
-                .clocks
-                .iter()
-                .map(|(group, seen)| (group.0, clock(seen)))
-                .collect(),
+            clocks: token.clocks.iter().map(|(group, seen)| (group.0, clock(seen))).collect(),
             map_version: token.map_version.0,
-            groups: token
-                .groups
-                .iter()
-                .map(|(group, position)| (group.0, (*position).into()))
-                .collect(),
+            groups: token.groups.iter().map(|(group, position)| (group.0, (*position).into())).collect(),
         }
     }
 }
@@ -113,15 +89,9 @@ impl From<v1::SessionToken> for SessionToken {
     fn from(wire: v1::SessionToken) -> Self {
         let clocks = wire.clocks.into_iter();
         Self {
-            clocks: clocks
-                .map(|(group, clock)| (GroupId(group), clock_from_wire(&clock.dots)))
-                .collect(),
+            clocks: clocks.map(|(group, clock)| (GroupId(group), clock_from_wire(&clock.dots))).collect(),
             map_version: MapVersion(wire.map_version),
-            groups: wire
-                .groups
-                .into_iter()
-                .map(|(group, position)| (GroupId(group), position.into()))
-                .collect(),
+            groups: wire.groups.into_iter().map(|(group, position)| (GroupId(group), position.into())).collect(),
         }
     }
 }
@@ -174,9 +144,7 @@ pub fn fsync(wire: i32) -> Result<Fsync, Malformed> {
         Ok(v1::Fsync::Unspecified | v1::Fsync::Always) => Ok(Fsync::Always),
         Ok(v1::Fsync::Interval) => Ok(Fsync::Interval),
         Ok(v1::Fsync::Never) => Ok(Fsync::Never),
-        Err(_) => Err(Malformed(format!(
-            "unknown fsync {wire}; use FSYNC_ALWAYS, FSYNC_INTERVAL or FSYNC_NEVER"
-        ))),
+        Err(_) => Err(Malformed(format!("unknown fsync {wire}; use FSYNC_ALWAYS, FSYNC_INTERVAL or FSYNC_NEVER"))),
     }
 }
 
@@ -255,14 +223,8 @@ impl TryFrom<v1::Receipt> for Receipt {
     fn try_from(wire: v1::Receipt) -> Result<Self, Malformed> {
         Ok(Self {
             mode: mode(wire.mode)?,
-            asked: wire
-                .asked
-                .ok_or_else(|| Malformed::missing("receipt.asked"))?
-                .try_into()?,
-            achieved: wire
-                .achieved
-                .ok_or_else(|| Malformed::missing("receipt.achieved"))?
-                .try_into()?,
+            asked: wire.asked.ok_or_else(|| Malformed::missing("receipt.asked"))?.try_into()?,
+            achieved: wire.achieved.ok_or_else(|| Malformed::missing("receipt.achieved"))?.try_into()?,
             group: GroupId(wire.group),
             replica: NodeId(wire.replica),
             role: role(wire.role)?,
@@ -347,47 +309,29 @@ pub fn condition(wire: Option<v1::Condition>) -> Condition {
 
 impl From<Versioned> for v1::Value {
     fn from(value: Versioned) -> Self {
-        Self {
-            value: value.value,
-            version: value.version.0,
-            expires_at_ms: value.expires_at_ms,
-            written_at_ms: 0,
-        }
+        Self { value: value.value, version: value.version.0, expires_at_ms: value.expires_at_ms, written_at_ms: 0 }
     }
 }
 
 impl From<v1::Value> for Versioned {
     fn from(wire: v1::Value) -> Self {
-        Self {
-            value: wire.value,
-            version: Version(wire.version),
-            expires_at_ms: wire.expires_at_ms,
-        }
+        Self { value: wire.value, version: Version(wire.version), expires_at_ms: wire.expires_at_ms }
     }
 }
 
 impl From<WriteOp> for v1::Write {
     fn from(op: WriteOp) -> Self {
         let mutation = match op.mutation {
-            Mutation::Put { value, ttl } => v1::write::Mutation::Put(v1::write::Put {
-                value,
-                ttl_ms: ttl.map_or(0, millis),
-                expires_at_ms: 0,
-            }),
-            Mutation::PutUntil { value, expires_at_ms } => v1::write::Mutation::Put(v1::write::Put {
-                value,
-                ttl_ms: 0,
-                expires_at_ms: expires_at_ms.max(1),
-            }),
+            Mutation::Put { value, ttl } => {
+                v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: ttl.map_or(0, millis), expires_at_ms: 0 })
+            }
+            Mutation::PutUntil { value, expires_at_ms } => {
+                v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: 0, expires_at_ms: expires_at_ms.max(1) })
+            }
             Mutation::Delete => v1::write::Mutation::Delete(v1::write::Delete {}),
             Mutation::Increment { by } => v1::write::Mutation::Increment(v1::write::Increment { by }),
         };
-        Self {
-            key: op.key,
-            condition: condition_to_wire(op.condition),
-            mutation: Some(mutation),
-            context: op.context,
-        }
+        Self { key: op.key, condition: condition_to_wire(op.condition), mutation: Some(mutation), context: op.context }
     }
 }
 
@@ -400,12 +344,7 @@ impl TryFrom<v1::Write> for WriteOp {
             Some(v1::write::Mutation::Increment(increment)) => Mutation::Increment { by: increment.by },
             None => return Err(Malformed::missing("write.mutation")),
         };
-        Ok(Self {
-            key: wire.key,
-            condition: condition(wire.condition),
-            mutation,
-            context: wire.context,
-        })
+        Ok(Self { key: wire.key, condition: condition(wire.condition), mutation, context: wire.context })
     }
 }
 
@@ -416,14 +355,9 @@ impl TryFrom<v1::Write> for WriteOp {
 pub fn mutation(value: Bytes, ttl_ms: u64, expires_at_ms: u64) -> Result<Mutation, Malformed> {
     match (ttl_ms, expires_at_ms) {
         (0, 0) => Ok(Mutation::Put { value, ttl: None }),
-        (ttl_ms, 0) => Ok(Mutation::Put {
-            value,
-            ttl: Some(Duration::from_millis(ttl_ms)),
-        }),
+        (ttl_ms, 0) => Ok(Mutation::Put { value, ttl: Some(Duration::from_millis(ttl_ms)) }),
         (0, expires_at_ms) => Ok(Mutation::PutUntil { value, expires_at_ms }),
-        _ => Err(Malformed(
-            "ttl_ms and expires_at_ms are both set; set only one of them".into(),
-        )),
+        _ => Err(Malformed("ttl_ms and expires_at_ms are both set; set only one of them".into())),
     }
 }
 
@@ -431,18 +365,16 @@ impl From<WriteOutcome> for v1::WriteOutcome {
     fn from(outcome: WriteOutcome) -> Self {
         use v1::write_outcome as o;
         let outcome = match outcome {
-            WriteOutcome::Applied { version, existed } => o::Outcome::Applied(o::Applied {
-                version: version.0,
-                existed,
-            }),
-            WriteOutcome::ConditionFailed { current } => o::Outcome::ConditionFailed(o::ConditionFailed {
-                current_version: current.map(|v| v.0),
-            }),
+            WriteOutcome::Applied { version, existed } => {
+                o::Outcome::Applied(o::Applied { version: version.0, existed })
+            }
+            WriteOutcome::ConditionFailed { current } => {
+                o::Outcome::ConditionFailed(o::ConditionFailed { current_version: current.map(|v| v.0) })
+            }
             WriteOutcome::Stored { context, siblings } => o::Outcome::Stored(o::Stored { context, siblings }),
-            WriteOutcome::Incremented { version, value } => o::Outcome::Incremented(o::Incremented {
-                version: version.0,
-                value,
-            }),
+            WriteOutcome::Incremented { version, value } => {
+                o::Outcome::Incremented(o::Incremented { version: version.0, value })
+            }
             WriteOutcome::NotIncremented { overflow } => o::Outcome::NotIncremented(o::NotIncremented { overflow }),
             WriteOutcome::TooManySiblings => o::Outcome::TooManySiblings(o::TooManySiblings {}),
         };
@@ -455,24 +387,13 @@ impl TryFrom<v1::WriteOutcome> for WriteOutcome {
     fn try_from(wire: v1::WriteOutcome) -> Result<Self, Malformed> {
         use v1::write_outcome::Outcome;
         match wire.outcome {
-            Some(Outcome::Applied(a)) => Ok(Self::Applied {
-                version: Version(a.version),
-                existed: a.existed,
-            }),
-            Some(Outcome::ConditionFailed(c)) => Ok(Self::ConditionFailed {
-                current: c.current_version.map(Version),
-            }),
-            Some(Outcome::Stored(stored)) => Ok(Self::Stored {
-                context: stored.context,
-                siblings: stored.siblings,
-            }),
-            Some(Outcome::Incremented(counter)) => Ok(Self::Incremented {
-                version: Version(counter.version),
-                value: counter.value,
-            }),
-            Some(Outcome::NotIncremented(cause)) => Ok(Self::NotIncremented {
-                overflow: cause.overflow,
-            }),
+            Some(Outcome::Applied(a)) => Ok(Self::Applied { version: Version(a.version), existed: a.existed }),
+            Some(Outcome::ConditionFailed(c)) => Ok(Self::ConditionFailed { current: c.current_version.map(Version) }),
+            Some(Outcome::Stored(stored)) => Ok(Self::Stored { context: stored.context, siblings: stored.siblings }),
+            Some(Outcome::Incremented(counter)) => {
+                Ok(Self::Incremented { version: Version(counter.version), value: counter.value })
+            }
+            Some(Outcome::NotIncremented(cause)) => Ok(Self::NotIncremented { overflow: cause.overflow }),
             Some(Outcome::TooManySiblings(_)) => Ok(Self::TooManySiblings),
             None => Err(Malformed::missing("write_outcome.outcome")),
         }

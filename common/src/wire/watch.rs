@@ -29,10 +29,8 @@ impl From<WatchPosition> for v1::WatchPosition {
 
 impl From<v1::WatchPosition> for WatchPosition {
     fn from(wire: v1::WatchPosition) -> Self {
-        let mut position = Self::at(Cursor {
-            position: wire.position.map(Into::into).unwrap_or_default(),
-            part: wire.part,
-        });
+        let mut position =
+            Self::at(Cursor { position: wire.position.map(Into::into).unwrap_or_default(), part: wire.part });
         for loading in wire.loading_slots {
             position.add_loading(loading.through, SlotSet::from_bytes(&loading.slots).unwrap_or_default());
         }
@@ -67,9 +65,7 @@ impl From<v1::WatchToken> for WatchToken {
         let groups = wire.groups.into_iter();
         Self {
             map_version: MapVersion(wire.map_version),
-            groups: groups
-                .map(|(group, position)| (GroupId(group), position.into()))
-                .collect(),
+            groups: groups.map(|(group, position)| (GroupId(group), position.into())).collect(),
             slot: wire.slot.map(|slot| Slot(u16::try_from(slot).unwrap_or(u16::MAX))),
         }
     }
@@ -100,18 +96,11 @@ impl TryFrom<v1::Change> for Change {
         use v1::change::Kind;
         let kind = match wire.kind.ok_or_else(|| Malformed::missing("change.kind"))? {
             Kind::Put(value) => ChangeKind::Put(value.into()),
-            Kind::Deleted(version) => ChangeKind::Delete {
-                version: Version(version),
-            },
-            Kind::Expired(version) => ChangeKind::Expire {
-                version: Version(version),
-            },
+            Kind::Deleted(version) => ChangeKind::Delete { version: Version(version) },
+            Kind::Expired(version) => ChangeKind::Expire { version: Version(version) },
         };
         Ok(Self {
-            position: wire
-                .position
-                .ok_or_else(|| Malformed::missing("change.position"))?
-                .into(),
+            position: wire.position.ok_or_else(|| Malformed::missing("change.position"))?.into(),
             ordinal: wire.ordinal,
             time: ReplicatedTime(wire.time_ms),
             key: wire.key,
@@ -167,16 +156,10 @@ pub(super) fn changes_to_wire(
 pub(super) fn changes_from_wire(wire: internal::Changes) -> Result<Answer, Malformed> {
     let reached = wire.reached.ok_or_else(|| Malformed::missing("changes.reached"))?;
     let ownership = wire.ownership.map(|encoded| decode_with(encoded, get_ownership_change));
-    let ownership = ownership
-        .transpose()
-        .map_err(|error| Malformed(format!("changes.ownership: {error}")))?;
+    let ownership = ownership.transpose().map_err(|error| Malformed(format!("changes.ownership: {error}")))?;
     Ok(Answer::Changes {
         ownership: ownership.map(Box::new),
-        changes: wire
-            .changes
-            .into_iter()
-            .map(TryInto::try_into)
-            .collect::<Result<_, _>>()?,
+        changes: wire.changes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         reached: cursor_from_wire(reached),
         time: ReplicatedTime(wire.time_ms),
     })
@@ -198,11 +181,7 @@ mod tests {
 
     fn changes() -> Vec<Change> {
         let kinds = [
-            ChangeKind::Put(Versioned {
-                value: Bytes::from_static(b"v"),
-                version: Version(7),
-                expires_at_ms: 9,
-            }),
+            ChangeKind::Put(Versioned { value: Bytes::from_static(b"v"), version: Version(7), expires_at_ms: 9 }),
             ChangeKind::Delete { version: Version(7) },
             ChangeKind::Expire { version: Version(4) },
         ];
@@ -221,10 +200,7 @@ mod tests {
         let positions = [
             WatchPosition::default(),
             WatchPosition {
-                cursor: Cursor {
-                    position: position(7),
-                    part: Some(2),
-                },
+                cursor: Cursor { position: position(7), part: Some(2) },
                 loading: [(Bytes::new(), SlotSet::EMPTY)].into(),
             },
             WatchPosition {
@@ -242,16 +218,9 @@ mod tests {
 
     #[test]
     fn requests_and_responses_survive_a_round_trip() {
-        for selection in [
-            Selection::All,
-            Selection::Key(Bytes::from_static(b"k")),
-            Selection::Prefix(Bytes::new()),
-        ] {
+        for selection in [Selection::All, Selection::Key(Bytes::from_static(b"k")), Selection::Prefix(Bytes::new())] {
             let query = ChangesQuery {
-                after: Some(Cursor {
-                    position: position(6),
-                    part: Some(1),
-                }),
+                after: Some(Cursor { position: position(6), part: Some(1) }),
                 selection,
                 max_bytes: 1000,
                 wait: Duration::from_millis(500),
@@ -292,10 +261,7 @@ mod tests {
             },
         };
         let wire = shard::response_to_wire(4, Ok(answered.clone()));
-        assert_eq!(
-            shard::response_from_wire(wire),
-            Ok(Ok(shard::Reply::Answered(Box::new(answered))))
-        );
+        assert_eq!(shard::response_from_wire(wire), Ok(Ok(shard::Reply::Answered(Box::new(answered)))));
     }
 
     #[test]

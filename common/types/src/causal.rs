@@ -55,10 +55,7 @@ impl VersionVector {
 
     /// Includes every write of every actor below `actor`.
     pub fn retire_below(&mut self, actor: DataId) {
-        self.observe(Dot {
-            actor: RETIRED,
-            counter: actor.0,
-        });
+        self.observe(Dot { actor: RETIRED, counter: actor.0 });
     }
 
     /// Like [`Self::iter`], but without the special entry.

@@ -93,10 +93,7 @@ mod tests {
     use crate::ids::{DataId, NodeId};
 
     fn member(node: u64, data: u64) -> Member {
-        Member {
-            node: NodeId(node),
-            data: DataId(data),
-        }
+        Member { node: NodeId(node), data: DataId(data) }
     }
 
     #[test]
@@ -119,11 +116,7 @@ mod tests {
         assert!(reports.extent_known(Epoch(4)));
         reports.empty(Epoch(1));
         reports.reported(Epoch(3), Epoch(4));
-        assert_eq!(
-            reports.due(Epoch(4)),
-            Epoch(3),
-            "a report of the epoch's own primary comes first"
-        );
+        assert_eq!(reports.due(Epoch(4)), Epoch(3), "a report of the epoch's own primary comes first");
         assert_eq!(reports.due(Epoch(2)), Epoch(1));
     }
 
@@ -165,10 +158,7 @@ mod tests {
         reports.never_led(member(2, 9), Epoch(2), Epoch(4));
         assert!(!reports.extent_known(Epoch(3)), "the winner of epoch 2 is unknown");
         reports.won(Epoch(2), member(2, 2));
-        assert!(
-            !reports.extent_known(Epoch(3)),
-            "the winner had other data on the same node"
-        );
+        assert!(!reports.extent_known(Epoch(3)), "the winner had other data on the same node");
         reports.never_led(member(2, 2), Epoch(2), Epoch(2));
         assert!(reports.extent_known(Epoch(3)));
     }

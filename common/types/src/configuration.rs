@@ -120,11 +120,7 @@ impl GroupConfiguration {
     /// comes from that record.
     #[must_use]
     pub fn store_version(&self) -> ConfigVersion {
-        if self.version.is_assigned_by_group() {
-            self.replicas_version
-        } else {
-            self.version
-        }
+        if self.version.is_assigned_by_group() { self.replicas_version } else { self.version }
     }
 
     /// This configuration as the metadata store returns it after storing it at `revision`.

@@ -24,10 +24,7 @@ impl Add for DataSize {
     type Output = DataSize;
 
     fn add(self, other: DataSize) -> DataSize {
-        DataSize {
-            keys: self.keys.saturating_add(other.keys),
-            bytes: self.bytes.saturating_add(other.bytes),
-        }
+        DataSize { keys: self.keys.saturating_add(other.keys), bytes: self.bytes.saturating_add(other.bytes) }
     }
 }
 

@@ -325,9 +325,9 @@ impl RequestError {
     #[must_use]
     pub fn of_read(self) -> Self {
         match self {
-            RequestError::Unknown { reason } => RequestError::Unreachable {
-                reason: format!("the read failed ({reason}); retry it"),
-            },
+            RequestError::Unknown { reason } => {
+                RequestError::Unreachable { reason: format!("the read failed ({reason}); retry it") }
+            }
             other => other,
         }
     }
@@ -363,25 +363,19 @@ impl fmt::Display for Cause<'_> {
             RequestError::NotEnoughReplicas { have, need } => {
                 write!(f, "too few replicas are in sync (in sync: {have}, min_in_sync: {need})")
             }
-            RequestError::NoMajority { group, have, need } => write!(
-                f,
-                "no majority of the voters of {group} is reachable (reachable: {have}, needed: {need})"
-            ),
+            RequestError::NoMajority { group, have, need } => {
+                write!(f, "no majority of the voters of {group} is reachable (reachable: {have}, needed: {need})")
+            }
             RequestError::NoQuorum { reachable, required } => write!(
                 f,
                 "too few replicas are reachable for the quorum (reachable: {reachable}, required: {required})"
             ),
             RequestError::Overloaded | RequestError::Throttled { .. } => f.write_str("the server is overloaded"),
             RequestError::DeadlineExceeded => f.write_str("the deadline passed"),
-            RequestError::HistoryLost { group, seen } => write!(
-                f,
-                "a failover of group {group} lost entry {seen}, which this session or watch has seen"
-            ),
-            RequestError::Compacted {
-                group,
-                after,
-                kept_after,
-            } => write!(
+            RequestError::HistoryLost { group, seen } => {
+                write!(f, "a failover of group {group} lost entry {seen}, which this session or watch has seen")
+            }
+            RequestError::Compacted { group, after, kept_after } => write!(
                 f,
                 "group {group} has compacted its log up to index {kept_after}, but the watch is still at index {after}"
             ),
@@ -405,10 +399,9 @@ impl fmt::Display for Cause<'_> {
             RequestError::Aborted { id, cause } => write!(f, "transaction {id} was aborted: {cause}"),
             RequestError::Locked { by } => write!(f, "the key is locked by transaction {by}"),
             RequestError::PausedForBackup => f.write_str("the group's transactions are paused for a backup"),
-            RequestError::BackupCutExpired { group } => write!(
-                f,
-                "no reachable replica of group {group} still has the backup's snapshot"
-            ),
+            RequestError::BackupCutExpired { group } => {
+                write!(f, "no reachable replica of group {group} still has the backup's snapshot")
+            }
             RequestError::TooManyBackups { group, most } => {
                 write!(f, "group {group} already keeps the snapshots of {most} backups")
             }
@@ -420,10 +413,9 @@ impl fmt::Display for Cause<'_> {
             }
             RequestError::Unauthenticated => f.write_str("the request has no valid token"),
             RequestError::Denied { scope, right } => write!(f, "the token lacks the right '{scope}:{right}'"),
-            RequestError::ReceiptViolated { reason } => write!(
-                f,
-                "the response was withheld because its receipt does not prove the requested level ({reason})"
-            ),
+            RequestError::ReceiptViolated { reason } => {
+                write!(f, "the response was withheld because its receipt does not prove the requested level ({reason})")
+            }
         }
     }
 }
@@ -528,9 +520,6 @@ mod tests {
         let inner = RequestError::Overloaded;
         assert!(inner.to_string().contains("was not applied"));
         let outer = RequestError::Unknown { reason: inner.why() }.to_string();
-        assert!(
-            outer.contains("may have been applied") && !outer.contains("not applied"),
-            "{outer}"
-        );
+        assert!(outer.contains("may have been applied") && !outer.contains("not applied"), "{outer}");
     }
 }

@@ -196,9 +196,7 @@ impl FromStr for Mode {
             "raft" => Ok(Mode::Raft),
             "paxos" => Ok(Mode::Paxos),
             "leaderless" => Ok(Mode::Leaderless),
-            other => Err(format!(
-                "unknown mode '{other}'; use sync, async, raft, paxos or leaderless"
-            )),
+            other => Err(format!("unknown mode '{other}'; use sync, async, raft, paxos or leaderless")),
         }
     }
 }
@@ -228,22 +226,15 @@ impl FromStr for Conflicts {
             "siblings" => Ok(Conflicts::Siblings),
             "last_writer_wins" => Ok(Conflicts::LastWriterWins),
             "counter" => Ok(Conflicts::Counter),
-            other => Err(format!(
-                "unknown conflicts '{other}'; use siblings, last_writer_wins or counter"
-            )),
+            other => Err(format!("unknown conflicts '{other}'; use siblings, last_writer_wins or counter")),
         }
     }
 }
 
 impl Feature {
     /// All features.
-    pub const ALL: [Self; 5] = [
-        Self::Conditions,
-        Self::Watches,
-        Self::OutcomeLookups,
-        Self::CausalContexts,
-        Self::Quorums,
-    ];
+    pub const ALL: [Self; 5] =
+        [Self::Conditions, Self::Watches, Self::OutcomeLookups, Self::CausalContexts, Self::Quorums];
 
     /// The feature's name in errors.
     #[must_use]
@@ -306,15 +297,7 @@ mod tests {
         }
         assert_eq!(bounded.to_string(), "bounded:250ms");
         assert_eq!("bounded:2s".parse(), Ok(Level::Bounded(Duration::from_secs(2))));
-        for bad in [
-            "",
-            "strong",
-            "bounded",
-            "bounded:",
-            "bounded(5ms)",
-            "bounded:-1ms",
-            "bounded:5",
-        ] {
+        for bad in ["", "strong", "bounded", "bounded:", "bounded(5ms)", "bounded:-1ms", "bounded:5"] {
             assert!(bad.parse::<Level>().is_err(), "{bad}");
         }
     }

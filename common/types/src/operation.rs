@@ -148,12 +148,7 @@ impl WriteOp {
     /// An unconditional write.
     #[must_use]
     pub fn new(key: impl Into<Bytes>, mutation: Mutation) -> Self {
-        Self {
-            key: key.into(),
-            condition: Condition::None,
-            mutation,
-            context: Bytes::new(),
-        }
+        Self { key: key.into(), condition: Condition::None, mutation, context: Bytes::new() }
     }
 
     /// This write with a causal context.
@@ -409,12 +404,7 @@ impl WriteRequest {
     /// Creates a request with no session position (`seen`).
     #[must_use]
     pub fn new(idempotency: Option<IdempotencyKey>, ops: Vec<WriteOp>) -> Self {
-        Self {
-            idempotency,
-            seen: None,
-            ops,
-            quorum: 0,
-        }
+        Self { idempotency, seen: None, ops, quorum: 0 }
     }
 }
 
@@ -423,10 +413,7 @@ impl Operation {
     #[must_use]
     pub fn requests(&self) -> usize {
         match self {
-            Operation::Read(ReadRequest {
-                query: Query::Get { keys, coalesced: true },
-                ..
-            }) => keys.len(),
+            Operation::Read(ReadRequest { query: Query::Get { keys, coalesced: true }, .. }) => keys.len(),
             Operation::Write(requests) => requests.len(),
             _ => 1,
         }

@@ -44,10 +44,7 @@ impl TraceContext {
             return None;
         }
         let sampled = u8::from_str_radix(flags, 16).ok()? & SAMPLED != 0;
-        let (trace, span) = (
-            u128::from_str_radix(trace, 16).ok()?,
-            u64::from_str_radix(span, 16).ok()?,
-        );
+        let (trace, span) = (u128::from_str_radix(trace, 16).ok()?, u64::from_str_radix(span, 16).ok()?);
         Self::new(trace, span, sampled)
     }
 
@@ -103,10 +100,7 @@ mod tests {
         assert_eq!(context.trace_id(), "4bf92f3577b34da6a3ce929d0e0e4736");
         assert_eq!(context.to_string(), PARENT);
         assert_eq!(TraceContext::from_bytes(&context.to_bytes()), Some(context));
-        let unsampled = TraceContext {
-            sampled: false,
-            ..context
-        };
+        let unsampled = TraceContext { sampled: false, ..context };
         assert_eq!(TraceContext::from_bytes(&unsampled.to_bytes()), Some(unsampled));
         assert_eq!(TraceContext::from_traceparent(&unsampled.to_string()), Some(unsampled));
         assert_eq!((unsampled.if_sampled(), context.if_sampled()), (None, Some(context)));
@@ -115,10 +109,7 @@ mod tests {
     #[test]
     fn only_later_versions_may_have_additional_fields() {
         let later = format!("01{}-more", &PARENT[2..]);
-        assert_eq!(
-            TraceContext::from_traceparent(&later),
-            TraceContext::from_traceparent(PARENT)
-        );
+        assert_eq!(TraceContext::from_traceparent(&later), TraceContext::from_traceparent(PARENT));
         assert_eq!(TraceContext::from_traceparent(&format!("{PARENT}-more")), None);
     }
 

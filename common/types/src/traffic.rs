@@ -22,10 +22,7 @@ impl Add for Rate {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self {
-            requests: self.requests.saturating_add(other.requests),
-            bytes: self.bytes.saturating_add(other.bytes),
-        }
+        Self { requests: self.requests.saturating_add(other.requests), bytes: self.bytes.saturating_add(other.bytes) }
     }
 }
 
@@ -54,10 +51,7 @@ impl Traffic {
         hot_slots.sort_by_key(|(_, rate)| Reverse(rate.requests));
         let ranked = hot_slots.into_iter().enumerate();
         let kept = ranked.filter(|(rank, (slot, _))| *rank < HOT_SLOTS || by_bytes.contains(slot));
-        Self {
-            total,
-            hot_slots: kept.map(|(_, slot)| slot).collect(),
-        }
+        Self { total, hot_slots: kept.map(|(_, slot)| slot).collect() }
     }
 
     /// Adds up the traffic of replicas or groups of one keyspace. The rate of a slot is a lower bound, because it

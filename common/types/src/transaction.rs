@@ -37,11 +37,7 @@ impl TransactionId {
     #[must_use]
     pub fn new(begun_at_ms: u64, client: impl Into<ClientId>, sequence: impl Into<Sequence>) -> Self {
         let (client, sequence) = (client.into(), sequence.into());
-        Self {
-            begun_at_ms,
-            client,
-            sequence,
-        }
+        Self { begun_at_ms, client, sequence }
     }
 }
 
@@ -110,11 +106,7 @@ impl Observed {
     /// Returns a check that the key has not changed since this read.
     #[must_use]
     pub fn check(&self, key: Bytes) -> ReadCheck {
-        ReadCheck {
-            key,
-            version: self.version,
-            exists: self.value.is_some(),
-        }
+        ReadCheck { key, version: self.version, exists: self.value.is_some() }
     }
 }
 
@@ -283,10 +275,7 @@ impl AbortCause {
     /// Whether the same transaction may commit if it runs again from its first read.
     #[must_use]
     pub const fn is_worth_a_retry(self) -> bool {
-        !matches!(
-            self,
-            AbortCause::ConditionFailed { .. } | AbortCause::Client | AbortCause::Operator
-        )
+        !matches!(self, AbortCause::ConditionFailed { .. } | AbortCause::Client | AbortCause::Operator)
     }
 }
 
@@ -638,11 +627,7 @@ mod tests {
         for bad in ["", "1", "1-2", "1-2-3-4", "1-2-x", "-1-2-3"] {
             assert!(bad.parse::<TransactionId>().is_err(), "{bad}");
         }
-        let later = TransactionId {
-            begun_at_ms: id.begun_at_ms + 1,
-            client: ClientId(1),
-            ..id
-        };
+        let later = TransactionId { begun_at_ms: id.begun_at_ms + 1, client: ClientId(1), ..id };
         assert!(Priority(id) < Priority(later));
     }
 

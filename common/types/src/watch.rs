@@ -61,10 +61,7 @@ impl Cursor {
     /// A cursor after an entry's change of slot ownership, if it has one, and before its changes of keys.
     #[must_use]
     pub const fn within(position: LogPosition) -> Self {
-        Self {
-            position,
-            part: Some(0),
-        }
+        Self { position, part: Some(0) }
     }
 }
 
@@ -119,10 +116,7 @@ impl WatchPosition {
     /// A position with nothing to load.
     #[must_use]
     pub const fn at(cursor: Cursor) -> Self {
-        Self {
-            cursor,
-            loading: BTreeMap::new(),
-        }
+        Self { cursor, loading: BTreeMap::new() }
     }
 
     /// Whether the watch reports changes of `key`, which is in `slot`.
@@ -169,11 +163,7 @@ pub struct NotAToken(String);
 
 impl fmt::Display for NotAToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "'{}' is not a watch token; use a token that `watch` returned",
-            self.0
-        )
+        write!(f, "'{}' is not a watch token; use a token that `watch` returned", self.0)
     }
 }
 
@@ -275,11 +265,8 @@ mod tests {
             cursor: Cursor { position, part },
             loading: loading.map(|through| (through, SlotSet::EMPTY)).into_iter().collect(),
         });
-        let mut token = WatchToken {
-            map_version: MapVersion(9),
-            groups: (1..).map(GroupId).zip(positions).collect(),
-            slot: None,
-        };
+        let mut token =
+            WatchToken { map_version: MapVersion(9), groups: (1..).map(GroupId).zip(positions).collect(), slot: None };
         let text = token.to_string();
         assert_eq!(text, "w1;9;1=3.70,2=3.70+2,3=3.70~,4=3.70+0~6b6579ff");
         assert_eq!(text.parse(), Ok(token.clone()));

@@ -123,10 +123,7 @@ mod tests {
     #[test]
     fn the_pages_of_a_pass_grow_until_it_ends() {
         let mut batch = Batch::new(SlotSet::ALL);
-        let page = MovePage {
-            next: Some(Bytes::from_static(b"more")),
-            ..MovePage::default()
-        };
+        let page = MovePage { next: Some(Bytes::from_static(b"more")), ..MovePage::default() };
         let mut budgets = Vec::new();
         for _ in 0..80 {
             budgets.push(batch.budget(100, 1_000));

@@ -25,11 +25,7 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self {
-            batch_slots: 16,
-            page_bytes: 2 << 20,
-            min_rate: 512 << 10,
-        }
+        Self { batch_slots: 16, page_bytes: 2 << 20, min_rate: 512 << 10 }
     }
 }
 
@@ -267,12 +263,7 @@ impl Driver {
 
     /// Ends the move in both groups if it is over, and deletes the keys that a group does not own.
     fn clean(&mut self, now: Mono, is_over: bool) -> Option<Effect> {
-        let MoveAssignment {
-            record,
-            source_slots,
-            destination_slots,
-            ..
-        } = &self.assignment;
+        let MoveAssignment { record, source_slots, destination_slots, .. } = &self.assignment;
         if is_over {
             self.progress.phase = Phase::Cleaning;
             let groups = [(record.from, *source_slots), (record.to, *destination_slots)];
@@ -303,21 +294,12 @@ impl Driver {
             return Effect::Sleep(WINDOW);
         }
         match &self.pulled {
-            Some(PulledPage {
-                page,
-                is_confirmed: false,
-                ..
-            }) => self.call(from, MoveStep::Confirm { read_at: page.read_at }),
+            Some(PulledPage { page, is_confirmed: false, .. }) => {
+                self.call(from, MoveStep::Confirm { read_at: page.read_at })
+            }
             Some(PulledPage { page, copy_start, .. }) => {
                 let (page, copy_start, after) = (page.clone(), copy_start.clone(), destination.imported);
-                self.call(
-                    to,
-                    MoveStep::Import {
-                        page,
-                        copy_start,
-                        after,
-                    },
-                )
+                self.call(to, MoveStep::Import { page, copy_start, after })
             }
             None => {
                 self.page_began = now;
@@ -325,10 +307,7 @@ impl Driver {
                     return self.advance_batch(now);
                 };
                 self.progress.phase = Phase::Copying;
-                self.pull(
-                    Pull::Copy { start },
-                    self.throttle.budget_with_credit(self.settings.page_bytes),
-                )
+                self.pull(Pull::Copy { start }, self.throttle.budget_with_credit(self.settings.page_bytes))
             }
         }
     }

@@ -34,10 +34,7 @@ impl Batch {
     pub(crate) fn renew_seal(&mut self, now: Mono) {
         if matches!(self.stage, Stage::Sealed(_))
             && !self.pass.resume.is_empty()
-            && self
-                .sealed_in_map
-                .take_if(|at| now.since(*at) >= RENEW_SEAL_AFTER)
-                .is_some()
+            && self.sealed_in_map.take_if(|at| now.since(*at) >= RENEW_SEAL_AFTER).is_some()
         {
             self.stage = Stage::Sealing { since: now };
         }

@@ -59,17 +59,10 @@ impl Driver {
             Err(error) => return self.on_error(group, &error),
         };
         self.throttle.observe(group, answer.write_latency);
-        if matches!(
-            request,
-            MoveRequest::Pull { .. } | MoveRequest::Step(MoveStep::Purge { .. })
-        ) {
+        if matches!(request, MoveRequest::Pull { .. } | MoveRequest::Step(MoveStep::Purge { .. })) {
             self.throttle.observe_added(group, answer.added);
         }
-        let reading = answer.time.map(|time| Reading {
-            time,
-            sent,
-            received: now,
-        });
+        let reading = answer.time.map(|time| Reading { time, sent, received: now });
         if let Some(reading) = reading.filter(|_| group == self.assignment.record.to) {
             let earlier = self.destination_time.replace(reading);
             self.has_time_jumped |= earlier.is_some_and(|earlier| reading.has_jumped_since(earlier));
@@ -80,15 +73,7 @@ impl Driver {
                 let shift_ms = times.map_or(0, |(source, destination)| source.shift_to(destination));
                 self.on_page(pull, MovePage { shift_ms, ..page });
             }
-            (
-                MoveRequest::Step(step),
-                MoveState::Source {
-                    begun,
-                    is_swept,
-                    owned,
-                    seal,
-                },
-            ) => {
+            (MoveRequest::Step(step), MoveState::Source { begun, is_swept, owned, seal }) => {
                 if let (MoveStep::Seal { .. }, Some(batch)) = (&step, &mut self.batch) {
                     batch.is_swept = is_swept;
                 }
@@ -183,10 +168,7 @@ impl Driver {
 
     fn on_page(&mut self, pull: Pull, page: MovePage) {
         // An imported page is never lost by a failover. An older page shows that the source has lost committed entries.
-        self.is_broken |= self
-            .destination
-            .as_ref()
-            .is_some_and(|known| page.read_at.index < known.imported);
+        self.is_broken |= self.destination.as_ref().is_some_and(|known| page.read_at.index < known.imported);
         let has_failed_over = std::mem::replace(&mut self.epoch, page.read_at.epoch) != page.read_at.epoch;
         let copy_start = match pull {
             Pull::Copy { start } => Some(start),
@@ -194,11 +176,7 @@ impl Driver {
             Pull::Changes { .. } => None,
         };
         let is_confirmed = !self.assignment.may_lose_writes;
-        self.pulled = Some(PulledPage {
-            page,
-            copy_start,
-            is_confirmed,
-        });
+        self.pulled = Some(PulledPage { page, copy_start, is_confirmed });
     }
 
     /// Reads all changes again. After a forced start, the source reuses indexes and versions that the driver has passed.
@@ -210,15 +188,7 @@ impl Driver {
     }
 
     fn on_destination(&mut self, now: Mono, step: &MoveStep, state: MoveState) {
-        let MoveState::Destination {
-            begun,
-            time,
-            copy_start,
-            imported,
-            stored,
-            adoption,
-        } = state
-        else {
+        let MoveState::Destination { begun, time, copy_start, imported, stored, adoption } = state else {
             return;
         };
         self.is_broken |= self.source.is_some_and(|source| source.begun != begun);
@@ -285,9 +255,7 @@ impl Driver {
                     false => "the source must first remove its expired values",
                 };
                 let lag = lag.as_millis();
-                return self.abandon_batch(format!(
-                    "the destination's time is {lag} ms behind the source's; {advice}"
-                ));
+                return self.abandon_batch(format!("the destination's time is {lag} ms behind the source's; {advice}"));
             }
             lag = Duration::ZERO;
         }

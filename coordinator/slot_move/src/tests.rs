@@ -55,26 +55,11 @@ impl World {
     fn name(&self) -> &'static str {
         match &self.next {
             Effect::Call { operation, .. } => operation.name().trim_start_matches("move_"),
-            Effect::Store {
-                change: MoveChange::Claim { .. },
-                ..
-            } => "CLAIM",
-            Effect::Store {
-                change: MoveChange::Decide(_),
-                ..
-            } => "DECIDE",
-            Effect::Store {
-                change: MoveChange::Cancel,
-                ..
-            } => "CANCEL",
-            Effect::Store {
-                change: MoveChange::Finish,
-                ..
-            } => "FINISH",
-            Effect::Store {
-                change: MoveChange::Seal(_),
-                ..
-            } => "SEAL",
+            Effect::Store { change: MoveChange::Claim { .. }, .. } => "CLAIM",
+            Effect::Store { change: MoveChange::Decide(_), .. } => "DECIDE",
+            Effect::Store { change: MoveChange::Cancel, .. } => "CANCEL",
+            Effect::Store { change: MoveChange::Finish, .. } => "FINISH",
+            Effect::Store { change: MoveChange::Seal(_), .. } => "SEAL",
             Effect::Sleep(_) => "",
             Effect::Done => "done",
         }
@@ -105,9 +90,7 @@ impl World {
                     state,
                     write_latency: None,
                     added: 0,
-                    time: Some(ReplicatedTime(
-                        10_000 - if to == SOURCE { 0 } else { self.destination_lag_ms },
-                    )),
+                    time: Some(ReplicatedTime(10_000 - if to == SOURCE { 0 } else { self.destination_lag_ms })),
                 }))
             }
             Effect::Store { round, change } => self.change(round, change),
@@ -144,12 +127,7 @@ impl World {
             MoveRequest::Step(MoveStep::End { .. }) if group == SOURCE => return MoveState::Purging,
             MoveRequest::Step(MoveStep::End { .. } | MoveStep::Purge { .. }) => return MoveState::Ended,
             MoveRequest::Step(MoveStep::Seal { round, slots }) if !self.is_locked => {
-                seal = Some(Seal {
-                    round,
-                    slots,
-                    time,
-                    ..Seal::default()
-                });
+                seal = Some(Seal { round, slots, time, ..Seal::default() });
             }
             MoveRequest::Step(MoveStep::Import { .. }) => self.is_copied = true,
             MoveRequest::Step(MoveStep::Adopt { .. }) => adoption = Some(Adoption::default()),
@@ -157,12 +135,7 @@ impl World {
             MoveRequest::Step(_) => {}
         }
         match group {
-            SOURCE => MoveState::Source {
-                begun,
-                is_swept: self.is_swept,
-                owned: self.owned,
-                seal,
-            },
+            SOURCE => MoveState::Source { begun, is_swept: self.is_swept, owned: self.owned, seal },
             _ => MoveState::Destination {
                 begun,
                 time: ReplicatedTime(time.0 - self.destination_lag_ms),
@@ -178,14 +151,8 @@ impl World {
 #[test]
 fn a_move_copies_seals_decides_and_cleans_up() {
     let mut world = World::new(false);
-    assert_eq!(
-        world.run_until("seal"),
-        "begin CLAIM unseal open pull import pull import"
-    );
-    assert_eq!(
-        world.run_until("done"),
-        "seal pull import DECIDE adopt release end purge FINISH"
-    );
+    assert_eq!(world.run_until("seal"), "begin CLAIM unseal open pull import pull import");
+    assert_eq!(world.run_until("done"), "seal pull import DECIDE adopt release end purge FINISH");
     assert_eq!(world.driver.take_pauses().len(), 1);
 }
 
@@ -193,10 +160,7 @@ fn a_move_copies_seals_decides_and_cleans_up() {
 fn in_async_every_page_is_confirmed_before_its_import() {
     let mut world = World::new(true);
     world.run_until("confirm");
-    let lost = RequestError::HistoryLost {
-        group: SOURCE,
-        seen: LogPosition::default(),
-    };
+    let lost = RequestError::HistoryLost { group: SOURCE, seen: LogPosition::default() };
     world.give(Input::Answered(Err(lost)));
     assert_eq!(world.run_until("import"), "pull confirm");
     world.run_until("seal");
@@ -257,20 +221,10 @@ fn locks_and_expired_values_at_a_source_that_is_ahead_postpone_a_batch() {
     assert_eq!(world.run_until("pull"), "seal unseal CLAIM");
     (world.is_locked, world.destination_lag_ms) = (false, 5_000);
     assert_eq!(world.run_until("CLAIM"), "pull import seal pull import unseal");
-    assert!(
-        world
-            .driver
-            .progress()
-            .waiting
-            .as_ref()
-            .is_some_and(|reason| reason.contains("5000 ms"))
-    );
+    assert!(world.driver.progress().waiting.as_ref().is_some_and(|reason| reason.contains("5000 ms")));
     world.run_until("pull");
     let waited = world.driver.progress().waiting_for;
-    assert!(
-        waited >= Duration::from_secs(2),
-        "both reasons count, but the move has waited {waited:?}"
-    );
+    assert!(waited >= Duration::from_secs(2), "both reasons count, but the move has waited {waited:?}");
     world.is_swept = true;
     world.run_until("end");
     assert_eq!(world.driver.progress().waiting_for, Duration::ZERO);
@@ -309,14 +263,8 @@ fn between_leaderless_groups() -> World {
 #[test]
 fn leaderless_groups_confirm_the_seal_of_the_map_before_the_decision() {
     let mut world = between_leaderless_groups();
-    assert_eq!(
-        world.run_until("SEAL"),
-        "begin open CLAIM unseal pull import pull import"
-    );
-    assert_eq!(
-        world.run_until("end"),
-        "SEAL unseal seal pull import seal DECIDE adopt release"
-    );
+    assert_eq!(world.run_until("SEAL"), "begin open CLAIM unseal pull import pull import");
+    assert_eq!(world.run_until("end"), "SEAL unseal seal pull import seal DECIDE adopt release");
 }
 
 #[test]
@@ -335,11 +283,7 @@ fn a_pause_ends_without_a_response_from_a_leaderless_source() {
 fn a_batch_stops_catching_up_once_a_pass_costs_more_than_the_last() {
     let mut batch = Batch::new(SlotSet::ALL);
     let is_close = [500, 400, 401].map(|cost| {
-        let page = MovePage {
-            keys: 5_000,
-            cost,
-            ..MovePage::default()
-        };
+        let page = MovePage { keys: 5_000, cost, ..MovePage::default() };
         batch.imported(&page).unwrap().is_close
     });
     assert_eq!(is_close, [false, false, true]);

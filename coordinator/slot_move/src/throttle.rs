@@ -81,9 +81,7 @@ impl Throttle {
 
     /// The cost that the next page may have. It is at most `most`.
     pub(crate) fn budget(&self, most: u32) -> u32 {
-        let limited = self
-            .limit()
-            .and_then(|rate| u32::try_from(rate / PAGES_PER_SECOND).ok());
+        let limited = self.limit().and_then(|rate| u32::try_from(rate / PAGES_PER_SECOND).ok());
         limited.map_or(most, |limited| limited.max(PAGE_MIN)).min(most)
     }
 

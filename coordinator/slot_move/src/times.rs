@@ -28,10 +28,7 @@ impl Reading {
     fn lead_over(self, earlier: Self) -> (i64, i64) {
         let difference = self.time.0.wrapping_sub(earlier.time.0).cast_signed();
         let lead = |passed| difference.saturating_sub(millis(passed));
-        (
-            lead(self.received.since(earlier.sent)),
-            lead(self.sent.since(earlier.received)),
-        )
+        (lead(self.received.since(earlier.sent)), lead(self.sent.since(earlier.received)))
     }
 
     /// Whether the group's time has jumped forward since an `earlier` reading.

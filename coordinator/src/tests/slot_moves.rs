@@ -20,9 +20,7 @@ impl GroupClient for MovedGroups {
             let map_version = self.newest.version();
             return Err(RequestError::WrongGroup { map_version });
         }
-        let Operation::Transaction(step) = operation else {
-            panic!("not a transaction operation: {operation:?}")
-        };
+        let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
         let answer = match (&step, self.committed.clone()) {
             (TransactionOperation::Prepare(prepare), Some(parts)) => {
                 let fingerprint = prepare.fingerprint;
@@ -30,20 +28,13 @@ impl GroupClient for MovedGroups {
             }
             _ => answer(to, &step),
         };
-        Ok(Answered {
-            answer: Answer::Transaction(answer),
-            receipt: receipt(to.group, 1),
-        })
+        Ok(Answered { answer: Answer::Transaction(answer), receipt: receipt(to.group, 1) })
     }
 }
 
 fn start(known: ClusterMap, newest: ClusterMap, committed: Option<Vec<CommittedPart>>) -> Coordinator {
     let table = Arc::new(RoutingTable::new(Arc::new(known)));
-    let groups = Arc::new(MovedGroups {
-        newest: Arc::new(newest),
-        table: table.clone(),
-        committed,
-    });
+    let groups = Arc::new(MovedGroups { newest: Arc::new(newest), table: table.clone(), committed });
     let metrics = Metrics::new(&Registry::new()).unwrap();
     Coordinator::start(groups, table, Arc::new(SystemClock), Bounds::default(), metrics)
 }
@@ -52,10 +43,7 @@ fn start(known: ClusterMap, newest: ClusterMap, committed: Option<Vec<CommittedP
 fn earlier_map(groups: u32) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::random());
     map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
-    let options = KeyspaceOptions {
-        groups,
-        ..KeyspaceOptions::of(Mode::Sync, 1)
-    };
+    let options = KeyspaceOptions { groups, ..KeyspaceOptions::of(Mode::Sync, 1) };
     map.add_keyspace("orders", options).unwrap();
     map.with_version(MapVersion(2))
 }
@@ -99,16 +87,10 @@ async fn a_repeated_commit_reports_only_versions_that_it_can_know() {
     let orders = map().keyspace_by_name("orders").unwrap().id;
     let part = |at: Participant| CommittedPart::new(at, version(at.group));
     let parts: Vec<_> = map().participants_of(orders).map(part).collect();
-    assert_eq!(
-        versions(&start(map(), map(), Some(parts.clone()))).await,
-        planned_versions()
-    );
+    assert_eq!(versions(&start(map(), map(), Some(parts.clone()))).await, planned_versions());
 
     let mut moving = map();
-    let request = ScaleRequest {
-        groups: 5,
-        ..ScaleRequest::default()
-    };
+    let request = ScaleRequest { groups: 5, ..ScaleRequest::default() };
     moving.begin_scale(orders, &request).unwrap();
     assert_eq!(versions(&start(moving.clone(), moving.clone(), Some(parts))).await, []);
 

@@ -127,30 +127,13 @@ impl TwoPhase {
     fn take(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
-            Input::Commit {
-                request,
-                plan,
-                deadline,
-            } => self.commit(request, plan, deadline),
-            Input::Read {
-                request,
-                id,
-                parts,
-                consistent,
-                deadline,
-            } => {
+            Input::Commit { request, plan, deadline } => self.commit(request, plan, deadline),
+            Input::Read { request, id, parts, consistent, deadline } => {
                 if self.admit(request, Of::Read, deadline) {
                     self.begin_read(request, MultiGroupRead::of_values(id, parts, consistent, self.now));
                 }
             }
-            Input::LookUp {
-                request,
-                id,
-                places,
-                home_slot,
-                settle,
-                deadline,
-            } => {
+            Input::LookUp { request, id, places, home_slot, settle, deadline } => {
                 if self.admit(request, Of::LookUp, deadline) {
                     self.begin_look_up(request, LookingUp::new(id, places, home_slot, settle));
                 }
@@ -162,10 +145,7 @@ impl TwoPhase {
 
     fn commit(&mut self, request: RequestId, plan: Plan, deadline: Mono) {
         if let Err(error) = check_plan(&plan) {
-            self.effects.push(Effect::Reply {
-                request,
-                result: Err(error),
-            });
+            self.effects.push(Effect::Reply { request, result: Err(error) });
         } else if plan.is_read_only() {
             if self.admit(request, Of::Read, deadline) {
                 self.begin_read(request, MultiGroupRead::of_commit(plan, self.now));
@@ -189,10 +169,7 @@ impl TwoPhase {
             self.timers.set(deadline, Timer::Deadline(request));
             return true;
         };
-        self.effects.push(Effect::Reply {
-            request,
-            result: Err(error),
-        });
+        self.effects.push(Effect::Reply { request, result: Err(error) });
         false
     }
 
@@ -207,13 +184,7 @@ impl TwoPhase {
         self.next_call += 1;
         let request = pending.request();
         self.pending_calls.insert(call, pending);
-        self.effects.push(Effect::Call {
-            call,
-            to,
-            operation,
-            deadline,
-            request,
-        });
+        self.effects.push(Effect::Call { call, to, operation, deadline, request });
         call
     }
 
@@ -340,10 +311,7 @@ impl Coordinate for TwoPhase {
     }
 
     fn status(&self) -> Status {
-        let mut status = Status {
-            reading: self.reads.len() + self.look_ups.len(),
-            ..Status::default()
-        };
+        let mut status = Status { reading: self.reads.len() + self.look_ups.len(), ..Status::default() };
         for transaction in self.transactions.values() {
             match transaction.stage {
                 Stage::Preparing | Stage::Finding(_) => status.preparing += 1,
@@ -375,9 +343,7 @@ fn of_a_transaction(result: Result<Answered, RequestError>) -> StepResult {
 
 /// Returns the error for a response of the wrong type. It leaves the outcome unknown.
 pub(crate) fn unfit() -> RequestError {
-    RequestError::Unknown {
-        reason: "internal error: unexpected response type from the group".into(),
-    }
+    RequestError::Unknown { reason: "internal error: unexpected response type from the group".into() }
 }
 
 /// Stores `error` in `last` as the latest reason for a retry. `DeadlineExceeded` and `Unknown` are uninformative, so
@@ -405,7 +371,5 @@ fn check_plan(plan: &Plan) -> Result<(), RequestError> {
         return Ok(());
     }
     let group = plan.home.group;
-    Err(RequestError::Invalid {
-        reason: format!("home group {group} is not a participant of the transaction"),
-    })
+    Err(RequestError::Invalid { reason: format!("home group {group} is not a participant of the transaction") })
 }

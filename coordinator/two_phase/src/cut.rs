@@ -119,10 +119,7 @@ impl Cutting {
             return CutStepResult::default();
         }
         self.resuming = Some(self.paused.keys().copied().collect());
-        CutStepResult {
-            asks: self.all(CutStep::Resume { id: self.id }),
-            ended: None,
-        }
+        CutStepResult { asks: self.all(CutStep::Resume { id: self.id }), ended: None }
     }
 
     fn on_resumed(&mut self, at: Participant) -> CutStepResult {
@@ -135,22 +132,13 @@ impl Cutting {
         }
         self.over = true;
         let points = self.paused.iter().filter_map(|(at, point)| Some((*at, (*point)?)));
-        let cut = Cut {
-            id: self.id,
-            points: points.collect(),
-        };
-        CutStepResult {
-            asks: Asks::new(),
-            ended: Some(Ok(cut)),
-        }
+        let cut = Cut { id: self.id, points: points.collect() };
+        CutStepResult { asks: Asks::new(), ended: Some(Ok(cut)) }
     }
 
     fn fail(&mut self, why: NotCut) -> CutStepResult {
         self.over = true;
-        CutStepResult {
-            asks: self.all(CutStep::End { id: self.id }),
-            ended: Some(Err(why)),
-        }
+        CutStepResult { asks: self.all(CutStep::End { id: self.id }), ended: Some(Err(why)) }
     }
 
     fn all(&self, step: CutStep) -> Asks {
@@ -279,10 +267,7 @@ mod tests {
     }
 
     fn point(index: u64) -> CutPoint {
-        CutPoint {
-            position: LogPosition::new(1, index),
-            time: ReplicatedTime(index),
-        }
+        CutPoint { position: LogPosition::new(1, index), time: ReplicatedTime(index) }
     }
 
     fn paused(index: u64) -> Result<CutAnswer, RequestError> {
@@ -350,18 +335,11 @@ mod tests {
     }
 
     fn transaction(number: u64) -> TransactionId {
-        TransactionId {
-            sequence: Sequence(number),
-            ..TransactionId::default()
-        }
+        TransactionId { sequence: Sequence(number), ..TransactionId::default() }
     }
 
     fn value(text: &'static str) -> Versioned {
-        Versioned {
-            value: text.into(),
-            version: Version(1),
-            expires_at_ms: 0,
-        }
+        Versioned { value: text.into(), version: Version(1), expires_at_ms: 0 }
     }
 
     fn intent(key: &'static str, number: u64, home: u64, becomes: Option<&'static str>) -> CutIntent {
@@ -377,11 +355,7 @@ mod tests {
     #[test]
     fn a_cut_contains_exactly_what_the_home_groups_had_committed() {
         let page = CutPage {
-            rows: vec![
-                ("a".into(), value("old")),
-                ("b".into(), value("old")),
-                ("d".into(), value("old")),
-            ],
+            rows: vec![("a".into(), value("old")), ("b".into(), value("old")), ("d".into(), value("old"))],
             intents: vec![
                 intent("a", 1, 1, Some("new")),
                 intent("b", 2, 2, None),
@@ -392,15 +366,9 @@ mod tests {
             next: None,
             slots: None,
         };
-        let cut = Cut {
-            id: ID,
-            points: [(at(1), point(5)), (at(2), point(9))].into(),
-        };
+        let cut = Cut { id: ID, points: [(at(1), point(5)), (at(2), point(9))].into() };
         let mut verdicts = Verdicts::default();
-        let unasked = Unsettled::Unasked {
-            id: transaction(1),
-            home: at(1),
-        };
+        let unasked = Unsettled::Unasked { id: transaction(1), home: at(1) };
         assert_eq!(verdicts.settle(page.clone()), Err(unasked));
         let asks = verdicts.missing(&cut, &page, 2).unwrap();
         let asked: Vec<_> = asks
@@ -424,18 +392,9 @@ mod tests {
         let row = |key: &'static str, text| (Bytes::from(key), value(text));
         assert_eq!(settled, [row("a", "new"), row("c", "new"), row("d", "old")]);
         verdicts.learn(&[transaction(3)], &[CutVerdict::Expired]);
-        let expired = Unsettled::Expired {
-            id: transaction(3),
-            home: at(2),
-        };
+        let expired = Unsettled::Expired { id: transaction(3), home: at(2) };
         assert_eq!(verdicts.settle(page.clone()), Err(expired));
-        let smaller = Cut {
-            points: [(at(1), point(5))].into(),
-            ..cut
-        };
-        assert!(matches!(
-            Verdicts::default().missing(&smaller, &page, 9),
-            Err(Unsettled::Outside { .. })
-        ));
+        let smaller = Cut { points: [(at(1), point(5))].into(), ..cut };
+        assert!(matches!(Verdicts::default().missing(&smaller, &page, 9), Err(Unsettled::Outside { .. })));
     }
 }

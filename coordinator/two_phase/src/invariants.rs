@@ -52,32 +52,18 @@ fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
     let read_part = |request: &RequestId, part: &usize| core.reads.get(request).and_then(|r| r.parts.get(*part));
     match pending {
         PendingCall::Vote(id, part) => {
-            core.transactions
-                .get(id)
-                .and_then(|t| t.votes.get(*part))
-                .map(|s| s.wait)
-                == wait
+            core.transactions.get(id).and_then(|t| t.votes.get(*part)).map(|s| s.wait) == wait
         }
         PendingCall::Home(id) => core.transactions.get(id).map(|t| t.home) == wait,
-        PendingCall::Resolve(group, _) => core
-            .resolve_queues
-            .get(group)
-            .is_some_and(|g| g.resolving.contains(&call)),
-        PendingCall::Forget(group, _) => core
-            .resolve_queues
-            .get(group)
-            .is_some_and(|g| g.forgetting == Some(call)),
+        PendingCall::Resolve(group, _) => core.resolve_queues.get(group).is_some_and(|g| g.resolving.contains(&call)),
+        PendingCall::Forget(group, _) => core.resolve_queues.get(group).is_some_and(|g| g.forgetting == Some(call)),
         PendingCall::Heartbeat(_) => true,
         PendingCall::Read(request, part) => read_part(request, part).map(|p| p.wait) == wait,
         PendingCall::Intent(request, part, _) | PendingCall::Cleared(request, part) => {
             read_part(request, part).is_some_and(|p| p.clearing.contains(&call))
         }
         PendingCall::LookUp(request, place) => {
-            core.look_ups
-                .get(request)
-                .and_then(|l| l.places.get(*place))
-                .map(|p| p.wait)
-                == wait
+            core.look_ups.get(request).and_then(|l| l.places.get(*place)).map(|p| p.wait) == wait
         }
     }
 }
@@ -89,27 +75,16 @@ fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), String> {
             Timer::Deadline(request) => core.requests.get(&request).is_some_and(|r| r.deadline == at),
             Timer::Votes(id) => core.transactions.get(&id).is_some_and(|t| t.votes_until == at),
             Timer::Vote(id, part) => {
-                core.transactions
-                    .get(&id)
-                    .and_then(|t| t.votes.get(part))
-                    .map(|s| s.wait)
-                    == until
+                core.transactions.get(&id).and_then(|t| t.votes.get(part)).map(|s| s.wait) == until
             }
             Timer::Home(id) => core.transactions.get(&id).map(|t| t.home) == until,
             Timer::Leave(id) => core.transactions.get(&id).is_some_and(|t| t.leave == Some(at)),
-            Timer::Resolve(group) => core
-                .resolve_queues
-                .get(&group)
-                .is_some_and(|g| g.resolve_after == Some(at)),
+            Timer::Resolve(group) => core.resolve_queues.get(&group).is_some_and(|g| g.resolve_after == Some(at)),
             Timer::Read(request, part) => {
                 core.reads.get(&request).and_then(|r| r.parts.get(part)).map(|p| p.wait) == until
             }
             Timer::LookUp(request, place) => {
-                core.look_ups
-                    .get(&request)
-                    .and_then(|l| l.places.get(place))
-                    .map(|p| p.wait)
-                    == until
+                core.look_ups.get(&request).and_then(|l| l.places.get(place)).map(|p| p.wait) == until
             }
         };
         if !is_set {
@@ -129,9 +104,7 @@ fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
             Stage::Resolving => !t.unresolved.is_empty(),
         };
         let notified = t.unresolved.iter().all(|other| {
-            core.resolve_queues
-                .get(other)
-                .is_some_and(|g| !g.resolving.is_empty() || g.resolve_after.is_some())
+            core.resolve_queues.get(other).is_some_and(|g| !g.resolving.is_empty() || g.resolve_after.is_some())
         });
         let moves_on = |(part, s): (usize, &Standing)| {
             let asked_later = t.stage == Stage::Preparing && t.home_part() == Some(part);
@@ -149,20 +122,12 @@ fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
     for (request, read) in &core.reads {
         let idle = |p: &&crate::reads::ReadPart| !p.done && p.wait == Wait::Nothing && p.clearing.is_empty();
         if read.parts.iter().any(|p| idle(&p)) {
-            return Err(format!(
-                "{request:?} is stuck: one of its parts has neither a timer nor a call"
-            ));
+            return Err(format!("{request:?} is stuck: one of its parts has neither a timer nor a call"));
         }
     }
     for (request, looking) in &core.look_ups {
-        if looking
-            .places
-            .iter()
-            .any(|p| p.found.is_none() && p.wait == Wait::Nothing)
-        {
-            return Err(format!(
-                "{request:?} is stuck: one of its groups has neither a timer nor a call"
-            ));
+        if looking.places.iter().any(|p| p.found.is_none() && p.wait == Wait::Nothing) {
+            return Err(format!("{request:?} is stuck: one of its groups has neither a timer nor a call"));
         }
     }
     Ok(())
@@ -172,9 +137,7 @@ fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
 fn decisions_are_proved(t: &Transaction) -> Result<(), String> {
     let id = t.plan.id;
     if t.stage == Stage::Deciding && t.votes_of_others().is_none() {
-        return Err(format!(
-            "{id} requests the commit without the votes of all other participants"
-        ));
+        return Err(format!("{id} requests the commit without the votes of all other participants"));
     }
     let abort_is_sent = matches!(t.verdict, Some(Verdict::Abort { .. }));
     if abort_is_sent && t.evidence.is_none() {

@@ -33,11 +33,7 @@ type Found = Result<(TransactionState, Receipt), RequestError>;
 
 impl Place {
     fn new(participant: Participant) -> Self {
-        Self {
-            participant,
-            wait: Wait::Nothing,
-            found: None,
-        }
+        Self { participant, wait: Wait::Nothing, found: None }
     }
 }
 
@@ -48,13 +44,7 @@ impl LookingUp {
         home_slot: Option<Slot>,
         settle: Option<AbortCause>,
     ) -> Self {
-        Self {
-            id,
-            places: places.into_iter().map(Place::new).collect(),
-            home_slot,
-            settle,
-            last: None,
-        }
+        Self { id, places: places.into_iter().map(Place::new).collect(), home_slot, settle, last: None }
     }
 
     /// Returns the slot to send to a place. Later places are home groups that a prepared participant has named, and
@@ -68,12 +58,9 @@ impl LookingUp {
         match (self.settle, self.slot_at(place)) {
             (None, None) => TransactionOperation::LookUp(id),
             (None, Some(home_slot)) => TransactionOperation::LookUpBySlot { id, home_slot },
-            (Some(cause), home_slot) => TransactionOperation::Decide(Decide {
-                id,
-                fingerprint: None,
-                cause,
-                home_slot,
-            }),
+            (Some(cause), home_slot) => {
+                TransactionOperation::Decide(Decide { id, fingerprint: None, cause, home_slot })
+            }
         }
     }
 
@@ -225,9 +212,9 @@ impl TwoPhase {
             return;
         };
         let error = match (looking.settle, looking.last.clone()) {
-            (Some(_), _) => RequestError::Unknown {
-                reason: "the deadline passed before the home group confirmed the abort".into(),
-            },
+            (Some(_), _) => {
+                RequestError::Unknown { reason: "the deadline passed before the home group confirmed the abort".into() }
+            }
             (None, None | Some(RequestError::Unknown { .. })) => RequestError::DeadlineExceeded,
             (None, Some(last)) => last,
         };

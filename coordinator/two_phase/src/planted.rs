@@ -65,10 +65,7 @@ bugs! {
 }
 
 /// The abort verdict that the planted bug `UndecidedIsAborted` uses for undecided transactions.
-pub(crate) const ABANDONED: Verdict = Verdict::Abort {
-    of: None,
-    cause: AbortCause::Abandoned,
-};
+pub(crate) const ABANDONED: Verdict = Verdict::Abort { of: None, cause: AbortCause::Abandoned };
 
 impl Transaction {
     /// Planted bug: if only one vote is missing besides the home group's, counts that vote as a yes.

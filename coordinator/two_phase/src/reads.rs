@@ -118,15 +118,7 @@ impl MultiGroupRead {
     }
 
     fn new(id: TransactionId, wanted: Wanted, parts: Vec<ReadPart>, now: Mono) -> Self {
-        Self {
-            id,
-            wanted,
-            parts,
-            times: 0,
-            began: now,
-            validating: now,
-            last: None,
-        }
+        Self { id, wanted, parts, times: 0, began: now, validating: now, last: None }
     }
 
     /// Returns whether the read needs no second round. This holds if consistency was not requested, or if a single
@@ -143,16 +135,9 @@ impl MultiGroupRead {
 impl ReadPart {
     fn operation(&self, begun_at_ms: u64) -> TransactionOperation {
         if self.second {
-            TransactionOperation::Validate {
-                begun_at_ms,
-                reads: self.checks.clone(),
-            }
+            TransactionOperation::Validate { begun_at_ms, reads: self.checks.clone() }
         } else {
-            TransactionOperation::Read {
-                begun_at_ms,
-                seen: self.seen,
-                keys: self.keys.clone(),
-            }
+            TransactionOperation::Read { begun_at_ms, seen: self.seen, keys: self.keys.clone() }
         }
     }
 
@@ -289,16 +274,8 @@ impl TwoPhase {
         let receipts = receipts.into_iter().flatten().collect();
         let reply = match &read.wanted {
             Wanted::FailedCondition(failed) => failed.reply.clone(),
-            Wanted::Values { .. } => Reply::Values {
-                parts: values,
-                receipts,
-            },
-            Wanted::Validity => Reply::Committed {
-                parts: Vec::new(),
-                receipts,
-                rounds: 0,
-                as_planned: true,
-            },
+            Wanted::Values { .. } => Reply::Values { parts: values, receipts },
+            Wanted::Validity => Reply::Committed { parts: Vec::new(), receipts, rounds: 0, as_planned: true },
         };
         self.end_read(request, Ok(reply), Ended::Committed);
     }
@@ -424,13 +401,7 @@ impl TwoPhase {
                 (failed.participants, 1, how, result)
             }
         };
-        self.observe(Observation::Ended {
-            id,
-            how,
-            participants,
-            rounds,
-            took: self.now.since(read.began),
-        });
+        self.observe(Observation::Ended { id, how, participants, rounds, took: self.now.since(read.began) });
         self.reply(request, result);
     }
 
@@ -474,18 +445,9 @@ fn end_of_failed_condition(
     result: Result<Reply, RequestError>,
 ) -> (Ended, Result<Reply, RequestError>) {
     let cause = match &result {
-        Ok(Reply::ConditionFailed {
-            group,
-            condition,
-            current,
-            ..
-        }) => {
+        Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
             let (group, condition, current) = (*group, *condition, *current);
-            let cause = AbortCause::ConditionFailed {
-                group,
-                condition,
-                current,
-            };
+            let cause = AbortCause::ConditionFailed { group, condition, current };
             return (Ended::Aborted(cause), result);
         }
         Err(RequestError::Aborted { cause, .. }) => *cause,

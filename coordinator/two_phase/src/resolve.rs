@@ -50,21 +50,14 @@ impl TwoPhase {
         transaction.verdict = Some(verdict);
         transaction.unresolved.clone_from(&others);
         for other in others {
-            self.resolve_queues
-                .entry(other)
-                .or_default()
-                .decisions
-                .insert(key, verdict);
+            self.resolve_queues.entry(other).or_default().decisions.insert(key, verdict);
             self.send_resolves(other);
         }
     }
 
     fn send_resolves(&mut self, to: Participant) {
         while let Some(batch) = self.next_resolves(to) {
-            let resolution = |((id, _), verdict): &(Key, Verdict)| Resolution {
-                id: *id,
-                verdict: *verdict,
-            };
+            let resolution = |((id, _), verdict): &(Key, Verdict)| Resolution { id: *id, verdict: *verdict };
             let operation = TransactionOperation::Resolve(batch.iter().map(resolution).collect());
             let call = self.call(to, operation, self.call_deadline(), PendingCall::Resolve(to, batch));
             if let Some(queue) = self.resolve_queues.get_mut(&to) {
@@ -222,10 +215,7 @@ impl TwoPhase {
     }
 
     pub(crate) fn forget_all(&mut self) {
-        let waiting = self
-            .resolve_queues
-            .iter()
-            .filter(|(_, queue)| !queue.forgets.is_empty());
+        let waiting = self.resolve_queues.iter().filter(|(_, queue)| !queue.forgets.is_empty());
         let homes: Vec<_> = waiting.map(|(home, _)| *home).collect();
         for home in homes {
             self.forget(home);
@@ -262,9 +252,7 @@ impl TwoPhase {
         };
         queue.forgetting = None;
         if !matches!(result, Ok((TransactionAnswer::Done, _))) {
-            queue
-                .forgets
-                .extend(batch.into_iter().filter(|(_, until)| *until > now));
+            queue.forgets.extend(batch.into_iter().filter(|(_, until)| *until > now));
         }
         self.drop_idle(home);
     }

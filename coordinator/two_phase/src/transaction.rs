@@ -181,12 +181,7 @@ impl Transaction {
         let (seen, part) = (planned.seen, planned.part.clone());
         let to_home = planned.participant == self.plan.home;
         let operation = if self.is_of_one_group() {
-            TransactionOperation::Transact(Box::new(Transact {
-                id,
-                fingerprint,
-                seen,
-                part,
-            }))
+            TransactionOperation::Transact(Box::new(Transact { id, fingerprint, seen, part }))
         } else {
             TransactionOperation::Prepare(Box::new(PrepareRequest {
                 id,
@@ -278,15 +273,9 @@ impl Transaction {
         let AbortCause::ConditionFailed { group, .. } = cause else {
             return Vec::new();
         };
-        let others = self
-            .plan
-            .parts
-            .iter()
-            .filter(|planned| planned.participant.group != group);
+        let others = self.plan.parts.iter().filter(|planned| planned.participant.group != group);
         let reads = others.filter(|planned| !planned.part.reads.is_empty());
-        reads
-            .map(|planned| (planned.participant, planned.part.reads.clone()))
-            .collect()
+        reads.map(|planned| (planned.participant, planned.part.reads.clone())).collect()
     }
 
     /// Returns whether no earlier call to this participant had an unknown outcome. Only in that case does an error from
@@ -297,16 +286,12 @@ impl Transaction {
 
     /// Returns the abort cause to use when the home group holds another transaction with the same id.
     pub(crate) fn refused_by_home(&self) -> AbortCause {
-        AbortCause::NotPrepared {
-            group: self.plan.home.group,
-        }
+        AbortCause::NotPrepared { group: self.plan.home.group }
     }
 
     pub(crate) fn not_prepared(&self, part: usize) -> AbortCause {
         let planned = self.plan.parts.get(part);
-        planned.map_or(AbortCause::OutOfTime, |planned| AbortCause::NotPrepared {
-            group: planned.participant.group,
-        })
+        planned.map_or(AbortCause::OutOfTime, |planned| AbortCause::NotPrepared { group: planned.participant.group })
     }
 
     /// Returns the abort cause when the time for votes runs out. The cause names the first participant without a yes
@@ -315,16 +300,8 @@ impl Transaction {
         let is_home = |planned: &PlannedPart| planned.participant == self.plan.home;
         let missing = self.plan.parts.iter().zip(&self.votes).filter(|(_, s)| s.yes.is_none());
         match missing.min_by_key(|(planned, _)| is_home(planned)) {
-            Some((
-                _,
-                Standing {
-                    last: Some(RequestError::Locked { by }),
-                    ..
-                },
-            )) => AbortCause::LockTimeout { by: *by },
-            Some((planned, _)) => AbortCause::NotPrepared {
-                group: planned.participant.group,
-            },
+            Some((_, Standing { last: Some(RequestError::Locked { by }), .. })) => AbortCause::LockTimeout { by: *by },
+            Some((planned, _)) => AbortCause::NotPrepared { group: planned.participant.group },
             None => AbortCause::OutOfTime,
         }
     }
@@ -357,16 +334,9 @@ impl Transaction {
 /// Converts an abort to a response. A failed condition becomes a normal reply. Every other cause becomes an error.
 pub(crate) fn aborted(id: TransactionId, cause: AbortCause, receipt: &Receipt) -> Result<Reply, RequestError> {
     match cause {
-        AbortCause::ConditionFailed {
-            group,
-            condition,
-            current,
-        } => Ok(Reply::ConditionFailed {
-            group,
-            condition,
-            current,
-            receipts: vec![receipt.clone()],
-        }),
+        AbortCause::ConditionFailed { group, condition, current } => {
+            Ok(Reply::ConditionFailed { group, condition, current, receipts: vec![receipt.clone()] })
+        }
         cause => Err(RequestError::Aborted { id, cause }),
     }
 }

@@ -161,9 +161,7 @@ impl TwoPhase {
     /// collect a yes from every participant.
     fn marked(&mut self, key: Key, part: usize, cause: AbortCause, receipt: Receipt) {
         let reads = self.transactions.get(&key).map(|known| known.reads_beside(cause));
-        let reads = reads
-            .filter(|_| !planted!(self, TrustFailedCondition))
-            .unwrap_or_default();
+        let reads = reads.filter(|_| !planted!(self, TrustFailedCondition)).unwrap_or_default();
         self.drop_votes(key);
         let cause = match cause {
             AbortCause::ConditionFailed { group, .. } if !reads.is_empty() => {
@@ -184,10 +182,7 @@ impl TwoPhase {
         let others = transaction.participants();
         let others = others.filter(|participant| *participant != home && Some(*participant) != refused);
         let others = others.collect();
-        let verdict = Verdict::Abort {
-            of: Some(transaction.fingerprint()),
-            cause,
-        };
+        let verdict = Verdict::Abort { of: Some(transaction.fingerprint()), cause };
         self.answer(key);
         self.send_resolve(key, verdict, others);
         if refused == Some(home) {

@@ -83,10 +83,7 @@ fn transactions_are_atomic_and_none_stays_in_doubt() {
     assert!(report.is_empty(), "{report}");
     assert!(all.committed > 0 && all.aborted > 0 && all.unknown > 0 && all.reads > 0);
     for effect in EFFECTS.iter().filter(|_| seeds() >= 500) {
-        assert!(
-            all.crashes.contains_key(effect),
-            "no coordinator crashed just before the effect `{effect}`"
-        );
+        assert!(all.crashes.contains_key(effect), "no coordinator crashed just before the effect `{effect}`");
     }
 }
 
@@ -118,9 +115,5 @@ fn random_seeds_find_the_planted_bugs() {
         }
     }
     // Only `NoHeartbeats` may go undetected. Missing heartbeats cause unnecessary aborts, but never a wrong outcome.
-    assert_eq!(
-        survivors,
-        [Bug::NoHeartbeats],
-        "planted bugs that 600 seeds did not find"
-    );
+    assert_eq!(survivors, [Bug::NoHeartbeats], "planted bugs that 600 seeds did not find");
 }

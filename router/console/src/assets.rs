@@ -7,11 +7,7 @@ const JS: &str = "text/javascript; charset=utf-8";
 /// The entry of [`ASSETS`] for a file of the folder `page`.
 macro_rules! asset {
     ($name:literal, $content_type:expr) => {
-        (
-            concat!("/", $name),
-            $content_type,
-            include_bytes!(concat!("../page/", $name)),
-        )
+        (concat!("/", $name), $content_type, include_bytes!(concat!("../page/", $name)))
     };
 }
 

@@ -57,10 +57,9 @@ impl<'a> Query<'a> {
 
     fn read_options(self) -> Result<Option<v1::ReadOptions>, RequestError> {
         let level = self.text("level").map(|text| text.parse::<Level>()).transpose();
-        Ok(level.map_err(invalid)?.map(|level| v1::ReadOptions {
-            consistency: Some(level.into()),
-            ..v1::ReadOptions::default()
-        }))
+        Ok(level
+            .map_err(invalid)?
+            .map(|level| v1::ReadOptions { consistency: Some(level.into()), ..v1::ReadOptions::default() }))
     }
 }
 
@@ -80,20 +79,14 @@ pub(crate) async fn keys(inspector: &Inspector, caller: Caller, query: Query<'_>
     let page = inspector.scan(caller, request, query.bytes("after")?).await?;
     let last = page.rows.last().filter(|_| !page.resume_token.is_empty());
     let rows = page.rows.iter();
-    let rows: Vec<Value> = rows
-        .map(|one| row(&one.key, one.value.as_ref(), &one.siblings, PREVIEW_BYTES))
-        .collect();
+    let rows: Vec<Value> = rows.map(|one| row(&one.key, one.value.as_ref(), &one.siblings, PREVIEW_BYTES)).collect();
     Ok(json!({"rows": rows, "next": last.map(|last| STANDARD.encode(&last.key))}))
 }
 
 /// Reads one value with its receipt.
 pub(crate) async fn value(inspector: &Inspector, caller: Caller, query: Query<'_>) -> Result<Value, RequestError> {
     let key = query.bytes("key")?.unwrap_or_default();
-    let request = v1::GetRequest {
-        keyspace: query.keyspace()?,
-        key: key.clone(),
-        options: query.read_options()?,
-    };
+    let request = v1::GetRequest { keyspace: query.keyspace()?, key: key.clone(), options: query.read_options()? };
     let response = inspector.get(caller, request).await?;
     let mut found = row(&key, response.value.as_ref(), &response.siblings, VALUE_BYTES);
     found["receipt"] = json::receipt(&Receipt::try_from(response.receipt.unwrap_or_default())?);
@@ -127,10 +120,7 @@ pub(crate) async fn lost_entries(
     if !values {
         return Ok(page_of_entries(group, &[], page));
     }
-    let request = v1::FailoverReportRequest {
-        group,
-        with_entries: true,
-    };
+    let request = v1::FailoverReportRequest { group, with_entries: true };
     let mut certificates = inspector.failover_report(caller, request).await?.certificates;
     certificates.retain(|one| epoch.is_none_or(|epoch| one.new_epoch == epoch));
     Ok(page_of_entries(group, &certificates, page))
@@ -177,16 +167,10 @@ mod tests {
     fn certificate(entries: u64) -> Certificate {
         let entry = |index| LostEntry {
             position: Some(v1::LogPosition { epoch: 1, index }),
-            writes: vec![v1::Write {
-                key: "k".into(),
-                ..v1::Write::default()
-            }],
+            writes: vec![v1::Write { key: "k".into(), ..v1::Write::default() }],
             ..LostEntry::default()
         };
-        Certificate {
-            entries: (0..entries).map(entry).collect(),
-            ..Certificate::default()
-        }
+        Certificate { entries: (0..entries).map(entry).collect(), ..Certificate::default() }
     }
 
     #[test]
@@ -202,10 +186,7 @@ mod tests {
 
     #[test]
     fn the_siblings_of_a_key_share_the_limit() {
-        let siblings = ["milk", "eggs"].map(|value| v1::Value {
-            value: value.into(),
-            ..v1::Value::default()
-        });
+        let siblings = ["milk", "eggs"].map(|value| v1::Value { value: value.into(), ..v1::Value::default() });
         let shown = &row(b"cart", None, &siblings, 6)["siblings"];
         assert_eq!((&shown[0]["text"], &shown[1]["text"]), (&json!("mil"), &json!("egg")));
         assert_eq!(row(b"cart", None, &siblings[..1], 6)["siblings"], Value::Null);

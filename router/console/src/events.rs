@@ -57,16 +57,8 @@ impl PageState {
         let failovers = first(&view.failovers, FAILOVERS_SHOWN);
         let certificates = first(&view.certificates, CERTIFICATES_SHOWN);
         let mut announced = BTreeMap::new();
-        announced.extend(
-            failovers
-                .iter()
-                .map(|one| (("failover", one.group, one.epoch), json(one))),
-        );
-        announced.extend(
-            certificates
-                .iter()
-                .map(|one| (("certificate", one.group, one.new_epoch), json(one))),
-        );
+        announced.extend(failovers.iter().map(|one| (("failover", one.group, one.epoch), json(one))));
+        announced.extend(certificates.iter().map(|one| (("certificate", one.group, one.new_epoch), json(one))));
         Self {
             number: snapshot.number,
             always: [("time_ms", json(&snapshot.time_ms)), ("sample", json(&view.sample()))],
@@ -101,11 +93,7 @@ impl PageState {
         for (i, (name, elements)) in self.merged.iter().enumerate() {
             let is_new =
                 |(id, value): &(&u64, &String)| base.is_none_or(|base| base.merged[i].1.get(id) != Some(value));
-            let new: Vec<&str> = elements
-                .iter()
-                .filter(is_new)
-                .map(|(_, value)| value.as_str())
-                .collect();
+            let new: Vec<&str> = elements.iter().filter(is_new).map(|(_, value)| value.as_str()).collect();
             if base.is_none() || !new.is_empty() {
                 fields.push(field(name, &format!("[{}]", new.join(","))));
             }
@@ -152,10 +140,7 @@ mod tests {
     use serde_json::{Value, json};
 
     fn page(snapshot: &Snapshot, number: u64) -> PageState {
-        PageState {
-            number,
-            ..PageState::of(&View::of(snapshot, |_| true))
-        }
+        PageState { number, ..PageState::of(&View::of(snapshot, |_| true)) }
     }
 
     fn parse(events: &str) -> Vec<(&str, Value)> {
@@ -184,10 +169,7 @@ mod tests {
         let events = page(&recording.snapshot(), 2).events_after(Some(&before));
         let (name, change) = parse(&events).remove(0);
         let fields: Vec<&String> = change.as_object().unwrap().keys().collect();
-        assert_eq!(
-            (name, json!(fields)),
-            ("change", json!(["groups", "sample", "time_ms"]))
-        );
+        assert_eq!((name, json!(fields)), ("change", json!(["groups", "sample", "time_ms"])));
         assert_eq!(change["groups"].as_array().unwrap().len(), 1);
         assert_eq!(change["groups"][0]["replicas"][2]["lag_entries"], 4);
     }
@@ -209,10 +191,7 @@ mod tests {
         let (before, after) = (page(&Recording::healthy().snapshot(), 1), page(&after_a_loss(), 2));
         let announced = json!(["change", "certificate", "failover"]);
         assert_eq!(names(after.events_after(Some(&before))), announced);
-        assert_eq!(
-            names(page(&after_a_loss(), 3).events_after(Some(&after))),
-            json!(["change"])
-        );
+        assert_eq!(names(page(&after_a_loss(), 3).events_after(Some(&after))), json!(["change"]));
     }
 
     #[test]
@@ -239,10 +218,7 @@ mod tests {
         let (_, state) = parse(&filtered).remove(0);
         assert_eq!((&state["certificates"], &state["failovers"]), (&json!([]), &json!([])));
         let transaction = &state["in_doubt"][0];
-        assert_eq!(
-            (&transaction["home"], &transaction["participants"]),
-            (&Value::Null, &json!([1]))
-        );
+        assert_eq!((&transaction["home"], &transaction["participants"]), (&Value::Null, &json!([1])));
         assert_eq!(state["headline"]["groups"], 1);
     }
 }

@@ -26,13 +26,7 @@ impl ConsoleOptions {
     /// The default options for a console at `listen`.
     #[must_use]
     pub fn new(listen: SocketAddr) -> Self {
-        Self {
-            listen,
-            values: true,
-            hosts: Vec::new(),
-            interval: Duration::from_secs(1),
-            extension: None,
-        }
+        Self { listen, values: true, hosts: Vec::new(), interval: Duration::from_secs(1), extension: None }
     }
 
     /// The options in a router's configuration, or `None` if it enables no console.

@@ -66,13 +66,7 @@ pub(crate) struct Routes {
 
 impl Routes {
     pub(crate) fn new(inspector: Inspector, options: ConsoleOptions, feed: Arc<Feed>) -> Self {
-        Self {
-            inspector,
-            options,
-            feed,
-            pages: Arc::new(Semaphore::new(PAGES)),
-            reads: Semaphore::new(READS),
-        }
+        Self { inspector, options, feed, pages: Arc::new(Semaphore::new(PAGES)), reads: Semaphore::new(READS) }
     }
 
     /// Answers a request. Every response has the security headers.
@@ -116,10 +110,7 @@ impl Routes {
         match self.authenticate(&request, client) {
             Err(error) => whole(reply::request_error(&error)),
             Ok(caller) if name == "events" => self.events(caller, client),
-            Ok(caller) => whole(
-                self.read(caller, name, Query(request.uri().query().unwrap_or("")))
-                    .await,
-            ),
+            Ok(caller) => whole(self.read(caller, name, Query(request.uri().query().unwrap_or(""))).await),
         }
     }
 
@@ -133,11 +124,7 @@ impl Routes {
     fn events(&self, caller: Caller, client: &Client) -> Response<Body> {
         let Ok(page) = self.pages.clone().try_acquire_owned() else {
             let message = format!("{PAGES} pages are already open at this router; close one, or use another router");
-            return whole(reply::error(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "TOO_MANY_PAGES",
-                &message,
-            ));
+            return whole(reply::error(StatusCode::SERVICE_UNAVAILABLE, "TOO_MANY_PAGES", &message));
         };
         let progress = client.progress.clone();
         let frames = events::stream(self.feed.subscribe(), caller).map(move |events| {
@@ -216,13 +203,7 @@ mod tests {
     #[test]
     fn only_addresses_localhost_and_configured_names_are_known_hosts() {
         let names = ["db.example.com".to_owned()];
-        for host in [
-            "127.0.0.1:7480",
-            "[::1]:80",
-            "10.0.0.7",
-            "localhost:9",
-            "DB.example.com:443",
-        ] {
+        for host in ["127.0.0.1:7480", "[::1]:80", "10.0.0.7", "localhost:9", "DB.example.com:443"] {
             assert!(is_known_host(host, &names), "{host}");
         }
         for host in [

@@ -53,12 +53,7 @@ impl Console {
         listener.set_nonblocking(true).map_err(cannot)?;
         inspector.guard().warn_if_open(address);
         let encrypted = inspector.acceptor().is_some();
-        let source = Source {
-            inspector,
-            registry: router.registry().clone(),
-            router: router.address(),
-            options,
-        };
+        let source = Source { inspector, registry: router.registry().clone(), router: router.address(), options };
         let (stop, stopped) = oneshot::channel();
         let thread = ServiceThread::start("fulcrum-console".into(), move || {
             run(source, listener, stopped).map_err(|error| {
@@ -66,12 +61,7 @@ impl Console {
                 error.to_string()
             })
         })?;
-        Ok(RunningConsole {
-            address,
-            encrypted,
-            stop: Some(stop),
-            thread,
-        })
+        Ok(RunningConsole { address, encrypted, stop: Some(stop), thread })
     }
 }
 
@@ -132,11 +122,7 @@ async fn accept(listener: TcpListener, acceptor: Option<Acceptor>, routes: Arc<R
             };
             open.remove(oldest).1.abort();
         }
-        let client = Client {
-            peer,
-            progress: Arc::new(Notify::new()),
-            authenticated: Arc::default(),
-        };
+        let client = Client { peer, progress: Arc::new(Notify::new()), authenticated: Arc::default() };
         let authenticated = client.authenticated.clone();
         let task = tokio::spawn(serve(stream, client, acceptor.clone(), routes.clone()));
         open.push((authenticated, task));

@@ -24,17 +24,10 @@ impl Recording {
         let mut status = v1::StatusResponse::default();
         for id in 1..=3 {
             map.set_node(NodeId(id), NodeInfo::new(format!("127.0.0.1:740{id}")));
-            status.nodes.push(wire::Node {
-                id,
-                reachable: true,
-                ..wire::Node::default()
-            });
+            status.nodes.push(wire::Node { id, reachable: true, ..wire::Node::default() });
         }
         for (id, name, mode) in [(1, "orders", Mode::Sync), (2, "feed", Mode::Async)] {
-            let options = KeyspaceOptions {
-                groups: 1,
-                ..KeyspaceOptions::of(mode, 3)
-            };
+            let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(mode, 3) };
             map.add_keyspace(name, options).unwrap();
             status.groups.push(group(id, name));
         }
@@ -44,10 +37,7 @@ impl Recording {
 
     /// Adds g3 of `carts` (`leaderless`), with a write quorum of 2.
     pub(crate) fn with_leaderless(mut self) -> Self {
-        let options = KeyspaceOptions {
-            groups: 1,
-            ..KeyspaceOptions::of(Mode::Leaderless, 3)
-        };
+        let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
         self.map.add_keyspace("carts", options).unwrap();
         let mut carts = group(3, "carts");
         (carts.epoch, carts.primary) = (0, 0);
@@ -76,10 +66,7 @@ impl Recording {
         let certificates = self.history.certificates();
         Snapshot {
             time_ms: Self::NOW_MS,
-            cluster: Cluster {
-                metadata: true,
-                ..Cluster::default()
-            },
+            cluster: Cluster { metadata: true, ..Cluster::default() },
             nodes: tracker.nodes(&self.status, Self::NOW_MS),
             keyspaces: keyspaces(&self.map, &groups, &certificates),
             groups,

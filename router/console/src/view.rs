@@ -57,18 +57,8 @@ impl<'a> View<'a> {
             keyspaces: snapshot.keyspaces.iter().filter(|one| sees(&one.name)).collect(),
             unreadable: snapshot.unreadable.iter().filter(|name| sees(name)).collect(),
             groups,
-            costs: snapshot
-                .traffic
-                .costs
-                .iter()
-                .filter(|one| sees(&one.keyspace))
-                .collect(),
-            outcomes: snapshot
-                .traffic
-                .outcomes
-                .iter()
-                .filter(|(name, _)| sees(name))
-                .collect(),
+            costs: snapshot.traffic.costs.iter().filter(|one| sees(&one.keyspace)).collect(),
+            outcomes: snapshot.traffic.outcomes.iter().filter(|(name, _)| sees(name)).collect(),
             failovers: snapshot.failovers.iter().filter(|one| sees(&one.keyspace)).collect(),
             certificates: snapshot.certificates.iter().filter(|one| sees(&one.keyspace)).collect(),
             in_doubt: in_doubt.collect(),
@@ -98,10 +88,6 @@ impl<'a> View<'a> {
                 sample.paused.push(group.id);
             }
         }
-        Sample {
-            seconds: traffic.seconds,
-            keyspaces,
-            write_p99_ms: write_latencies.quantile_ms(0.99),
-        }
+        Sample { seconds: traffic.seconds, keyspaces, write_p99_ms: write_latencies.quantile_ms(0.99) }
     }
 }

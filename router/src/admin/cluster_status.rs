@@ -25,11 +25,7 @@ pub(crate) fn status_response(
         group.is_some_and(|group| only.is_none_or(|k| k.id == group.keyspace))
     });
     failovers.sort_by_key(|failover| failover.age_ms);
-    let wanted = view
-        .map
-        .groups()
-        .iter()
-        .filter(|(_, group)| only.is_none_or(|k| k.id == group.keyspace));
+    let wanted = view.map.groups().iter().filter(|(_, group)| only.is_none_or(|k| k.id == group.keyspace));
     let unreadable = view.map.unreadable_keyspaces().filter(|_| only.is_none());
     let unreadable = unreadable.map(|keyspace| v1::status_response::UnreadableKeyspace {
         name: keyspace.name.clone(),
@@ -39,9 +35,7 @@ pub(crate) fn status_response(
         cluster_id: view.map.cluster_id().to_string(),
         map_version: view.map.version().0,
         nodes: nodes.collect(),
-        groups: wanted
-            .map(|(id, group)| group_line(view, *id, group, answers))
-            .collect(),
+        groups: wanted.map(|(id, group)| group_line(view, *id, group, answers)).collect(),
         placement: None,
         metadata_rollback: String::new(),
         failovers,
@@ -70,11 +64,7 @@ fn node_line(
             node.disk_healthy = status.disk_healthy;
             node.invalid_aborts = status.invalid_aborts;
             node.replicas = u32::try_from(status.replicas.len()).unwrap_or(u32::MAX);
-            let led = status
-                .replicas
-                .iter()
-                .filter(|r| r.role == i32::from(v1::Role::Primary))
-                .count();
+            let led = status.replicas.iter().filter(|r| r.role == i32::from(v1::Role::Primary)).count();
             node.primaries = u32::try_from(led).unwrap_or(u32::MAX);
         }
         Some(Err(why)) => node.error.clone_from(why),
@@ -95,13 +85,8 @@ fn group_line(
         status.replicas.iter().find(|replica| replica.group == id.0)
     };
     let known: Vec<_> = group.replicas.iter().filter_map(of_node).collect();
-    let newest = known
-        .iter()
-        .max_by_key(|replica| (replica.epoch, replica.config_version));
-    let leader = known
-        .iter()
-        .filter(|r| r.role == i32::from(v1::Role::Primary))
-        .max_by_key(|r| r.epoch);
+    let newest = known.iter().max_by_key(|replica| (replica.epoch, replica.config_version));
+    let leader = known.iter().filter(|r| r.role == i32::from(v1::Role::Primary)).max_by_key(|r| r.epoch);
     // Each replica reports the voters that it cannot reach, or an empty list if it reaches a majority. Use the shortest
     // list, so that a replica that is itself partitioned does not make the whole group look unavailable.
     let missing = known.iter().map(|replica| &replica.missing_voters);
@@ -120,10 +105,7 @@ fn group_line(
         }
         None => leader.is_some_and(|leader| leader.ready),
     };
-    let replicas = group
-        .replicas
-        .iter()
-        .map(|node| replica_line(*node, of_node(node), peer(*node)));
+    let replicas = group.replicas.iter().map(|node| replica_line(*node, of_node(node), peer(*node)));
     v1::status_response::Group {
         id: id.0,
         keyspace: keyspace.map(|k| k.name.clone()).unwrap_or_default(),
@@ -167,11 +149,7 @@ fn replica_line(
 ) -> v1::status_response::Replica {
     let silent_ms = peer.map_or(0, |peer| peer.silent_ms);
     let Some(replica) = replica else {
-        return v1::status_response::Replica {
-            node: node.0,
-            silent_ms,
-            ..Default::default()
-        };
+        return v1::status_response::Replica { node: node.0, silent_ms, ..Default::default() };
     };
     v1::status_response::Replica {
         node: node.0,

@@ -21,10 +21,7 @@ type Version = internal::CertificatesVersionResponse;
 impl AdminService {
     /// Returns the certificates of all keyspaces, and the nodes that did not answer.
     pub(super) async fn loss_report(&self, request: v1::FailoverReportRequest) -> v1::FailoverReportResponse {
-        let ask = internal::CertificatesRequest {
-            group: request.group,
-            with_entries: request.with_entries,
-        };
+        let ask = internal::CertificatesRequest { group: request.group, with_entries: request.with_entries };
         let view = &self.dispatch.table.view();
         let asked = view.map.nodes().keys().map(|&node| async move {
             let answer = async { self.client(view, node).ok()?.certificates(timed(ask)).await.ok() };
@@ -40,10 +37,7 @@ impl AdminService {
         self.losses.learn(&view.map, answers.iter());
         self.synchronize_losses(view, REPORT_WAIT).await;
         let only = (request.group != 0).then_some(GroupId(request.group));
-        v1::FailoverReportResponse {
-            certificates: self.losses.certificates(&view.map, only, answers),
-            unreachable,
-        }
+        v1::FailoverReportResponse { certificates: self.losses.certificates(&view.map, only, answers), unreachable }
     }
 
     pub(super) async fn close(&self, request: &v1::CloseLossesRequest) -> Result<v1::CloseLossesResponse, Status> {
@@ -53,8 +47,7 @@ impl AdminService {
                 "{group} has no such loss; nothing was closed; see `fulcrum failover report {group}`"
             )));
         }
-        self.losses
-            .measure(&self.dispatch.table.view().map, &self.dispatch.metrics);
+        self.losses.measure(&self.dispatch.table.view().map, &self.dispatch.metrics);
         Ok(v1::CloseLossesResponse {})
     }
 

@@ -82,23 +82,15 @@ impl AdminService {
         let keyspaces: Vec<&Keyspace> = keyspaces.filter(is_listed).collect();
         let answers = self.ask_nodes(&view, &keyspaces).await;
         let now_ms = self.clock.now().wall_ms;
-        let reports = keyspaces
-            .iter()
-            .map(|keyspace| report(&view, keyspace, &answers, now_ms));
+        let reports = keyspaces.iter().map(|keyspace| report(&view, keyspace, &answers, now_ms));
         reports.flatten().collect()
     }
 }
 
 /// Reports the scales in progress.
 pub(crate) fn running_scales(view: &RoutingView, answers: &Answers, now_ms: u64) -> Vec<Report> {
-    let scaling = view
-        .map
-        .keyspaces()
-        .values()
-        .filter(|one| one.scaling.current.is_some());
-    scaling
-        .filter_map(|keyspace| report(view, keyspace, answers, now_ms))
-        .collect()
+    let scaling = view.map.keyspaces().values().filter(|one| one.scaling.current.is_some());
+    scaling.filter_map(|keyspace| report(view, keyspace, answers, now_ms)).collect()
 }
 
 fn replicas_of(answers: &Answers, group: GroupId) -> impl Iterator<Item = &Replica> {
@@ -184,10 +176,7 @@ fn driver_silence_ms(view: &RoutingView, keyspace: &Keyspace, source: GroupId, a
     }
     let driver = view.driver_of(keyspace)?;
     let peers = replicas.flat_map(|replica| &replica.peers);
-    peers
-        .filter(|peer| peer.node == driver.0)
-        .map(|peer| peer.silent_ms)
-        .min()
+    peers.filter(|peer| peer.node == driver.0).map(|peer| peer.silent_ms).min()
 }
 
 /// Estimates the share of a scale's work that is done. Each move counts in proportion to its slots.
@@ -204,12 +193,7 @@ fn pauses(mut micros: Vec<u64>) -> Pauses {
         let rank = (micros.len() * percent).div_ceil(100);
         micros.get(rank.saturating_sub(1)).copied().unwrap_or(0)
     };
-    Pauses {
-        count: micros.len() as u64,
-        p50_us: percentile(50),
-        p99_us: percentile(99),
-        max_us: percentile(100),
-    }
+    Pauses { count: micros.len() as u64, p50_us: percentile(50), p99_us: percentile(99), max_us: percentile(100) }
 }
 
 #[cfg(test)]
@@ -229,31 +213,19 @@ mod tests {
         let mut options = KeyspaceOptions::of(Mode::Sync, 1);
         options.groups = 1;
         let id = map.add_keyspace("a", options).unwrap();
-        let request = ScaleRequest {
-            groups: 2,
-            ..ScaleRequest::default()
-        };
+        let request = ScaleRequest { groups: 2, ..ScaleRequest::default() };
         map.begin_scale(id, &request).unwrap();
         let (node, epoch) = (NodeId(1), Epoch(1));
         let view = RoutingView::with_primaries(Arc::new(map), [(GroupId(1), Primary { node, epoch })]);
         let status = |first_move, pauses_us: &[u64]| internal::NodeStatusResponse {
-            replicas: vec![Replica {
-                group: 1,
-                keys: 1000,
-                staleness_us: Some(8_000_000),
-                ..Replica::default()
-            }],
+            replicas: vec![Replica { group: 1, keys: 1000, staleness_us: Some(8_000_000), ..Replica::default() }],
             scales: vec![node::Scale {
                 keyspace: id.0,
                 first_move,
                 keys: 250,
                 bytes: 9,
                 pauses_us: pauses_us.to_vec(),
-                driver: Some(node::Driver {
-                    move_id: 1,
-                    examined: 500,
-                    ..node::Driver::default()
-                }),
+                driver: Some(node::Driver { move_id: 1, examined: 500, ..node::Driver::default() }),
             }],
             ..Default::default()
         };
@@ -262,9 +234,7 @@ mod tests {
         let keyspace = view.map.keyspace(id).unwrap();
 
         let shown = report(&view, keyspace, &answers, 3000).unwrap();
-        let Pauses {
-            count, p50_us, max_us, ..
-        } = shown.pauses.unwrap();
+        let Pauses { count, p50_us, max_us, .. } = shown.pauses.unwrap();
         assert_eq!((shown.keys, count, p50_us, max_us), (500, 3, 20, 30));
         assert!(shown.time_left_ms.unwrap().abs_diff(7000) <= 1, "{shown:?}");
 

@@ -40,12 +40,7 @@ impl CutReader {
     }
 
     async fn page(&self, start: bytes::Bytes) -> Result<v1::CutPage, RequestError> {
-        let read = CutOperation::Read {
-            id: self.cut.id,
-            at: self.point.position,
-            start,
-            max_bytes: PAGE_BYTES,
-        };
+        let read = CutOperation::Read { id: self.cut.id, at: self.point.position, start, max_bytes: PAGE_BYTES };
         let mut page = match ask_snapshot(&*self.groups, self.at, read).await? {
             CutAnswer::Page(page) => page,
             _ => return Err(astray()),
@@ -55,14 +50,8 @@ impl CutReader {
             .settle(page)
             .await?
             .into_iter()
-            .map(|(key, value)| v1::cut_page::Row {
-                key,
-                value: Some(value.into()),
-            });
-        Ok(v1::CutPage {
-            rows: rows.collect(),
-            next,
-        })
+            .map(|(key, value)| v1::cut_page::Row { key, value: Some(value.into()) });
+        Ok(v1::CutPage { rows: rows.collect(), next })
     }
 
     /// Replaces intents by their values if their transactions were committed before the cut. Drops all other intents.
@@ -106,12 +95,8 @@ pub(super) async fn slots_at(
     point: CutPoint,
 ) -> Result<Option<SlotSet>, RequestError> {
     // Every page reports the slots. A page at the end of the key range costs the least.
-    let read = CutOperation::Read {
-        id,
-        at: point.position,
-        start: bytes::Bytes::from_static(&[u8::MAX; 8]),
-        max_bytes: 1,
-    };
+    let read =
+        CutOperation::Read { id, at: point.position, start: bytes::Bytes::from_static(&[u8::MAX; 8]), max_bytes: 1 };
     match ask_snapshot(groups, at, read).await? {
         CutAnswer::Page(page) => Ok(page.slots.map(|slots| *slots)),
         _ => Err(astray()),
@@ -134,7 +119,5 @@ async fn ask_snapshot(groups: &dyn GroupClient, at: Participant, cut: CutOperati
 }
 
 fn astray() -> RequestError {
-    RequestError::Unknown {
-        reason: "unexpected response type from the shard-node for this backup step".into(),
-    }
+    RequestError::Unknown { reason: "unexpected response type from the shard-node for this backup step".into() }
 }

@@ -51,21 +51,12 @@ impl GroupClient for FakeGroupClient {
             CutOperation::Step(CutStep::End { .. } | CutStep::Keep { .. }) => CutAnswer::Done,
             CutOperation::Read { .. } => CutAnswer::Page(CutPage {
                 intents: vec![intent_of(GroupId(3))],
-                slots: self
-                    .slots
-                    .lock()
-                    .unwrap()
-                    .get_mut(&to.group)
-                    .and_then(Vec::pop)
-                    .map(Box::new),
+                slots: self.slots.lock().unwrap().get_mut(&to.group).and_then(Vec::pop).map(Box::new),
                 ..CutPage::default()
             }),
             _ => CutAnswer::Paused(CutPoint::default()),
         };
-        Ok(Answered {
-            answer: Answer::Cut(answer),
-            receipt: receipt(to.group),
-        })
+        Ok(Answered { answer: Answer::Cut(answer), receipt: receipt(to.group) })
     }
 }
 
@@ -107,10 +98,7 @@ fn receipt(group: GroupId) -> Receipt {
 }
 
 async fn create(store: &ClusterStore, name: &str) {
-    let options = KeyspaceOptions {
-        groups: 2,
-        ..KeyspaceOptions::of(Mode::Sync, 1)
-    };
+    let options = KeyspaceOptions { groups: 2, ..KeyspaceOptions::of(Mode::Sync, 1) };
     store.create_keyspace(name, options).await.unwrap();
 }
 
@@ -122,10 +110,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
     let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
     let address = "127.0.0.1:1".into();
     let node = NodeInfo { address, zone: None };
-    store
-        .register_node(NodeId(1), node, Duration::from_secs(60))
-        .await
-        .unwrap();
+    store.register_node(NodeId(1), node, Duration::from_secs(60)).await.unwrap();
     create(&store, "orders").await;
     let groups = Arc::new(FakeGroupClient {
         store: store.clone(),
@@ -171,23 +156,14 @@ async fn a_backup_fails_if_a_keyspace_is_created_while_it_begins() {
 
 #[test]
 fn a_cut_has_no_more_groups_than_a_cluster() {
-    let group = v1::cut::Group {
-        at: Some(v1::LogPosition::default()),
-        ..Default::default()
-    };
-    let cut = |groups| v1::Cut {
-        groups: vec![group; groups],
-        ..Default::default()
-    };
+    let group = v1::cut::Group { at: Some(v1::LogPosition::default()), ..Default::default() };
+    let cut = |groups| v1::Cut { groups: vec![group; groups], ..Default::default() };
     assert!(cut_of(Some(cut(MAX_CLUSTER_GROUPS))).is_ok());
     assert!(cut_of(Some(cut(MAX_CLUSTER_GROUPS + 1))).is_err());
 }
 
 fn of(names: &[&str]) -> v1::BeginCutRequest {
-    v1::BeginCutRequest {
-        keyspaces: names.iter().map(ToString::to_string).collect(),
-        ..v1::BeginCutRequest::default()
-    }
+    v1::BeginCutRequest { keyspaces: names.iter().map(ToString::to_string).collect(), ..v1::BeginCutRequest::default() }
 }
 
 #[tokio::test]
@@ -205,16 +181,10 @@ async fn a_group_without_a_primary_prevents_only_backups_of_its_own_keyspace() {
     for names in [&["orders", "stock"][..], &["stock"], &[]] {
         let refused = service.cut(of(names)).await.unwrap_err();
         let message = refused.message();
-        assert!(
-            message.contains("group g3 of keyspace 'stock' has no primary"),
-            "{message}"
-        );
+        assert!(message.contains("group g3 of keyspace 'stock' has no primary"), "{message}");
     }
     let asked = groups.asked.lock().unwrap();
-    assert!(
-        !asked.iter().any(is_pause),
-        "no group may be paused for a backup that cannot succeed"
-    );
+    assert!(!asked.iter().any(is_pause), "no group may be paused for a backup that cannot succeed");
 }
 
 #[tokio::test]
@@ -226,10 +196,7 @@ async fn a_keyspace_that_is_being_dropped_does_not_prevent_backups() {
     let cut = service.cut(v1::BeginCutRequest::default()).await.unwrap().into_inner();
     assert_eq!((cut.keyspaces.len(), cut.groups.len()), (1, 2), "{cut:?}");
     let asked = groups.asked.lock().unwrap();
-    assert!(
-        asked.iter().all(|(group, _)| *group < GroupId(3)),
-        "the groups of the dropped keyspace take no part"
-    );
+    assert!(asked.iter().all(|(group, _)| *group < GroupId(3)), "the groups of the dropped keyspace take no part");
 }
 
 /// The backup must fail if an unresolved transaction's home group has no primary. Otherwise it could contain the
@@ -241,19 +208,10 @@ async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_bac
     service.table.set_map(service.store.load_map().await.unwrap());
     groups.silent.lock().unwrap().push(GroupId(3));
     let cut = service.cut(of(&["orders"])).await.unwrap().into_inner();
-    let read = v1::ReadCutRequest {
-        cut: Some(cut),
-        group: 1,
-        ..v1::ReadCutRequest::default()
-    };
+    let read = v1::ReadCutRequest { cut: Some(cut), group: 1, ..v1::ReadCutRequest::default() };
     let mut pages = service.pages(read).unwrap().into_inner();
     let refused = pages.next().await.unwrap().unwrap_err();
-    assert!(
-        refused
-            .message()
-            .contains("its home group, group g3 of keyspace 'stock', had no primary"),
-        "{refused:?}"
-    );
+    assert!(refused.message().contains("its home group, group g3 of keyspace 'stock', had no primary"), "{refused:?}");
 }
 
 /// Returns the ids of the cuts that the groups were asked to end.
@@ -270,10 +228,7 @@ fn ended(groups: &FakeGroupClient) -> Vec<CutId> {
 async fn a_cut_ends_if_its_client_disconnects() {
     let (service, groups) = service(None).await;
     groups.slow.store(true, Ordering::Relaxed);
-    let wanted = v1::BeginCutRequest {
-        id: 77,
-        ..v1::BeginCutRequest::default()
-    };
+    let wanted = v1::BeginCutRequest { id: 77, ..v1::BeginCutRequest::default() };
     let held = async {
         while !groups.asked.lock().unwrap().iter().any(is_pause) {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -293,46 +248,27 @@ async fn a_cut_can_be_ended_by_its_id_alone() {
     let (service, groups) = service(None).await;
     let lossy = KeyspaceOptions::of(Mode::Async, 1);
     service.store.create_keyspace("stock", lossy).await.unwrap();
-    let mut request = Request::new(v1::EndCutRequest {
-        cut: Some(v1::Cut {
-            id: 78,
-            ..v1::Cut::default()
-        }),
-    });
+    let mut request = Request::new(v1::EndCutRequest { cut: Some(v1::Cut { id: 78, ..v1::Cut::default() }) });
     request.extensions_mut().insert(fulcrum_common::auth::Caller::anyone());
     service.end(request).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     let map = service.store.load_map().await.unwrap();
-    let all = map
-        .keyspaces()
-        .keys()
-        .map(|keyspace| map.participants_of(*keyspace).count())
-        .sum::<usize>();
+    let all = map.keyspaces().keys().map(|keyspace| map.participants_of(*keyspace).count()).sum::<usize>();
     assert_eq!(ended(&groups), vec![CutId(78); all], "the cut must end in every group");
 }
 
 #[tokio::test]
 async fn a_group_with_too_many_cuts_returns_its_own_error() {
     let (service, groups) = service(None).await;
-    *groups.refuses.lock().unwrap() = Some(RequestError::TooManyBackups {
-        group: GroupId(1),
-        most: 4,
-    });
+    *groups.refuses.lock().unwrap() = Some(RequestError::TooManyBackups { group: GroupId(1), most: 4 });
     let refused = service.cut(v1::BeginCutRequest::default()).await.unwrap_err();
     let error = status::error_from_status(&refused);
-    assert!(
-        matches!(error, RequestError::TooManyBackups { most: 4, .. }),
-        "{error:?}"
-    );
+    assert!(matches!(error, RequestError::TooManyBackups { most: 4, .. }), "{error:?}");
 }
 
 /// Starts a scale from 2 to 3 groups. Returns the source's slots, the source and the destination of its first move.
 async fn begin_scale(service: &BackupService) -> (SlotSet, GroupId, GroupId) {
-    service
-        .store
-        .begin_scale("orders", 3, Default::default(), 0)
-        .await
-        .unwrap();
+    service.store.begin_scale("orders", 3, Default::default(), 0).await.unwrap();
     let map = service.store.load_map().await.unwrap();
     service.table.set_map(map.clone());
     let assignment = map.keyspace_by_name("orders").unwrap().assignment().unwrap();
@@ -362,10 +298,7 @@ async fn a_group_without_slots_is_not_saved_and_needs_no_primary() {
     let (_, _, destination) = begin_scale(&service).await;
     for taking_part in [3, 2] {
         let cut = service.cut(of(&[])).await.unwrap().into_inner();
-        assert_eq!(
-            (cut.groups.len(), &cut.keyspaces[0].groups[..]),
-            (taking_part, &[1, 2][..])
-        );
+        assert_eq!((cut.groups.len(), &cut.keyspaces[0].groups[..]), (taking_part, &[1, 2][..]));
         groups.silent.lock().unwrap().push(destination);
     }
 }
@@ -382,16 +315,8 @@ async fn a_cut_is_useless_if_a_group_outside_it_gets_slots_meanwhile() {
     let map = service.store.load_map().await.unwrap();
     let keyspace = map.keyspace_by_name("orders").unwrap();
     let record = keyspace.assignment().unwrap().record;
-    let seal = fulcrum_types::Seal {
-        round: record.round,
-        slots: record.remaining,
-        ..Default::default()
-    };
+    let seal = fulcrum_types::Seal { round: record.round, slots: record.remaining, ..Default::default() };
     let decide = fulcrum_types::MoveChange::Decide(Box::new(seal));
-    service
-        .store
-        .change_move(&map, keyspace.id, record.id, record.round, &decide)
-        .await
-        .unwrap();
+    service.store.change_move(&map, keyspace.id, record.id, record.round, &decide).await.unwrap();
     assert!(!is_usable().await);
 }

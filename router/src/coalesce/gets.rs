@@ -45,10 +45,7 @@ pub(crate) struct SingleGet<'a> {
 }
 
 fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
-    let query = Query::Get {
-        coalesced: gets.keys.len() > 1,
-        keys: gets.keys,
-    };
+    let query = Query::Get { coalesced: gets.keys.len() > 1, keys: gets.keys };
     let request = RoutedRequest {
         keyspace: gets.keyspace,
         group: coalesce_key.group,
@@ -102,12 +99,7 @@ pub(super) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
             slots: None,
             query,
         });
-        RoutedRequest {
-            keyspace: request.keyspace.clone(),
-            operation,
-            session: None,
-            ..request
-        }
+        RoutedRequest { keyspace: request.keyspace.clone(), operation, session: None, ..request }
     };
     keys.into_iter().map(alone).collect()
 }
@@ -154,9 +146,7 @@ impl GetCoalescer {
     }
 
     pub(super) fn rest(self) -> impl Iterator<Item = CoalescedRequest> {
-        self.open
-            .into_iter()
-            .map(|(coalesce_key, gets)| coalesced(coalesce_key, gets))
+        self.open.into_iter().map(|(coalesce_key, gets)| coalesced(coalesce_key, gets))
     }
 }
 
@@ -171,12 +161,7 @@ mod tests {
             id,
             keyspace,
             key: format!("key {id}").into(),
-            consistency: ReadConsistency {
-                level,
-                acceptable: Vec::new(),
-                session: None,
-                quorum: 0,
-            },
+            consistency: ReadConsistency { level, acceptable: Vec::new(), session: None, quorum: 0 },
             until,
         }
     }
@@ -209,9 +194,7 @@ mod tests {
                 assert_eq!(part.group, keyspace.group_of(&key));
                 assert_eq!(part.until, now + Duration::from_secs(id / 300));
                 assert_eq!(part.kind, RequestKind::of_read(level, None));
-                let Operation::Read(ReadRequest { query, .. }) = part.operation else {
-                    panic!("not a read")
-                };
+                let Operation::Read(ReadRequest { query, .. }) = part.operation else { panic!("not a read") };
                 assert_eq!(query, Query::get(vec![key]));
                 seen.push(id);
             }

@@ -104,10 +104,7 @@ impl<'a> Coalescer<'a> {
 /// Splits a coalesced request into one request per operation.
 pub(crate) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
     match request.operation {
-        Operation::Read(ReadRequest {
-            query: Query::Get { .. },
-            ..
-        }) => gets::split(request),
+        Operation::Read(ReadRequest { query: Query::Get { .. }, .. }) => gets::split(request),
         Operation::Write(_) => writes::split(request),
         _ => Vec::new(),
     }
@@ -125,10 +122,7 @@ mod testing {
         let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
         let address = "127.0.0.1:1".into();
         map.set_node(NodeId(1), NodeInfo { address, zone: None });
-        let options = KeyspaceOptions {
-            groups: 2,
-            ..KeyspaceOptions::of(Mode::Sync, 1)
-        };
+        let options = KeyspaceOptions { groups: 2, ..KeyspaceOptions::of(Mode::Sync, 1) };
         map.add_keyspace("k", options).unwrap();
         map.keyspace_by_name("k").unwrap().clone()
     }

@@ -89,13 +89,7 @@ impl Writes {
 
     fn push(&mut self, group: GroupId, single: SingleWrite<'_>, key_issuer: &Arc<KeyIssuer>) {
         let seen = single.seen(group);
-        let SingleWrite {
-            id,
-            op,
-            idempotency,
-            session,
-            ..
-        } = single;
+        let SingleWrite { id, op, idempotency, session, .. } = single;
         // Every write needs an idempotency key, because the router repeats a request if its response is lost.
         let idempotency = idempotency.unwrap_or_else(|| {
             let guard = key_issuer.next();
@@ -107,20 +101,13 @@ impl Writes {
         self.bytes += bytes_of(&op);
         self.ids.push(id);
         self.sessions.push(session);
-        self.requests.push(WriteRequest {
-            idempotency: Some(idempotency),
-            seen,
-            ops: vec![op],
-            quorum: self.quorum,
-        });
+        self.requests.push(WriteRequest { idempotency: Some(idempotency), seen, ops: vec![op], quorum: self.quorum });
     }
 
     fn coalesced(self, group: GroupId) -> CoalescedRequest {
         let operation = Operation::Write(self.requests);
-        let request = RoutedRequest {
-            passthrough: true,
-            ..requests::write(self.keyspace, group, operation, self.until)
-        };
+        let request =
+            RoutedRequest { passthrough: true, ..requests::write(self.keyspace, group, operation, self.until) };
         CoalescedRequest {
             request,
             kind: PassthroughKind::Write,
@@ -191,12 +178,7 @@ mod tests {
     }
 
     fn idempotency(id: u64) -> IdempotencyKey {
-        IdempotencyKey {
-            client: ClientId(1),
-            sequence: Sequence(id),
-            issued_at_ms: 7,
-            low_water: Sequence(1),
-        }
+        IdempotencyKey { client: ClientId(1), sequence: Sequence(id), issued_at_ms: 7, low_water: Sequence(1) }
     }
 
     fn single(keyspace: &Arc<Keyspace>, id: u64, op: WriteOp, until: Instant) -> SingleWrite<'_> {
@@ -246,17 +228,8 @@ mod tests {
             assert!(keys(&request).iter().all(|key| keyspace.group_of(key) == request.group));
             let parts = split(request);
             for (part, id) in parts.into_iter().zip(&ids) {
-                let Operation::Write(alone) = &part.operation else {
-                    panic!("{:?}", part.operation)
-                };
-                let [
-                    WriteRequest {
-                        idempotency: key, ops, ..
-                    },
-                ] = &alone[..]
-                else {
-                    panic!("{alone:?}")
-                };
+                let Operation::Write(alone) = &part.operation else { panic!("{:?}", part.operation) };
+                let [WriteRequest { idempotency: key, ops, .. }] = &alone[..] else { panic!("{alone:?}") };
                 assert_eq!(ops[0].key, format!("key {id}"));
                 let own = id.is_multiple_of(2).then(|| idempotency(*id));
                 assert!(own.is_none_or(|own| *key == Some(own)) && key.is_some());
@@ -276,11 +249,7 @@ mod tests {
         let mut last: HashMap<Bytes, u64> = HashMap::new();
         for coalesced in all {
             let keys = keys(&coalesced.request);
-            assert_eq!(
-                keys.iter().collect::<HashSet<_>>().len(),
-                keys.len(),
-                "a request must not contain a key twice"
-            );
+            assert_eq!(keys.iter().collect::<HashSet<_>>().len(), keys.len(), "a request must not contain a key twice");
             for (key, id) in keys.into_iter().zip(coalesced.ids) {
                 let before = last.insert(key, id);
                 assert!(before.is_none_or(|before| before < id));
@@ -316,18 +285,13 @@ mod tests {
     fn limits_the_bytes_of_a_coalesced_request_and_sends_large_writes_alone() {
         let (keyspace, now) = (keyspace(), Instant::now());
         let sizes = [1000, MOST_BYTES * 2, 1000, 1000, MOST_BYTES / 2, MOST_BYTES / 2, 10];
-        let writes = (0..)
-            .zip(sizes)
-            .map(|(id, size)| (id, put(format!("{{k}}{id}"), size), now));
+        let writes = (0..).zip(sizes).map(|(id, size)| (id, put(format!("{{k}}{id}"), size), now));
         let all = coalesce(&keyspace, writes);
         for coalesced in &all {
             let bytes: usize = coalesced.ids.iter().map(|id| sizes[*id as usize]).sum();
             assert!(coalesced.ids.len() == 1 || bytes <= MOST_BYTES);
         }
-        assert!(
-            all.iter().any(|coalesced| coalesced.ids == [1]),
-            "the large write must be sent alone"
-        );
+        assert!(all.iter().any(|coalesced| coalesced.ids == [1]), "the large write must be sent alone");
     }
 
     #[test]
@@ -340,10 +304,7 @@ mod tests {
         let mut session = SessionToken::default();
         session.groups.insert(group, position);
         let mut coalescer = WriteCoalescer::default();
-        let one = SingleWrite {
-            session: Some(session),
-            ..single(&keyspace, 1, op, now)
-        };
+        let one = SingleWrite { session: Some(session), ..single(&keyspace, 1, op, now) };
         assert!(coalescer.take(one, &key_issuer).is_none());
         let coalesced = coalescer.rest().next().unwrap();
         assert!(matches!(coalesced.request.operation, Operation::Write(alone) if alone[0].seen == Some(position)));

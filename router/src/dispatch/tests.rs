@@ -16,16 +16,7 @@ pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     let metrics = Metrics::new(&fulcrum_common::metrics::Metrics::default()).unwrap();
     let table = Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))));
     let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
-    (
-        Arc::new(Dispatch::new(
-            table,
-            Backends::default(),
-            key_issuer,
-            metrics,
-            in_flight_max,
-        )),
-        keyspace,
-    )
+    (Arc::new(Dispatch::new(table, Backends::default(), key_issuer, metrics, in_flight_max)), keyspace)
 }
 
 fn write(ops: Vec<WriteOp>) -> Operation {
@@ -38,12 +29,7 @@ fn put(key: usize, value: usize) -> WriteOp {
 
 /// Submits a write after its deadline, and returns the error.
 fn ended(dispatch: &Arc<Dispatch>, keyspace: &Arc<Keyspace>, in_doubt: bool) -> RequestError {
-    let request = requests::write(
-        keyspace.clone(),
-        keyspace.group_of(b"k"),
-        write(vec![put(1, 1)]),
-        Instant::now(),
-    );
+    let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), write(vec![put(1, 1)]), Instant::now());
     ended_at_once(dispatch, RoutedRequest { in_doubt, ..request })
 }
 
@@ -68,12 +54,8 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
     let write_request = |op| WriteRequest::new(None, vec![op]);
     let reading = |keys| Operation::Read(ReadRequest::new(Level::Linearizable, Query::get(keys)));
     let scanning = |start, end| {
-        let query = Query::Scan {
-            start: vec![b'k'; start].into(),
-            end: vec![b'l'; end].into(),
-            limit: 1,
-            max_bytes: 1,
-        };
+        let query =
+            Query::Scan { start: vec![b'k'; start].into(), end: vec![b'l'; end].into(), limit: 1, max_bytes: 1 };
         Operation::Read(ReadRequest::new(Level::Linearizable, query))
     };
     let too_many_bytes = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 1;
@@ -84,13 +66,7 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
         (write(vec![put(0, 1)]), MAX_KEY_BYTES),
         (write(vec![put(1, 1); MAX_BATCH_OPS + 1]), MAX_BATCH_OPS),
         (write(vec![put(1, MAX_VALUE_BYTES); too_many_bytes]), MAX_BATCH_BYTES),
-        (
-            Operation::Write(vec![
-                write_request(put(1, 1)),
-                write_request(put(1, MAX_VALUE_BYTES + 1)),
-            ]),
-            MAX_VALUE_BYTES,
-        ),
+        (Operation::Write(vec![write_request(put(1, 1)), write_request(put(1, MAX_VALUE_BYTES + 1))]), MAX_VALUE_BYTES),
         (reading(vec![vec![b'k'; MAX_KEY_BYTES + 1].into()]), MAX_KEY_BYTES),
         (scanning(MAX_KEY_BYTES + 2, 1), MAX_KEY_BYTES),
         (scanning(1, MAX_KEY_BYTES + 2), MAX_KEY_BYTES),
@@ -107,10 +83,7 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
 async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
     for is_shared in [false, true] {
         let (dispatch, flooding) = dispatch(9);
-        let quiet = Arc::new(Keyspace {
-            id: KeyspaceId(flooding.id.0 + 1),
-            ..(*flooding).clone()
-        });
+        let quiet = Arc::new(Keyspace { id: KeyspaceId(flooding.id.0 + 1), ..(*flooding).clone() });
         // Each request is past its deadline, so it ends as soon as it starts.
         let submit = |keyspace: &Arc<Keyspace>, puts| {
             let (now, (sender, ended)) = (Instant::now(), oneshot::channel());
@@ -150,11 +123,7 @@ fn a_level_that_a_change_of_the_mode_made_illegal_can_be_retried() {
     let group = keyspace.group_of(b"k");
     let request = requests::write(keyspace, group, Operation::Write(Vec::new()), Instant::now());
     let level = Level::Linearizable;
-    let explained = |mode| {
-        request
-            .retryable_after_mode_change(RequestError::IllegalLevel { level, mode })
-            .code()
-    };
+    let explained = |mode| request.retryable_after_mode_change(RequestError::IllegalLevel { level, mode }).code();
     assert_eq!(explained(Mode::Async), "CANNOT_SERVE");
     assert_eq!(explained(Mode::Sync), "ILLEGAL_LEVEL");
 }
@@ -226,12 +195,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
         done: move |request: RoutedRequest, result| drop(sender.send((request, result))),
     };
     let map_version = view.map.version();
-    submitted.complete(
-        Err(RequestError::WrongGroup { map_version }),
-        &attempts,
-        NodeId(1),
-        Duration::ZERO,
-    );
+    submitted.complete(Err(RequestError::WrongGroup { map_version }), &attempts, NodeId(1), Duration::ZERO);
     let (request, result) = ended.await.unwrap();
     assert_eq!((request.group, request.operation), (new, operation(new)));
     assert!(matches!(result, Err(RequestError::Unknown { .. })), "{result:?}");
@@ -261,24 +225,16 @@ fn a_session_read_needs_the_primary_of_a_new_owner_that_the_session_has_not_seen
 #[test]
 fn an_increment_in_a_leaderless_group_is_never_sent_after_an_attempt_that_may_have_been_applied() {
     let (dispatch, ordered) = dispatch(9);
-    let options = KeyspaceOptions {
-        conflicts: fulcrum_types::Conflicts::Counter,
-        ..KeyspaceOptions::of(Mode::Leaderless, 1)
-    };
-    let leaderless = Arc::new(Keyspace {
-        options,
-        ..(*ordered).clone()
-    });
+    let options =
+        KeyspaceOptions { conflicts: fulcrum_types::Conflicts::Counter, ..KeyspaceOptions::of(Mode::Leaderless, 1) };
+    let leaderless = Arc::new(Keyspace { options, ..(*ordered).clone() });
     let increment = |keyspace: &Arc<Keyspace>, in_doubt| {
         let operation = write(vec![WriteOp::new("k", Mutation::Increment { by: 1 })]);
         let later = Instant::now() + Duration::from_secs(60);
         let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
         RoutedRequest { in_doubt, ..request }
     };
-    for (mut request, idempotent) in [
-        (increment(&ordered, true), true),
-        (increment(&leaderless, false), false),
-    ] {
+    for (mut request, idempotent) in [(increment(&ordered, true), true), (increment(&leaderless, false), false)] {
         assert_eq!(request.adapt_to_mode(), Ok(()));
         assert_eq!(request.kind, RequestKind::Write { idempotent });
     }
@@ -290,31 +246,19 @@ fn a_put_without_siblings_is_repeated_only_if_write_quorums_overlap() {
     use fulcrum_types::Conflicts::{LastWriterWins, Siblings};
     let (_, ordered) = dispatch(9);
     let later = Instant::now() + Duration::from_secs(60);
-    for (conflicts, write_quorum, idempotent) in [
-        (Siblings, 1, true),
-        (LastWriterWins, 2, true),
-        (LastWriterWins, 1, false),
-    ] {
+    for (conflicts, write_quorum, idempotent) in
+        [(Siblings, 1, true), (LastWriterWins, 2, true), (LastWriterWins, 1, false)]
+    {
         let options = KeyspaceOptions {
             conflicts,
             write_quorum,
             replication_factor: 3,
             ..KeyspaceOptions::of(Mode::Leaderless, 1)
         };
-        let keyspace = Arc::new(Keyspace {
-            options,
-            ..(*ordered).clone()
-        });
-        let (group, operation) = (
-            keyspace.group_of(b"k"),
-            write(vec![WriteOp::new("k", Mutation::Delete)]),
-        );
+        let keyspace = Arc::new(Keyspace { options, ..(*ordered).clone() });
+        let (group, operation) = (keyspace.group_of(b"k"), write(vec![WriteOp::new("k", Mutation::Delete)]));
         let mut request = requests::write(keyspace, group, operation, later);
         assert_eq!(request.adapt_to_mode(), Ok(()));
-        assert_eq!(
-            request.kind,
-            RequestKind::Write { idempotent },
-            "{conflicts}, W = {write_quorum}"
-        );
+        assert_eq!(request.kind, RequestKind::Write { idempotent }, "{conflicts}, W = {write_quorum}");
     }
 }

@@ -21,36 +21,15 @@ fn service() -> KvService {
 /// Returns a get whose session requires a map version that never arrives. The get has the longest deadline that can be
 /// encoded.
 fn get_with_future_map() -> v1::PipelineOp {
-    let session = v1::SessionToken {
-        map_version: u64::MAX,
-        ..Default::default()
-    };
-    let options = v1::ReadOptions {
-        session: Some(session),
-        ..Default::default()
-    };
-    let get = v1::GetRequest {
-        keyspace: "k".into(),
-        key: "a".into(),
-        options: Some(options),
-    };
-    v1::PipelineOp {
-        id: 1,
-        op: Some(Op::Get(get)),
-        deadline_ms: u32::MAX,
-        ..Default::default()
-    }
+    let session = v1::SessionToken { map_version: u64::MAX, ..Default::default() };
+    let options = v1::ReadOptions { session: Some(session), ..Default::default() };
+    let get = v1::GetRequest { keyspace: "k".into(), key: "a".into(), options: Some(options) };
+    v1::PipelineOp { id: 1, op: Some(Op::Get(get)), deadline_ms: u32::MAX, ..Default::default() }
 }
 
 fn take_in(service: &KvService, outbox: &Arc<Outbox>) {
     let view = service.dispatch.table.view();
-    service.pipelined(
-        &view,
-        Instant::now(),
-        get_with_future_map(),
-        &mut Coalescer::default(),
-        outbox,
-    );
+    service.pipelined(&view, Instant::now(), get_with_future_map(), &mut Coalescer::default(), outbox);
 }
 
 #[tokio::test]
@@ -60,14 +39,8 @@ async fn a_read_with_an_oversized_session_clock_is_rejected() {
     let keyspace = view.map.keyspace_by_name("k").unwrap();
     let decode = |actors| {
         let dots = vec![v1::Dot::default(); actors];
-        let session = Some(v1::SessionToken {
-            clocks: [(1, v1::VersionVector { dots })].into(),
-            ..Default::default()
-        });
-        let options = v1::ReadOptions {
-            session,
-            ..Default::default()
-        };
+        let session = Some(v1::SessionToken { clocks: [(1, v1::VersionVector { dots })].into(), ..Default::default() });
+        let options = v1::ReadOptions { session, ..Default::default() };
         fulcrum_common::routing::ReadConsistency::decode(keyspace, Some(options))
     };
     assert!(decode(MAX_CLOCK_ACTORS).is_ok());

@@ -33,10 +33,7 @@ fn map(mode: Mode, address: &str) -> (ClusterMap, Arc<Keyspace>) {
         let address = address.to_owned();
         map.set_node(NodeId(node), NodeInfo { address, zone: None });
     }
-    let options = KeyspaceOptions {
-        groups: 1,
-        ..KeyspaceOptions::of(mode, 3)
-    };
+    let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(mode, 3) };
     map.add_keyspace("k", options).unwrap();
     let keyspace = map.keyspace_by_name("k").unwrap().clone();
     (map, keyspace)
@@ -104,12 +101,7 @@ fn read(level: Level, acceptable: &[Level], seen: Option<LogPosition>) -> Operat
 }
 
 fn write(seen: Option<LogPosition>) -> Operation {
-    Operation::Write(vec![WriteRequest {
-        idempotency: None,
-        seen,
-        ops: vec![op("k")],
-        quorum: 0,
-    }])
+    Operation::Write(vec![WriteRequest { idempotency: None, seen, ops: vec![op("k")], quorum: 0 }])
 }
 
 fn op(key: &'static str) -> WriteOp {
@@ -120,20 +112,10 @@ fn op(key: &'static str) -> WriteOp {
 /// for decoded and encoded responses.
 fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> {
     let answer = Answer::Values(Vec::new());
-    let decoded = Reply::Answered(Box::new(Answered {
-        answer,
-        receipt: receipt.clone(),
-    }));
-    let encoded = Reply::Passthrough {
-        message: message(receipt),
-        staleness: None,
-        weaker: false,
-    };
-    let reason = |reply| {
-        check(&table(request.keyspace.options.mode), request, &reply)
-            .err()
-            .map(|violation| violation.reason)
-    };
+    let decoded = Reply::Answered(Box::new(Answered { answer, receipt: receipt.clone() }));
+    let encoded = Reply::Passthrough { message: message(receipt), staleness: None, weaker: false };
+    let reason =
+        |reply| check(&table(request.keyspace.options.mode), request, &reply).err().map(|violation| violation.reason);
     let found = reason(decoded);
     assert_eq!(reason(encoded), found, "{receipt:?}");
     found
@@ -156,9 +138,7 @@ fn a_weaker_write_passes_only_if_the_keyspace_can_have_changed() {
     let reason = |mode_now, map_version| {
         let mut receipt = receipt(request.group, Level::Eventual);
         (receipt.acknowledged_by, receipt.map_version) = (vec![NODE], MapVersion(map_version));
-        holds(&table(mode_now), &request, 0, &Claims::from(&receipt))
-            .err()
-            .map(|violation| violation.reason)
+        holds(&table(mode_now), &request, 0, &Claims::from(&receipt)).err().map(|violation| violation.reason)
     };
     assert_eq!(reason(Mode::Sync, 1), Some(ViolationReason::Level));
     assert_eq!(reason(Mode::Async, 1), None);
@@ -204,20 +184,8 @@ fn each_level_needs_its_proof() {
     let unproved = Some(ViolationReason::Proof);
     for (level, role, basis, staleness_ms, expected) in [
         (Level::Linearizable, Role::Primary, Basis::Lease, Some(0), None),
-        (
-            Level::Linearizable,
-            Role::Primary,
-            Basis::ConfirmingRound,
-            Some(3),
-            None,
-        ),
-        (
-            Level::Linearizable,
-            Role::Primary,
-            Basis::HeartbeatAck,
-            Some(0),
-            unproved,
-        ),
+        (Level::Linearizable, Role::Primary, Basis::ConfirmingRound, Some(3), None),
+        (Level::Linearizable, Role::Primary, Basis::HeartbeatAck, Some(0), unproved),
         (Level::Linearizable, Role::Primary, Basis::None, None, unproved),
         (Level::Linearizable, Role::Backup, Basis::Lease, Some(0), unproved),
         (bounded(500), Role::Backup, Basis::HeartbeatAck, Some(500), None),
@@ -257,10 +225,8 @@ fn any_replica_may_serve_a_session_that_has_seen_the_group() {
 fn a_response_behind_the_position_of_the_session_is_a_violation() {
     let keyspace = keyspace(Mode::Sync);
     let behind = Some(ViolationReason::Session);
-    let by = Receipt {
-        acknowledged_by: vec![NODE, NodeId(2)],
-        ..receipt(keyspace.group_of(b"k"), Level::Linearizable)
-    };
+    let by =
+        Receipt { acknowledged_by: vec![NODE, NodeId(2)], ..receipt(keyspace.group_of(b"k"), Level::Linearizable) };
     for (seen, expected) in [
         (None, None),
         (Some(at(5, 50)), None),
@@ -273,19 +239,11 @@ fn a_response_behind_the_position_of_the_session_is_a_violation() {
     ] {
         for level in [Level::Linearizable, Level::Session] {
             let request = request(&keyspace, read(level, &[], seen));
-            assert_eq!(
-                found(&request, &receipt(request.group, level)),
-                expected,
-                "{level} {seen:?}"
-            );
+            assert_eq!(found(&request, &receipt(request.group, level)), expected, "{level} {seen:?}");
         }
         for level in [bounded(500), Level::Eventual] {
             let request = request(&keyspace, read(level, &[], seen));
-            assert_eq!(
-                found(&request, &receipt(request.group, level)),
-                None,
-                "{level} may be behind"
-            );
+            assert_eq!(found(&request, &receipt(request.group, level)), None, "{level} may be behind");
         }
         assert_eq!(found(&request(&keyspace, write(seen)), &by), expected, "write {seen:?}");
     }
@@ -321,49 +279,25 @@ fn a_write_needs_the_acknowledgements_that_its_keyspace_requires() {
 fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
     let key = KeyIssuer::new(Arc::new(SystemClock)).next().key;
     let keyspace = keyspace(Mode::Sync);
-    for operation in [
-        write(None),
-        Operation::Outcome {
-            key,
-            slot: fulcrum_types::Slot(0),
-        },
-    ] {
+    for operation in [write(None), Operation::Outcome { key, slot: fulcrum_types::Slot(0) }] {
         let request = request(&keyspace, operation);
-        let eventual = Receipt {
-            acknowledged_by: vec![NODE, NodeId(2)],
-            ..receipt(request.group, Level::Eventual)
-        };
+        let eventual = Receipt { acknowledged_by: vec![NODE, NodeId(2)], ..receipt(request.group, Level::Eventual) };
         assert_eq!(found(&request, &eventual), Some(ViolationReason::Level));
-        let linearizable = Receipt {
-            achieved: Level::Linearizable,
-            ..eventual
-        };
+        let linearizable = Receipt { achieved: Level::Linearizable, ..eventual };
         assert_eq!(found(&request, &linearizable), None);
     }
     // The router also checks that the receipt of a write-outcome lookup comes from the right group.
-    let request = request(
-        &keyspace,
-        Operation::Outcome {
-            key,
-            slot: fulcrum_types::Slot(0),
-        },
-    );
+    let request = request(&keyspace, Operation::Outcome { key, slot: fulcrum_types::Slot(0) });
     let reply = Reply::Answered(Box::new(Answered {
         answer: Answer::Outcome(RecordedOutcome::NotSeen),
         receipt: receipt(GroupId(request.group.0 + 1), Level::Linearizable),
     }));
     let violation = check(&table(Mode::Sync), &request, &reply).unwrap_err();
-    assert_eq!(
-        (violation.reason, violation.by),
-        (ViolationReason::Group, Some((NODE, at(5, 50))))
-    );
+    assert_eq!((violation.reason, violation.by), (ViolationReason::Group, Some((NODE, at(5, 50)))));
 }
 
 fn many(receipts: &[Option<Receipt>]) -> Reply {
-    let messages = receipts
-        .iter()
-        .map(|receipt| receipt.as_ref().map_or_else(Bytes::new, message))
-        .collect();
+    let messages = receipts.iter().map(|receipt| receipt.as_ref().map_or_else(Bytes::new, message)).collect();
     let failed = receipts.iter().enumerate().filter(|(_, receipt)| receipt.is_none());
     Reply::PassthroughMany {
         messages,
@@ -376,21 +310,11 @@ fn many(receipts: &[Option<Receipt>]) -> Reply {
 #[test]
 fn checks_every_response_to_a_coalesced_request_except_errors_which_have_no_receipt() {
     let keyspace = keyspace(Mode::Sync);
-    let write_request = |seen| WriteRequest {
-        idempotency: None,
-        seen,
-        ops: vec![op("k")],
-        quorum: 0,
-    };
-    let good = |group| Receipt {
-        acknowledged_by: vec![NODE, NodeId(2)],
-        ..receipt(group, Level::Linearizable)
-    };
+    let write_request = |seen| WriteRequest { idempotency: None, seen, ops: vec![op("k")], quorum: 0 };
+    let good = |group| Receipt { acknowledged_by: vec![NODE, NodeId(2)], ..receipt(group, Level::Linearizable) };
     let writes = |seen: [Option<LogPosition>; 3]| request(&keyspace, Operation::Write(seen.map(write_request).into()));
     let reason = |request: &RoutedRequest, reply: &Reply| {
-        check(&table(request.keyspace.options.mode), request, reply)
-            .err()
-            .map(|violation| violation.reason)
+        check(&table(request.keyspace.options.mode), request, reply).err().map(|violation| violation.reason)
     };
 
     let request = writes([None, Some(at(5, 49)), Some(at(5, 50))]);
@@ -405,10 +329,7 @@ fn checks_every_response_to_a_coalesced_request_except_errors_which_have_no_rece
     let one_failed = [Some(good.clone()), None, Some(good.clone())];
     assert_eq!(reason(&ahead, &many(&one_failed)), None, "an error has no receipt");
 
-    let alone = Receipt {
-        acknowledged_by: vec![NODE],
-        ..good.clone()
-    };
+    let alone = Receipt { acknowledged_by: vec![NODE], ..good.clone() };
     let last = [Some(good.clone()), Some(good), Some(alone)];
     assert_eq!(reason(&request, &many(&last)), Some(ViolationReason::Acknowledgements));
 }
@@ -432,14 +353,10 @@ fn a_leaderless_receipt_must_name_the_quorum_and_prove_its_level() {
         (Some(bounded(8)), 0, bounded(8), 1, Some(Proof)),
     ] {
         let operation = match level {
-            Some(level) => Operation::Read(ReadRequest {
-                quorum,
-                ..ReadRequest::new(level, Query::get(vec!["k".into()]))
-            }),
-            None => Operation::Write(vec![WriteRequest {
-                quorum,
-                ..WriteRequest::new(None, vec![op("k")])
-            }]),
+            Some(level) => {
+                Operation::Read(ReadRequest { quorum, ..ReadRequest::new(level, Query::get(vec!["k".into()])) })
+            }
+            None => Operation::Write(vec![WriteRequest { quorum, ..WriteRequest::new(None, vec![op("k")]) }]),
         };
         let request = request(&keyspace, operation);
         let receipt = Receipt {
@@ -458,17 +375,9 @@ fn a_response_without_a_valid_receipt_is_a_violation() {
     let keyspace = keyspace(Mode::Sync);
     let request = request(&keyspace, read(Level::Eventual, &[], None));
     for message in [Bytes::new(), Bytes::from_static(&[0xff; 9])] {
-        let one = Reply::Passthrough {
-            message: message.clone(),
-            staleness: None,
-            weaker: false,
-        };
-        let coalesced = Reply::PassthroughMany {
-            messages: vec![message],
-            errors: Vec::new(),
-            staleness: None,
-            weaker: false,
-        };
+        let one = Reply::Passthrough { message: message.clone(), staleness: None, weaker: false };
+        let coalesced =
+            Reply::PassthroughMany { messages: vec![message], errors: Vec::new(), staleness: None, weaker: false };
         for reply in [one, coalesced] {
             let violation = check(&table(Mode::Sync), &request, &reply).unwrap_err();
             assert_eq!((violation.reason, violation.by), (ViolationReason::Missing, None));
@@ -490,10 +399,7 @@ impl FixedReceiptShard {
             }
             // Also serves gets: a `GetResponse` without a value has the same encoding as this `WriteResponse`.
             _ => {
-                let response = v1::WriteResponse {
-                    outcome: None,
-                    receipt: Some(receipt),
-                };
+                let response = v1::WriteResponse { outcome: None, receipt: Some(receipt) };
                 answers.push_passthrough(id, &response, &about);
             }
         }
@@ -589,9 +495,7 @@ async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (R
 
 fn counts(text: &str, reason: ViolationReason, count: u64) -> bool {
     let name = reason.name();
-    text.contains(&format!(
-        "fulcrum_router_receipts_violated_total{{reason=\"{name}\"}} {count}\n"
-    ))
+    text.contains(&format!("fulcrum_router_receipts_violated_total{{reason=\"{name}\"}} {count}\n"))
 }
 
 #[tokio::test]
@@ -599,11 +503,7 @@ async fn a_response_with_an_invalid_receipt_is_withheld() {
     let honest = |group| receipt(group, Level::Linearizable);
     let (answer, counted) = reported(honest, read(Level::Linearizable, &[], Some(at(5, 50)))).await;
     assert!(matches!(answer, Ok(Reply::Passthrough { .. })), "{answer:?}");
-    assert!(
-        ViolationReason::ALL
-            .into_iter()
-            .all(|reason| counts(&counted, reason, 0))
-    );
+    assert!(ViolationReason::ALL.into_iter().all(|reason| counts(&counted, reason, 0)));
 
     let (answer, counted) = reported(honest, read(Level::Session, &[], Some(at(5, 51)))).await;
     let Err(RequestError::ReceiptViolated { reason }) = &answer else {
@@ -615,10 +515,7 @@ async fn a_response_with_an_invalid_receipt_is_withheld() {
 
     // The router must reject a receipt that lists only one acknowledging replica. Otherwise a single disk failure could
     // lose an acknowledged write.
-    let alone = |group| Receipt {
-        acknowledged_by: vec![NODE],
-        ..honest(group)
-    };
+    let alone = |group| Receipt { acknowledged_by: vec![NODE], ..honest(group) };
     let coalesced = Operation::Write(vec![WriteRequest::new(None, vec![op("k")]); 3]);
     for operation in [write(None), coalesced] {
         let (answer, counted) = reported(alone, operation).await;

@@ -95,13 +95,7 @@ pub(super) struct Merge {
 
 impl Merge {
     pub(super) fn new(start: Bytes, limit: u64) -> Self {
-        Self {
-            buffers: BTreeMap::new(),
-            position: start,
-            left: limit,
-            returned: 0,
-            streak: (GroupId(0), 0),
-        }
+        Self { buffers: BTreeMap::new(), position: start, left: limit, returned: 0, streak: (GroupId(0), 0) }
     }
 
     /// Sets the groups and their slots. A group whose slots have changed starts again at the position, so that each key
@@ -259,14 +253,7 @@ mod tests {
     }
 
     fn keyspace(keys: u64, groups: u64, value_bytes: usize) -> Keyspace {
-        Keyspace {
-            keys,
-            groups,
-            value: vec![0; value_bytes].into(),
-            run: 1,
-            deleted: 0,
-            moved: 0,
-        }
+        Keyspace { keys, groups, value: vec![0; value_bytes].into(), run: 1, deleted: 0, moved: 0 }
     }
 
     fn key(number: u64) -> Bytes {
@@ -282,11 +269,7 @@ mod tests {
         fn slots(&self) -> impl Iterator<Item = (GroupId, SlotSet)> {
             let mut groups = vec![SlotSet::EMPTY; self.groups as usize];
             for slot in 0..1024 {
-                let group = if slot < self.moved {
-                    0
-                } else {
-                    usize::from(slot) % groups.len()
-                };
+                let group = if slot < self.moved { 0 } else { usize::from(slot) % groups.len() };
                 groups[group].insert(Slot(slot));
             }
             (1..).map(GroupId).zip(groups)
@@ -303,11 +286,7 @@ mod tests {
                 if examined - rows.len() == 100 || (is_full && number >= self.deleted) {
                     return (rows, Some(key(number)));
                 }
-                let value = Versioned {
-                    value: self.value.clone(),
-                    version: Version(1),
-                    expires_at_ms: 0,
-                };
+                let value = Versioned { value: self.value.clone(), version: Version(1), expires_at_ms: 0 };
                 rows.extend((number >= self.deleted).then(|| (key(number), Some(value).into())));
             }
             (rows, None)
@@ -338,10 +317,7 @@ mod tests {
                 cost.most_buffered = cost.most_buffered.max(merge.buffered());
             }
             let expected = (self.deleted..self.keys).take(limit as usize).map(key);
-            assert!(
-                keys.into_iter().eq(expected),
-                "rows are missing, repeated or out of order"
-            );
+            assert!(keys.into_iter().eq(expected), "rows are missing, repeated or out of order");
             cost
         }
     }

@@ -57,12 +57,7 @@ impl GroupWatcher<'_> {
             false => Level::Linearizable,
             true => Level::Session,
         };
-        let query = Query::Current {
-            start,
-            end,
-            limit: PAGE_ROWS,
-            max_bytes: PAGE_BYTES,
-        };
+        let query = Query::Current { start, end, limit: PAGE_ROWS, max_bytes: PAGE_BYTES };
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
         let answered = match self.ask(read).await {
@@ -77,12 +72,7 @@ impl GroupWatcher<'_> {
             (Some((last, _)), Some(_)) => Some(last.clone()),
             (None, Some(next)) => Some(next.slice(..next.len().saturating_sub(1))),
         };
-        Ok(Some(CurrentPage {
-            slots,
-            rows,
-            through,
-            receipt: answered.receipt,
-        }))
+        Ok(Some(CurrentPage { slots, rows, through, receipt: answered.receipt }))
     }
 
     /// Sends the changes up to the entry at which `page` was read, and then the page. Returns the entry before which
@@ -105,12 +95,8 @@ impl GroupWatcher<'_> {
             // Copy the key, because it shares the memory of the whole page.
             self.position.add_loading(Bytes::copy_from_slice(&through), page.slots);
         }
-        let rows = page
-            .rows
-            .into_iter()
-            .map(|(key, value)| KeyValues::from(Some(value)).into_row(key));
-        self.send(rows.collect(), Vec::new(), ReplicatedTime::default(), &page.receipt)
-            .await;
+        let rows = page.rows.into_iter().map(|(key, value)| KeyValues::from(Some(value)).into_row(key));
+        self.send(rows.collect(), Vec::new(), ReplicatedTime::default(), &page.receipt).await;
         Ok(None)
     }
 }

@@ -156,18 +156,9 @@ impl GroupWatcher<'_> {
         };
         let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
         match answered.answer {
-            Answer::Changes {
-                changes,
-                reached,
-                time,
-                ownership,
-            } => Ok(WatchPage {
-                changes,
-                reached,
-                ownership,
-                time,
-                receipt: answered.receipt,
-            }),
+            Answer::Changes { changes, reached, time, ownership } => {
+                Ok(WatchPage { changes, reached, ownership, time, receipt: answered.receipt })
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -188,10 +179,8 @@ impl GroupWatcher<'_> {
                 Err(error) => error,
             };
             self.check_map(read.slots.as_deref())?;
-            let may_pass = matches!(
-                error.action(),
-                ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome
-            );
+            let may_pass =
+                matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome);
             // A watch also waits for memory while its client does not read. That is no outage of the group.
             if !may_pass || (began.elapsed() >= GROUP_TIMEOUT && error != RequestError::Overloaded) {
                 return Err(error);

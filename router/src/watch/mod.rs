@@ -63,10 +63,7 @@ impl WatchLimiter {
     }
 
     fn admit(&self, groups: usize) -> Result<WatchedGroupsGuard, RequestError> {
-        let mut watched_groups = WatchedGroupsGuard {
-            metrics: self.metrics.clone(),
-            groups: 0,
-        };
+        let mut watched_groups = WatchedGroupsGuard { metrics: self.metrics.clone(), groups: 0 };
         watched_groups.set(groups);
         if self.metrics.watched_groups.get() > i64::from(self.groups_max) {
             return Err(RequestError::Overloaded);
@@ -107,9 +104,7 @@ pub(crate) async fn open(
     let until = Instant::now() + service.default_deadline;
     let from = request.from.map(WatchToken::from);
     if from.is_some() && request.include_current {
-        return Err(RequestError::Invalid {
-            reason: "set either `from` or `include_current`, but not both".into(),
-        });
+        return Err(RequestError::Invalid { reason: "set either `from` or `include_current`, but not both".into() });
     }
     if let Some(token) = &from {
         service.catch_up(token.map_version, until).await?;

@@ -48,15 +48,10 @@ pub(super) fn resumed(
     };
     let loading: usize = token.groups.values().map(|position| position.loading.len()).sum();
     if loading > LOADING_MAX {
-        return Err(invalid(format!(
-            "has more than {LOADING_MAX} entries in `loading_slots`"
-        )));
+        return Err(invalid(format!("has more than {LOADING_MAX} entries in `loading_slots`")));
     }
     let selected = selected_slots(keyspace, selection);
-    if token
-        .slot
-        .is_some_and(|slot| selected != std::iter::once(slot).collect::<SlotSet>())
-    {
+    if token.slot.is_some_and(|slot| selected != std::iter::once(slot).collect::<SlotSet>()) {
         return Err(invalid("belongs to a watch of one other key".into()));
     }
     // Only a group that has never taken part in a move is known to have had the same slots when the token was issued.
@@ -133,12 +128,7 @@ impl NewWatch<'_> {
             false => Level::Linearizable,
             true => FRESH,
         };
-        let query = ChangesQuery {
-            after: None,
-            selection: Selection::All,
-            max_bytes: 1,
-            wait: Duration::ZERO,
-        };
+        let query = ChangesQuery { after: None, selection: Selection::All, max_bytes: 1, wait: Duration::ZERO };
         let slots = keyspace.slots.set_of(group);
         let mut read = ReadRequest::new(level, Query::Changes(query));
         read.slots = Some(Box::new(slots));

@@ -23,15 +23,7 @@ async fn a_router_serves_the_console_as_configured_and_has_no_lab() {
 
     assert_eq!(probe(&console, "/").0, 200);
     assert!(probe(&console, "/api/keys?keyspace=a").1.contains("VALUES_HIDDEN"));
-    for path in [
-        "nodes/1",
-        "links",
-        "metadata",
-        "load",
-        "heal",
-        "scenarios/lose-a-write",
-        "write",
-    ] {
+    for path in ["nodes/1", "links", "metadata", "load", "heal", "scenarios/lose-a-write", "write"] {
         assert_eq!(probe(&console, &format!("/lab/{path}")).0, 404, "{path}");
     }
 }

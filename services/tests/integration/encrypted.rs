@@ -13,11 +13,8 @@ async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
     let names = ["fulcrum-service", "127.0.0.1"];
     let processes = authority.sign("processes", &names, Holds::Now);
     let client = authority.sign_for_clients("client", &["application"], Holds::Now);
-    world.encrypted = Some(Encrypted {
-        authority: authority.file(),
-        processes: processes.clone(),
-        client: client.clone(),
-    });
+    world.encrypted =
+        Some(Encrypted { authority: authority.file(), processes: processes.clone(), client: client.clone() });
     world.add_router();
     for _ in 0..3 {
         world.add_node();
@@ -25,9 +22,7 @@ async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
     let mut coordinator = world.coordinator();
     world.wait_for_router();
     until("the cluster map has three nodes", || {
-        world.ok(&["status"])["nodes"]
-            .as_array()
-            .is_some_and(|nodes| nodes.len() == 3)
+        world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)
     })
     .await;
 
@@ -52,26 +47,10 @@ async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
     assert!(handshake(&world.router_address, None, &TLS13).await.is_err());
     assert!(handshake(&own, Some(&client), &TLS13).await.is_err());
     assert!(handshake(&own, Some(&processes), &TLS13).await.is_ok());
-    until("the coordinator logs the reason", || {
-        coordinator.log().contains("wrong_role")
-    })
-    .await;
-    let flags = [
-        "--router",
-        &world.router_address,
-        "--deadline",
-        "2s",
-        "get",
-        "users",
-        "alice",
-    ];
-    let services = std::path::Path::new(env!("CARGO_BIN_EXE_fulcrum-router"))
-        .parent()
-        .unwrap();
-    let plain = std::process::Command::new(services.join("examples/fulcrum"))
-        .args(flags)
-        .output()
-        .unwrap();
+    until("the coordinator logs the reason", || coordinator.log().contains("wrong_role")).await;
+    let flags = ["--router", &world.router_address, "--deadline", "2s", "get", "users", "alice"];
+    let services = std::path::Path::new(env!("CARGO_BIN_EXE_fulcrum-router")).parent().unwrap();
+    let plain = std::process::Command::new(services.join("examples/fulcrum")).args(flags).output().unwrap();
     assert_eq!(plain.status.code(), Some(6), "{plain:?}");
 
     coordinator.ask_to_stop();

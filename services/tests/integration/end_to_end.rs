@@ -44,43 +44,25 @@ async fn starts_without_etcd_and_waits_for_it(world: &mut World) {
     let router = world.router.as_ref().unwrap();
     let node = &world.nodes[0];
     until("the router and the node log that they wait for etcd", || {
-        [
-            (router.log(), "waiting for the cluster's metadata"),
-            (node.log(), "cannot open the metadata store; retrying"),
-        ]
-        .iter()
-        .all(|(log, what)| log.contains(what) && log.contains(&endpoint))
+        [(router.log(), "waiting for the cluster's metadata"), (node.log(), "cannot open the metadata store; retrying")]
+            .iter()
+            .all(|(log, what)| log.contains(what) && log.contains(&endpoint))
     })
     .await;
-    assert!(
-        router.serves().is_none(),
-        "a router without a cluster map must not serve"
-    );
-    for (probed, reason) in [
-        (&world.router_probed, endpoint.as_str()),
-        (&world.probed[0], "no cluster map yet"),
-    ] {
-        assert_eq!(
-            probe(probed, "/healthz").0,
-            200,
-            "a process that waits for etcd must be healthy"
-        );
+    assert!(router.serves().is_none(), "a router without a cluster map must not serve");
+    for (probed, reason) in [(&world.router_probed, endpoint.as_str()), (&world.probed[0], "no cluster map yet")] {
+        assert_eq!(probe(probed, "/healthz").0, 200, "a process that waits for etcd must be healthy");
         let (status, reported) = probe(probed, "/readyz");
         assert!(status == 503 && reported.contains(reason), "{reported}");
     }
     world.etcd.start_again().await;
     world.wait_for_router();
-    until("the router is ready", || {
-        probe(&world.router_probed, "/readyz").0 == 200
-    })
-    .await;
+    until("the router is ready", || probe(&world.router_probed, "/readyz").0 == 200).await;
 }
 
 async fn stores_and_returns_values(world: &World) {
     until("the cluster map has three nodes", || {
-        world.ok(&["status"])["nodes"]
-            .as_array()
-            .is_some_and(|nodes| nodes.len() == 3)
+        world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)
     })
     .await;
     assert_eq!(world.ok(&["status"])["nodes"][1]["zone"], "zone-2");
@@ -89,15 +71,9 @@ async fn stores_and_returns_values(world: &World) {
     until("all nodes are ready", || world.all_ready()).await;
     assert!(world.all_in_sync(), "ready nodes must be in sync: {}", world.group());
     let budget = world.ok(&["failover", "budget", "users"])[0]["between_failovers"].clone();
-    assert_eq!(
-        (&budget["first_ms"], &budget["longest_ms"]),
-        (&2_000.into(), &30_000.into())
-    );
+    assert_eq!((&budget["first_ms"], &budget["longest_ms"]), (&2_000.into(), &30_000.into()));
     let got = world.ok(&["get", "users", "alice"]);
-    assert_eq!(
-        (&got["value"], &got["receipt"]["achieved"]),
-        (&"1".into(), &"linearizable".into())
-    );
+    assert_eq!((&got["value"], &got["receipt"]["achieved"]), (&"1".into(), &"linearizable".into()));
 }
 
 async fn survives_the_loss_of_a_primary(world: &mut World) {
@@ -110,10 +86,7 @@ async fn survives_the_loss_of_a_primary(world: &mut World) {
     assert_eq!(world.ok(&["get", "users", "alice"])["value"], "2");
     assert_ne!(world.primary(), Some(victim));
     world.restart_node(victim);
-    assert!(
-        !world.all_ready(),
-        "a restarted node must not be ready before it is in sync"
-    );
+    assert!(!world.all_ready(), "a restarted node must not be ready before it is in sync");
     until("the node that was killed is ready again", || world.all_ready()).await;
     assert!(world.all_in_sync(), "ready nodes must be in sync: {}", world.group());
 }
@@ -126,16 +99,10 @@ async fn does_not_need_etcd_to_serve(world: &mut World) {
         round += 1;
         let value = round.to_string();
         world.ok(&["--deadline", "2s", "put", "users", "bob", &value]);
-        assert_eq!(
-            world.ok(&["--deadline", "2s", "get", "users", "bob"])["value"],
-            value.as_str()
-        );
+        assert_eq!(world.ok(&["--deadline", "2s", "get", "users", "bob"])["value"], value.as_str());
     }
     let refused = world.fulcrum(&["keyspace", "create", "later"]);
-    assert!(
-        !refused.status.success(),
-        "created a keyspace without etcd: {refused:?}"
-    );
+    assert!(!refused.status.success(), "created a keyspace without etcd: {refused:?}");
     assert_eq!(world.group()["epoch"], epoch, "the epoch changed without etcd");
     assert!(world.all_ready(), "nodes must stay ready without etcd");
     for probed in world.probed.iter().chain([&world.router_probed]) {
@@ -147,23 +114,14 @@ async fn does_not_need_etcd_to_serve(world: &mut World) {
     let victim = world.primary().unwrap();
     world.nodes[victim - 1].kill();
     let put = world.fulcrum(&["--deadline", "2s", "put", "users", "bob", "lost?"]);
-    assert!(
-        !put.status.success(),
-        "a write was acknowledged without a primary: {put:?}"
-    );
+    assert!(!put.status.success(), "a write was acknowledged without a primary: {put:?}");
     world.etcd.start_again().await;
     world.ok(&["--deadline", "20s", "put", "users", "bob", "kept"]);
     assert_eq!(world.ok(&["get", "users", "bob"])["value"], "kept");
     world.restart_node(victim);
-    until("the node that was killed without etcd is in sync again", || {
-        world.all_in_sync()
-    })
-    .await;
+    until("the node that was killed without etcd is in sync again", || world.all_in_sync()).await;
     until("keyspaces can be created again", || {
-        world
-            .fulcrum(&["keyspace", "create", "later", "--groups", "1"])
-            .status
-            .success()
+        world.fulcrum(&["keyspace", "create", "later", "--groups", "1"]).status.success()
     })
     .await;
     world.ok(&["--deadline", "20s", "put", "later", "carol", "3"]);
@@ -174,10 +132,7 @@ fn transaction(number: u64) -> CommitRequest {
     let id = TransactionId::new(SystemClock.now().wall_ms, 1, number);
     let write = |keyspace: &str| InKeyspace {
         keyspace: keyspace.into(),
-        what: KeyWrite::new(
-            Bytes::from(format!("t{number}")),
-            Mutation::put(Bytes::from_static(b"1")),
-        ),
+        what: KeyWrite::new(Bytes::from(format!("t{number}")), Mutation::put(Bytes::from_static(b"1"))),
     };
     CommitRequest {
         id,
@@ -196,10 +151,7 @@ async fn survives_the_loss_of_a_coordinator(world: &World) {
     let request = transaction(1);
     let answer = alone.commit(v1::CommitRequest::from(request.clone())).await.unwrap();
     let committed = Committed::try_from(answer.into_inner()).unwrap();
-    assert!(
-        matches!(committed.outcome, CommitOutcome::Committed { rounds: 2, .. }),
-        "{committed:?}"
-    );
+    assert!(matches!(committed.outcome, CommitOutcome::Committed { rounds: 2, .. }), "{committed:?}");
     assert_eq!(world.ok(&["get", "later", "t1"])["value"], "1");
 
     // Some of these commits are in flight when the coordinator is killed.
@@ -216,10 +168,7 @@ async fn survives_the_loss_of_a_coordinator(world: &World) {
         let _ = one.await.unwrap();
     }
     loop {
-        let list = router
-            .list_in_doubt(v1::ListInDoubtRequest::from(ListInDoubt::default()))
-            .await
-            .unwrap();
+        let list = router.list_in_doubt(v1::ListInDoubtRequest::from(ListInDoubt::default())).await.unwrap();
         let list = InDoubt::try_from(list.into_inner()).unwrap();
         if list.transactions.is_empty() && list.silent.is_empty() {
             break;
@@ -232,20 +181,10 @@ async fn survives_the_loss_of_a_coordinator(world: &World) {
         let there = ["users", "later"].map(|keyspace| world.fulcrum(&["get", keyspace, &key]).status.code());
         assert_eq!(there[0], there[1], "only one of the two writes of {key} was applied");
     }
-    let asked = OutcomeRequest {
-        id: request.id,
-        first_written: None,
-        settle: false,
-    };
-    let response = router
-        .get_outcome(v1::TransactionOutcomeRequest::from(asked))
-        .await
-        .unwrap();
+    let asked = OutcomeRequest { id: request.id, first_written: None, settle: false };
+    let response = router.get_outcome(v1::TransactionOutcomeRequest::from(asked)).await.unwrap();
     let response = OutcomeResponse::try_from(response.into_inner()).unwrap();
-    assert!(
-        matches!(response.outcome, TransactionOutcome::Committed(_)),
-        "{response:?}"
-    );
+    assert!(matches!(response.outcome, TransactionOutcome::Committed(_)), "{response:?}");
 
     let mut another = world.coordinator();
     another.address();
@@ -284,24 +223,14 @@ async fn hands_over_when_it_is_stopped(world: &mut World) {
     .await;
     assert_eq!(status.code(), Some(0), "{}", world.nodes[leader - 1].log());
     let log = world.nodes[leader - 1].log();
-    assert!(
-        !log.contains("still the primary"),
-        "the node stopped before it handed over its groups: {log}"
-    );
+    assert!(!log.contains("still the primary"), "the node stopped before it handed over its groups: {log}");
     world.ok(&["--deadline", "20s", "put", "users", "alice", "4"]);
 
     let data = world.data_dir(leader);
-    for (node, cluster, reported) in [
-        (leader, "other", "belongs to cluster 'test'"),
-        (9, "test", "belongs to n"),
-    ] {
+    for (node, cluster, reported) in [(leader, "other", "belongs to cluster 'test'"), (9, "test", "belongs to n")] {
         let mut stranger = world.shard_node(node, cluster, &data, "127.0.0.1:0");
         let status = stranger.ended().await;
-        assert!(
-            !status.success() && stranger.log().contains(reported),
-            "{status}: {}",
-            stranger.log()
-        );
+        assert!(!status.success() && stranger.log().contains(reported), "{status}: {}", stranger.log());
     }
     world.restart_node(leader);
     until("the node that was stopped is in sync again", || world.all_in_sync()).await;
@@ -317,11 +246,7 @@ async fn rejects_a_second_node_with_the_same_number(world: &World) {
     assert!(log.contains("n1 is alive with another data directory"), "{log}");
     // Start another process on a copy of the running node's data directory.
     let copy = world.data_dir(98);
-    let copied = std::process::Command::new("cp")
-        .arg("-r")
-        .arg(world.data_dir(1))
-        .arg(&copy)
-        .status();
+    let copied = std::process::Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status();
     assert!(copied.unwrap().success());
     let mut third = world.shard_node(1, "test", &copy, "127.0.0.1:0");
     let status = third.ended().await;
@@ -364,11 +289,7 @@ async fn does_not_join_another_cluster_with_the_same_name(world: &mut World) {
     assert_eq!(status.code(), Some(1));
     let log = node.log();
     assert!(log.contains("no cluster named 'test'"), "{log}");
-    assert_eq!(
-        world.etcd.metadata().get("/fulcrum/test/map").await,
-        Ok(None),
-        "the node wrote to the other cluster"
-    );
+    assert_eq!(world.etcd.metadata().get("/fulcrum/test/map").await, Ok(None), "the node wrote to the other cluster");
 }
 
 /// Invalid settings must stop a process at once, with exit code 2 and the name of the setting.
@@ -395,16 +316,9 @@ fn invalid_settings_stop_a_process_with_exit_code_2() {
         assert!(said.contains(named), "the output lacks '{named}': {said}");
     }
     // An invalid environment variable also stops the process. Here the router gets a variable for a shard-node setting.
-    let reported = std::process::Command::new(router)
-        .env("FULCRUM__SHARD_NODE__NODE", "1")
-        .output()
-        .unwrap();
+    let reported = std::process::Command::new(router).env("FULCRUM__SHARD_NODE__NODE", "1").output().unwrap();
     assert_eq!(reported.status.code(), Some(2));
-    assert!(
-        String::from_utf8(reported.stderr)
-            .unwrap()
-            .contains("FULCRUM__SHARD_NODE__NODE")
-    );
+    assert!(String::from_utf8(reported.stderr).unwrap().contains("FULCRUM__SHARD_NODE__NODE"));
     for program in [node, router, coordinator] {
         let (code, help) = run(program, &["--help"]);
         assert_eq!((code, help.as_str()), (Some(0), ""));

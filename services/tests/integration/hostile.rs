@@ -54,11 +54,7 @@ async fn put_large(kv: &mut Kv, keyspace: &str, key: &str) {
 }
 
 fn get(keyspace: &str, key: &str) -> v1::GetRequest {
-    v1::GetRequest {
-        keyspace: keyspace.into(),
-        key: key.to_owned().into(),
-        options: None,
-    }
+    v1::GetRequest { keyspace: keyspace.into(), key: key.to_owned().into(), options: None }
 }
 
 fn gets(get: &v1::GetRequest, count: u64) -> PipelineRequest {
@@ -86,20 +82,9 @@ async fn stalled(address: &str, method: &str, calls: u32, data: &[u8], ends: boo
     // SETTINGS_INITIAL_WINDOW_SIZE = 0
     frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
     let path = format!("/fulcrum.v1.{method}");
-    let headers = [
-        (":method", "POST"),
-        (":scheme", "http"),
-        (":path", &path),
-        ("content-type", "application/grpc"),
-    ];
+    let headers = [(":method", "POST"), (":scheme", "http"), (":path", &path), ("content-type", "application/grpc")];
     let literal = |(name, value): (&str, &str)| {
-        [
-            &[0, name.len() as u8],
-            name.as_bytes(),
-            &[value.len() as u8],
-            value.as_bytes(),
-        ]
-        .concat()
+        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     };
     let headers = headers.map(literal).concat();
     for stream in (1..).step_by(2).take(calls as usize) {
@@ -120,35 +105,17 @@ async fn never_reads(address: &str, method: &str, calls: u32, request: impl Mess
 async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
     let (router, node) = (&world.router_address, world.node_address(world.primary().unwrap()));
     let large = get("attacked", "large");
-    let batch = v1::BatchGetRequest {
-        keyspace: "attacked".into(),
-        keys: vec!["large".into(); 7],
-        options: None,
-    };
+    let batch = v1::BatchGetRequest { keyspace: "attacked".into(), keys: vec!["large".into(); 7], options: None };
     let session = connect(router).open_session(v1::OpenSessionRequest {}).await;
     let session = session.unwrap().into_inner();
-    let key = v1::KeyRef {
-        keyspace: "attacked".into(),
-        key: "large".into(),
-    };
+    let key = v1::KeyRef { keyspace: "attacked".into(), key: "large".into() };
     let read = v1::TransactionReadRequest {
-        id: Some(v1::TransactionId {
-            begun_at_ms: session.issued_at_ms,
-            client: session.client,
-            sequence: 1,
-        }),
+        id: Some(v1::TransactionId { begun_at_ms: session.issued_at_ms, client: session.client, sequence: 1 }),
         keys: vec![key],
         ..Default::default()
     };
-    let scan = v1::ScanRequest {
-        keyspace: "attacked".into(),
-        ..Default::default()
-    };
-    let watch = v1::WatchRequest {
-        keyspace: "attacked".into(),
-        include_current: true,
-        ..Default::default()
-    };
+    let scan = v1::ScanRequest { keyspace: "attacked".into(), ..Default::default() };
+    let watch = v1::WatchRequest { keyspace: "attacked".into(), include_current: true, ..Default::default() };
     let mut held = vec![
         never_reads(router, "Kv/Scan", 300, scan).await,
         never_reads(router, "Kv/Watch", 300, watch).await,
@@ -167,11 +134,7 @@ async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
 async fn send_bombs(router: &str) {
     let mut kv = connect(router);
     let batch = |keyspace: &str, write, count| {
-        patient(v1::BatchWriteRequest {
-            keyspace: keyspace.into(),
-            writes: vec![write; count],
-            ..Default::default()
-        })
+        patient(v1::BatchWriteRequest { keyspace: keyspace.into(), writes: vec![write; count], ..Default::default() })
     };
     let undecoded = kv.batch_write(batch("none", v1::Write::default(), 200_000)).await;
     assert!(undecoded.unwrap_err().message().contains("would need more than"));
@@ -246,31 +209,17 @@ async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     let _held = hold_memory(&world, &coordinator_address).await;
     let is_over = Cell::new(false);
     let attack = async {
-        tokio::join!(
-            send_bombs(&world.router_address),
-            use_large_values(&world.router_address)
-        );
+        tokio::join!(send_bombs(&world.router_address), use_large_values(&world.router_address));
         is_over.set(true);
     };
     let (attacked, ()) = tokio::join!(median_latency(&mut kv, &is_over), attack);
 
-    let grown: Vec<u64> = processes()
-        .zip(before)
-        .map(|(process, before)| process.peak_mib() - before)
-        .collect();
+    let grown: Vec<u64> = processes().zip(before).map(|(process, before)| process.peak_mib() - before).collect();
     println!("MiB grown at nodes, router and coordinator: {grown:?}; median latency: {calm:?}, then {attacked:?}");
     assert!(grown.iter().all(|mib| *mib <= GROWTH_MIB), "{grown:?}");
     // The constant covers a machine whose load changes. A request that waits for an eviction takes 2 s.
-    assert!(
-        attacked <= 3 * calm + Duration::from_millis(750),
-        "{calm:?}, then {attacked:?}"
-    );
+    assert!(attacked <= 3 * calm + Duration::from_millis(750), "{calm:?}, then {attacked:?}");
     let metrics = probe(&world.router_probed, "/metrics").1;
-    let evicted = metrics
-        .lines()
-        .find(|line| line.starts_with("fulcrum_connections_evicted_total"));
-    assert!(
-        !evicted.unwrap().ends_with(" 0"),
-        "the stalled clients never held the memory"
-    );
+    let evicted = metrics.lines().find(|line| line.starts_with("fulcrum_connections_evicted_total"));
+    assert!(!evicted.unwrap().ends_with(" 0"), "the stalled clients never held the memory");
 }

@@ -17,10 +17,7 @@ async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
     let victim = 1;
     world.nodes[victim - 1].kill();
     until("status reports under-replicated groups", || !short(&world).is_empty()).await;
-    until("all replicas of n1 are rebuilt on other nodes", || {
-        is_whole(&world) && holders(&world, victim) == 0
-    })
-    .await;
+    until("all replicas of n1 are rebuilt on other nodes", || is_whole(&world) && holders(&world, victim) == 0).await;
     until("primaries are balanced", || are_even(&world, &[2, 3, 4])).await;
     check_all_values(&world);
 
@@ -69,18 +66,12 @@ async fn start(world: &mut World) {
     }
     until("all replicas are in sync", || is_whole(world)).await;
     let placement = &world.ok(&["status"])["placement"];
-    assert_eq!(
-        (&placement["zones"], &placement["narrow"]),
-        (&3.into(), &Value::Array(vec![]))
-    );
+    assert_eq!((&placement["zones"], &placement["narrow"]), (&3.into(), &Value::Array(vec![])));
 }
 
 fn short(world: &World) -> Vec<Value> {
     let status = world.ok(&["status"]);
-    status["placement"]["under_replicated"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default()
+    status["placement"]["under_replicated"].as_array().cloned().unwrap_or_default()
 }
 
 fn groups(world: &World) -> Vec<Value> {
@@ -90,9 +81,7 @@ fn groups(world: &World) -> Vec<Value> {
 /// Returns whether every group has three replicas, all in sync, and no rebuild is in progress.
 fn is_whole(world: &World) -> bool {
     let three = |list: &Value| list.as_array().is_some_and(|nodes| nodes.len() == 3);
-    let whole = groups(world)
-        .iter()
-        .all(|g| three(&g["in_sync"]) && three(&g["replicas"]));
+    let whole = groups(world).iter().all(|g| three(&g["in_sync"]) && three(&g["replicas"]));
     whole && short(world).is_empty()
 }
 
@@ -106,14 +95,9 @@ fn holders(world: &World, node: usize) -> usize {
 
 fn are_even(world: &World, nodes: &[usize]) -> bool {
     let groups = groups(world);
-    let led = nodes
-        .iter()
-        .map(|node| groups.iter().filter(|g| g["primary"] == *node).count());
+    let led = nodes.iter().map(|node| groups.iter().filter(|g| g["primary"] == *node).count());
     let led: Vec<usize> = led.collect();
-    led.iter()
-        .max()
-        .zip(led.iter().min())
-        .is_some_and(|(most, least)| most - least <= 1)
+    led.iter().max().zip(led.iter().min()).is_some_and(|(most, least)| most - least <= 1)
 }
 
 fn check_all_values(world: &World) {

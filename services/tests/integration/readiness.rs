@@ -46,15 +46,7 @@ async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
         nodes.as_array().is_some_and(|nodes| nodes.len() == 1)
     })
     .await;
-    world.ok(&[
-        "keyspace",
-        "create",
-        "users",
-        "--groups",
-        "1",
-        "--replication-factor",
-        "1",
-    ]);
+    world.ok(&["keyspace", "create", "users", "--groups", "1", "--replication-factor", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     does_not_depend_on_others(&mut world, &probed).await;
     answers_requests_in_flight(&mut world, coordinator, &alone, &probed).await;
@@ -63,10 +55,7 @@ async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
 /// Waits until `/readyz` returns `status` at every address.
 async fn are(status: u16, probed: &[String]) {
     for probed in probed {
-        until(&format!("the readiness becomes {status}"), || {
-            probe(probed, "/readyz").0 == status
-        })
-        .await;
+        until(&format!("the readiness becomes {status}"), || probe(probed, "/readyz").0 == status).await;
         assert_eq!(probe(probed, "/healthz").0, 200);
     }
 }
@@ -92,12 +81,7 @@ fn transaction() -> Request<v1::CommitRequest> {
         keyspace: "users".into(),
         what: KeyWrite::new(Bytes::from_static(b"bob"), Mutation::put(Bytes::from_static(b"1"))),
     };
-    let request = CommitRequest {
-        id,
-        priority: Priority(id),
-        writes: vec![write],
-        ..CommitRequest::default()
-    };
+    let request = CommitRequest { id, priority: Priority(id), writes: vec![write], ..CommitRequest::default() };
     let mut request = Request::new(v1::CommitRequest::from(request));
     request.set_timeout(LONG);
     request
@@ -113,10 +97,7 @@ struct Streams {
 impl Streams {
     async fn open(router: &str) -> Self {
         let mut kv = KvClient::connect(format!("http://{router}")).await.unwrap();
-        let watch = v1::WatchRequest {
-            keyspace: "users".into(),
-            ..v1::WatchRequest::default()
-        };
+        let watch = v1::WatchRequest { keyspace: "users".into(), ..v1::WatchRequest::default() };
         let (ops, waiting) = mpsc::channel(1);
         Self {
             changes: kv.watch(watch).await.unwrap().into_inner(),
@@ -132,12 +113,7 @@ impl Streams {
             value: Bytes::from_static(b"1"),
             ..v1::PutRequest::default()
         };
-        let op = v1::PipelineOp {
-            id: 7,
-            op: Some(Op::Put(put)),
-            deadline_ms: 20_000,
-            trace: Default::default(),
-        };
+        let op = v1::PipelineOp { id: 7, op: Some(Op::Put(put)), deadline_ms: 20_000, trace: Default::default() };
         let mut message = BatchBuilder::default();
         message.push(&op);
         self.ops.send(message.take()).await.unwrap();
@@ -168,10 +144,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service,
         (&probed[1], "\nfulcrum_coordinator_calls_in_flight 1\n"),
     ];
     for (probed, metric) in in_flight {
-        until("a request is in flight", || {
-            probe(probed, "/metrics").1.contains(metric)
-        })
-        .await;
+        until("a request is in flight", || probe(probed, "/metrics").1.contains(metric)).await;
     }
 
     let mut router = world.router.take().unwrap();
@@ -179,10 +152,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service,
         service.ask_to_stop();
     }
     are(503, probed).await;
-    for (probed, reason) in probed
-        .iter()
-        .zip(["the router is stopping", "the coordinator is stopping"])
-    {
+    for (probed, reason) in probed.iter().zip(["the router is stopping", "the coordinator is stopping"]) {
         let (_, reported) = probe(probed, "/readyz");
         assert!(reported.contains(reason), "{reported}");
     }
@@ -196,10 +166,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service,
     assert!(put.status.success(), "{put:?}\n{}", router.log());
     streams.end_after_all_responses().await;
     let committed = Committed::try_from(commit.await.unwrap().unwrap().into_inner()).unwrap();
-    assert!(
-        matches!(committed.outcome, CommitOutcome::Committed { .. }),
-        "{committed:?}"
-    );
+    assert!(matches!(committed.outcome, CommitOutcome::Committed { .. }), "{committed:?}");
     for service in [&mut router, &mut coordinator] {
         let status = service.ended().await;
         assert_eq!(status.code(), Some(0), "{}", service.log());

@@ -40,9 +40,7 @@ fn get(world: &World, keyspace: &str) -> Value {
 fn keyspaces(world: &World) -> Vec<String> {
     let list = world.ok(&["keyspace", "list"]);
     let names = list.as_array().into_iter().flatten();
-    let mut names: Vec<String> = names
-        .filter_map(|one| one["name"].as_str().map(str::to_owned))
-        .collect();
+    let mut names: Vec<String> = names.filter_map(|one| one["name"].as_str().map(str::to_owned)).collect();
     names.sort();
     names
 }
@@ -114,10 +112,7 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
     put(&world, "late", "2");
     let refused = world.fulcrum(&["--deadline", "2s", "keyspace", "create", "new"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(
-        !refused.status.success() && said.contains("fulcrum metadata repair"),
-        "{said}"
-    );
+    assert!(!refused.status.success() && said.contains("fulcrum metadata repair"), "{said}");
     for probed in world.probed.iter().chain([&world.router_probed]) {
         let metrics = probe(probed, "/metrics").1;
         assert!(metrics.contains("fulcrum_metadata_rolled_back 1"), "{metrics}");
@@ -147,9 +142,7 @@ async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
     world.etcd.restore(&snapshot).await;
     let etcd = world.etcd.metadata();
     while etcd.list("/").await.unwrap().revision <= newest {
-        etcd.txn(Vec::new(), vec![Op::put("/other/application", "1")])
-            .await
-            .unwrap();
+        etcd.txn(Vec::new(), vec![Op::put("/other/application", "1")]).await.unwrap();
     }
 
     for node in 1..=NODES {
@@ -157,10 +150,7 @@ async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
     }
     restart_router(&mut world);
     until("the rollback is reported", || is_rolled_back(&world)).await;
-    until("the newest keyspaces are served", || {
-        keyspaces(&world) == ["late", "old"]
-    })
-    .await;
+    until("the newest keyspaces are served", || keyspaces(&world) == ["late", "old"]).await;
     assert_eq!((get(&world, "old"), get(&world, "late")), ("2".into(), "2".into()));
     repair(&mut world).await;
 }

@@ -80,9 +80,7 @@ pub async fn started(mut world: World) -> Tokens {
     ];
     world.settings = auth.to_vec();
     world.gate_settings = auth.to_vec();
-    world
-        .gate_settings
-        .push(("FULCRUM__AUDIT__FILE", kept(&world.folder().join("audit"))));
+    world.gate_settings.push(("FULCRUM__AUDIT__FILE", kept(&world.folder().join("audit"))));
     world.add_router();
     for _ in 0..3 {
         world.add_node();
@@ -99,17 +97,7 @@ async fn an_operator_creates_tokens(tokens: &Tokens, root: &Path) -> PathBuf {
     .await;
     tokens.ok(root, &["keyspace", "create", "orders", "--groups", "1"]);
     tokens.ok(root, &["--deadline", "20s", "put", "orders", "k", "1"]);
-    let make = [
-        "token",
-        "create",
-        "app",
-        "--right",
-        "orders:read",
-        "--right",
-        "orders:write",
-        "--expires",
-        "90d",
-    ];
+    let make = ["token", "create", "app", "--right", "orders:read", "--right", "orders:write", "--expires", "90d"];
     let made = tokens.ok(root, &make);
     assert_eq!(made["rights"], serde_json::json!(["orders:read", "orders:write"]));
     let app = tokens.file("app", made["text"].as_str().unwrap());
@@ -125,17 +113,9 @@ async fn an_operator_creates_tokens(tokens: &Tokens, root: &Path) -> PathBuf {
 
 async fn only_the_log_gives_the_reason_for_a_rejected_token(tokens: &Tokens, app: &Path) {
     assert_eq!(tokens.refused(None, &["get", "orders", "k"]), "UNAUTHENTICATED");
-    let id = std::fs::read_to_string(app)
-        .unwrap()
-        .split('_')
-        .nth(1)
-        .unwrap()
-        .to_owned();
+    let id = std::fs::read_to_string(app).unwrap().split('_').nth(1).unwrap().to_owned();
     let wrong = tokens.file("wrong", &Secret::random().unwrap().to_text(&id));
-    assert_eq!(
-        tokens.refused(Some(&wrong), &["put", "orders", "k", "3"]),
-        "UNAUTHENTICATED"
-    );
+    assert_eq!(tokens.refused(Some(&wrong), &["put", "orders", "k", "3"]), "UNAUTHENTICATED");
     let log = tokens.world.router.as_ref().unwrap().log();
     for reason in ["no authorization header", "wrong secret for the token"] {
         assert!(log.contains(reason), "{reason}: {log}");
@@ -146,27 +126,19 @@ async fn only_the_log_gives_the_reason_for_a_rejected_token(tokens: &Tokens, app
     let lines: Vec<Value> = audit.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let has = |name: &str, verb: &str, phase: &str| {
         let mine = |line: &&Value| line["name"] == name && line["verb"] == verb && line["phase"] == phase;
-        assert!(
-            lines.iter().any(|line| mine(&line)),
-            "the audit log lacks {name} {verb} {phase}: {audit}"
-        );
+        assert!(lines.iter().any(|line| mine(&line)), "the audit log lacks {name} {verb} {phase}: {audit}");
     };
     has("root", "keyspace.create", "begin");
     has("root", "token.create", "end");
     has("app", "token.list", "refused");
-    assert!(
-        log.contains("fulcrum::audit") && log.contains("token.create"),
-        "the log lacks the audit entry"
-    );
+    assert!(log.contains("fulcrum::audit") && log.contains("token.create"), "the log lacks the audit entry");
 }
 
 async fn a_stand_alone_coordinator_requires_tokens(tokens: &Tokens, app: &Path) {
     let coordinator = tokens.world.coordinator();
     let address = format!("http://{}", coordinator.address());
     let list = || fulcrum_common::wire::v1::ListInDoubtRequest::default();
-    let mut rpc = fulcrum_common::wire::v1::transactions_client::TransactionsClient::connect(address)
-        .await
-        .unwrap();
+    let mut rpc = fulcrum_common::wire::v1::transactions_client::TransactionsClient::connect(address).await.unwrap();
     let refused = rpc.list_in_doubt(list()).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Unauthenticated);
     let mut request = tonic::Request::new(list());
@@ -182,10 +154,7 @@ async fn a_router_without_the_internal_secret_is_rejected(tokens: &Tokens) {
     let address = other.address();
     let client = Client::connect(Config::new(address)).await.unwrap();
     let asked = client.keyspace("orders").get("k").await;
-    assert!(
-        asked.is_err(),
-        "nodes answered a router without the internal secret: {asked:?}"
-    );
+    assert!(asked.is_err(), "nodes answered a router without the internal secret: {asked:?}");
     until("a node logs the rejected router", || {
         let mut nodes = tokens.world.nodes.iter();
         nodes.any(|node| {
@@ -206,9 +175,7 @@ async fn tokens_stay_valid_while_etcd_is_down(tokens: &mut Tokens, app: &Path) {
 
 async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &Path) {
     let token = Token::from_file(app).unwrap();
-    let client = Client::connect_smart(Config::new(&tokens.world.router_address).token(token))
-        .await
-        .unwrap();
+    let client = Client::connect_smart(Config::new(&tokens.world.router_address).token(token)).await.unwrap();
     let orders = client.keyspace("orders").within(TIMEOUT);
     assert!(orders.get("k").await.is_ok());
     until("the token is revoked after etcd has restarted", || {
@@ -221,10 +188,7 @@ async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &
     loop {
         match orders.get("k").await {
             Err(error) => break assert_eq!(error.request_error(), Some(&RequestError::Unauthenticated)),
-            Ok(_) => assert!(
-                crate::support::now().since(begun) < TIMEOUT,
-                "the node still accepts the revoked token"
-            ),
+            Ok(_) => assert!(crate::support::now().since(begun) < TIMEOUT, "the node still accepts the revoked token"),
         }
     }
 }

@@ -35,16 +35,7 @@ fn is_refused(ended: &Output, words: &[&str]) {
 /// Arguments of a node without a reachable etcd.
 fn node_in(data_dir: &Path) -> Vec<String> {
     let data_dir = data_dir.display().to_string();
-    let arguments = [
-        "--node",
-        "1",
-        "--data-dir",
-        &data_dir,
-        "--listen",
-        "127.0.0.1:0",
-        "--etcd",
-        "http://127.0.0.1:1",
-    ];
+    let arguments = ["--node", "1", "--data-dir", &data_dir, "--listen", "127.0.0.1:0", "--etcd", "http://127.0.0.1:1"];
     arguments.map(str::to_owned).to_vec()
 }
 
@@ -146,21 +137,13 @@ async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
     })
     .await;
     assert!(short(&world), "{}", world.group());
-    assert!(
-        replicas(&world).contains(&MISSING.0),
-        "the missing node was replaced before `rebuild_after`"
-    );
+    assert!(replicas(&world).contains(&MISSING.0), "the missing node was replaced before `rebuild_after`");
     let got = world.ok(&["--deadline", "2s", "get", "users", "alice"]);
-    assert_eq!(
-        (&got["value"], &got["receipt"]["achieved"]),
-        (&"2".into(), &"linearizable".into())
-    );
+    assert_eq!((&got["value"], &got["receipt"]["achieved"]), (&"2".into(), &"linearizable".into()));
 
     world.ok(&["placement", "set", "--rebuild-after", "2s"]);
-    until("another node has replaced the missing one", || {
-        is_whole(&world) && !replicas(&world).contains(&MISSING.0)
-    })
-    .await;
+    until("another node has replaced the missing one", || is_whole(&world) && !replicas(&world).contains(&MISSING.0))
+        .await;
     world.ok(&["--deadline", "2s", "put", "users", "alice", "3"]);
     assert!(!short(&world));
 }
@@ -181,15 +164,7 @@ async fn a_node_survives_more_connections_than_its_file_limit() {
         nodes.as_array().is_some_and(|nodes| nodes.len() == 2)
     })
     .await;
-    world.ok(&[
-        "keyspace",
-        "create",
-        "users",
-        "--groups",
-        "4",
-        "--replication-factor",
-        "2",
-    ]);
+    world.ok(&["keyspace", "create", "users", "--groups", "4", "--replication-factor", "2"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     let address = world.ok(&["status"])["nodes"][0]["address"].clone();
     let connect = |_| TcpStream::connect(address.as_str().unwrap()).unwrap();

@@ -16,10 +16,7 @@ async fn processes_serve_and_start_without_etcd() {
         tokens.ok(&root, &["keyspace", "create", mode, "--mode", mode, "--groups", "1"]);
         tokens.ok(&root, &["--deadline", "20s", "put", mode, "k", "1"]);
     }
-    let made = tokens.ok(
-        &root,
-        &["token", "create", "app", "--right", "*:read", "--right", "*:write"],
-    );
+    let made = tokens.ok(&root, &["token", "create", "app", "--right", "*:read", "--right", "*:write"]);
     let app = tokens.file("app", made["text"].as_str().unwrap());
     a_node_without_a_connection_takes_part_in_a_scale(&mut tokens, &root).await;
     all_processes_start_after_a_power_cut(&mut tokens, &app).await;

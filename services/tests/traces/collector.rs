@@ -76,15 +76,9 @@ impl Between {
             .stdin(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| {
-                panic!(
-                    "cannot start the Python interpreter {} from {BETWEEN}: {error}",
-                    python.display()
-                )
+                panic!("cannot start the Python interpreter {} from {BETWEEN}: {error}", python.display())
             });
-        Self {
-            process,
-            address: format!("http://{grpc}"),
-        }
+        Self { process, address: format!("http://{grpc}") }
     }
 }
 
@@ -145,11 +139,7 @@ impl TraceService for Collector {
             let of = |name| attribute(&attributes, name).unwrap_or_default();
             let (service, instance) = (of("service.name"), of("service.instance.id"));
             let spans = resource.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            all.extend(spans.map(|span| Seen {
-                service: service.clone(),
-                instance: instance.clone(),
-                span,
-            }));
+            all.extend(spans.map(|span| Seen { service: service.clone(), instance: instance.clone(), span }));
         }
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }

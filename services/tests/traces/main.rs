@@ -102,10 +102,8 @@ const WAIT: &str = "fulcrum-shard-node wait";
 /// Waits until trace `id` has exactly the expected spans. `names` lists each as service, span name and count. Returns
 /// all spans of the trace.
 async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) -> Vec<Seen> {
-    let wanted: BTreeMap<String, usize> = names
-        .iter()
-        .map(|(service, name, count)| (format!("{service} {name}"), *count))
-        .collect();
+    let wanted: BTreeMap<String, usize> =
+        names.iter().map(|(service, name, count)| (format!("{service} {name}"), *count)).collect();
     let counted = || {
         let mut counts = BTreeMap::new();
         for seen in collector.trace(id) {
@@ -117,11 +115,7 @@ async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) ->
     };
     let begun = support::now();
     while counted() != wanted {
-        assert!(
-            support::now().since(begun) < TIMEOUT,
-            "spans: {:#?}, expected: {wanted:#?}",
-            counted()
-        );
+        assert!(support::now().since(begun) < TIMEOUT, "spans: {:#?}, expected: {wanted:#?}", counted());
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     collector.trace(id)
@@ -142,20 +136,13 @@ fn one<'a>(spans: &'a [Seen], service: &str, name: &str) -> &'a Seen {
 fn chain(spans: &[&Seen]) {
     for pair in spans.windows(2) {
         let (parent, child) = (pair[0], pair[1]);
-        assert!(
-            child.is_child_of(parent),
-            "{} is not a child of {}",
-            child.named(),
-            parent.named()
-        );
+        assert!(child.is_child_of(parent), "{} is not a child of {}", child.named(), parent.named());
         assert!(child.is_within(parent), "{child:#?}\nis not within\n{parent:#?}");
     }
 }
 
 fn replicate<'a>(spans: &'a [Seen], write: &Seen) -> Option<&'a Seen> {
-    all(spans, NODE, "replicate")
-        .into_iter()
-        .find(|span| span.is_child_of(write))
+    all(spans, NODE, "replicate").into_iter().find(|span| span.is_child_of(write))
 }
 
 /// Returns the backups' spans for a write.
@@ -215,20 +202,10 @@ async fn a_put(client: &Client, collector: &Collector) -> u128 {
     let (id, written_) = in_a_trace(orders.put("k", "v").send()).await;
     let receipt = written_.unwrap().receipt;
     let call = "fulcrum.v1.Kv/Put";
-    let others = [
-        ("test", "test", 1),
-        ("test", call, 1),
-        (ROUTER, call, 1),
-        (ROUTER, "forward", 1),
-    ];
+    let others = [("test", "test", 1), ("test", call, 1), (ROUTER, call, 1), (ROUTER, "forward", 1)];
     let spans = seen(collector, id, &[&WRITE[..], &others].concat()).await;
     let forward = one(&spans, ROUTER, "forward");
-    chain(&[
-        one(&spans, "test", "test"),
-        one(&spans, "test", call),
-        one(&spans, ROUTER, call),
-        forward,
-    ]);
+    chain(&[one(&spans, "test", "test"), one(&spans, "test", call), one(&spans, ROUTER, call), forward]);
     let write = one(&spans, NODE, "write");
     written(&spans, forward, write);
     assert!(one(&spans, "test", "test").span.parent_span_id.is_empty());
@@ -305,12 +282,7 @@ async fn a_failed_request(client: &Client, collector: &Collector) -> u128 {
     let (id, refused) = in_a_trace(nowhere.get("k").send()).await;
     assert!(matches!(refused, Err(Error::Request(_))));
     let call = "fulcrum.v1.Kv/Get";
-    let spans = seen(
-        collector,
-        id,
-        &[("test", "test", 1), ("test", call, 1), (ROUTER, call, 1)],
-    )
-    .await;
+    let spans = seen(collector, id, &[("test", "test", 1), ("test", call, 1), (ROUTER, call, 1)]).await;
     for service in ["test", ROUTER] {
         let span = one(&spans, service, call);
         assert_eq!(span.attribute("error.type").as_deref(), Some("UNKNOWN_KEYSPACE"));
@@ -340,12 +312,7 @@ async fn two_of_many(client: &Client, collector: &Collector) -> Vec<u128> {
         assert!(written.await.unwrap().applied());
     }
     let call = "fulcrum.v1.Kv/Pipeline";
-    let others = [
-        ("test", "test", 1),
-        ("test", call, 1),
-        (ROUTER, call, 1),
-        (ROUTER, "forward", 1),
-    ];
+    let others = [("test", "test", 1), ("test", call, 1), (ROUTER, call, 1), (ROUTER, "forward", 1)];
     for id in &followed {
         let spans = seen(collector, *id, &[&WRITE[..], &others].concat()).await;
         let forward = one(&spans, ROUTER, "forward");
@@ -410,12 +377,7 @@ async fn a_snapshot(client: &Client, collector: &Collector) -> u128 {
     ];
     let spans = seen(collector, id, &names).await;
     let read = one(&spans, ROUTER, "read");
-    chain(&[
-        one(&spans, "test", "test"),
-        one(&spans, "test", call),
-        one(&spans, ROUTER, call),
-        read,
-    ]);
+    chain(&[one(&spans, "test", "test"), one(&spans, "test", call), one(&spans, ROUTER, call), read]);
     for round in ["transaction_read", "validate"] {
         let mut groups = Vec::new();
         for served in all(&spans, NODE, round) {
@@ -504,18 +466,10 @@ async fn a_command(world: &World, collector: &Collector, endpoint: &str) -> u128
     let output = output.unwrap().unwrap();
     let reported = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{reported}");
-    let id = reported
-        .lines()
-        .find_map(|line| line.strip_prefix("trace "))
-        .expect(&reported);
+    let id = reported.lines().find_map(|line| line.strip_prefix("trace ")).expect(&reported);
     let id = u128::from_str_radix(id, 16).unwrap();
     let call = "fulcrum.v1.Kv/Put";
-    let others = [
-        ("fulcrum", "fulcrum", 1),
-        ("fulcrum", call, 1),
-        (ROUTER, call, 1),
-        (ROUTER, "forward", 1),
-    ];
+    let others = [("fulcrum", "fulcrum", 1), ("fulcrum", call, 1), (ROUTER, call, 1), (ROUTER, "forward", 1)];
     let spans = seen(collector, id, &[&WRITE[..], &others].concat()).await;
     written(&spans, one(&spans, ROUTER, "forward"), one(&spans, NODE, "write"));
     id
@@ -528,9 +482,7 @@ async fn requests_succeed_without_a_collector() {
     let Some(world) = cluster(("http://127.0.0.1:9".into(), "1")).await else {
         return;
     };
-    let client = Client::connect(Config::new(world.router_address.clone()))
-        .await
-        .unwrap();
+    let client = Client::connect(Config::new(world.router_address.clone())).await.unwrap();
     let (pipeline, orders) = (client.pipeline(), client.keyspace("orders"));
     let mut pending = Vec::new();
     for number in 0..3_000 {

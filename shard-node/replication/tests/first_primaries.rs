@@ -24,11 +24,8 @@ fn new_replica(group: GroupId, node: NodeId) -> OrderedReplica {
         applied: Index::ZERO,
     };
     let mut replica = OrderedReplica::new(Options::new(group, node, Mode::Sync), restored, at(0));
-    let configuration = GroupConfiguration {
-        version: ConfigVersion(1),
-        replicas: NODES.to_vec(),
-        ..GroupConfiguration::default()
-    };
+    let configuration =
+        GroupConfiguration { version: ConfigVersion(1), replicas: NODES.to_vec(), ..GroupConfiguration::default() };
     let mut effects = Vec::new();
     replica.step(at(0), Input::Configuration { configuration }, &mut effects);
     let writes = effects.iter().filter_map(|effect| match effect {
@@ -36,18 +33,13 @@ fn new_replica(group: GroupId, node: NodeId) -> OrderedReplica {
         _ => None,
     });
     // A replica proposes itself as primary only after its hard state is durable.
-    let through = writes
-        .max()
-        .expect("the replica must write the configuration that it accepts");
+    let through = writes.max().expect("the replica must write the configuration that it accepts");
     replica.step(at(0), Input::Persisted { through }, &mut Vec::new());
     replica
 }
 
 fn at(ms: u64) -> Now {
-    Now {
-        mono: Mono(ms * 1_000_000),
-        wall_ms: 1_700_000_000_000 + ms,
-    }
+    Now { mono: Mono(ms * 1_000_000), wall_ms: 1_700_000_000_000 + ms }
 }
 
 /// The first replica that proposes itself as primary.

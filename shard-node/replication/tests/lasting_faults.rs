@@ -56,9 +56,7 @@ impl Fault {
             others.map(move |to| Self::Link(from, to))
         });
         let of_nodes = [Self::Store, Self::Dead, Self::Disk];
-        links
-            .chain(of_nodes.into_iter().flat_map(|fault| NODES.map(fault)))
-            .collect()
+        links.chain(of_nodes.into_iter().flat_map(|fault| NODES.map(fault))).collect()
     }
 
     fn strike(self, world: &mut World) {
@@ -221,12 +219,7 @@ fn try_all(mode: Mode) -> BTreeMap<usize, Tally> {
     for primary in NODES {
         let before = healthy(mode, primary);
         for (faults, idle) in combinations.iter().flat_map(|f| [(f, false), (f, true)]) {
-            let run = Run {
-                mode,
-                primary,
-                idle,
-                faults: faults.clone(),
-            };
+            let run = Run { mode, primary, idle, faults: faults.clone() };
             if wanted.as_ref().is_some_and(|wanted| *wanted != run.to_string()) {
                 continue;
             }
@@ -244,13 +237,7 @@ fn try_all(mode: Mode) -> BTreeMap<usize, Tally> {
 fn groups_recover(mode: Mode) {
     let tallies = try_all(mode);
     for (faults, tally) in &tallies {
-        let Tally {
-            combinations,
-            runs,
-            stuck,
-            slowest,
-            ..
-        } = tally;
+        let Tally { combinations, runs, stuck, slowest, .. } = tally;
         println!(
             "{mode}, {faults} faults: {combinations} combinations, {runs} runs, {stuck} stuck, slowest recovery {slowest} ms"
         );

@@ -47,11 +47,7 @@ fn outage(mode: Mode) -> Option<u64> {
     world.pass(8_000);
     let old = primary(&world).expect("the group must have a primary");
     let hub = ids.iter().copied().find(|id| *id != old).expect("five replicas");
-    assert_eq!(
-        world.configuration.in_sync.len(),
-        ids.len(),
-        "all replicas must be voters"
-    );
+    assert_eq!(world.configuration.in_sync.len(), ids.len(), "all replicas must be voters");
 
     // Disconnect the hub from the primary, so that the hub misses one write.
     world.partitioned.extend([(old, hub), (hub, old)]);
@@ -73,10 +69,7 @@ fn outage(mode: Mode) -> Option<u64> {
     time_to_write(&mut world, 10_000).expect("the group must accept writes again");
     let state = &world.nodes[&hub].volatile.state;
     let missed = Payload::Command("missed by the hub".into());
-    assert!(
-        state.iter().any(|entry| entry.payload == missed),
-        "{mode} lost an acknowledged write"
-    );
+    assert!(state.iter().any(|entry| entry.payload == missed), "{mode} lost an acknowledged write");
     assert!(world.checks.broken.is_empty(), "{mode}: {:?}", world.checks.broken);
     outage
 }

@@ -94,15 +94,9 @@ fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> Result<(), String> {
 
 #[test]
 fn acknowledged_entries_survive_older_copies_of_disks() {
-    let failed: Vec<String> = (1..=SEEDS)
-        .filter_map(|seed| run(seed, |_| {}).err().map(|why| format!("seed {seed}: {why}")))
-        .collect();
-    assert!(
-        failed.is_empty(),
-        "{} of {SEEDS} seeds:\n{}",
-        failed.len(),
-        failed.join("\n")
-    );
+    let failed: Vec<String> =
+        (1..=SEEDS).filter_map(|seed| run(seed, |_| {}).err().map(|why| format!("seed {seed}: {why}"))).collect();
+    assert!(failed.is_empty(), "{} of {SEEDS} seeds:\n{}", failed.len(), failed.join("\n"));
 }
 
 /// Repeats this file's seeded runs with the planted bug `TrustOldCopy`. At least one run must lose acknowledged entries

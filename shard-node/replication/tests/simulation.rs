@@ -89,15 +89,7 @@ impl Simulation {
             }
             world.restart(*id);
         }
-        Self {
-            rng,
-            world,
-            ids,
-            writes: 0,
-            replace,
-            loses_disks: mode != Mode::Async,
-            was_asked_for_async: false,
-        }
+        Self { rng, world, ids, writes: 0, replace, loses_disks: mode != Mode::Async, was_asked_for_async: false }
     }
 
     fn node(&mut self) -> NodeId {
@@ -117,13 +109,7 @@ impl Simulation {
     }
 
     fn traffic(&mut self) {
-        let links: Vec<_> = self
-            .world
-            .wires
-            .iter()
-            .filter(|(_, w)| !w.is_empty())
-            .map(|(l, _)| *l)
-            .collect();
+        let links: Vec<_> = self.world.wires.iter().filter(|(_, w)| !w.is_empty()).map(|(l, _)| *l).collect();
         let Some(link) = self.rng.pick(&links) else { return };
         let Some(wire) = self.world.wires.get_mut(&link) else {
             return;
@@ -149,9 +135,7 @@ impl Simulation {
     fn client(&mut self) {
         let id = self.writer();
         if self.rng.chance(60) {
-            let commands: Vec<String> = (0..=self.rng.below(4))
-                .map(|i| format!("w{}", self.writes + i))
-                .collect();
+            let commands: Vec<String> = (0..=self.rng.below(4)).map(|i| format!("w{}", self.writes + i)).collect();
             self.writes += commands.len() as u64;
             let commands: Vec<&str> = commands.iter().map(String::as_str).collect();
             self.world.propose(id, &commands);
@@ -163,11 +147,7 @@ impl Simulation {
             0..=2 => ReadWanted::Linearizable,
             3 => ReadWanted::Bounded(Duration::from_millis(50 + self.rng.below(3000))),
             4 => ReadWanted::Eventual,
-            _ => ReadWanted::Session(
-                self.rng
-                    .pick(&acknowledged)
-                    .map(|(index, epoch)| LogPosition { epoch, index }),
-            ),
+            _ => ReadWanted::Session(self.rng.pick(&acknowledged).map(|(index, epoch)| LogPosition { epoch, index })),
         };
         self.world.read(id, wanted);
     }
@@ -191,13 +171,7 @@ impl Simulation {
             13 => self.with(id, |n| (n.stalled, n.slow, n.apply_held) = (false, false, false)),
             14 => self.with(id, |n| n.apply_held = true),
             15 => {
-                let modes = [
-                    Metadata::Up,
-                    Metadata::Up,
-                    Metadata::Down,
-                    Metadata::AnswersLost,
-                    Metadata::Late,
-                ];
+                let modes = [Metadata::Up, Metadata::Up, Metadata::Down, Metadata::AnswersLost, Metadata::Late];
                 self.world.metadata = self.rng.pick(&modes).unwrap_or(Metadata::Up);
             }
             16 => {
@@ -260,10 +234,7 @@ impl Simulation {
     /// primary can add any replica that it knows.
     fn is_member_anywhere(&self, id: NodeId) -> bool {
         let voting = self.world.configuration.mode(self.world.options.mode).is_voting();
-        let known = || {
-            self.configurations()
-                .any(|c| c.is_in_sync(id) || c.replicas.contains(&id))
-        };
+        let known = || self.configurations().any(|c| c.is_in_sync(id) || c.replicas.contains(&id));
         self.world.configuration.is_in_sync(id) || (voting && known())
     }
 
@@ -363,10 +334,7 @@ impl Simulation {
         for (_, _, expected, proposal) in std::mem::take(&mut w.late) {
             w.execute(expected, proposal);
         }
-        let whole = GroupConfiguration {
-            replicas: self.ids.clone(),
-            ..w.configuration.clone()
-        };
+        let whole = GroupConfiguration { replicas: self.ids.clone(), ..w.configuration.clone() };
         if w.configuration.primary.is_some() {
             w.execute(whole.store_version(), whole);
         }
@@ -383,11 +351,7 @@ impl Simulation {
         for _ in 0..60 {
             w.pass(250);
             let time = w.time;
-            let ready = self
-                .ids
-                .iter()
-                .find(|id| w.nodes[id].status(time).is_some_and(|s| s.ready))
-                .copied();
+            let ready = self.ids.iter().find(|id| w.nodes[id].status(time).is_some_and(|s| s.ready)).copied();
             let in_force = ready.and_then(|id| w.nodes[&id].status(time)).map(|s| s.configuration);
             let whole = in_force.is_some_and(|c| c.in_sync.len() == self.ids.len());
             if let Some(id) = ready
@@ -418,11 +382,7 @@ impl Simulation {
         }
         self.agree()?;
         self.certificates_are_true()?;
-        self.world
-            .checks
-            .broken
-            .first()
-            .map_or(Ok(()), |broken| Err(broken.clone()))
+        self.world.checks.broken.first().map_or(Ok(()), |broken| Err(broken.clone()))
     }
 
     /// Checks the loss certificates of `async` groups. The simulation loses no disks in this mode, so in the end every
@@ -436,9 +396,7 @@ impl Simulation {
             return Ok(());
         }
         if let Some((old, new, _)) = w.certificates(None).into_iter().find(|(_, _, known)| !known) {
-            return Err(format!(
-                "the extent of certificate {old} -> {new} is unknown, although no disk was lost"
-            ));
+            return Err(format!("the extent of certificate {old} -> {new} is unknown, although no disk was lost"));
         }
         let lost = self.lost();
         for id in &self.ids {
@@ -454,9 +412,7 @@ impl Simulation {
     }
 
     fn was_async(&self) -> bool {
-        self.world
-            .configuration
-            .may_have_lost(Epoch::ZERO, self.world.options.mode)
+        self.world.configuration.may_have_lost(Epoch::ZERO, self.world.options.mode)
     }
 
     /// Returns the entries that the disks have recorded as lost. Ignores the disk of node `without`, if given.
@@ -473,9 +429,8 @@ impl Simulation {
     /// Acknowledged entries that the final history lacks.
     fn lost(&self) -> Vec<(Index, Epoch)> {
         let history = self.world.nodes.values().next().map(|n| n.volatile.state.as_slice());
-        let kept: BTreeSet<(Index, Epoch)> = (history.unwrap_or_default().iter())
-            .map(|e| (e.position.index, e.position.epoch))
-            .collect();
+        let kept: BTreeSet<(Index, Epoch)> =
+            (history.unwrap_or_default().iter()).map(|e| (e.position.index, e.position.epoch)).collect();
         let acknowledged = self.world.checks.acknowledged.keys();
         acknowledged.filter(|at| !kept.contains(*at)).copied().collect()
     }
@@ -484,11 +439,7 @@ impl Simulation {
         let w = &self.world;
         let histories: Vec<_> = w.nodes.values().map(|n| &n.volatile.state).collect();
         if let Some(odd) = histories.iter().find(|h| **h != histories[0]) {
-            return Err(format!(
-                "replicas differ at the end: {} and {} entries",
-                odd.len(),
-                histories[0].len()
-            ));
+            return Err(format!("replicas differ at the end: {} and {} entries", odd.len(), histories[0].len()));
         }
         let on_record = self.on_record(None);
         let mut lost = self.lost();
@@ -499,11 +450,7 @@ impl Simulation {
         if w.checks.undetected.is_some() && w.checks.forced {
             lost.retain(|at| !on_record.contains(at) && !w.checks.noops.contains(at));
         }
-        if lost.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("acknowledged entries were lost without a record: {lost:?}"))
-        }
+        if lost.is_empty() { Ok(()) } else { Err(format!("acknowledged entries were lost without a record: {lost:?}")) }
     }
 }
 
@@ -533,12 +480,8 @@ const TOO_RARE: [Bug; 15] = [
 
 /// Planted bugs that only a change from `raft` or `paxos` to `sync` shows.
 #[cfg(feature = "planted-bugs")]
-const IN_CHANGE_TO_SYNC: [Bug; 4] = [
-    Bug::VoteWhileFrozen,
-    Bug::LeaveVotesWithMajority,
-    Bug::LeaveVotesAfterCancel,
-    Bug::WithdrawProposedChange,
-];
+const IN_CHANGE_TO_SYNC: [Bug; 4] =
+    [Bug::VoteWhileFrozen, Bug::LeaveVotesWithMajority, Bug::LeaveVotesAfterCancel, Bug::WithdrawProposedChange];
 
 #[cfg(feature = "planted-bugs")]
 #[test]
@@ -667,12 +610,7 @@ fn run(mode: Mode) {
         }
     }
     let shown: Vec<_> = broken.iter().take(10).cloned().collect();
-    assert!(
-        broken.is_empty(),
-        "{} of {seeds} seeds:\n{}",
-        broken.len(),
-        shown.join("\n")
-    );
+    assert!(broken.is_empty(), "{} of {seeds} seeds:\n{}", broken.len(), shown.join("\n"));
     println!("{mode}, {seeds} seeds: {activity:?}");
     let enough = activity.acknowledged > seeds * 10 && activity.served > seeds * 5;
     assert!(enough, "too little progress: {activity:?}");

@@ -46,10 +46,7 @@ fn voters(world: &World, id: NodeId) -> Vec<NodeId> {
 
 /// Replaces the list of nodes that should hold a replica, as placement does.
 fn place(world: &mut World, replicas: &[NodeId]) {
-    let changed = GroupConfiguration {
-        replicas: replicas.to_vec(),
-        ..world.configuration.clone()
-    };
+    let changed = GroupConfiguration { replicas: replicas.to_vec(), ..world.configuration.clone() };
     world.execute(changed.store_version(), changed);
     world.notify();
 }
@@ -163,13 +160,7 @@ fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     world.crash(N1);
     // n2 wins the next epoch, but no other replica receives its entry at index 4.
     let mut slow = SlowWorld::new(world, 1, 1);
-    let has_voted = |slow: &SlowWorld| {
-        slow.world.nodes[&N3]
-            .durable
-            .hard
-            .as_ref()
-            .is_some_and(|h| h.voted.is_some())
-    };
+    let has_voted = |slow: &SlowWorld| slow.world.nodes[&N3].durable.hard.as_ref().is_some_and(|h| h.voted.is_some());
     while !has_voted(&slow) {
         slow.advance();
     }
@@ -185,9 +176,7 @@ fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
         slow.world.propose(N1, &["d"]);
         slow.pass(20);
     }
-    let compacted = slow.world.nodes[&N3]
-        .status(slow.world.time)
-        .map(|s| s.compacted.index.0);
+    let compacted = slow.world.nodes[&N3].status(slow.world.time).map(|s| s.compacted.index.0);
     assert_eq!(compacted, Some(4));
     slow.crash(N1);
     slow.pass(3_000);
@@ -302,9 +291,7 @@ fn a_slow_voter_does_not_fill_the_log_of_the_primary() {
     for _ in 0..400 {
         slow.world.propose(N1, &["a command of thirty-two bytes..."]);
         slow.pass(5);
-        let status = slow.world.nodes[&N1]
-            .status(slow.world.time)
-            .expect("a running replica");
+        let status = slow.world.nodes[&N1].status(slow.world.time).expect("a running replica");
         let retained = status.last.index.0 - status.compacted.index.0;
         assert!(retained < 100, "the log retains {retained} entries");
     }
@@ -346,10 +333,7 @@ fn the_primary_stops_reading_the_record_after_an_outage_of_the_metadata_store() 
         let lost = (0..ticks).map(|_| {
             world.time += 25;
             world.tick(N1);
-            let answers = world
-                .nodes
-                .get_mut(&N1)
-                .map_or(0, |node| std::mem::take(&mut node.inbox).len());
+            let answers = world.nodes.get_mut(&N1).map_or(0, |node| std::mem::take(&mut node.inbox).len());
             world.settle();
             answers
         });
@@ -363,10 +347,7 @@ fn the_primary_stops_reading_the_record_after_an_outage_of_the_metadata_store() 
 
 #[test]
 fn a_stopping_primary_does_not_hand_over_to_a_replica_that_has_just_restarted() {
-    for (mode, restarted) in [Mode::Sync, Mode::Raft]
-        .into_iter()
-        .flat_map(|mode| [(mode, 2), (mode, 3)])
-    {
+    for (mode, restarted) in [Mode::Sync, Mode::Raft].into_iter().flat_map(|mode| [(mode, 2), (mode, 3)]) {
         let mut world = World::new(Options::new(GroupId(1), NodeId(1), mode), 3);
         (1..=3).for_each(|id| world.restart(NodeId(id)));
         world.pass(3_000);

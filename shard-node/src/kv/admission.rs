@@ -80,14 +80,7 @@ impl KeyValueService {
         deadline: Mono,
         request: ReadRequest,
     ) -> Result<(), ReplicaFault> {
-        let ReadRequest {
-            level,
-            acceptable,
-            seen,
-            slots,
-            mut query,
-            ..
-        } = request;
+        let ReadRequest { level, acceptable, seen, slots, mut query, .. } = request;
         let mapped = slots.as_deref().map_or(Ok(()), |slots| self.check_slots(node, slots));
         if let Err(error) = mapped.and_then(|()| self.check_query(node, &mut query)) {
             node.reply(id, Err(error));
@@ -160,9 +153,7 @@ impl KeyValueService {
                     .into(),
             });
         }
-        requests
-            .iter()
-            .try_for_each(|request| self.check_seen_of_coalesced(node, request.seen))
+        requests.iter().try_for_each(|request| self.check_seen_of_coalesced(node, request.seen))
     }
 
     /// Runs [`KeyValueService::check_seen`] for one write of a coalesced request. If the write's session has seen an
@@ -200,15 +191,7 @@ impl KeyValueService {
 
 /// Clamps the row and byte limits of a scan. A limit of 0 selects the default.
 pub(crate) fn scan_bounds(limit: u32, max_bytes: u32) -> (u32, u32) {
-    let limit = if limit == 0 {
-        DEFAULT_SCAN_ROWS
-    } else {
-        limit.min(MAX_SCAN_ROWS)
-    };
-    let max_bytes = if max_bytes == 0 {
-        MAX_SCAN_BYTES
-    } else {
-        max_bytes.min(MAX_SCAN_BYTES)
-    };
+    let limit = if limit == 0 { DEFAULT_SCAN_ROWS } else { limit.min(MAX_SCAN_ROWS) };
+    let max_bytes = if max_bytes == 0 { MAX_SCAN_BYTES } else { max_bytes.min(MAX_SCAN_BYTES) };
     (limit, max_bytes)
 }

@@ -66,11 +66,7 @@ impl KeyValueService {
         let entries = applied?;
         let through = self.applied().index;
         self.log.applied(&mut node.io, through);
-        node.observe(Observation::Applied {
-            group: self.id,
-            through,
-            entries,
-        });
+        node.observe(Observation::Applied { group: self.id, through, entries });
         self.evaluate_due(node)
     }
 
@@ -113,12 +109,7 @@ impl KeyValueService {
                     let on_its_own = self.end_doubt(id);
                     self.wake(node, now, id);
                     self.intents_resolved(id);
-                    Some(Observation::TransactionResolved {
-                        group,
-                        took,
-                        committed,
-                        on_its_own,
-                    })
+                    Some(Observation::TransactionResolved { group, took, committed, on_its_own })
                 }
                 TransactionEvent::Unresolved(id) => {
                     self.track_commit(now.mono, id);

@@ -68,9 +68,7 @@ impl Cuts {
     }
 
     fn find(&self, id: CutId, at: LogPosition) -> Option<&PinnedSnapshot> {
-        self.snapshots
-            .iter()
-            .find(|snapshot| snapshot.id == id && snapshot.point.position == at)
+        self.snapshots.iter().find(|snapshot| snapshot.id == id && snapshot.point.position == at)
     }
 
     /// Releases the snapshots that have expired.
@@ -92,12 +90,7 @@ impl KeyValueService {
                 self.admit_cut_step(node, arrival, step);
                 return Ok(());
             }
-            CutOperation::Read {
-                id,
-                at,
-                start,
-                max_bytes,
-            } => {
+            CutOperation::Read { id, at, start, max_bytes } => {
                 let bytes = max_bytes.clamp(1, PAGE_BYTES_MAX) as usize;
                 self.read_cut(node, id, at, &start, bytes)?
             }
@@ -126,10 +119,8 @@ impl KeyValueService {
             && (pause.is_zero() || pause > PAUSE_MAX)
             && !closes
         {
-            let reason = format!(
-                "the pause for a backup must be longer than 0 s and at most {} s",
-                PAUSE_MAX.as_secs()
-            );
+            let reason =
+                format!("the pause for a backup must be longer than 0 s and at most {} s", PAUSE_MAX.as_secs());
             return node.reply(arrival.id, Err(RequestError::Invalid { reason }));
         }
         self.cuts.expire(arrival.now.mono);
@@ -138,10 +129,7 @@ impl KeyValueService {
             && self.log.is_primary()
             && self.cuts.are_full_without(id)
         {
-            let error = RequestError::TooManyBackups {
-                group: self.id,
-                most: SNAPSHOTS_MAX as u32,
-            };
+            let error = RequestError::TooManyBackups { group: self.id, most: SNAPSHOTS_MAX as u32 };
             return node.reply(arrival.id, Err(error));
         }
         node.requests.insert(arrival.id, self.id, arrival.deadline);
@@ -184,14 +172,8 @@ impl KeyValueService {
             return Ok(Err(RequestError::BackupCutExpired { group: self.id }));
         };
         let max_transaction_age = self.machine.max_transaction_age_ms();
-        let found = verdicts(
-            &snapshot.state,
-            self.id,
-            snapshot.generation,
-            snapshot.point.time,
-            max_transaction_age,
-            ids,
-        )?;
+        let found =
+            verdicts(&snapshot.state, self.id, snapshot.generation, snapshot.point.time, max_transaction_age, ids)?;
         Ok(Ok((snapshot.point, CutAnswer::Verdicts(found))))
     }
 

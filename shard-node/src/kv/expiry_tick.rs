@@ -53,10 +53,7 @@ impl KeyValueService {
         if now.mono < self.expiry.next_check && !self.left_some_behind(due) {
             return Ok(());
         }
-        self.expiry = ExpiryTicker {
-            next_check: now.mono + CHECK_EVERY,
-            checked_at: self.applied().index,
-        };
+        self.expiry = ExpiryTicker { next_check: now.mono + CHECK_EVERY, checked_at: self.applied().index };
         if self.writes.is_queued() || node.io.bugs.has(Bug::TimeStandsStill) {
             return Ok(());
         }
@@ -86,15 +83,9 @@ mod tests {
                     let turn = usize::from(has_turn(tick, GroupId(group), groups));
                     (at_once, *had) = (at_once + turn, *had + turn);
                 }
-                assert!(
-                    at_once <= GROUPS_PER_TICK,
-                    "{at_once} of {groups} groups were checked in one tick"
-                );
+                assert!(at_once <= GROUPS_PER_TICK, "{at_once} of {groups} groups were checked in one tick");
             }
-            assert!(
-                had.iter().all(|had| *had == 1),
-                "checks per group, with {groups} groups: {had:?}"
-            );
+            assert!(had.iter().all(|had| *had == 1), "checks per group, with {groups} groups: {had:?}");
         }
     }
 }

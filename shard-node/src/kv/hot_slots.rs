@@ -67,12 +67,7 @@ impl HotSlots {
 
     fn sample(&self, now: Mono, (slot, bytes): (Slot, usize)) {
         let mut counters = self.counters.borrow_mut();
-        let counters = counters.get_or_insert_with(|| {
-            Box::new(Counters {
-                period_start: now,
-                ..Counters::default()
-            })
-        });
+        let counters = counters.get_or_insert_with(|| Box::new(Counters { period_start: now, ..Counters::default() }));
         counters.update(now);
         let keys = (counters.skipped + 1) as f32;
         let counted = &mut counters.slots.entry(slot).or_default().in_period;

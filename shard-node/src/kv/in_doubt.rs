@@ -59,15 +59,7 @@ pub(super) struct InDoubt {
 impl InDoubt {
     fn insert(&mut self, id: TransactionId, since: Mono, next: Mono) {
         self.due.insert((next, id));
-        self.doubts.insert(
-            id,
-            Doubt {
-                since,
-                heartbeat: None,
-                next: Next::Check(next),
-                was_asked: false,
-            },
-        );
+        self.doubts.insert(id, Doubt { since, heartbeat: None, next: Next::Check(next), was_asked: false });
     }
 
     /// Removes the transaction. Returns whether this primary had asked for the decision.
@@ -239,12 +231,8 @@ impl KeyValueService {
                 self.abort_without_home(id);
                 continue;
             }
-            let decide = Decide {
-                id,
-                home_slot: None,
-                fingerprint: Some(promise.fingerprint),
-                cause: AbortCause::Abandoned,
-            };
+            let decide =
+                Decide { id, home_slot: None, fingerprint: Some(promise.fingerprint), cause: AbortCause::Abandoned };
             if self.transactions.in_doubt.is_busy(home.group) {
                 self.transactions.in_doubt.enqueue(id, home.group);
                 continue;
@@ -269,11 +257,7 @@ impl KeyValueService {
     /// Handles the home group's answer to [`CallPurpose::Decide`], or the failure of that call.
     pub(super) fn on_decision(&mut self, now: Mono, id: TransactionId, result: Result<Answered, RequestError>) {
         self.transactions.in_doubt.check_at(id, now + RETRY_AFTER);
-        let Ok(Answered {
-            answer: Answer::Transaction(TransactionAnswer::Decision(decision)),
-            ..
-        }) = result
-        else {
+        let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Decision(decision)), .. }) = result else {
             return;
         };
         self.learn(id, verdict_of(&decision));
@@ -305,10 +289,7 @@ impl KeyValueService {
     /// Proposes the decisions that were learned in this iteration.
     pub(super) fn propose_decisions(&mut self, node: &mut NodeContext) {
         let learned = std::mem::take(&mut self.transactions.decisions);
-        let all: Vec<Resolution> = learned
-            .into_iter()
-            .map(|(id, verdict)| Resolution { id, verdict })
-            .collect();
+        let all: Vec<Resolution> = learned.into_iter().map(|(id, verdict)| Resolution { id, verdict }).collect();
         self.propose_resolutions(node, all);
     }
 }
@@ -318,9 +299,6 @@ impl KeyValueService {
 pub(crate) fn verdict_of(decision: &Decision) -> Verdict {
     match decision {
         Decision::Committed { fingerprint, .. } => Verdict::Commit(*fingerprint),
-        Decision::Aborted(cause) => Verdict::Abort {
-            of: None,
-            cause: *cause,
-        },
+        Decision::Aborted(cause) => Verdict::Abort { of: None, cause: *cause },
     }
 }

@@ -75,9 +75,7 @@ impl KeyValueService {
         }
         let seen = match read.tried() {
             Level::Eventual => return Ok(FoundIntents::default()),
-            Level::Session => read
-                .seen
-                .map_or(u64::MAX, |seen| self.machine.version_bases().version_at(seen.index).0),
+            Level::Session => read.seen.map_or(u64::MAX, |seen| self.machine.version_bases().version_at(seen.index).0),
             Level::Linearizable | Level::Bounded(_) => u64::MAX,
         };
         let mut found = match (&read.kind, answer) {
@@ -118,9 +116,7 @@ impl KeyValueService {
         next: &mut Option<Bytes>,
     ) -> Result<Vec<(Spot, Intent)>, ReplicaFault> {
         let end = next.as_ref().unwrap_or(end);
-        let found = self
-            .machine
-            .intents_between(&node.io.store, start, end, INTENTS_PER_SCAN)?;
+        let found = self.machine.intents_between(&node.io.store, start, end, INTENTS_PER_SCAN)?;
         if let Some((last, _)) = found.get(INTENTS_PER_SCAN - 1) {
             rows.retain(|(key, _)| key <= last);
             *next = Some(next_key(last));
@@ -168,10 +164,7 @@ impl KeyValueService {
             return;
         };
         let mut intents = read.evaluated.intents.0.iter().map(|(_, intent)| intent);
-        let Some(home) = intents
-            .find(|intent| intent.id == transaction)
-            .map(|intent| intent.home)
-        else {
+        let Some(home) = intents.find(|intent| intent.id == transaction).map(|intent| intent.home) else {
             return;
         };
         let call = match self.transactions.pending_reads.unsent.get(&transaction) {
@@ -204,19 +197,15 @@ impl KeyValueService {
         transaction: TransactionId,
         result: Result<Answered, RequestError>,
     ) -> Result<(), ReplicaFault> {
-        let reads = self
-            .transactions
-            .pending_reads
-            .lookups
-            .remove(&call)
-            .unwrap_or_default();
+        let reads = self.transactions.pending_reads.lookups.remove(&call).unwrap_or_default();
         let state = match result {
             // Treat a `Promised` answer as a failed lookup. It comes from a group that has only prepared the
             // transaction, so that group is not the home group and does not know the decision.
-            Ok(Answered {
-                answer: Answer::Transaction(TransactionAnswer::State(state)),
-                ..
-            }) if !matches!(state, TransactionState::Promised { .. }) => state,
+            Ok(Answered { answer: Answer::Transaction(TransactionAnswer::State(state)), .. })
+                if !matches!(state, TransactionState::Promised { .. }) =>
+            {
+                state
+            }
             _ => {
                 for id in reads {
                     self.retry_lookup(node, id, transaction);
@@ -226,10 +215,7 @@ impl KeyValueService {
         };
         let verdict = match state {
             TransactionState::Decided(decision) => Some(verdict_of(&decision)),
-            TransactionState::Expired => Some(Verdict::Abort {
-                of: None,
-                cause: AbortCause::Expired,
-            }),
+            TransactionState::Expired => Some(Verdict::Abort { of: None, cause: AbortCause::Expired }),
             TransactionState::Promised { .. } | TransactionState::NotSeen => None,
         };
         if let Some(verdict) = verdict {

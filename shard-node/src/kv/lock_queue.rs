@@ -30,10 +30,7 @@ pub(super) struct Claim {
 
 impl Claim {
     pub(super) fn of(request: &PrepareRequest) -> Self {
-        Self {
-            rank: (request.priority, request.id),
-            keys: LockKeys::of(&request.part),
-        }
+        Self { rank: (request.priority, request.id), keys: LockKeys::of(&request.part) }
     }
 }
 

@@ -126,10 +126,7 @@ impl KeyValueService {
             return;
         };
         let was_woken = self.transactions.lock_queue.woken_applied(request.id);
-        let granted = matches!(
-            outcome,
-            ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Prepared { .. }))
-        );
+        let granted = matches!(outcome, ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Prepared { .. })));
         if was_woken && !granted {
             self.wake(node, now, request.id);
         }

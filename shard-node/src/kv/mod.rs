@@ -239,11 +239,7 @@ impl KeyValueService {
             LogEvent::Ordered { id, position } => self.proposed(node, now, RequestId(id.0), position),
             LogEvent::Rejected { id, reason } => self.proposal_rejected(node, now, RequestId(id.0), &reason),
             LogEvent::Committed => self.apply(node, now)?,
-            LogEvent::Acknowledged {
-                through,
-                by,
-                recheck_before,
-            } => {
+            LogEvent::Acknowledged { through, by, recheck_before } => {
                 let by = in_order(by);
                 self.acknowledge(node, now, through, &Acknowledged { by, recheck_before });
             }
@@ -272,11 +268,8 @@ impl KeyValueService {
     /// Removes a request without answering it. Use it when the client has disconnected, or when the caller sends the
     /// response itself. Returns how far the request had progressed.
     pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
-        let blocked_by = self
-            .transactions
-            .lock_queue
-            .blocked_by(id)
-            .or_else(|| self.transactions.pending_reads.waits_for(id));
+        let blocked_by =
+            self.transactions.lock_queue.blocked_by(id).or_else(|| self.transactions.pending_reads.waits_for(id));
         self.reads.forget(id);
         self.transactions.pending_reads.forget(id);
         self.watches.forget(id);
@@ -301,11 +294,7 @@ impl KeyValueService {
         for id in self.writes.take_ordered() {
             node.reply(id, Err(RequestError::Unknown { reason: error.why() }));
         }
-        let reads = self
-            .reads
-            .take_all()
-            .into_iter()
-            .chain(self.transactions.pending_reads.take_all());
+        let reads = self.reads.take_all().into_iter().chain(self.transactions.pending_reads.take_all());
         for id in reads.chain(self.watches.take_all()) {
             node.reply(id, Err(error.clone()));
         }
@@ -336,14 +325,8 @@ impl KeyValueService {
         let status = self.log.last_status();
         match status.lost_majority() {
             _ if status.needs_forced_start => RequestError::NoDataLeft,
-            Some((have, need)) => RequestError::NoMajority {
-                group: self.id,
-                have,
-                need,
-            },
-            None => RequestError::NotPrimary {
-                hint: self.log.hint(&node.io),
-            },
+            Some((have, need)) => RequestError::NoMajority { group: self.id, have, need },
+            None => RequestError::NotPrimary { hint: self.log.hint(&node.io) },
         }
     }
 

@@ -49,11 +49,7 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         let checked = match &operation.request {
             MoveRequest::Pull { pull, budget } => {
-                let kind = ReadKind::Pull {
-                    id: operation.id,
-                    pull: Box::new(pull.clone()),
-                    budget: *budget,
-                };
+                let kind = ReadKind::Pull { id: operation.id, pull: Box::new(pull.clone()), budget: *budget };
                 let level = self.mode().level_of_writes();
                 let read = Read::new(arrival.now.mono, arrival.deadline, level, Vec::new(), kind);
                 return self.admitted_read(node, arrival.now, arrival.id, read);
@@ -93,17 +89,12 @@ impl KeyValueService {
     pub(super) fn repair_slots(&mut self, node: &mut NodeContext, now: Mono) {
         let scaling = &self.keyspace.scaling;
         let id = scaling.last_move(self.id);
-        let is_moving = scaling
-            .current
-            .as_ref()
-            .is_some_and(|current| [current.from, current.to].contains(&self.id));
+        let is_moving = scaling.current.as_ref().is_some_and(|current| [current.from, current.to].contains(&self.id));
         if self.machine.has_ended(id) || is_moving || !self.log.is_primary() || now < self.next_repair {
             return;
         }
         self.next_repair = now + REPAIR_EVERY;
-        let request = MoveRequest::Step(MoveStep::End {
-            owned: self.mapped_slots,
-        });
+        let request = MoveRequest::Step(MoveStep::End { owned: self.mapped_slots });
         self.propose_own(node, &Command::Move(Box::new(MoveOperation { id, request })));
     }
 
@@ -142,11 +133,7 @@ impl KeyValueService {
         }
         Some(match self.log.is_primary() {
             true => RequestError::SlotMoving,
-            false => RequestError::CannotServe {
-                level: read.tried(),
-                bound: None,
-                hint: self.log.hint(&node.io),
-            },
+            false => RequestError::CannotServe { level: read.tried(), bound: None, hint: self.log.hint(&node.io) },
         })
     }
 
@@ -166,11 +153,11 @@ impl KeyValueService {
             ReadKind::Query(Query::Scan { .. } | Query::Current { .. }) => {
                 machine.served_slots().is_none_or(|served| wanted.is_subset(&served))
             }
-            ReadKind::Query(Query::Changes(ChangesQuery {
-                after: None,
-                selection: Selection::Key(key),
-                ..
-            })) if read.slots.is_none() => machine.serves(machine.slot_of(key)),
+            ReadKind::Query(Query::Changes(ChangesQuery { after: None, selection: Selection::Key(key), .. }))
+                if read.slots.is_none() =>
+            {
+                machine.serves(machine.slot_of(key))
+            }
             ReadKind::Query(Query::Changes(ChangesQuery { after: None, .. })) => {
                 machine.owned_slots().unwrap_or(self.mapped_slots) == *wanted
             }

@@ -52,17 +52,11 @@ impl KeyValueService {
     /// Transaction lookups and lists are always allowed, because no mode loses transaction records.
     fn offers(&self, read: &Read) -> bool {
         is_legal(read.tried(), self.mode())
-            || matches!(
-                read.kind,
-                ReadKind::Transactional(TransactionRead::LookUp(..) | TransactionRead::List { .. })
-            )
+            || matches!(read.kind, ReadKind::Transactional(TransactionRead::LookUp(..) | TransactionRead::List { .. }))
     }
 
     fn illegal_level(&self, read: &Read) -> RequestError {
-        RequestError::IllegalLevel {
-            level: read.level,
-            mode: self.mode(),
-        }
+        RequestError::IllegalLevel { level: read.level, mode: self.mode() }
     }
 
     /// Asks the core for a permit. The caller must then call `drain` to process the core's answer.
@@ -135,20 +129,14 @@ impl KeyValueService {
             ReadError::Fenced => RequestError::Fenced,
             ReadError::TooStale(bound) => cannot_serve(*bound),
             ReadError::Behind => cannot_serve(None),
-            ReadError::HistoryLost => RequestError::HistoryLost {
-                group: self.id,
-                seen: seen.unwrap_or_default(),
-            },
+            ReadError::HistoryLost => RequestError::HistoryLost { group: self.id, seen: seen.unwrap_or_default() },
             ReadError::Overloaded => RequestError::Overloaded,
         }
     }
 
     /// Whether a read waits only for its turn to be evaluated.
     pub(super) fn has_due_read(&self) -> bool {
-        self.reads
-            .due
-            .first()
-            .is_some_and(|(at, _)| *at <= self.applied().index)
+        self.reads.due.first().is_some_and(|(at, _)| *at <= self.applied().index)
     }
 
     /// Evaluates the waiting reads whose index is now applied, up to the limit for one iteration.
@@ -234,18 +222,7 @@ impl KeyValueService {
             ReadKind::Query(Query::Get { keys, .. }) => self.get(node, keys)?,
             ReadKind::Query(Query::Changes(query)) => self.changes(node, query)?,
             ReadKind::Query(
-                Query::Scan {
-                    start,
-                    end,
-                    limit,
-                    max_bytes,
-                }
-                | Query::Current {
-                    start,
-                    end,
-                    limit,
-                    max_bytes,
-                },
+                Query::Scan { start, end, limit, max_bytes } | Query::Current { start, end, limit, max_bytes },
             ) => {
                 let found = self.machine.scan(
                     &node.io.store,
@@ -279,11 +256,9 @@ impl KeyValueService {
         match ours.cmp(&seen.epoch) {
             Ordering::Equal => None,
             Ordering::Greater => Some(RequestError::HistoryLost { group: self.id, seen }),
-            Ordering::Less => Some(RequestError::CannotServe {
-                level: read.tried(),
-                bound: None,
-                hint: self.log.hint(&node.io),
-            }),
+            Ordering::Less => {
+                Some(RequestError::CannotServe { level: read.tried(), bound: None, hint: self.log.hint(&node.io) })
+            }
         }
     }
 
@@ -336,15 +311,7 @@ impl KeyValueService {
                 None => return,
             }
         }
-        let EvaluatedRead {
-            id,
-            mut read,
-            permit,
-            answer,
-            at,
-            role,
-            ..
-        } = evaluated;
+        let EvaluatedRead { id, mut read, permit, answer, at, role, .. } = evaluated;
         let staleness = staleness(&permit, now.mono);
         let too_stale = match read.tried() {
             Level::Bounded(bound) => staleness.is_none_or(|s| s > bound),
@@ -356,11 +323,7 @@ impl KeyValueService {
                 node.requests.insert(id, self.id, read.deadline);
                 self.ask_permit(id, read);
             } else {
-                let reason = if lapsed {
-                    ReadError::Fenced
-                } else {
-                    ReadError::TooStale(staleness)
-                };
+                let reason = if lapsed { ReadError::Fenced } else { ReadError::TooStale(staleness) };
                 self.fall_back(node, id, read, &reason);
             }
             return;
@@ -372,11 +335,7 @@ impl KeyValueService {
             receipt.asked = read.level;
             receipt.achieved = read.tried();
             receipt.staleness = staleness;
-            receipt.basis = if staleness.is_some() {
-                permit.basis
-            } else {
-                StalenessBasis::None
-            };
+            receipt.basis = if staleness.is_some() { permit.basis } else { StalenessBasis::None };
             receipt.rounds = read.rounds;
             Answered { answer, receipt }
         });

@@ -74,9 +74,7 @@ impl KeyValueService {
             ));
         }
         if let Some(member) = status.waits_for.first() {
-            return Err(format!(
-                "{id}: the restarted replica waits for {member}, which may hold writes that it lacks"
-            ));
+            return Err(format!("{id}: the restarted replica waits for {member}, which may hold writes that it lacks"));
         }
         if status.role == Role::Primary {
             return match status.ready {
@@ -84,8 +82,7 @@ impl KeyValueService {
                 false => Err(format!("{id}: this node is taking over as primary")),
             };
         }
-        self.backup_readiness(node, &status)
-            .map_err(|reason| format!("{id}: {reason}"))
+        self.backup_readiness(node, &status).map_err(|reason| format!("{id}: {reason}"))
     }
 
     fn backup_readiness(&self, node: NodeId, status: &Status) -> Result<(), String> {
@@ -112,11 +109,7 @@ impl KeyValueService {
         };
         let (min_in_sync, mode_change, wait_after_restart) = of_core(&keyspace);
         if of_core(&keyspace) != of_core(&self.keyspace) {
-            self.log.input(fulcrum_replication::Input::Alter {
-                min_in_sync,
-                mode_change,
-                wait_after_restart,
-            });
+            self.log.input(fulcrum_replication::Input::Alter { min_in_sync, mode_change, wait_after_restart });
         }
         if !Arc::ptr_eq(&self.keyspace, &keyspace) {
             self.mapped_slots = keyspace.slots.set_of(self.id);

@@ -67,16 +67,10 @@ impl KeyValueService {
             if (1..=MAX_TRANSACTION_KEYS).contains(&count) {
                 return Ok(());
             }
-            Err(invalid(format!(
-                "the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}"
-            )))
+            Err(invalid(format!("the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}")))
         };
         Ok(match operation {
-            TransactionOperation::Read {
-                begun_at_ms,
-                seen,
-                keys,
-            } => {
+            TransactionOperation::Read { begun_at_ms, seen, keys } => {
                 in_time(begun_at_ms)?;
                 check(&mut keys.iter())?;
                 (TransactionRead::Observe { begun_at_ms, keys }, seen)

@@ -37,16 +37,11 @@ impl KeyValueService {
         // After a change to `async`, transactions in progress can finish, because the core does not lose transaction
         // commands. Transactional reads are rejected: they are not log entries, so they could return values that a
         // failover loses.
-        let reads_values = matches!(
-            operation,
-            TransactionOperation::Read { .. } | TransactionOperation::Validate { .. }
-        );
+        let reads_values =
+            matches!(operation, TransactionOperation::Read { .. } | TransactionOperation::Validate { .. });
         let has_changed = self.keyspace.may_hold_transactions() || self.log.last_status().mode_change > 0;
         if self.mode().may_lose_writes() && (reads_values || !has_changed) {
-            let error = RequestError::NoTransactions {
-                keyspace: self.keyspace.name.clone(),
-                mode: self.mode(),
-            };
+            let error = RequestError::NoTransactions { keyspace: self.keyspace.name.clone(), mode: self.mode() };
             node.reply(arrival.id, Err(error));
             return Ok(());
         }
@@ -64,10 +59,7 @@ impl KeyValueService {
             TransactionOperation::Transact(request) => self
                 .check_part(node, &request.part)
                 .and_then(|()| self.check_seen(node, request.seen))
-                .map(|()| Command::Transact {
-                    at: self.as_participant(),
-                    request,
-                }),
+                .map(|()| Command::Transact { at: self.as_participant(), request }),
             TransactionOperation::Prepare(request) => self.check_prepare(node, &request).map(|()| Command::Prepare {
                 // The home group's prepare never has to yield to waiting requests: it decides immediately and keeps no
                 // locks, so it cannot delay them.
@@ -134,9 +126,7 @@ impl KeyValueService {
         }
         for write in &part.writes {
             if matches!(write.mutation, Mutation::Increment { .. }) {
-                return Err(invalid(
-                    "a transaction cannot increment a key; read the key and put the new value".into(),
-                ));
+                return Err(invalid("a transaction cannot increment a key; read the key and put the new value".into()));
             }
             if let Some(value) = write.mutation.value() {
                 validate_value(value)?;
@@ -150,9 +140,7 @@ impl KeyValueService {
         }
         let written: BTreeSet<&Bytes> = part.writes.iter().map(|write| &write.key).collect();
         if written.len() < part.writes.len() {
-            return Err(invalid(
-                "the transaction writes a key twice; keep only the last write".into(),
-            ));
+            return Err(invalid("the transaction writes a key twice; keep only the last write".into()));
         }
         if node.io.store.pending_bytes() > node.settings.staged_bytes_max {
             return Err(RequestError::Overloaded);
@@ -170,10 +158,7 @@ impl KeyValueService {
         }
         for needed in [self.as_participant(), request.home] {
             if !participants.contains(&needed) {
-                return Err(invalid(format!(
-                    "the list of participants lacks group {}",
-                    needed.group
-                )));
+                return Err(invalid(format!("the list of participants lacks group {}", needed.group)));
             }
         }
         self.check_votes(request)?;
@@ -203,9 +188,7 @@ impl KeyValueService {
 
     fn check_resolve(&mut self, node: &mut NodeContext, all: &[Resolution]) -> Result<(), RequestError> {
         check_ids(all.iter().map(|resolution| &resolution.id))?;
-        let promises = all
-            .iter()
-            .filter_map(|resolution| self.machine.promise_to(resolution.id));
+        let promises = all.iter().filter_map(|resolution| self.machine.promise_to(resolution.id));
         let bytes: u64 = promises.map(|promise| promise.bytes).sum();
         if all.len() > 1 && bytes > MAX_TRANSACTION_BYTES as u64 {
             // The request is too large for one log entry, but each resolution is valid. Propose the resolutions in

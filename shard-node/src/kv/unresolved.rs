@@ -141,11 +141,7 @@ impl KeyValueService {
         ids: &[TransactionId],
         result: &Result<Answered, RequestError>,
     ) {
-        let Ok(Answered {
-            answer: Answer::Transaction(TransactionAnswer::Resolved(_)),
-            ..
-        }) = result
-        else {
+        let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Resolved(_)), .. }) = result else {
             return;
         };
         for id in ids {

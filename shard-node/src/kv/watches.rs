@@ -199,11 +199,7 @@ impl KeyValueService {
             // the problem and returns the error to the client.
             return self.read_changes(node, now, id, poll);
         }
-        let first_only = ChangesQuery {
-            after: Some(after),
-            max_bytes: 1,
-            ..poll.query.clone()
-        };
+        let first_only = ChangesQuery { after: Some(after), max_bytes: 1, ..poll.query.clone() };
         let found = self.find(node, after, &first_only)?;
         if !found.changes.is_empty() || found.ownership.is_some() || found.reset_at.is_some() {
             return self.read_changes(node, now, id, poll);
@@ -251,11 +247,7 @@ impl KeyValueService {
         }
         let found = self.find(node, after, query)?;
         if let (Some(kept_after), true) = (found.reset_at, found.changes.is_empty()) {
-            return Ok(Err(RequestError::Compacted {
-                group: self.id,
-                after: after.position,
-                kept_after,
-            }));
+            return Ok(Err(RequestError::Compacted { group: self.id, after: after.position, kept_after }));
         }
         Ok(Ok(Answer::Changes {
             changes: found.changes,
@@ -269,18 +261,10 @@ impl KeyValueService {
     /// at a change of slot ownership.
     fn find(&self, node: &NodeContext, after: Cursor, query: &ChangesQuery) -> Result<FoundChanges, ReplicaFault> {
         let applied = self.machine.applied();
-        let mut found = FoundChanges {
-            changes: Vec::new(),
-            reached: after,
-            time: applied.time,
-            ownership: None,
-            reset_at: None,
-        };
+        let mut found =
+            FoundChanges { changes: Vec::new(), reached: after, time: applied.time, ownership: None, reset_at: None };
         let first = first_of(after);
-        let last = applied
-            .position
-            .index
-            .min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
+        let last = applied.position.index.min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
         if first > last {
             return Ok(found);
         }

@@ -121,11 +121,7 @@ impl Writes {
             return None;
         }
         let ordered = self.remove(index)?;
-        Some(CompleteWrite {
-            write: ordered.write,
-            acknowledged: ordered.acknowledged?,
-            outcome: ordered.outcome?,
-        })
+        Some(CompleteWrite { write: ordered.write, acknowledged: ordered.acknowledged?, outcome: ordered.outcome? })
     }
 
     /// The lowest log index of a write that is not yet both acknowledged and applied.

@@ -70,11 +70,7 @@ impl KeyValueService {
         if let Some(answer) = self.early_answer(id, position.index) {
             return self.answer_write(node, now.mono, &write, &[], Ok(answer));
         }
-        self.writes.insert(OrderedWrite {
-            write,
-            acknowledged: None,
-            outcome: None,
-        });
+        self.writes.insert(OrderedWrite { write, acknowledged: None, outcome: None });
     }
 
     pub(super) fn proposal_rejected(
@@ -145,9 +141,9 @@ impl KeyValueService {
             return;
         }
         ordered.outcome = Some(match outcome {
-            _ if ordered.write.position != at => Err(RequestError::Unknown {
-                reason: "a new primary overwrote the write's log entry".into(),
-            }),
+            _ if ordered.write.position != at => {
+                Err(RequestError::Unknown { reason: "a new primary overwrote the write's log entry".into() })
+            }
             ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) => {
                 Ok(Answer::Written(vec![Ok(outcomes)]))
             }
@@ -159,9 +155,7 @@ impl KeyValueService {
             // matched the first arm as overwritten. An entry without a command is never blocked.
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
             ApplyOutcome::Rejected(error) => Err(error.into()),
-            ApplyOutcome::Noop => Err(RequestError::Unknown {
-                reason: "its log entry is empty".into(),
-            }),
+            ApplyOutcome::Noop => Err(RequestError::Unknown { reason: "its log entry is empty".into() }),
         });
         self.answer_if_complete(node, now.mono, at.index);
     }
@@ -192,11 +186,7 @@ impl KeyValueService {
     pub(super) fn release_writes(&mut self, node: &mut NodeContext, now: Now) {
         let mut complete = std::mem::take(&mut self.writes.complete);
         for write in complete.drain(..) {
-            let CompleteWrite {
-                write,
-                acknowledged,
-                outcome,
-            } = write;
+            let CompleteWrite { write, acknowledged, outcome } = write;
             let lapsed = acknowledged.recheck_before.is_some_and(|before| now.mono >= before);
             if lapsed
                 && !node.io.bugs.has(Bug::SkipWriteRecheck)

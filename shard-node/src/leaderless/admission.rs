@@ -36,10 +36,7 @@ pub(super) struct LargeGets {
 
 impl Default for LargeGets {
     fn default() -> Self {
-        Self {
-            budget: Budget::new(LARGE_GETS_BYTES),
-            latest_bytes: 0,
-        }
+        Self { budget: Budget::new(LARGE_GETS_BYTES), latest_bytes: 0 }
     }
 }
 
@@ -97,11 +94,7 @@ impl LeaderlessService {
         let admitted = match request.operation {
             Operation::Write(requests) => self.admit_writes(node, now.mono, &requests).map(|()| {
                 let id = core_id;
-                (
-                    Level::Eventual,
-                    RequestKind::Write,
-                    Input::Write { id, requests, deadline },
-                )
+                (Level::Eventual, RequestKind::Write, Input::Write { id, requests, deadline })
             }),
             Operation::Read(mut request) => self.admit_read(node, &mut request).map(|kind| {
                 let id = core_id;
@@ -117,12 +110,7 @@ impl LeaderlessService {
                 return Ok(());
             }
         };
-        let request = PendingRequest {
-            arrived: now.mono,
-            level,
-            kind,
-            _share: None,
-        };
+        let request = PendingRequest { arrived: now.mono, level, kind, _share: None };
         self.start_request(node, now, id, request, input)?;
         if self.requests.contains_key(&id) {
             node.requests.insert(id, self.id, deadline + DEADLINE_MARGIN);
@@ -179,9 +167,7 @@ impl LeaderlessService {
             return Ok(None);
         }
         let ops = requests.iter().flat_map(|request| &request.ops);
-        let bytes = self.with_core(node, |core, store| {
-            core.rewritten_bytes(ops, REWRITTEN_BYTES_MAX, store)
-        })?;
+        let bytes = self.with_core(node, |core, store| core.rewritten_bytes(ops, REWRITTEN_BYTES_MAX, store))?;
         if bytes > REWRITTEN_BYTES_MAX {
             let reason = format!(
                 "the writes leave more than {REWRITTEN_BYTES_MAX} bytes of siblings in place; none was applied; split \
@@ -267,15 +253,12 @@ impl LeaderlessService {
             return;
         };
         // The slots of a read can have left the group while the read waited.
-        let result = self
-            .check_read_slots(node, &request.kind)
-            .and(result)
-            .and_then(|reply| {
-                let share = node.hold_result(&reply.answer)?;
-                node.replied.extend(share);
-                self.count(node, now, &request, &reply.answer);
-                Ok(self.answered(node, now, &request, reply))
-            });
+        let result = self.check_read_slots(node, &request.kind).and(result).and_then(|reply| {
+            let share = node.hold_result(&reply.answer)?;
+            node.replied.extend(share);
+            self.count(node, now, &request, &reply.answer);
+            Ok(self.answered(node, now, &request, reply))
+        });
         match result {
             Ok(answered) if answered.receipt.basis == StalenessBasis::Repair => {
                 node.requests.remove(id);
@@ -289,11 +272,7 @@ impl LeaderlessService {
     /// event loop can stall after it has read the clock, and then handle a request that arrived much later.
     pub(crate) fn release(&mut self, node: &mut NodeContext, now: Mono) {
         for (id, evaluated, mut answered) in self.evaluated_reads.drain(..) {
-            let now = if node.io.bugs.has(Bug::SkipLeaseRecheck) {
-                evaluated
-            } else {
-                now
-            };
+            let now = if node.io.bugs.has(Bug::SkipLeaseRecheck) { evaluated } else { now };
             let (added, level) = (self.options.with_drift(now.since(evaluated)), answered.receipt.achieved);
             let bound = answered.receipt.staleness.map(|bound| bound + added);
             answered.receipt.staleness = bound;
@@ -332,12 +311,8 @@ impl LeaderlessService {
 
     /// Adds a receipt to the response to a step of a slot move.
     pub(super) fn move_answered(&self, node: &NodeContext, now: Mono, answer: MoveAnswer) -> Answered {
-        let request = PendingRequest {
-            arrived: now,
-            level: Level::Eventual,
-            kind: RequestKind::Get(Vec::new()),
-            _share: None,
-        };
+        let request =
+            PendingRequest { arrived: now, level: Level::Eventual, kind: RequestKind::Get(Vec::new()), _share: None };
         let reply = Reply {
             answer: Answer::Move(Box::new(answer)),
             achieved: request.level,

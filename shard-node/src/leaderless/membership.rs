@@ -128,14 +128,7 @@ impl LeaderlessService {
     ) {
         let known = self.membership.configuration.clone();
         if known.version == version {
-            self.propose(
-                node,
-                GroupConfiguration {
-                    epoch,
-                    in_sync,
-                    ..known
-                },
-            );
+            self.propose(node, GroupConfiguration { epoch, in_sync, ..known });
         }
     }
 
@@ -191,10 +184,7 @@ impl LeaderlessService {
     pub(super) fn check_membership(&mut self, node: &mut NodeContext, now: Mono, status: &Status) {
         let membership = &mut self.membership;
         let known = &membership.configuration;
-        let differs_from_map = node
-            .map
-            .as_ref()
-            .is_some_and(|map| map.replicas(self.id) != known.replicas);
+        let differs_from_map = node.map.as_ref().is_some_and(|map| map.replicas(self.id) != known.replicas);
         if !membership.is_confirmed || status.version > known.version || differs_from_map {
             node.io.out.push(Output::ReadConfiguration { group: self.id });
         }

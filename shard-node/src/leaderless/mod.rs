@@ -91,9 +91,8 @@ impl LeaderlessService {
         options.wait_after_restart |= is_disk_unchecked;
         let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
         let mut records = Records::new(id, storage.generation(), node.cache_share);
-        let core = records.with(&mut node.io.store, &keyspace, |store| {
-            Core::open(options.clone(), start, now, store)
-        })?;
+        let core =
+            records.with(&mut node.io.store, &keyspace, |store| Core::open(options.clone(), start, now, store))?;
         let mut service = Self {
             id,
             mapped_slots: keyspace.slots.set_of(id),
@@ -253,11 +252,7 @@ impl LeaderlessService {
                 Effect::Reply { id, result } => self.reply(node, now.mono, RequestId(id.0), result),
                 Effect::Admit => self.admit_self(node),
                 Effect::Leave(version) => self.remove_self(node, version),
-                Effect::BeginTimeline {
-                    version,
-                    epoch,
-                    in_sync,
-                } => self.begin_timeline(node, version, epoch, in_sync),
+                Effect::BeginTimeline { version, epoch, in_sync } => self.begin_timeline(node, version, epoch, in_sync),
                 Effect::Discarded => node.observe(Observation::DataDiscarded { group: self.id }),
             }
         }
@@ -266,11 +261,8 @@ impl LeaderlessService {
     }
 
     fn send(&self, node: &mut NodeContext, to: NodeId, body: Body) {
-        let header = Header {
-            version: ConfigVersion(node.map_version().0),
-            data: self.membership.data,
-            ..Header::default()
-        };
+        let header =
+            Header { version: ConfigVersion(node.map_version().0), data: self.membership.data, ..Header::default() };
         let (group, message) = (self.id, Message { header, body });
         node.io.out.push(Output::Send { to, group, message });
     }

@@ -53,12 +53,7 @@ impl Records {
         keyspace: &Keyspace,
         work: impl FnOnce(&mut dyn leaderless::Store) -> Result<T, Fault>,
     ) -> Result<T, ReplicaFault> {
-        let mut tables = Tables {
-            records: self,
-            store,
-            keyspace,
-            error: None,
-        };
+        let mut tables = Tables { records: self, store, keyspace, error: None };
         let result = work(&mut tables);
         result.map_err(|fault| match tables.error {
             Some(error) => error.into(),
@@ -79,12 +74,7 @@ impl Records {
             end => self.key(table, end.max(start)),
         };
         let records = store.records(Space::State, &self.key(table, start), &end);
-        records.map(|record| {
-            record.map(|record| Record {
-                key: record.key.slice(STATE_PREFIX..),
-                ..record
-            })
-        })
+        records.map(|record| record.map(|record| Record { key: record.key.slice(STATE_PREFIX..), ..record }))
     }
 
     pub(super) fn get(&mut self, store: &Store, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {

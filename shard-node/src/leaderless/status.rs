@@ -20,10 +20,7 @@ impl LeaderlessService {
             min_in_sync: self.keyspace.options.write_quorum,
             missing_voters: Vec::new(),
             core: self.common_status(&status),
-            size: DataSize {
-                keys: status.totals.keys,
-                bytes: status.totals.bytes,
-            },
+            size: DataSize { keys: status.totals.keys, bytes: status.totals.bytes },
             traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus::default(),
             leaderless: Some(status),

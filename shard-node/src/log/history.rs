@@ -12,10 +12,7 @@ pub(crate) struct History {
 impl History {
     /// Creates the history of a log. `log` contains the entries after `base`. `starts` covers the entries up to `base`.
     pub(super) fn new(starts: &[(Epoch, Index)], base: LogPosition, log: &[Entry]) -> Self {
-        let mut history = Self {
-            starts: starts.to_vec(),
-            last: base.index,
-        };
+        let mut history = Self { starts: starts.to_vec(), last: base.index };
         history.truncate(base.index.next());
         history.last = base.index;
         if history.epoch_of(base.index) != base.epoch && base.index > Index::ZERO {
@@ -79,11 +76,7 @@ mod tests {
     fn entries(positions: &[(u64, u64)]) -> Vec<Entry> {
         positions
             .iter()
-            .map(|(e, i)| Entry {
-                position: at(*e, *i),
-                time: ReplicatedTime(0),
-                payload: Payload::Noop,
-            })
+            .map(|(e, i)| Entry { position: at(*e, *i), time: ReplicatedTime(0), payload: Payload::Noop })
             .collect()
     }
 

@@ -126,12 +126,7 @@ impl ReplicatedLog {
         now: Now,
         make_core: impl FnOnce(Restored) -> Box<dyn Replica + Send>,
     ) -> Self {
-        let OpenedGroup {
-            storage,
-            hard_state,
-            base,
-            log,
-        } = opened;
+        let OpenedGroup { storage, hard_state, base, log } = opened;
         let starts = hard_state.as_ref().map_or(&[][..], |h| &h.epoch_starts);
         let history = History::new(starts, base.position, &log);
         let is_unapplied = |entry: &&Entry| entry.position.index > start.applied;

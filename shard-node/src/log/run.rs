@@ -14,16 +14,8 @@ impl ReplicatedLog {
         match effect {
             Effect::Proposed { id, position } => return Ok(Some(LogEvent::Ordered { id, position })),
             Effect::ProposalRejected { id, reason } => return Ok(Some(LogEvent::Rejected { id, reason })),
-            Effect::Acknowledge {
-                through,
-                by,
-                recheck_before,
-            } => {
-                return Ok(Some(LogEvent::Acknowledged {
-                    through,
-                    by,
-                    recheck_before,
-                }));
+            Effect::Acknowledge { through, by, recheck_before } => {
+                return Ok(Some(LogEvent::Acknowledged { through, by, recheck_before }));
             }
             Effect::AcknowledgeAlone { at, by } => return Ok(Some(LogEvent::AcknowledgedAlone { at, by })),
             Effect::Abandon { through, reason } => return Ok(Some(LogEvent::Abandoned { through, reason })),
@@ -40,20 +32,11 @@ impl ReplicatedLog {
             }
             Effect::Send { to, message, after } => self.send(io, to, message, after),
             Effect::Commit { through } => self.commit = self.commit.max(through),
-            Effect::CompareAndSwap {
-                attempt,
-                expected,
-                proposal,
-            } => {
+            Effect::CompareAndSwap { attempt, expected, proposal } => {
                 if proposal.primary == Some(io.node) && proposal.epoch > self.last_status.epoch {
                     self.campaigns(io, now, proposal.epoch);
                 }
-                io.out.push(Output::CompareAndSwap {
-                    group,
-                    attempt,
-                    expected,
-                    proposal,
-                });
+                io.out.push(Output::CompareAndSwap { group, attempt, expected, proposal });
             }
             Effect::ReadConfiguration => io.out.push(Output::ReadConfiguration { group }),
             Effect::ReadLease { node } => io.out.push(Output::ReadLease { group, node }),
@@ -85,21 +68,15 @@ impl ReplicatedLog {
         let must_wait = after.filter(|write| self.pending.is_pending(*write) && !io.bugs.has(Bug::SendBeforePersisted));
         match must_wait {
             Some(write) => self.pending.hold(write, to, message),
-            None => io.out.push(Output::Send {
-                to,
-                group: self.id,
-                message,
-            }),
+            None => io.out.push(Output::Send { to, group: self.id, message }),
         }
     }
 
     fn write(&mut self, io: &mut NodeIo, id: WriteId, change: &LogChange) -> Result<Option<LogEvent>, ReplicaFault> {
         // Mark the cached status as outdated if this log change can affect the status. A change of the hard state can,
         // because its epoch, configuration and data id determine the role.
-        self.last_status.is_outdated |= matches!(
-            change,
-            LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. }
-        );
+        self.last_status.is_outdated |=
+            matches!(change, LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. });
         let event = self.note(io, change);
         self.store.change(&mut io.store, change)?;
         let needed = match change {
@@ -140,15 +117,9 @@ impl ReplicatedLog {
                 }
                 return Some(LogEvent::Truncated { from: *from });
             }
-            LogChange::OpenCertificate {
-                old_epoch, new_epoch, ..
-            } => {
+            LogChange::OpenCertificate { old_epoch, new_epoch, .. } => {
                 let (old_epoch, new_epoch) = (*old_epoch, *new_epoch);
-                io.observe(Observation::CertificateOpened {
-                    group,
-                    old_epoch,
-                    new_epoch,
-                });
+                io.observe(Observation::CertificateOpened { group, old_epoch, new_epoch });
             }
             LogChange::Diverged(divergence) => self.report_divergence(io, divergence),
             LogChange::InstallSnapshot { meta, .. } => {
@@ -189,8 +160,7 @@ impl ReplicatedLog {
         };
         let group = self.id;
         let released = self.pending.release();
-        io.out
-            .extend(released.map(|(to, message)| Output::Send { to, group, message }));
+        io.out.extend(released.map(|(to, message)| Output::Send { to, group, message }));
         self.input(Input::Persisted { through });
         true
     }

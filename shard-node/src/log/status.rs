@@ -120,24 +120,13 @@ impl ReplicatedLog {
         let old = std::mem::replace(&mut self.last_status, new);
         let new = &self.last_status;
         if (old.role, old.epoch) != (new.role, new.epoch) {
-            io.observe(Observation::RoleChanged {
-                group: self.id,
-                was: old.role,
-                role: new.role,
-                epoch: new.epoch,
-            });
+            io.observe(Observation::RoleChanged { group: self.id, was: old.role, role: new.role, epoch: new.epoch });
         }
         if new.waits_after_restart && !old.waits_after_restart {
-            io.observe(Observation::WaitsAfterRestart {
-                group: self.id,
-                members: status.waits_for,
-            });
+            io.observe(Observation::WaitsAfterRestart { group: self.id, members: status.waits_for });
         }
         if old.missing_voters.is_empty() != new.missing_voters.is_empty() {
-            io.observe(Observation::MajorityChanged {
-                group: self.id,
-                missing: new.missing_voters.clone(),
-            });
+            io.observe(Observation::MajorityChanged { group: self.id, missing: new.missing_voters.clone() });
         }
         old
     }
@@ -162,23 +151,14 @@ impl ReplicatedLog {
             }
         }
         if let Some(phases) = self.failover.follow(new, now.mono) {
-            io.observe(Observation::TookOver {
-                group,
-                epoch: new.epoch,
-                from: self.failover.take_followed(),
-                phases,
-            });
+            io.observe(Observation::TookOver { group, epoch: new.epoch, from: self.failover.take_followed(), phases });
         }
     }
 
     /// Reports the durations of the failover phases, if this is the first acknowledged write after the failover.
     pub(crate) fn first_acknowledgement(&mut self, io: &mut NodeIo, now: Mono) {
         if let Some((epoch, phases)) = self.failover.acknowledged(now) {
-            io.observe(Observation::FirstAcknowledgement {
-                group: self.id,
-                epoch,
-                phases,
-            });
+            io.observe(Observation::FirstAcknowledgement { group: self.id, epoch, phases });
         }
     }
 }

@@ -19,10 +19,7 @@ pub(super) struct VoterContacts {
 
 impl VoterContacts {
     pub(super) fn new(grace: Duration) -> Self {
-        Self {
-            heard: BTreeMap::new(),
-            timeout: grace * 2,
-        }
+        Self { heard: BTreeMap::new(), timeout: grace * 2 }
     }
 
     pub(super) fn note(&mut self, from: NodeId, data: DataId, now: Mono) {

@@ -101,13 +101,7 @@ impl LeaderlessMetrics {
         match observation {
             Observation::SiblingsRead { siblings, .. } => histogram.observe(*siblings as f64),
             Observation::TimelineBegun { .. } => count(&self.timelines, &1),
-            Observation::LeaderlessCounts {
-                dropped_writes,
-                read_repairs,
-                repair_bytes,
-                scrub_differences,
-                ..
-            } => {
+            Observation::LeaderlessCounts { dropped_writes, read_repairs, repair_bytes, scrub_differences, .. } => {
                 count(&self.timelines, &0);
                 count(&self.dropped_writes, dropped_writes);
                 count(&self.read_repairs, read_repairs);
@@ -120,13 +114,7 @@ impl LeaderlessMetrics {
 
     /// Replaces the gauges of all replicas.
     pub(super) fn set(&self, statuses: &[GroupStatus]) {
-        let gauges = [
-            &self.ready,
-            &self.accepts_writes,
-            &self.keys_with_siblings,
-            &self.indexed,
-            &self.backlog,
-        ];
+        let gauges = [&self.ready, &self.accepts_writes, &self.keys_with_siblings, &self.indexed, &self.backlog];
         gauges.into_iter().for_each(IntGaugeVec::reset);
         self.blocked.reset();
         for replica in statuses {

@@ -22,12 +22,9 @@ use prometheus::{GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec, I
 use std::time::Duration;
 use traffic::TrafficMetrics;
 
-const COUNT_BUCKETS: &[f64] = &[
-    1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0,
-];
-const PHASE_BUCKETS: &[f64] = &[
-    0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0,
-];
+const COUNT_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0];
+const PHASE_BUCKETS: &[f64] =
+    &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0];
 
 /// All metrics of a node except those of requests, which [`RequestMetrics`] caches by keyspace.
 pub(crate) struct NodeMetrics {
@@ -107,13 +104,11 @@ impl Maker<'_> {
     }
 
     fn seconds(&self, name: &str, help: &str, labels: &[&str]) -> Result<HistogramVec, MetricError> {
-        self.0
-            .histogram(&format!("fulcrum_shard_node_{name}"), help, labels, LATENCY_BUCKETS)
+        self.0.histogram(&format!("fulcrum_shard_node_{name}"), help, labels, LATENCY_BUCKETS)
     }
 
     fn histogram(&self, name: &str, help: &str, labels: &[&str], buckets: &[f64]) -> Result<HistogramVec, MetricError> {
-        self.0
-            .histogram(&format!("fulcrum_shard_node_{name}"), help, labels, buckets)
+        self.0.histogram(&format!("fulcrum_shard_node_{name}"), help, labels, buckets)
     }
 }
 
@@ -135,11 +130,7 @@ impl NodeMetrics {
                 "Staleness bound of reads, as proved by their receipts.",
                 &["keyspace", "level"],
             )?,
-            errors: make.counter(
-                "errors_total",
-                "Requests that failed, by error code.",
-                &["keyspace", "cause"],
-            )?,
+            errors: make.counter("errors_total", "Requests that failed, by error code.", &["keyspace", "cause"])?,
             role_changes: make.counter(
                 "role_changes_total",
                 "Role changes of the replicas on this node, by new role.",
@@ -248,22 +239,13 @@ impl NodeMetrics {
                 )?
                 .with_label_values::<&str>(&[]),
             write: make
-                .seconds(
-                    "storage_write_seconds",
-                    "Time to write a batch to the operating system, without fsync.",
-                    &[],
-                )?
+                .seconds("storage_write_seconds", "Time to write a batch to the operating system, without fsync.", &[])?
                 .with_label_values::<&str>(&[]),
             fsync: make
                 .seconds("fsync_seconds", "Duration of an fsync of the journal.", &[])?
                 .with_label_values::<&str>(&[]),
             writes_per_fsync: make
-                .histogram(
-                    "fsync_operations",
-                    "Writes accepted between two fsyncs.",
-                    &[],
-                    COUNT_BUCKETS,
-                )?
+                .histogram("fsync_operations", "Writes accepted between two fsyncs.", &[], COUNT_BUCKETS)?
                 .with_label_values::<&str>(&[]),
             metadata_calls: make.counter(
                 "metadata_calls_total",
@@ -288,11 +270,7 @@ impl NodeMetrics {
             )?,
             link_up: make.gauge("link_up", "1 while the connection to a peer is open.", by_peer)?,
             replicas: make.gauge("replicas", "Replicas on this node, by role.", &["keyspace", "role"])?,
-            epoch: make.gauge(
-                "epoch",
-                "Epoch of each ordered group with a replica on this node.",
-                by_group,
-            )?,
+            epoch: make.gauge("epoch", "Epoch of each ordered group with a replica on this node.", by_group)?,
             in_sync: make.gauge(
                 "in_sync_replicas",
                 "Size of the in-sync set of each group led by this node.",
@@ -329,11 +307,7 @@ impl NodeMetrics {
                 by_peer,
             )?,
             disk_healthy: make
-                .gauge(
-                    "disk_healthy",
-                    "0 while an fsync is overdue or the last disk probe failed, otherwise 1.",
-                    &[],
-                )?
+                .gauge("disk_healthy", "0 while an fsync is overdue or the last disk probe failed, otherwise 1.", &[])?
                 .with_label_values::<&str>(&[]),
             keys: make.gauge(
                 "keys",
@@ -347,35 +321,19 @@ impl NodeMetrics {
             )?,
             traffic: TrafficMetrics::new(&metrics)?,
             leaderless: LeaderlessMetrics::new(&metrics)?,
-            disk_free: make.gauge(
-                "disk_free_bytes",
-                "Free space on the disk with the data directory.",
-                &[],
-            )?,
+            disk_free: make.gauge("disk_free_bytes", "Free space on the disk with the data directory.", &[])?,
             disk_size: make.gauge("disk_size_bytes", "Size of the disk with the data directory.", &[])?,
             staged_bytes: make
-                .gauge(
-                    "staged_bytes",
-                    "Bytes written to the storage engine that are not yet durable.",
-                    &[],
-                )?
+                .gauge("staged_bytes", "Bytes written to the storage engine that are not yet durable.", &[])?
                 .with_label_values::<&str>(&[]),
             quiescent: make
-                .gauge(
-                    "quiescent_replicas",
-                    "Replicas of idle groups. They share one heartbeat per peer.",
-                    &[],
-                )?
+                .gauge("quiescent_replicas", "Replicas of idle groups. They share one heartbeat per peer.", &[])?
                 .with_label_values(&[] as &[&str]),
             watching: make
                 .gauge("watch_steps_waiting", "Polls of watches that wait for a change.", &[])?
                 .with_label_values(&[] as &[&str]),
             backup_snapshots: make
-                .gauge(
-                    "backup_snapshots",
-                    "Snapshots pinned for backups, over all replicas on this node.",
-                    &[],
-                )?
+                .gauge("backup_snapshots", "Snapshots pinned for backups, over all replicas on this node.", &[])?
                 .with_label_values(&[] as &[&str]),
             map_version: make
                 .gauge("map_version", "Version of the cluster map that this node uses.", &[])?
@@ -424,9 +382,7 @@ impl NodeMetrics {
             }
             Observation::TransactionCommitted { .. } => count(&self.transactions_committed, 1),
             Observation::TransactionAborted { cause, .. } => {
-                self.transactions_aborted
-                    .with_label_values(&[keyspace, cause.name()])
-                    .inc();
+                self.transactions_aborted.with_label_values(&[keyspace, cause.name()]).inc();
             }
             Observation::TransactionResolved { took, on_its_own, .. } => {
                 let by = if *on_its_own { "participant" } else { "coordinator" };
@@ -455,9 +411,7 @@ impl NodeMetrics {
     }
 
     fn phase(&self, keyspace: &str, phase: &str, took: Duration) {
-        self.phases
-            .with_label_values(&[keyspace, phase])
-            .observe(took.as_secs_f64());
+        self.phases.with_label_values(&[keyspace, phase]).observe(took.as_secs_f64());
     }
 }
 
@@ -475,30 +429,14 @@ mod tests {
         let metrics = NodeMetrics::new().unwrap();
         let group = GroupId(1);
         let facts = [
-            Observation::DivergenceRecorded {
-                group,
-                entries: 5,
-                acknowledged: 2,
-            },
-            Observation::RoleChanged {
-                group,
-                was: Role::Backup,
-                role: Role::Primary,
-                epoch: 2.into(),
-            },
-            Observation::TookOver {
-                group,
-                epoch: 2.into(),
-                from: None,
-                phases: FailoverPhases::default(),
-            },
+            Observation::DivergenceRecorded { group, entries: 5, acknowledged: 2 },
+            Observation::RoleChanged { group, was: Role::Backup, role: Role::Primary, epoch: 2.into() },
+            Observation::TookOver { group, epoch: 2.into(), from: None, phases: FailoverPhases::default() },
         ];
         for fact in facts {
             metrics.observe("users", &fact);
         }
-        let text = prometheus::TextEncoder::new()
-            .encode_to_string(&metrics.served().registry().gather())
-            .unwrap();
+        let text = prometheus::TextEncoder::new().encode_to_string(&metrics.served().registry().gather()).unwrap();
         for line in [
             "fulcrum_shard_node_diverged_entries_total{keyspace=\"users\"} 5",
             "fulcrum_shard_node_role_changes_total{keyspace=\"users\",role=\"primary\"} 1",
@@ -537,10 +475,7 @@ mod tests {
             min_in_sync,
             core,
             missing_voters: Vec::new(),
-            size: DataSize {
-                keys: 10 * group,
-                bytes: 1000 * group,
-            },
+            size: DataSize { keys: 10 * group, bytes: 1000 * group },
             traffic: fulcrum_types::Traffic::default(),
             transactions: TransactionsStatus::default(),
             leaderless: None,
@@ -559,9 +494,7 @@ mod tests {
         let encoder = prometheus::TextEncoder::new();
         let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
         let line = |group: u64, value: &str| {
-            text.contains(&format!(
-                "fulcrum_shard_node_majority_lost{{group=\"{group}\",keyspace=\"users\"}} {value}"
-            ))
+            text.contains(&format!("fulcrum_shard_node_majority_lost{{group=\"{group}\",keyspace=\"users\"}} {value}"))
         };
         assert!(line(7, "1") && line(8, "0") && !line(9, ""), "{text}");
     }
@@ -625,9 +558,7 @@ mod tests {
         let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
         let has = |series: &str| text.contains(&format!("fulcrum_shard_node_{series}"));
         assert!(has("repair_backlog{keyspace=\"users\",peer=\"n2\"} 7"), "{text}");
-        assert!(has(
-            "garbage_collection_blocked_seconds{keyspace=\"users\",peer=\"n2\"} 4"
-        ));
+        assert!(has("garbage_collection_blocked_seconds{keyspace=\"users\",peer=\"n2\"} 4"));
         assert!(has("leaderless_accepts_writes{"), "{text}");
         assert!(!has("epoch") && !has("group_ready") && !has("in_sync_replicas"));
     }
@@ -642,21 +573,14 @@ mod tests {
         let line = |group: u64, value: u32| {
             format!("fulcrum_shard_node_min_in_sync{{group=\"{group}\",keyspace=\"users\"}} {value}\n")
         };
-        metrics.replicas(&[
-            status(7, Role::Primary, 2),
-            status(8, Role::Primary, 3),
-            status(9, Role::Backup, 2),
-        ]);
+        metrics.replicas(&[status(7, Role::Primary, 2), status(8, Role::Primary, 3), status(9, Role::Backup, 2)]);
         assert!(text().contains(&line(7, 2)) && text().contains(&line(8, 3)));
         assert!(!text().contains(&line(9, 2)));
         for line in [
             "fulcrum_shard_node_keys{group=\"7\",keyspace=\"users\"} 70",
             "fulcrum_shard_node_data_bytes{group=\"9\",keyspace=\"users\"} 9000",
         ] {
-            assert!(
-                text().contains(line),
-                "backups must export their data size, too: {line}"
-            );
+            assert!(text().contains(line), "backups must export their data size, too: {line}");
         }
         metrics.replicas(&[status(7, Role::Backup, 2), status(8, Role::Primary, 3)]);
         assert!(!text().contains(&line(7, 2)) && text().contains(&line(8, 3)));

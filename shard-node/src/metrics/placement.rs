@@ -40,11 +40,7 @@ impl PlacementMetrics {
                 "unbalanced",
                 "1 while relocating replicas would even out the nodes or widen the spread over zones.",
             )?,
-            rebuilt: counter(
-                "rebuilds_done_total",
-                "Rebuilt replicas that joined the in-sync set.",
-                &[],
-            )?,
+            rebuilt: counter("rebuilds_done_total", "Rebuilt replicas that joined the in-sync set.", &[])?,
             changes: counter(
                 "changes_total",
                 "Changes that placement made, by kind: rebuild (add a replica), rebalance (add a replica for \
@@ -75,8 +71,7 @@ impl PlacementMetrics {
         self.rebuilds.set(count(assessment.rebuilds.len()));
         let draining = assessment.draining.values().filter(|left| left.replicas > 0);
         self.draining.set(count(draining.count()));
-        self.rebuild_blocked
-            .set(i64::from(placement.rebuild_blocked().is_some()));
+        self.rebuild_blocked.set(i64::from(placement.rebuild_blocked().is_some()));
         self.unbalanced.set(i64::from(placement.is_unbalanced()));
         let rebuilt = self.rebuilt.with_label_values(&[] as &[&str]);
         rebuilt.inc_by(placement.rebuilt().len() as u64);

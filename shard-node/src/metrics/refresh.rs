@@ -71,9 +71,7 @@ impl NodeMetrics {
         {
             let group = group.0.to_string();
             let labels = [keyspace.as_str(), &group];
-            self.replicas
-                .with_label_values(&[keyspace.as_str(), status.role.name()])
-                .inc();
+            self.replicas.with_label_values(&[keyspace.as_str(), status.role.name()]).inc();
             // Alerts expect a primary for each group that has an epoch.
             if mode.is_ordered() {
                 self.epoch.with_label_values(&labels).set(gauge(status.epoch.0));
@@ -87,9 +85,7 @@ impl NodeMetrics {
             if status.role != Role::Primary {
                 continue;
             }
-            self.in_sync
-                .with_label_values(&labels)
-                .set(gauge(status.configuration.in_sync.len() as u64));
+            self.in_sync.with_label_values(&labels).set(gauge(status.configuration.in_sync.len() as u64));
             self.min_in_sync.with_label_values(&labels).set(i64::from(*min_in_sync));
             self.transactions(keyspace, transactions);
             self.ready.with_label_values(&labels).set(i64::from(status.ready));
@@ -104,12 +100,8 @@ impl NodeMetrics {
         }
         for ((keyspace, peer), lag) in lags {
             let peer = peer.to_string();
-            self.lag_entries
-                .with_label_values(&[keyspace, &peer])
-                .set(gauge(lag.entries));
-            self.lag_seconds
-                .with_label_values(&[keyspace, &peer])
-                .set(lag.time.as_secs_f64());
+            self.lag_entries.with_label_values(&[keyspace, &peer]).set(gauge(lag.entries));
+            self.lag_seconds.with_label_values(&[keyspace, &peer]).set(lag.time.as_secs_f64());
         }
     }
 
@@ -121,9 +113,7 @@ impl NodeMetrics {
     /// How often a commit waited only for one peer, by peer.
     pub(crate) fn commit_waits(&self) -> BTreeMap<NodeId, u64> {
         let by_peer = totals(&self.commit_waits).into_iter();
-        by_peer
-            .filter_map(|(peer, total)| Some((NodeId(peer.strip_prefix('n')?.parse().ok()?), total)))
-            .collect()
+        by_peer.filter_map(|(peer, total)| Some((NodeId(peer.strip_prefix('n')?.parse().ok()?), total))).collect()
     }
 
     /// Abort requests received for committed transactions, in all keyspaces.
@@ -133,9 +123,7 @@ impl NodeMetrics {
 
     /// Updates the metrics of all queues.
     pub(crate) fn queues(&self, outstanding: usize, shed: Shed, links: impl Iterator<Item = (NodeId, Depth)>) {
-        self.depth
-            .with_label_values(&["requests"])
-            .set(gauge(outstanding as u64));
+        self.depth.with_label_values(&["requests"]).set(gauge(outstanding as u64));
         raise(&self.shed, "requests", shed.requests);
         raise(&self.shed, "peer_messages", shed.peer_messages);
         let mut waiting = 0;
@@ -146,9 +134,7 @@ impl NodeMetrics {
             raise(&self.peer_dropped, &peer, link.dropped);
             raise(&self.peer_sent, &peer, link.sent);
         }
-        self.depth
-            .with_label_values(&["peer_messages"])
-            .set(gauge(waiting as u64));
+        self.depth.with_label_values(&["peer_messages"]).set(gauge(waiting as u64));
     }
 
     /// Updates the gauges of the node itself.
@@ -165,9 +151,7 @@ impl NodeMetrics {
                 self.disk_size.with_label_values::<&str>(&[]).set(gauge(disk.size));
             }
             // Remove the series. A value of 0 would look like a full disk.
-            None => [&self.disk_free, &self.disk_size]
-                .into_iter()
-                .for_each(IntGaugeVec::reset),
+            None => [&self.disk_free, &self.disk_size].into_iter().for_each(IntGaugeVec::reset),
         }
     }
 }
@@ -177,10 +161,7 @@ fn waited_for(status: &Status) -> Option<NodeId> {
     if status.commit >= status.persisted {
         return None;
     }
-    let mut behind = status
-        .peers
-        .iter()
-        .filter(|peer| peer.in_sync && peer.matched <= status.commit);
+    let mut behind = status.peers.iter().filter(|peer| peer.in_sync && peer.matched <= status.commit);
     let first = behind.next()?;
     behind.next().is_none().then_some(first.node)
 }

@@ -31,11 +31,7 @@ impl RequestLabels {
             Operation::Transaction(step) => ("none", step.name()),
             Operation::Cut(cut) => ("none", cut.name()),
         };
-        Self {
-            keyspace: request.keyspace,
-            level,
-            operation,
-        }
+        Self { keyspace: request.keyspace, level, operation }
     }
 }
 
@@ -48,12 +44,7 @@ struct KeyspaceMetrics {
 
 impl KeyspaceMetrics {
     fn new(name: &str, mode: Mode) -> Self {
-        Self {
-            name: name.to_owned(),
-            mode,
-            latency: BTreeMap::new(),
-            staleness: BTreeMap::new(),
-        }
+        Self { name: name.to_owned(), mode, latency: BTreeMap::new(), staleness: BTreeMap::new() }
     }
 }
 
@@ -66,37 +57,23 @@ pub(crate) struct RequestMetrics {
 
 impl RequestMetrics {
     pub(crate) fn new(metrics: Arc<NodeMetrics>) -> Self {
-        Self {
-            metrics,
-            keyspaces: BTreeMap::new(),
-            groups: BTreeMap::new(),
-        }
+        Self { metrics, keyspaces: BTreeMap::new(), groups: BTreeMap::new() }
     }
 
     /// Updates the names of keyspaces and the keyspace of each group.
     pub(crate) fn follow(&mut self, map: &ClusterMap) {
         let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
         self.metrics.served().keep_keyspaces(names);
-        self.keyspaces
-            .retain(|id, known| map.keyspace(*id).is_some_and(|now| now.options.mode == known.mode));
+        self.keyspaces.retain(|id, known| map.keyspace(*id).is_some_and(|now| now.options.mode == known.mode));
         for (id, keyspace) in map.keyspaces() {
-            self.keyspaces
-                .entry(*id)
-                .or_insert_with(|| KeyspaceMetrics::new(&keyspace.name, keyspace.options.mode));
+            self.keyspaces.entry(*id).or_insert_with(|| KeyspaceMetrics::new(&keyspace.name, keyspace.options.mode));
         }
-        self.groups = map
-            .groups()
-            .iter()
-            .map(|(group, held)| (*group, held.keyspace))
-            .collect();
+        self.groups = map.groups().iter().map(|(group, held)| (*group, held.keyspace)).collect();
     }
 
     /// Returns the keyspace name of a group, for labels.
     pub(crate) fn keyspace_of(&self, group: GroupId) -> &str {
-        let keyspace = self
-            .groups
-            .get(&group)
-            .and_then(|keyspace| self.keyspaces.get(keyspace));
+        let keyspace = self.groups.get(&group).and_then(|keyspace| self.keyspaces.get(keyspace));
         keyspace.map_or(UNKNOWN_KEYSPACE, |keyspace| &keyspace.name)
     }
 
@@ -104,27 +81,15 @@ impl RequestMetrics {
     pub(crate) fn answered(&mut self, labels: RequestLabels, took: Duration, result: &Result<Answered, RequestError>) {
         let Some(keyspace) = self.keyspaces.get_mut(&labels.keyspace) else {
             if let Err(error) = result {
-                self.metrics
-                    .errors
-                    .with_label_values(&[UNKNOWN_KEYSPACE, error.code()])
-                    .inc();
+                self.metrics.errors.with_label_values(&[UNKNOWN_KEYSPACE, error.code()]).inc();
             }
             return;
         };
         let metrics = &self.metrics;
-        let KeyspaceMetrics {
-            name,
-            mode,
-            latency,
-            staleness,
-        } = keyspace;
+        let KeyspaceMetrics { name, mode, latency, staleness } = keyspace;
         latency
             .entry((labels.level, labels.operation))
-            .or_insert_with(|| {
-                metrics
-                    .latency
-                    .with_label_values(&[name, mode.name(), labels.level, labels.operation])
-            })
+            .or_insert_with(|| metrics.latency.with_label_values(&[name, mode.name(), labels.level, labels.operation]))
             .observe(took.as_secs_f64());
         match result {
             Err(error) => metrics.errors.with_label_values(&[name, error.code()]).inc(),

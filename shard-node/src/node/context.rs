@@ -50,12 +50,7 @@ pub(crate) struct NodeContext {
 impl NodeContext {
     pub(super) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
         Self {
-            io: NodeIo {
-                node: settings.node,
-                store,
-                out: Vec::new(),
-                bugs: Default::default(),
-            },
+            io: NodeIo { node: settings.node, store, out: Vec::new(), bugs: Default::default() },
             cache_share: settings.cache_bytes,
             settings,
             boot,
@@ -80,9 +75,7 @@ impl NodeContext {
             return Err(RequestError::WrongGroup { map_version });
         }
         if map.keyspace(request.keyspace).is_none() {
-            return Err(RequestError::UnknownKeyspace {
-                keyspace: request.keyspace.to_string(),
-            });
+            return Err(RequestError::UnknownKeyspace { keyspace: request.keyspace.to_string() });
         }
         if request.deadline.is_zero() {
             return Err(RequestError::DeadlineExceeded);

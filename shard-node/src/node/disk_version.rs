@@ -42,10 +42,7 @@ pub(super) struct DiskVersion {
 
 impl DiskVersion {
     pub(super) fn read(node: &NodeContext) -> Result<Self, StorageError> {
-        Ok(Self {
-            current: disk_version(&node.io.store)?,
-            ..Self::default()
-        })
+        Ok(Self { current: disk_version(&node.io.store)?, ..Self::default() })
     }
 
     /// Increments the version if an increment is due and something was written since the last one.

@@ -139,12 +139,7 @@ impl Node {
     pub(super) fn give_up(&mut self, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
         let mut replica = self.replicas.remove(&id)?;
         self.quiescence.remove(id);
-        replica.give_up(
-            &mut self.context,
-            &RequestError::Stopped {
-                reason: reason.to_owned(),
-            },
-        );
+        replica.give_up(&mut self.context, &RequestError::Stopped { reason: reason.to_owned() });
         Some(replica.keyspace().clone())
     }
 }

@@ -173,11 +173,9 @@ impl Node {
             Event::Configuration { group, configuration } => {
                 self.control(now, group, Input::Configuration { configuration });
             }
-            Event::CasOutcome {
-                group,
-                attempt,
-                outcome,
-            } => self.control(now, group, Input::CasOutcome { attempt, outcome }),
+            Event::CasOutcome { group, attempt, outcome } => {
+                self.control(now, group, Input::CasOutcome { attempt, outcome })
+            }
             Event::LeaseGone { group, node } => self.control(now, group, Input::LeaseGone { node }),
             Event::HandOver { group, to } => self.control(now, group, Input::HandOver { to }),
             Event::ForcePromotion { group, checked } => self.control(now, group, Input::ForcePromotion { checked }),
@@ -244,11 +242,7 @@ impl Node {
         self.expire(now);
         self.tick_quiescence(now, disk_healthy);
         self.ticks = self.ticks.wrapping_add(1);
-        let tick = Tick {
-            disk_healthy,
-            number: self.ticks,
-            replicas: self.replicas.len(),
-        };
+        let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.len() };
         self.each(now, |replica, node| replica.tick(node, now, tick));
         self.dismiss_retained();
         self.remove_leaving();
@@ -286,9 +280,7 @@ impl Node {
             }
             Ok(()) => match self.stopped.get(&group) {
                 Some(reason) => RequestError::Stopped { reason: reason.clone() },
-                None => RequestError::WrongGroup {
-                    map_version: self.context.map_version(),
-                },
+                None => RequestError::WrongGroup { map_version: self.context.map_version() },
             },
         };
         self.context.reply(id, Err(error));
@@ -308,9 +300,9 @@ impl Node {
             let replica = self.replicas.get_mut(&group);
             let forgotten = replica.map(|replica| replica.forget(&mut self.context, now, id));
             let error = match forgotten.unwrap_or_default() {
-                Forgotten::Ordered => RequestError::Unknown {
-                    reason: "the deadline passed before the write was acknowledged".into(),
-                },
+                Forgotten::Ordered => {
+                    RequestError::Unknown { reason: "the deadline passed before the write was acknowledged".into() }
+                }
                 Forgotten::Locked { by } => RequestError::Locked { by },
                 Forgotten::NotOrdered => RequestError::DeadlineExceeded,
             };

@@ -64,11 +64,7 @@ impl Quiescent {
         // Order messages by the primary's clock. A backup's clock can reset, because it can restart within an epoch.
         let from_primary = contact.from == self.idle.primary;
         let sent = |contact: &Contact| {
-            if from_primary {
-                Some(contact.clock)
-            } else {
-                contact.returned
-            }
+            if from_primary { Some(contact.clock) } else { contact.returned }
         };
         match self.contacts.iter_mut().find(|known| known.from == contact.from) {
             Some(known) if sent(known) >= sent(&contact) => return false,
@@ -103,11 +99,7 @@ impl Quiescence {
         let Body::Acknowledge { persisted, leaving, .. } = message.body else {
             return false;
         };
-        let state = IdleState {
-            epoch: message.header.epoch,
-            version: message.header.version,
-            index: persisted,
-        };
+        let state = IdleState { epoch: message.header.epoch, version: message.header.version, index: persisted };
         !leaving && self.quiescent.get(&group).is_some_and(|q| q.idle.state == state)
     }
 
@@ -123,11 +115,7 @@ impl Quiescence {
 
     fn quiesce(&mut self, now: Mono, group: GroupId, idle: Idle) {
         self.next_check = self.next_check.min(now + idle.heartbeat);
-        let quiescent = Quiescent {
-            idle,
-            contacts: Vec::new(),
-            last_event: self.active.remove(&group).unwrap_or(now),
-        };
+        let quiescent = Quiescent { idle, contacts: Vec::new(), last_event: self.active.remove(&group).unwrap_or(now) };
         self.quiescent.insert(group, quiescent);
         self.was_active = true;
     }
@@ -265,11 +253,7 @@ impl Node {
     }
 
     fn send_node_heartbeat(&mut self, now: Now, to: NodeId, heartbeat: NodeHeartbeat) {
-        let header = Header {
-            boot: self.context.boot,
-            wall_ms: now.wall_ms,
-            ..Header::default()
-        };
+        let header = Header { boot: self.context.boot, wall_ms: now.wall_ms, ..Header::default() };
         let body = Body::NodeHeartbeat(heartbeat);
         let (group, message) = (NO_GROUP, Message { header, body });
         self.context.io.out.push(Output::Send { to, group, message });
@@ -309,9 +293,7 @@ impl Node {
             return;
         }
         let (me, quiescence) = (self.context.settings.node, &mut self.quiescence);
-        quiescence
-            .acknowledged
-            .insert(contact.from, (contact.boot, contact.clock));
+        quiescence.acknowledged.insert(contact.from, (contact.boot, contact.clock));
         for (group, state) in groups {
             if let Some(quiescent) = quiescence.quiescent.get_mut(group)
                 && (quiescent.idle.primary, quiescent.idle.state) == (me, *state)

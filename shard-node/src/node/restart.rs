@@ -69,12 +69,7 @@ impl Opener<'_> {
 
     /// The data id on disk if it can be trusted, else a new one.
     fn data_id(&mut self, node: &mut NodeContext, group: GroupId, opened: &OpenedGroup, keyspace: &Keyspace) -> DataId {
-        let Some(known) = opened
-            .hard_state
-            .as_ref()
-            .map(|h| h.data)
-            .filter(|data| *data != DataId::ZERO)
-        else {
+        let Some(known) = opened.hard_state.as_ref().map(|h| h.data).filter(|data| *data != DataId::ZERO) else {
             return self.fresh();
         };
         let trusted = self.clean || keyspace.options.fsync == Fsync::Always;

@@ -123,10 +123,7 @@ impl Node {
             // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
             fatal: self.fatal.clone(),
-            failover_pauses: FailoverPauses {
-                first: settings.failover_pause,
-                longest: settings.failover_pause_max,
-            },
+            failover_pauses: FailoverPauses { first: settings.failover_pause, longest: settings.failover_pause_max },
         }
     }
 
@@ -141,9 +138,7 @@ impl Node {
     #[must_use]
     pub fn group_times(&self, now: Mono) -> Option<(u64, u64)> {
         let times = self.ordered().filter_map(|service| service.id_time(now));
-        times
-            .map(|time| (time.0, time.0))
-            .reduce(|(oldest, newest), (time, _)| (oldest.min(time), newest.max(time)))
+        times.map(|time| (time.0, time.0)).reduce(|(oldest, newest), (time, _)| (oldest.min(time), newest.max(time)))
     }
 
     /// The status of one replica's protocol core.
@@ -226,10 +221,7 @@ impl Node {
         let Some(service) = self.leaderless(group) else {
             return Ok(None);
         };
-        let damaged = || StorageError::Damaged {
-            space: Space::State,
-            reason: "cannot decode an object".into(),
-        };
+        let damaged = || StorageError::Damaged { space: Space::State, reason: "cannot decode an object".into() };
         let records = service.table(&self.context.io.store, Table::Objects)?.into_iter();
         let objects = records.map(|(key, record)| Ok((key, Object::decode(&record).ok_or_else(damaged)?)));
         objects.collect::<Result<_, _>>().map(Some)
@@ -242,10 +234,7 @@ impl Node {
             return Ok(None);
         };
         let count = |table| Ok::<_, StorageError>(service.table(&self.context.io.store, table)?.len());
-        Ok(Some((
-            count(Table::Objects)?,
-            count(Table::Dots)? + count(Table::Tasks)?,
-        )))
+        Ok(Some((count(Table::Objects)?, count(Table::Dots)? + count(Table::Tasks)?)))
     }
 
     pub(super) fn leaderless(&self, group: GroupId) -> Option<&LeaderlessService> {

@@ -47,11 +47,7 @@ mod tests {
         (0..100).for_each(|_| latencies.record(at(0), ms(900)));
         (1..=101).for_each(|latency| latencies.record(at(1_000), ms(latency)));
         assert_eq!(latencies.p90(at(1_100)), Some(ms(91)));
-        assert_eq!(
-            latencies.p90(at(2_500)),
-            Some(ms(99)),
-            "the newest 20 writes count for longer"
-        );
+        assert_eq!(latencies.p90(at(2_500)), Some(ms(99)), "the newest 20 writes count for longer");
         assert_eq!(latencies.p90(at(3_100)), None);
     }
 }

@@ -58,17 +58,10 @@ fn with_id(part: report::Certificate) -> report::Certificate {
     let fields = [
         [part.group, part.old_epoch, part.new_epoch],
         [part.seen_on, position.epoch, position.index],
-        [
-            part.acknowledged_lost,
-            part.never_acknowledged,
-            part.extent_known.into(),
-        ],
+        [part.acknowledged_lost, part.never_acknowledged, part.extent_known.into()],
     ];
     let bytes: Vec<u8> = fields.into_iter().flatten().flat_map(u64::to_le_bytes).collect();
-    report::Certificate {
-        loss_id: xxhash_rust::xxh3::xxh3_64(&bytes),
-        ..part
-    }
+    report::Certificate { loss_id: xxhash_rust::xxh3::xxh3_64(&bytes), ..part }
 }
 
 /// Converts a certificate's notes about epochs: empty epochs, epochs that this node never led, and the winners of
@@ -76,20 +69,12 @@ fn with_id(part: report::Certificate) -> report::Certificate {
 pub(super) fn notes_to_wire(certificate: &Certificate) -> impl Iterator<Item = internal::EpochNote> + use<> {
     use internal::epoch_note::Note;
     let group = certificate.group.0;
-    let note = move |epoch: Epoch, note: Note| internal::EpochNote {
-        group,
-        epoch: epoch.0,
-        note: Some(note),
-    };
+    let note = move |epoch: Epoch, note: Note| internal::EpochNote { group, epoch: epoch.0, note: Some(note) };
     let named = certificate.new_epoch;
     let empty = certificate.empty.then(|| note(named, Note::Empty(true)));
     let deposed = |opening: Opening| Some(note(opening.old_epoch, Note::Won(member_to_wire(opening.deposed?))));
-    let before = |never_led: EpochNeverLed| {
-        Some(note(
-            never_led.first.prev(),
-            Note::Won(member_to_wire(never_led.before?)),
-        ))
-    };
+    let before =
+        |never_led: EpochNeverLed| Some(note(never_led.first.prev(), Note::Won(member_to_wire(never_led.before?))));
     let never_led = certificate.never_led.map(|never_led| {
         let words = internal::epoch_note::EpochNeverLed {
             first: never_led.first.0,
@@ -97,18 +82,12 @@ pub(super) fn notes_to_wire(certificate: &Certificate) -> impl Iterator<Item = i
         };
         note(named, Note::NeverLed(words))
     });
-    let won = [
-        certificate.opening.and_then(deposed),
-        certificate.never_led.and_then(before),
-    ];
+    let won = [certificate.opening.and_then(deposed), certificate.never_led.and_then(before)];
     empty.into_iter().chain(won.into_iter().flatten()).chain(never_led)
 }
 
 fn member_to_wire(member: Member) -> internal::GroupMember {
-    internal::GroupMember {
-        node: member.node.0,
-        data: member.data.0,
-    }
+    internal::GroupMember { node: member.node.0, data: member.data.0 }
 }
 
 fn lost_to_wire(acknowledged: bool, entry: Entry) -> report::LostEntry {
@@ -126,9 +105,6 @@ fn lost_to_wire(acknowledged: bool, entry: Entry) -> report::LostEntry {
         acknowledged,
         time_ms: entry.time.0,
         writes: writes.into_iter().map(Into::into).collect(),
-        idempotency: idempotency
-            .into_iter()
-            .map(|key| key.map(Into::into).unwrap_or_default())
-            .collect(),
+        idempotency: idempotency.into_iter().map(|key| key.map(Into::into).unwrap_or_default()).collect(),
     }
 }

@@ -26,23 +26,18 @@ impl Frame {
         let unknown = || match self.map.version() {
             // The node has no map yet, so the keyspace may exist.
             MapVersion::ZERO => RequestError::NotReady,
-            _ => RequestError::UnknownKeyspace {
-                keyspace: name.to_owned(),
-            },
+            _ => RequestError::UnknownKeyspace { keyspace: name.to_owned() },
         };
-        self.map
-            .keyspace_by_name(name)
-            .map(|keyspace| &**keyspace)
-            .ok_or_else(unknown)
+        self.map.keyspace_by_name(name).map(|keyspace| &**keyspace).ok_or_else(unknown)
     }
 
     /// Rejects a session token that names a cluster map newer than this node's. With the node's older map, the request
     /// could reach a group that no longer owns the key.
     fn check_session(&self, token: Option<&SessionToken>) -> Result<(), RequestError> {
         match token {
-            Some(token) if token.map_version > self.map.version() => Err(RequestError::WrongGroup {
-                map_version: self.map.version(),
-            }),
+            Some(token) if token.map_version > self.map.version() => {
+                Err(RequestError::WrongGroup { map_version: self.map.version() })
+            }
             _ => Ok(()),
         }
     }
@@ -50,13 +45,7 @@ impl Frame {
     fn request(&self, keyspace: &Keyspace, group: GroupId, operation: Operation) -> Result<GroupRequest, RequestError> {
         keyspace.check_operation(&operation)?;
         let map_version = self.map.version();
-        Ok(GroupRequest {
-            keyspace: keyspace.id,
-            group,
-            map_version,
-            deadline: self.deadline,
-            operation,
-        })
+        Ok(GroupRequest { keyspace: keyspace.id, group, map_version, deadline: self.deadline, operation })
     }
 
     pub(super) fn get(&self, wire: v1::GetRequest) -> Result<GroupRequest, RequestError> {
@@ -107,11 +96,7 @@ impl Frame {
         let session: Option<SessionToken> = wire.session.map(Into::into);
         self.check_session(session.as_ref())?;
         let idempotency: Option<IdempotencyKey> = wire.idempotency.map(TryInto::try_into).transpose()?;
-        let ops = wire
-            .writes
-            .into_iter()
-            .map(TryInto::try_into)
-            .collect::<Result<Vec<WriteOp>, _>>()?;
+        let ops = wire.writes.into_iter().map(TryInto::try_into).collect::<Result<Vec<WriteOp>, _>>()?;
         validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
         keyspace.check_batch(&ops, wire.write_quorum)?;
         let parts = split(ops, |op| keyspace.group_of(&op.key));
@@ -135,10 +120,7 @@ impl Frame {
         self.request(
             keyspace,
             keyspace.group_of(&wire.key),
-            Operation::Outcome {
-                key: key.try_into()?,
-                slot: keyspace.slot_of(&wire.key),
-            },
+            Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&wire.key) },
         )
     }
 }
@@ -167,9 +149,7 @@ fn split<T>(items: Vec<T>, group_of: impl Fn(&T) -> GroupId) -> BTreeMap<GroupId
 
 /// Error for a response of the wrong type. It indicates a bug in the node, not in the client.
 fn mismatch() -> RequestError {
-    RequestError::Unknown {
-        reason: "internal error: unexpected response type from the node".to_owned(),
-    }
+    RequestError::Unknown { reason: "internal error: unexpected response type from the node".to_owned() }
 }
 
 pub(super) fn get_response(answered: Answered) -> Result<v1::GetResponse, RequestError> {
@@ -238,10 +218,7 @@ mod tests {
     }
 
     fn frame(map: &ClusterMap) -> Frame {
-        Frame {
-            map: Arc::new(map.clone()),
-            deadline: Duration::from_secs(1),
-        }
+        Frame { map: Arc::new(map.clone()), deadline: Duration::from_secs(1) }
     }
 
     #[test]
@@ -256,59 +233,29 @@ mod tests {
     #[test]
     fn an_unknown_keyspace_is_named() {
         let map = map();
-        let get = |keyspace: &str| {
-            frame(&map).get(v1::GetRequest {
-                keyspace: keyspace.into(),
-                ..Default::default()
-            })
-        };
-        assert_eq!(
-            get("nope"),
-            Err(RequestError::UnknownKeyspace {
-                keyspace: "nope".into()
-            })
-        );
+        let get = |keyspace: &str| frame(&map).get(v1::GetRequest { keyspace: keyspace.into(), ..Default::default() });
+        assert_eq!(get("nope"), Err(RequestError::UnknownKeyspace { keyspace: "nope".into() }));
         assert!(get("users").is_ok());
     }
 
     #[test]
     fn a_session_that_has_seen_a_newer_map_is_redirected() {
         let map = map();
-        let token = v1::SessionToken {
-            map_version: 6,
-            ..Default::default()
-        };
-        let wire = v1::DeleteRequest {
-            keyspace: "users".into(),
-            session: Some(token),
-            ..Default::default()
-        };
-        assert_eq!(
-            frame(&map).write(wire),
-            Err(RequestError::WrongGroup {
-                map_version: MapVersion(5)
-            })
-        );
+        let token = v1::SessionToken { map_version: 6, ..Default::default() };
+        let wire = v1::DeleteRequest { keyspace: "users".into(), session: Some(token), ..Default::default() };
+        assert_eq!(frame(&map).write(wire), Err(RequestError::WrongGroup { map_version: MapVersion(5) }));
     }
 
     #[test]
     fn a_batch_is_split_by_group_and_items_keep_their_positions() {
         let map = map();
         let keys: Vec<Bytes> = (0..100).map(|i| format!("key{i}").into()).collect();
-        let wire = v1::BatchGetRequest {
-            keyspace: "users".into(),
-            keys: keys.clone(),
-            options: None,
-        };
+        let wire = v1::BatchGetRequest { keyspace: "users".into(), keys: keys.clone(), options: None };
         let parts = frame(&map).batch_get(wire).unwrap();
         assert!(parts.len() > 1);
         let mut seen = vec![0; keys.len()];
         for Part { at, request } in parts {
-            let Operation::Read(ReadRequest {
-                query: Query::Get { keys: asked, .. },
-                ..
-            }) = request.operation
-            else {
+            let Operation::Read(ReadRequest { query: Query::Get { keys: asked, .. }, .. }) = request.operation else {
                 panic!()
             };
             for (at, key) in at.into_iter().zip(asked) {
@@ -322,11 +269,7 @@ mod tests {
     #[test]
     fn a_batch_above_the_limits_is_rejected() {
         let map = map();
-        let wire = v1::BatchGetRequest {
-            keyspace: "users".into(),
-            keys: vec![Bytes::new(); 2000],
-            options: None,
-        };
+        let wire = v1::BatchGetRequest { keyspace: "users".into(), keys: vec![Bytes::new(); 2000], options: None };
         assert!(matches!(frame(&map).batch_get(wire), Err(RequestError::Invalid { .. })));
     }
 }

@@ -43,11 +43,7 @@ pub(crate) trait StreamResponse: Message {
 impl<A: StreamResponse> Outbox<A> {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
-            state: Mutex::new(ResponseQueue {
-                ready: BatchBuilder::for_responses(),
-                outstanding: 0,
-                waker: None,
-            }),
+            state: Mutex::new(ResponseQueue { ready: BatchBuilder::for_responses(), outstanding: 0, waker: None }),
         })
     }
 
@@ -153,9 +149,7 @@ impl<In: Message + Default, A: StreamResponse> Stream for Duplex<In, A> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.accept_messages(context);
-        self.outbox
-            .poll_take(context, self.ended)
-            .map(|answers| answers.map(Ok))
+        self.outbox.poll_take(context, self.ended).map(|answers| answers.map(Ok))
     }
 }
 
@@ -190,10 +184,7 @@ mod tests {
         assert_eq!(ids(waiting.await.unwrap()), Some(vec![1, 2]));
         assert_eq!(outbox.outstanding(), 1);
         outbox.deliver(&answer(3));
-        assert_eq!(
-            ids(poll_fn(|context| outbox.poll_take(context, true)).await),
-            Some(vec![3])
-        );
+        assert_eq!(ids(poll_fn(|context| outbox.poll_take(context, true)).await), Some(vec![3]));
         assert_eq!(ids(poll_fn(|context| outbox.poll_take(context, true)).await), None);
     }
 

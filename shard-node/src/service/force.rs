@@ -37,11 +37,8 @@ pub(super) fn may_force(
         true => !replica.waits_for.is_empty(),
         false => replica.probed.iter().any(|p| p.member == *member && p.waits),
     };
-    let alive: Vec<String> = in_sync
-        .iter()
-        .filter(|m| !(lost(m) || is_one_dead && waits(m)))
-        .map(|m| m.node.to_string())
-        .collect();
+    let alive: Vec<String> =
+        in_sync.iter().filter(|m| !(lost(m) || is_one_dead && waits(m))).map(|m| m.node.to_string()).collect();
     let can_elect = match mode.is_voting() {
         true => alive.len() * 2 > in_sync.len(),
         false => !alive.is_empty(),
@@ -69,10 +66,7 @@ pub(super) fn may_force(
     }
     let reach = |last: LogPosition| (last.epoch, last.index);
     let others = replica.probed.iter().filter(|p| !dead.contains(&p.member.node));
-    match others
-        .max_by_key(|p| reach(p.last))
-        .filter(|p| reach(p.last) > reach(replica.last))
-    {
+    match others.max_by_key(|p| reach(p.last)).filter(|p| reach(p.last) > reach(replica.last)) {
         Some(ahead) => Err(format!(
             "{group} was not started: {node} has a longer log (it ends at {}, the requested node's log at {}); run \
              `fulcrum failover force {group} {node} --accept-loss`",
@@ -101,10 +95,7 @@ mod tests {
 
     /// Returns the status of n3, a learner in a group on n1, n2 and n3. Only n2 has reported its log.
     fn learner(in_sync: Vec<Member>, n2_ends_at: u64) -> Status {
-        let now = Now {
-            mono: Mono(1),
-            wall_ms: 1,
-        };
+        let now = Now { mono: Mono(1), wall_ms: 1 };
         let restored = Restored {
             boot: BootId(1),
             data: DataId(3),
@@ -122,11 +113,7 @@ mod tests {
         status.configuration.in_sync = in_sync;
         status.configuration.replicas = [1, 2, 3].map(NodeId).to_vec();
         status.last = at(10);
-        status.probed = vec![ProbedReplica {
-            member: member(2, 2),
-            last: at(n2_ends_at),
-            waits: false,
-        }];
+        status.probed = vec![ProbedReplica { member: member(2, 2), last: at(n2_ends_at), waits: false }];
         status
     }
 
@@ -191,14 +178,8 @@ mod tests {
     fn a_group_starts_by_force_from_the_living_replica_that_holds_most() {
         let status = learner(vec![member(1, 1)], 12);
         let refused = error_of(&status, &[1]).unwrap();
-        assert!(
-            refused.contains("ends at 12@e1, the requested node's log at 10@e1"),
-            "{refused}"
-        );
-        assert!(
-            refused.contains("`fulcrum failover force g1 n2 --accept-loss`"),
-            "{refused}"
-        );
+        assert!(refused.contains("ends at 12@e1, the requested node's log at 10@e1"), "{refused}");
+        assert!(refused.contains("`fulcrum failover force g1 n2 --accept-loss`"), "{refused}");
         assert_eq!(error_of(&status, &[1, 2]), None);
     }
 }

@@ -38,10 +38,7 @@ impl KvService {
         answer: fn(Answered) -> Result<Out, RequestError>,
     ) -> Result<Response<Out>, Status> {
         let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
-        let frame = Frame {
-            map: self.context.map(),
-            deadline,
-        };
+        let frame = Frame { map: self.context.map(), deadline };
         let request = ask(&frame, permitted(request)?).map_err(|error| error_to_status(&error))?;
         let (answered, charge) = self.context.ask(request, trace).await;
         Account::current().keep(charge);
@@ -94,10 +91,7 @@ impl ResponseKind {
             ResponseKind::Write => convert::write_response(answered).map(Answer::Write),
         });
         let answer = answer.unwrap_or_else(|error| Answer::Error(Box::new(error_to_wire(&error))));
-        PipelineAnswer {
-            id,
-            answer: Some(answer),
-        }
+        PipelineAnswer { id, answer: Some(answer) }
     }
 }
 
@@ -133,10 +127,7 @@ impl ServiceContext {
     ) {
         use v1::pipeline_op::Op;
         let (id, trace) = (op.id, trace::from_wire(&op.trace));
-        let frame = Frame {
-            map: map.clone(),
-            deadline: self.deadline_ms(op.deadline_ms),
-        };
+        let frame = Frame { map: map.clone(), deadline: self.deadline_ms(op.deadline_ms) };
         let checked = op.op.as_ref().map_or(Ok(()), |op| op.check(caller));
         let (kind, asked) = match op.op {
             Some(Op::Get(get)) => (ResponseKind::Get, frame.get(get)),
@@ -174,10 +165,7 @@ impl v1::kv_server::Kv for KvService {
         // replicated time.
         let times = self.context.inquire(Inquiry::GroupTimes).await?;
         let issued_at_ms = times.map_or_else(|| self.context.clock.now().wall_ms, |(_, newest_ms)| newest_ms);
-        Ok(Response::new(v1::OpenSessionResponse {
-            client: random_u64(),
-            issued_at_ms,
-        }))
+        Ok(Response::new(v1::OpenSessionResponse { client: random_u64(), issued_at_ms }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
@@ -205,16 +193,10 @@ impl v1::kv_server::Kv for KvService {
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
         let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
-        let frame = Frame {
-            map: self.context.map(),
-            deadline,
-        };
-        let parts = frame
-            .batch_get(permitted(request)?)
-            .map_err(|error| error_to_status(&error))?;
+        let frame = Frame { map: self.context.map(), deadline };
+        let parts = frame.batch_get(permitted(request)?).map_err(|error| error_to_status(&error))?;
         let mut collector = BatchGetCollector::new(items_of(&parts));
-        self.call_parts(parts, trace, convert::values, |at, result| collector.add(at, result))
-            .await;
+        self.call_parts(parts, trace, convert::values, |at, result| collector.add(at, result)).await;
         Ok(Response::new(collector.finish()))
     }
 
@@ -223,21 +205,13 @@ impl v1::kv_server::Kv for KvService {
         request: Request<v1::BatchWriteRequest>,
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
         let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
-        let frame = Frame {
-            map: self.context.map(),
-            deadline,
-        };
-        let parts = frame
-            .batch_write(permitted(request)?)
-            .map_err(|error| error_to_status(&error))?;
+        let frame = Frame { map: self.context.map(), deadline };
+        let parts = frame.batch_write(permitted(request)?).map_err(|error| error_to_status(&error))?;
         let (mut items, mut receipts) = (vec![Item::default(); items_of(&parts)], Vec::new());
         let done = |positions: &[usize], result: PartAnswer<Item>| match result {
             Ok((outcomes, receipt)) => {
                 receipts.push(receipt);
-                positions
-                    .iter()
-                    .zip(outcomes)
-                    .for_each(|(at, outcome)| items[*at] = outcome);
+                positions.iter().zip(outcomes).for_each(|(at, outcome)| items[*at] = outcome);
             }
             Err(error) => positions.iter().for_each(|at| items[*at] = Item::from(&error)),
         };
@@ -300,11 +274,7 @@ mod tests {
 
     #[test]
     fn a_message_with_too_many_operations_is_malformed() {
-        let bounds = Bounds {
-            requests: 1,
-            outstanding: 1,
-            peer_messages: 1,
-        };
+        let bounds = Bounds { requests: 1, outstanding: 1, peer_messages: 1 };
         let (_publish, map) = watch::channel(Arc::new(ClusterMap::new(ClusterId::new("test").unwrap())));
         let context = ServiceContext {
             inbox: Arc::new(Inbox::new(bounds)),

@@ -52,10 +52,7 @@ impl ServiceContext {
             move |result: Result<_, _>| to.answer(id, passthrough, result.and_then(|one| to.admit(one, allowance)));
         let asked = match request_from_wire(wire) {
             _ if crowded => Err(RequestError::Overloaded),
-            Ok(request) => Ok(GroupRequest {
-                deadline: bounded(request.deadline),
-                ..request
-            }),
+            Ok(request) => Ok(GroupRequest { deadline: bounded(request.deadline), ..request }),
             Err(malformed) => Err(malformed.into()),
         };
         let submitted = asked.and_then(|request| self.submit(request, trace, now, reply));
@@ -67,11 +64,7 @@ impl ServiceContext {
     pub(super) async fn inquire<T>(&self, inquiry: impl FnOnce(oneshot::Sender<T>) -> Inquiry) -> Result<T, Status> {
         let (reply, answer) = oneshot::channel();
         self.inbox.notice(Notice::Inquiry(inquiry(reply)));
-        let stopped = |_| {
-            error_to_status(&RequestError::Stopped {
-                reason: "the node has stopped".to_owned(),
-            })
-        };
+        let stopped = |_| error_to_status(&RequestError::Stopped { reason: "the node has stopped".to_owned() });
         answer.await.map_err(stopped)
     }
 
@@ -79,11 +72,9 @@ impl ServiceContext {
     async fn replica(&self, group: GroupId) -> Result<(NodeId, GroupStatus), Status> {
         let (node, groups) = self.inquire(Inquiry::Status).await?;
         let found = groups.into_iter().find(|status| status.group == group);
-        found.map(|status| (node.node, status)).ok_or_else(|| {
-            error_to_status(&RequestError::WrongGroup {
-                map_version: node.map_version,
-            })
-        })
+        found
+            .map(|status| (node.node, status))
+            .ok_or_else(|| error_to_status(&RequestError::WrongGroup { map_version: node.map_version }))
     }
 }
 
@@ -139,11 +130,7 @@ impl internal::shard_server::Shard for ShardService {
         let request = request.into_inner();
         let group = (request.group != 0).then_some(GroupId(request.group));
         let kept = self.context.inquire(|to| Inquiry::Certificates(group, to)).await?;
-        let kept = kept.map_err(|error| {
-            error_to_status(&RequestError::Stopped {
-                reason: error.to_string(),
-            })
-        })?;
+        let kept = kept.map_err(|error| error_to_status(&RequestError::Stopped { reason: error.to_string() }))?;
         let (node, groups) = self.context.inquire(Inquiry::Status).await?;
         let keyspace = |group: GroupId| {
             let held = groups.iter().find(|status| status.group == group);
@@ -176,10 +163,7 @@ impl internal::shard_server::Shard for ShardService {
         _: Request<internal::CertificatesVersionRequest>,
     ) -> Result<Response<internal::CertificatesVersionResponse>, Status> {
         let (boot, certificate_writes) = self.context.inquire(Inquiry::CertificatesVersion).await?;
-        Ok(Response::new(internal::CertificatesVersionResponse {
-            boot: boot.0,
-            certificate_writes,
-        }))
+        Ok(Response::new(internal::CertificatesVersionResponse { boot: boot.0, certificate_writes }))
     }
 
     async fn hand_over(
@@ -263,17 +247,12 @@ impl Outbox<internal::Response> {
 
     /// Adds a passthrough response. Returns an error if the response has the wrong type.
     fn answer_passthrough(&self, id: u64, answered: Answered) -> Result<(), RequestError> {
-        let about = About {
-            staleness: answered.receipt.staleness,
-            weaker: answered.receipt.is_weaker(),
-        };
+        let about = About { staleness: answered.receipt.staleness, weaker: answered.receipt.is_weaker() };
         match answered.answer {
             Answer::Values(values) if values.len() != 1 => {
                 let values: Vec<Option<v1::Value>> = values.into_iter().map(|value| value.map(Into::into)).collect();
                 let receipt = answered.receipt.into();
-                self.fill(id, |batch| {
-                    batch.push_passthrough_many(id, &values, receipt, &about, Vec::new())
-                });
+                self.fill(id, |batch| batch.push_passthrough_many(id, &values, receipt, &about, Vec::new()));
             }
             Answer::Written(results) if results.len() != 1 => {
                 let only = |mut outcomes: Vec<WriteOutcome>| outcomes.pop().map(WriteOutcome::into_result).transpose();
@@ -282,18 +261,12 @@ impl Outbox<internal::Response> {
                 let outcome = |result: Result<Option<WriteOutcome>, RequestError>| result.ok()?.map(Into::into);
                 let outcomes: Vec<Option<v1::WriteOutcome>> = results.into_iter().map(outcome).collect();
                 let receipt = answered.receipt.into();
-                self.fill(id, |batch| {
-                    batch.push_passthrough_many(id, &outcomes, receipt, &about, errors)
-                });
+                self.fill(id, |batch| batch.push_passthrough_many(id, &outcomes, receipt, &about, errors));
             }
             Answer::Objects(objects) if objects.len() != 1 => {
-                let responses = objects
-                    .into_iter()
-                    .map(|object| KeyValues::from(object).into_response(None));
+                let responses = objects.into_iter().map(|object| KeyValues::from(object).into_response(None));
                 let (responses, receipt) = (responses.collect::<Vec<_>>(), answered.receipt.into());
-                self.fill(id, |batch| {
-                    batch.push_passthrough_objects(id, &responses, receipt, &about)
-                });
+                self.fill(id, |batch| batch.push_passthrough_objects(id, &responses, receipt, &about));
             }
             Answer::Values(_) | Answer::Objects(_) => {
                 let message = convert::get_response(answered)?;
@@ -318,24 +291,18 @@ fn status_to_wire(
     let failovers = failovers.map(|failover| failover_to_wire(failover, node.node, health.now));
     let commit_waits = health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits));
     let working = groups.into_iter().map(replica_to_wire);
-    let stopped = node
-        .stopped
-        .into_iter()
-        .map(|(group, stopped)| internal::node_status_response::Replica {
-            group: group.0,
-            stopped,
-            ..Default::default()
-        });
+    let stopped = node.stopped.into_iter().map(|(group, stopped)| internal::node_status_response::Replica {
+        group: group.0,
+        stopped,
+        ..Default::default()
+    });
     internal::NodeStatusResponse {
         node: node.node.0,
         boot: node.boot.0,
         map_version: node.map_version.0,
         replicas: working.chain(stopped).collect(),
         failover_pauses: Some(node.failover_pauses.into()),
-        disk: node.disk.map(|disk| v1::DiskSpace {
-            free_bytes: disk.free,
-            size_bytes: disk.size,
-        }),
+        disk: node.disk.map(|disk| v1::DiskSpace { free_bytes: disk.free, size_bytes: disk.size }),
         failovers: failovers.collect(),
         disk_healthy: Some(health.disk_healthy),
         invalid_aborts: health.invalid_aborts,

@@ -41,10 +41,8 @@ pub fn annotations(
 /// Removes the annotations of the entries from `first` through `last`.
 pub(super) fn forget(store: &mut Store, group: GroupId, first: Index, last: Index) -> Result<(), StorageError> {
     let (start, end) = (annotation_key(group, first), annotation_key(group, last.next()));
-    let doomed: Vec<Bytes> = store
-        .range(Space::Meta, &start, &end)
-        .map(|record| record.map(|(key, _)| key))
-        .collect::<Result<_, _>>()?;
+    let doomed: Vec<Bytes> =
+        store.range(Space::Meta, &start, &end).map(|record| record.map(|(key, _)| key)).collect::<Result<_, _>>()?;
     for key in doomed {
         store.delete(Space::Meta, key);
     }
@@ -60,9 +58,5 @@ fn index_of(key: &Bytes, length: usize) -> Result<Index, Malformed> {
 }
 
 fn corrupt(group: GroupId, index: Index, reason: Malformed) -> StorageError {
-    StorageError::Corrupt {
-        group,
-        index,
-        reason: format!("annotation: {reason}"),
-    }
+    StorageError::Corrupt { group, index, reason: format!("annotation: {reason}") }
 }

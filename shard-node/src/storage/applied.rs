@@ -45,9 +45,8 @@ pub(crate) fn read_applied(
     let mut decoder = Decoder::new(record);
     match LastApplied::decode(&mut decoder) {
         Ok(last) => Ok(Some((last, decoder))),
-        Err(malformed) => Err(StorageError::Damaged {
-            space: Space::State,
-            reason: format!("applied position: {malformed}"),
-        }),
+        Err(malformed) => {
+            Err(StorageError::Damaged { space: Space::State, reason: format!("applied position: {malformed}") })
+        }
     }
 }

@@ -129,10 +129,7 @@ pub trait Reader {
     /// Returns the records from `start` (inclusive) to `end` (exclusive), in key order. An empty `end` means no end.
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
         let live = |record: Record| Some((record.key, record.value?));
-        Box::new(
-            self.records(space, start, end)
-                .filter_map(move |record| record.map(live).transpose()),
-        )
+        Box::new(self.records(space, start, end).filter_map(move |record| record.map(live).transpose()))
     }
 }
 

@@ -62,10 +62,7 @@ impl Batch {
     /// Moves all changes except those of [`Space::State`] into a new batch. Only state changes can be deferred.
     pub fn take_urgent(&mut self) -> Batch {
         let mut urgent = std::mem::take(self);
-        std::mem::swap(
-            &mut self.spaces[Space::State as usize],
-            &mut urgent.spaces[Space::State as usize],
-        );
+        std::mem::swap(&mut self.spaces[Space::State as usize], &mut urgent.spaces[Space::State as usize]);
         urgent
     }
 
@@ -91,9 +88,7 @@ impl Batch {
                 by_start: part.map(|part| (group.0, part)).into_iter().collect(),
             }
         };
-        Batch {
-            spaces: self.spaces.each_ref().map(part),
-        }
+        Batch { spaces: self.spaces.each_ref().map(part) }
     }
 
     /// Returns the group with the largest state changes, in bytes.
@@ -171,10 +166,7 @@ impl Batch {
         if changes.peek().is_none() {
             return below;
         }
-        Box::new(Merge {
-            changes,
-            below: below.peekable(),
-        })
+        Box::new(Merge { changes, below: below.peekable() })
     }
 }
 
@@ -200,9 +192,7 @@ pub(super) fn records_through<'a, R: Reader + ?Sized>(
     start: &[u8],
     end: &[u8],
 ) -> RecordIter<'a> {
-    batches.rfold(below.records(space, start, end), |records, batch| {
-        batch.over(space, start, end, records)
-    })
+    batches.rfold(below.records(space, start, end), |records, batch| batch.over(space, start, end, records))
 }
 
 type Range<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;
@@ -219,10 +209,7 @@ impl Iterator for Merge<'_> {
         let Some((changed, _)) = self.changes.peek() else {
             return self.below.next();
         };
-        let overhead = match self
-            .below
-            .next_if(|below| below.as_ref().map_or(true, |below| below.key <= changed))
-        {
+        let overhead = match self.below.next_if(|below| below.as_ref().map_or(true, |below| below.key <= changed)) {
             Some(Ok(replaced)) if replaced.key == changed => replaced.work() - 1,
             Some(earlier) => return Some(earlier),
             None => 0,

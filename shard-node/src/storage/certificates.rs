@@ -117,9 +117,7 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
             OPENING => certificate.opening = Some(codec::decode_opening(&value).map_err(damaged)?),
             NEVER_LED => certificate.never_led = Some(codec::decode_never_led(&value).map_err(damaged)?),
             EMPTY => certificate.empty = codec::decode_number(&value).map_err(damaged)? == epoch.0,
-            _ => certificate
-                .diverged
-                .push(codec::decode_divergence(&value).map_err(damaged)?),
+            _ => certificate.diverged.push(codec::decode_divergence(&value).map_err(damaged)?),
         }
     }
     Ok(found.into_values().collect())
@@ -134,8 +132,5 @@ fn parse(key: &Bytes) -> Result<(Epoch, u64), StorageError> {
 }
 
 fn damaged(reason: impl ToString) -> StorageError {
-    StorageError::Damaged {
-        space: Space::Certificates,
-        reason: reason.to_string(),
-    }
+    StorageError::Damaged { space: Space::Certificates, reason: reason.to_string() }
 }

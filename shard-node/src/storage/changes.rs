@@ -44,10 +44,7 @@ impl Key {
         padded[..start.len()].copy_from_slice(start);
         padded[HEAD_END] = start.len() as u8;
         let word = |at: usize| u64::from_be_bytes(padded.as_chunks().0[at]);
-        Key {
-            head: (word(1), word(2), word(3)),
-            tail: (!tail.is_empty()).then(|| Box::new(Tail(tail.into()))),
-        }
+        Key { head: (word(1), word(2), word(3)), tail: (!tail.is_empty()).then(|| Box::new(Tail(tail.into()))) }
     }
 
     /// Returns the length of the key without its tail, and the tail.
@@ -263,9 +260,7 @@ mod tests {
             let expected = model.clone().into_iter().filter(|(key, _)| is_within(key));
             assert!(changes.range(0, &start, &end).eq(expected), "{start:?} to {end:?}");
         }
-        let sizes = model
-            .iter()
-            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
+        let sizes = model.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
         assert_eq!(changes.bytes(), sizes.sum::<usize>());
         assert!(changes.small.len() <= 2 * changes.bytes() + 8 * SMALL_BYTES);
     }

@@ -173,20 +173,12 @@ mod tests {
     use fulcrum_types::{ConfigVersion, GroupConfiguration, Payload};
 
     fn entry(index: u64, payload: Payload) -> Entry {
-        Entry {
-            position: LogPosition::new(3, index),
-            time: ReplicatedTime(99),
-            payload,
-        }
+        Entry { position: LogPosition::new(3, index), time: ReplicatedTime(99), payload }
     }
 
     #[test]
     fn entries_round_trip() {
-        for payload in [
-            Payload::Noop,
-            Payload::Command(Bytes::new()),
-            Payload::Command(Bytes::from_static(b"xyz")),
-        ] {
+        for payload in [Payload::Noop, Payload::Command(Bytes::new()), Payload::Command(Bytes::from_static(b"xyz"))] {
             let entry = entry(7, payload);
             assert_eq!(decode_run(&encode_run(std::slice::from_ref(&entry))), Ok(vec![entry]));
         }
@@ -220,20 +212,13 @@ mod tests {
         let configuration = GroupConfiguration {
             version: ConfigVersion::first_of(Epoch(4)),
             replicas_version: ConfigVersion(300),
-            mode_change: Some(fulcrum_types::ModeChange {
-                number: 2,
-                to: fulcrum_types::Mode::Paxos,
-            }),
+            mode_change: Some(fulcrum_types::ModeChange { number: 2, to: fulcrum_types::Mode::Paxos }),
             left_async_in: Epoch(3),
             unverified: Epoch(2),
             leaving_votes: true,
             ..state.configuration
         };
-        HardState {
-            configuration,
-            voted: Some((Epoch(5), NodeId(3))),
-            ..state
-        }
+        HardState { configuration, voted: Some((Epoch(5), NodeId(3))), ..state }
     }
 
     #[test]
@@ -258,10 +243,7 @@ mod tests {
             old_epoch: Epoch(1),
             new_epoch: Epoch(2),
             common: LogPosition::new(1, 4),
-            entries: vec![
-                entry(5, Payload::Noop),
-                entry(6, Payload::Command(Bytes::from_static(b"lost"))),
-            ],
+            entries: vec![entry(5, Payload::Noop), entry(6, Payload::Command(Bytes::from_static(b"lost")))],
             acknowledged_through: Index(5),
             complete: true,
         };
@@ -272,17 +254,9 @@ mod tests {
     fn epoch_records_round_trip() {
         let member = Member::new(3, u64::MAX);
         for known in [None, Some(member)] {
-            let opening = Opening {
-                old_epoch: Epoch(7),
-                promotion: entry(5, Payload::Noop).position,
-                deposed: known,
-            };
+            let opening = Opening { old_epoch: Epoch(7), promotion: entry(5, Payload::Noop).position, deposed: known };
             assert_eq!(decode_opening(&encode_opening(&opening)), Ok(opening));
-            let never_led = EpochNeverLed {
-                member,
-                first: Epoch(6),
-                before: known,
-            };
+            let never_led = EpochNeverLed { member, first: Epoch(6), before: known };
             assert_eq!(decode_never_led(&encode_never_led(&never_led)), Ok(never_led));
         }
     }
@@ -293,10 +267,7 @@ mod tests {
         for bit in 0..record.len() * 8 {
             let mut damaged = record.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(
-                decode_run(&Bytes::from(damaged)).is_err(),
-                "flipped bit {bit} was not detected"
-            );
+            assert!(decode_run(&Bytes::from(damaged)).is_err(), "flipped bit {bit} was not detected");
         }
     }
 
@@ -308,11 +279,7 @@ mod tests {
             let noise: Vec<u8> = (0..length).map(|_| random.below(256) as u8).collect();
             // Use a valid checksum, so that the decoders see the content.
             let record = seal(noise.len(), |buffer| buffer.put_slice(&noise));
-            let _ = (
-                decode_run(&record),
-                decode_hard_state(&record),
-                decode_divergence(&record),
-            );
+            let _ = (decode_run(&record), decode_hard_state(&record), decode_divergence(&record));
             let _ = (decode_base(&record), decode_number(&record));
             let _ = (decode_opening(&record), decode_never_led(&record));
             assert!(unseal(&Bytes::from(noise)).is_err());

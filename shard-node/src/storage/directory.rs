@@ -44,22 +44,13 @@ impl Directory {
     pub(super) fn open(path: &Path, owner: &DataDirectoryOwner) -> Result<(Self, bool), StorageError> {
         let failed = |e: io::Error| io_error(path, e);
         fs::create_dir_all(path).map_err(failed)?;
-        let lock = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(path.join("lock"))
-            .map_err(failed)?;
+        let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock")).map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(StorageError::Locked { path: shown(path) }),
             Err(TryLockError::Error(e)) => return Err(failed(e)),
         }
-        let mut directory = Directory {
-            path: path.to_owned(),
-            tag: entropy::random_u64(),
-            _lock: lock,
-        };
+        let mut directory = Directory { path: path.to_owned(), tag: entropy::random_u64(), _lock: lock };
         let fresh = directory.check_identity(owner)?;
         let clean = fresh || directory.take_clean_mark().map_err(failed)?;
         Ok((directory, clean))
@@ -91,11 +82,7 @@ impl Directory {
 
     /// Creates the error for a store that cannot be trusted because `file` is damaged.
     pub(super) fn corrupt(&self, file: &Path, reason: String) -> StorageError {
-        StorageError::CorruptStore {
-            file: shown(file),
-            reason,
-            directory: self.shown(),
-        }
+        StorageError::CorruptStore { file: shown(file), reason, directory: self.shown() }
     }
 
     pub(super) fn io_error(&self, error: io::Error) -> StorageError {
@@ -123,8 +110,7 @@ impl Directory {
                 }
                 let (cluster, node, tag) = (&wanted.cluster, wanted.node.0, self.tag);
                 let text = format!("format {FORMAT}\ncluster {cluster}\nnode {node}\ntag {tag}\n");
-                self.write_file("identity", text.as_bytes())
-                    .map_err(|e| self.io_error(e))?;
+                self.write_file("identity", text.as_bytes()).map_err(|e| self.io_error(e))?;
                 Ok(true)
             }
             Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(self.damaged(e)),
@@ -142,34 +128,18 @@ impl Directory {
         };
         let found: u64 = field("format")?.parse().map_err(|e| self.damaged(e))?;
         if found > FORMAT {
-            return Err(StorageError::NewerFormat {
-                path,
-                found,
-                supported: FORMAT,
-            });
+            return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
         }
         if found < FORMAT {
-            return Err(StorageError::OlderFormat {
-                path,
-                found,
-                supported: FORMAT,
-            });
+            return Err(StorageError::OlderFormat { path, found, supported: FORMAT });
         }
         let cluster = field("cluster")?;
         if cluster != wanted.cluster {
-            return Err(StorageError::OtherCluster {
-                path,
-                found: cluster.into(),
-                expected: wanted.cluster.clone(),
-            });
+            return Err(StorageError::OtherCluster { path, found: cluster.into(), expected: wanted.cluster.clone() });
         }
         let node = NodeId(field("node")?.parse().map_err(|e| self.damaged(e))?);
         if node != wanted.node {
-            return Err(StorageError::OtherNode {
-                path,
-                found: node,
-                expected: wanted.node,
-            });
+            return Err(StorageError::OtherNode { path, found: node, expected: wanted.node });
         }
         field("tag")?.parse().map_err(|e| self.damaged(e))
     }
@@ -199,10 +169,7 @@ impl Directory {
     }
 
     fn damaged(&self, reason: impl Display) -> StorageError {
-        StorageError::Identity {
-            path: self.shown(),
-            reason: reason.to_string(),
-        }
+        StorageError::Identity { path: self.shown(), reason: reason.to_string() }
     }
 }
 
@@ -220,10 +187,7 @@ fn io_error(path: &Path, error: io::Error) -> StorageError {
     if is_full(&error) {
         return StorageError::Full { path };
     }
-    StorageError::Io {
-        path,
-        reason: error.to_string(),
-    }
+    StorageError::Io { path, reason: error.to_string() }
 }
 
 #[cfg(test)]
@@ -231,10 +195,7 @@ mod tests {
     use super::*;
 
     fn owner(cluster: &str, node: u64) -> DataDirectoryOwner {
-        DataDirectoryOwner {
-            cluster: cluster.into(),
-            node: NodeId(node),
-        }
+        DataDirectoryOwner { cluster: cluster.into(), node: NodeId(node) }
     }
 
     fn error_of(path: &Path, owner: &DataDirectoryOwner) -> StorageError {
@@ -249,14 +210,8 @@ mod tests {
         assert!(clean, "a new directory must count as clean");
         assert!(matches!(error_of(path, &owner("one", 1)), StorageError::Locked { .. }));
         drop(held);
-        assert!(matches!(
-            error_of(path, &owner("two", 1)),
-            StorageError::OtherCluster { .. }
-        ));
-        assert!(matches!(
-            error_of(path, &owner("one", 2)),
-            StorageError::OtherNode { .. }
-        ));
+        assert!(matches!(error_of(path, &owner("two", 1)), StorageError::OtherCluster { .. }));
+        assert!(matches!(error_of(path, &owner("one", 2)), StorageError::OtherNode { .. }));
         let newer = FORMAT + 1;
         fs::write(path.join("identity"), format!("format {newer}\ncluster one\nnode 1\n")).unwrap();
         assert!(matches!(
@@ -264,22 +219,13 @@ mod tests {
             StorageError::NewerFormat { found, .. } if found == newer
         ));
         fs::write(path.join("identity"), "format 1\ncluster one\nnode 1\n").unwrap();
-        assert!(matches!(
-            error_of(path, &owner("one", 1)),
-            StorageError::OlderFormat { found: 1, .. }
-        ));
+        assert!(matches!(error_of(path, &owner("one", 1)), StorageError::OlderFormat { found: 1, .. }));
         // Format 6 stored retry outcomes without their slots.
         fs::write(path.join("identity"), "format 6\ncluster one\nnode 1\n").unwrap();
         let refusal = error_of(path, &owner("one", 1)).to_string();
-        assert!(
-            refusal.contains("format 6") && refusal.contains("export the data"),
-            "{refusal}"
-        );
+        assert!(refusal.contains("format 6") && refusal.contains("export the data"), "{refusal}");
         fs::write(path.join("identity"), "nonsense").unwrap();
-        assert!(matches!(
-            error_of(path, &owner("one", 1)),
-            StorageError::Identity { .. }
-        ));
+        assert!(matches!(error_of(path, &owner("one", 1)), StorageError::Identity { .. }));
     }
 
     #[test]

@@ -38,11 +38,7 @@ pub struct DiskOptions {
 
 impl Default for DiskOptions {
     fn default() -> Self {
-        DiskOptions {
-            cache_bytes: 32 * MIB,
-            checkpoint_bytes: 8 * MIB,
-            compact_after: Duration::from_secs(20),
-        }
+        DiskOptions { cache_bytes: 32 * MIB, checkpoint_bytes: 8 * MIB, compact_after: Duration::from_secs(20) }
     }
 }
 
@@ -134,10 +130,7 @@ impl Backend for DiskBackend {
 
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
         let copy = |layer: &Batch| group.map_or_else(|| layer.clone(), |group| layer.of(group));
-        Box::new(DiskSnapshot {
-            layers: self.layers().map(copy).collect(),
-            tables: self.engine.pin(),
-        })
+        Box::new(DiskSnapshot { layers: self.layers().map(copy).collect(), tables: self.engine.pin() })
     }
 
     fn discard(&self, space: Space, start: Bytes, end: Bytes) -> Discarded {

@@ -225,11 +225,7 @@ impl Engine {
             let key = Bytes::copy_from_slice(key);
             Ok(Some(Record { key, value, overhead }))
         };
-        Box::new(std::iter::from_fn(move || {
-            next()
-                .map_err(|error: lsm_tree::Error| self.failure(&error))
-                .transpose()
-        }))
+        Box::new(std::iter::from_fn(move || next().map_err(|error: lsm_tree::Error| self.failure(&error)).transpose()))
     }
 
     /// Runs `work` for a storage thread, unless the storage has already failed. If `work` returns an error or panics,
@@ -253,10 +249,7 @@ impl Engine {
     }
 
     pub(super) fn broken(&self, reason: impl ToString) -> StorageError {
-        StorageError::WriteFailed {
-            path: self.directory.shown(),
-            reason: reason.to_string(),
-        }
+        StorageError::WriteFailed { path: self.directory.shown(), reason: reason.to_string() }
     }
 }
 
@@ -308,10 +301,7 @@ fn failure(directory: &Directory, error: &lsm_tree::Error) -> StorageError {
     let path = directory.shown();
     match error {
         lsm_tree::Error::Io(io) if is_full(io) => StorageError::Full { path },
-        lsm_tree::Error::Io(io) if !is_damage(io) => StorageError::Io {
-            path,
-            reason: io.to_string(),
-        },
+        lsm_tree::Error::Io(io) if !is_damage(io) => StorageError::Io { path, reason: io.to_string() },
         _ => directory.corrupt(&directory.engine(), error.to_string()),
     }
 }
@@ -319,16 +309,10 @@ fn failure(directory: &Directory, error: &lsm_tree::Error) -> StorageError {
 /// Whether an I/O error indicates damaged data, not a device failure: a file is missing, too short or invalid.
 fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, Other, UnexpectedEof};
-    matches!(
-        error.kind(),
-        UnexpectedEof | InvalidData | InvalidInput | NotFound | Other
-    )
+    matches!(error.kind(), UnexpectedEof | InvalidData | InvalidInput | NotFound | Other)
 }
 
 fn message(panic: &(dyn Any + Send)) -> String {
-    let text = panic
-        .downcast_ref::<&str>()
-        .copied()
-        .or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     text.unwrap_or("the storage engine failed without a message").to_owned()
 }

@@ -83,12 +83,7 @@ pub(super) struct Walk<'a, F> {
 
 impl<'a, F: Fn(&[u8]) -> RecordIter<'a>> Walk<'a, F> {
     pub(super) fn new(gaps: &'a RefCell<Gaps>, start: &[u8], seek: F) -> Self {
-        Self {
-            gaps,
-            records: seek(start),
-            seek,
-            run: None,
-        }
+        Self { gaps, records: seek(start), seek, run: None }
     }
 
     fn pass_dead(&mut self, record: &Record) {

@@ -87,16 +87,10 @@ impl GroupStore {
         let corrupt = |reason: fulcrum_common::record::Malformed| corrupt(group, Index::ZERO, reason);
         let meta = |field| store.get(Space::Meta, &meta_key(group, field));
         let mut hard_state = read_hard_state(store, group)?;
-        let (position, time) = meta(MetaField::LogBase)?
-            .map(|r| codec::decode_base(&r))
-            .transpose()
-            .map_err(corrupt)?
-            .unwrap_or_default();
+        let (position, time) =
+            meta(MetaField::LogBase)?.map(|r| codec::decode_base(&r)).transpose().map_err(corrupt)?.unwrap_or_default();
         let generation = read_generation(store, group)?;
-        let noted = meta(MetaField::AppliedThrough)?
-            .map(|r| codec::decode_number(&r))
-            .transpose()
-            .map_err(corrupt)?;
+        let noted = meta(MetaField::AppliedThrough)?.map(|r| codec::decode_number(&r)).transpose().map_err(corrupt)?;
         if let Some(state) = &mut hard_state {
             state.commit = state.commit.max(Index(noted.unwrap_or(0)));
         }
@@ -110,20 +104,14 @@ impl GroupStore {
         }
         let applied = LastApplied::read(store, group, generation)?.position.index;
         if applied > last || applied < base.position.index {
-            return Err(self::corrupt(
-                group,
-                applied,
-                "the applied state does not match the log",
-            ));
+            return Err(self::corrupt(group, applied, "the applied state does not match the log"));
         }
         let newest = newest_generation(store, group)?;
         let fresh = newest.map_or(generation, |n| n.max(generation)).next();
         let is_alone = |found: Option<Generation>| found.is_none_or(|found| found == generation);
         let is_tidy = is_alone(newest) && is_alone(generation_from(store, group, Generation::default())?);
         let leftovers = (!is_tidy).then(Bytes::new);
-        let kept_after = log
-            .first()
-            .map_or(base.position.index, |first| first.prev().min(base.position.index));
+        let kept_after = log.first().map_or(base.position.index, |first| first.prev().min(base.position.index));
         let storage = GroupStore {
             group,
             generation,
@@ -134,12 +122,7 @@ impl GroupStore {
             staging: None,
             leftovers,
         };
-        Ok(OpenedGroup {
-            storage,
-            hard_state,
-            base,
-            log: entries,
-        })
+        Ok(OpenedGroup { storage, hard_state, base, log: entries })
     }
 
     /// Reads only the hard state. Returns `None` if it is missing or damaged.
@@ -178,12 +161,7 @@ impl GroupStore {
         let (start, _) = group_range(group);
         let (end, _) = generation_range(group, fresh);
         store.discard(group, (start, end));
-        Ok(OpenedGroup {
-            storage,
-            hard_state: None,
-            base: LogBase::default(),
-            log: Vec::new(),
-        })
+        Ok(OpenedGroup { storage, hard_state: None, base: LogBase::default(), log: Vec::new() })
     }
 
     /// Removes all records of a group, except those that `kept` names.
@@ -258,43 +236,18 @@ impl GroupStore {
             LogChange::Append(entries) => self.append(store, entries),
             LogChange::Truncate { from } => self.truncate(store, *from)?,
             LogChange::Compact { through } => self.compact(store, *through)?,
-            LogChange::OpenCertificate {
-                old_epoch,
-                new_epoch,
-                promotion,
-                deposed,
-            } => {
-                let opening = Opening {
-                    old_epoch: *old_epoch,
-                    promotion: *promotion,
-                    deposed: *deposed,
-                };
+            LogChange::OpenCertificate { old_epoch, new_epoch, promotion, deposed } => {
+                let opening = Opening { old_epoch: *old_epoch, promotion: *promotion, deposed: *deposed };
                 certificates::open(store, self.group, *new_epoch, &opening);
             }
             LogChange::EmptyEpoch { epoch } => certificates::note_empty(store, self.group, *epoch),
-            LogChange::EpochNeverLed {
-                member,
-                first,
-                last,
-                before,
-            } => {
-                let never_led = EpochNeverLed {
-                    member: *member,
-                    first: *first,
-                    before: *before,
-                };
+            LogChange::EpochNeverLed { member, first, last, before } => {
+                let never_led = EpochNeverLed { member: *member, first: *first, before: *before };
                 certificates::note_never_led(store, self.group, *last, &never_led);
             }
             LogChange::Diverged(divergence) => certificates::record(store, self.group, divergence)?,
-            LogChange::InstallSnapshot {
-                transfer,
-                meta,
-                hard_state,
-            } => {
-                let base = LogBase {
-                    position: meta.position,
-                    time: meta.time,
-                };
+            LogChange::InstallSnapshot { transfer, meta, hard_state } => {
+                let base = LogBase { position: meta.position, time: meta.time };
                 let staging = self.staging.take();
                 let generation = Staging::finish(staging, store, self.group, *transfer, base)?;
                 self.put_hard_state(store, hard_state);
@@ -310,11 +263,7 @@ impl GroupStore {
     }
 
     fn put_hard_state(&self, store: &mut Store, state: &HardState) {
-        store.put(
-            Space::Meta,
-            meta_key(self.group, MetaField::HardState),
-            codec::encode_hard_state(state),
-        );
+        store.put(Space::Meta, meta_key(self.group, MetaField::HardState), codec::encode_hard_state(state));
     }
 
     fn append(&mut self, store: &mut Store, entries: &[Entry]) {
@@ -336,17 +285,9 @@ impl GroupStore {
         }
         let entry = self.log.entry(store, through.index)?;
         debug_assert_eq!(entry.position, through);
-        let through_backlog = self
-            .watch_backlog
-            .on_compaction(self.base.position.index, through.index);
+        let through_backlog = self.watch_backlog.on_compaction(self.base.position.index, through.index);
         self.drop_records(store, through_backlog)?;
-        self.set_base(
-            store,
-            LogBase {
-                position: through,
-                time: entry.time,
-            },
-        );
+        self.set_base(store, LogBase { position: through, time: entry.time });
         Ok(())
     }
 
@@ -375,11 +316,7 @@ impl GroupStore {
         // The effects of entries before the base exist only in the applied state. The state and the new base must
         // therefore be written together.
         store.anchor(self.group);
-        store.put(
-            Space::Meta,
-            meta_key(self.group, MetaField::LogBase),
-            codec::encode_base(base.position, base.time),
-        );
+        store.put(Space::Meta, meta_key(self.group, MetaField::LogBase), codec::encode_base(base.position, base.time));
     }
 
     fn put_generation(&mut self, store: &mut Store, generation: Generation) {
@@ -410,10 +347,7 @@ impl GroupStore {
         }
         match &mut self.staging {
             Some(staging) => staging.add(store, self.group, transfer, chunk),
-            None => Err(StorageError::BadSnapshot {
-                group: self.group,
-                reason: "its first part is missing".into(),
-            }),
+            None => Err(StorageError::BadSnapshot { group: self.group, reason: "its first part is missing".into() }),
         }
     }
 
@@ -450,9 +384,7 @@ impl GroupStore {
 fn read_generation(store: &Store, group: GroupId) -> Result<Generation, StorageError> {
     let record = store.get(Space::Meta, &meta_key(group, MetaField::Generation))?;
     let number = record.map(|r| codec::decode_number(&r)).transpose();
-    let number = number
-        .map_err(|reason| corrupt(group, Index::ZERO, reason))?
-        .unwrap_or(0);
+    let number = number.map_err(|reason| corrupt(group, Index::ZERO, reason))?.unwrap_or(0);
     Ok(Generation(u32::try_from(number).unwrap_or(u32::MAX)))
 }
 
@@ -463,11 +395,7 @@ fn read_hard_state(store: &Store, group: GroupId) -> Result<Option<HardState>, S
 }
 
 fn corrupt(group: GroupId, index: Index, reason: impl ToString) -> StorageError {
-    StorageError::Corrupt {
-        group,
-        index,
-        reason: reason.to_string(),
-    }
+    StorageError::Corrupt { group, index, reason: reason.to_string() }
 }
 
 /// Deletes records while `budget` lasts. Each record costs its work, also if it is deleted already. Returns the key at
@@ -504,10 +432,7 @@ fn generation_from(store: &Store, group: GroupId, from: Generation) -> Result<Op
     };
     let mut key = record?.0;
     if key.len() < keys::STATE_PREFIX {
-        return Err(StorageError::Damaged {
-            space: Space::State,
-            reason: "a key has the wrong length".into(),
-        });
+        return Err(StorageError::Damaged { space: Space::State, reason: "a key has the wrong length".into() });
     }
     key.advance(8);
     Ok(Some(Generation(key.get_u32())))

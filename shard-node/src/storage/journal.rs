@@ -93,29 +93,14 @@ impl Journal {
         let in_headers = unread.iter().flat_map(|bytes| headers_in(bytes, tag));
         let required = in_headers.map(|header| header.synced).fold(synced.through(), u64::max);
         if last < required {
-            let reason = format!(
-                "batches up to {required} were synced, but batch {} is unreadable",
-                last + 1
-            );
+            let reason = format!("batches up to {required} were synced, but batch {} is unreadable", last + 1);
             return Err(directory.corrupt(&directory.file(FILES[newest]), reason));
         }
         let is_whole = |file: &JournalFile, rest: &Bytes| file.length == 0 || ends_after(rest, last, tag);
         let has_dropped_tail = !is_whole(&first, &unread[0]) || !is_whole(&second, &unread[1]);
         directory.sync().map_err(|error| directory.io_error(error))?;
-        let journal = Journal {
-            files: [first, second],
-            active: 0,
-            end: 0,
-            last,
-            synced,
-            tag,
-            frame: Vec::new(),
-        };
-        Ok(Recovered {
-            changes,
-            has_dropped_tail,
-            journal,
-        })
+        let journal = Journal { files: [first, second], active: 0, end: 0, last, synced, tag, frame: Vec::new() };
+        Ok(Recovered { changes, has_dropped_tail, journal })
     }
 
     /// Number of the last batch.

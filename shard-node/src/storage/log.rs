@@ -33,11 +33,7 @@ pub(super) struct Log {
 impl Log {
     /// Creates an empty log after `base`.
     pub(super) fn empty(group: GroupId, base: Index) -> Self {
-        Log {
-            group,
-            runs: VecDeque::new(),
-            last: base,
-        }
+        Log { group, runs: VecDeque::new(), last: base }
     }
 
     /// Reads a log. Checks that it has no gaps, and that epochs and times never decrease. Entries before the base are
@@ -178,11 +174,7 @@ impl Log {
     }
 
     fn corrupt(&self, index: Index, reason: impl ToString) -> StorageError {
-        StorageError::Corrupt {
-            group: self.group,
-            index,
-            reason: reason.to_string(),
-        }
+        StorageError::Corrupt { group: self.group, index, reason: reason.to_string() }
     }
 }
 

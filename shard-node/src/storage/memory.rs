@@ -56,9 +56,7 @@ impl MemoryDisk {
     }
 
     fn with(immediate: bool) -> Self {
-        MemoryDisk {
-            inner: Arc::new(Mutex::new(Disk::new(immediate))),
-        }
+        MemoryDisk { inner: Arc::new(Mutex::new(Disk::new(immediate))) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Disk> {
@@ -73,14 +71,7 @@ impl MemoryDisk {
         disk.opened = true;
         disk.clean = false;
         disk.queue.clear();
-        (
-            MemoryBackend {
-                disk: self.clone(),
-                incarnation: disk.incarnation,
-                notifier,
-            },
-            clean,
-        )
+        (MemoryBackend { disk: self.clone(), incarnation: disk.incarnation, notifier }, clean)
     }
 
     /// Returns the oldest batch that waits to be completed, and whether it needs a sync.
@@ -123,17 +114,11 @@ impl MemoryDisk {
     #[must_use]
     pub fn survivor(&self) -> MemoryDisk {
         let disk = self.lock();
-        let mut copy = Disk {
-            spaces: disk.spaces.clone(),
-            undo: disk.undo.clone(),
-            ..Disk::new(false)
-        };
+        let mut copy = Disk { spaces: disk.spaces.clone(), undo: disk.undo.clone(), ..Disk::new(false) };
         while !copy.undo.is_empty() {
             copy.roll_back();
         }
-        MemoryDisk {
-            inner: Arc::new(Mutex::new(copy)),
-        }
+        MemoryDisk { inner: Arc::new(Mutex::new(copy)) }
     }
 
     /// Records a dropped tail, as the recovery of a real disk does after a torn or damaged last write. `id` must differ
@@ -178,10 +163,7 @@ impl MemoryDisk {
     /// Returns all records of a space, for comparisons.
     #[must_use]
     pub fn dump(&self, space: Space) -> Vec<(Bytes, Bytes)> {
-        self.lock().spaces[space as usize]
-            .iter()
-            .map(|(k, v)| (k.clone(), v.clone()))
-            .collect()
+        self.lock().spaces[space as usize].iter().map(|(k, v)| (k.clone(), v.clone())).collect()
     }
 }
 
@@ -217,12 +199,7 @@ impl Disk {
             }
         };
         let sync = submitted.sync.then_some(Duration::ZERO);
-        BatchDone {
-            id: submitted.id,
-            result,
-            write: Duration::ZERO,
-            sync,
-        }
+        BatchDone { id: submitted.id, result, write: Duration::ZERO, sync }
     }
 
     fn write(&mut self, batch: &Batch) {
@@ -250,9 +227,7 @@ impl Disk {
     }
 
     fn snapshot(&self) -> MemorySnapshot {
-        MemorySnapshot {
-            spaces: self.spaces.clone(),
-        }
+        MemorySnapshot { spaces: self.spaces.clone() }
     }
 }
 
@@ -341,20 +316,11 @@ impl MapRange {
     fn new(map: Arc<Map>, start: &[u8], end: &[u8]) -> Self {
         let from = Bound::Included(Bytes::copy_from_slice(start));
         let end = Bytes::copy_from_slice(if end.is_empty() { end } else { end.max(start) });
-        MapRange {
-            map,
-            from,
-            end,
-            piece: VecDeque::new(),
-        }
+        MapRange { map, from, end, piece: VecDeque::new() }
     }
 
     fn refill(&mut self) {
-        let end = if self.end.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(&self.end)
-        };
+        let end = if self.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&self.end) };
         if matches!((&self.from, &end), (Bound::Excluded(a), Bound::Excluded(b)) if a >= *b) {
             return;
         }
@@ -373,8 +339,6 @@ impl Iterator for MapRange {
         if self.piece.is_empty() {
             self.refill();
         }
-        self.piece
-            .pop_front()
-            .map(|(key, value)| Ok(Record::new(key, Some(value))))
+        self.piece.pop_front().map(|(key, value)| Ok(Record::new(key, Some(value))))
     }
 }

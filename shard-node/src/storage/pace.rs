@@ -30,10 +30,7 @@ impl Urgency {
 
     /// Creates the pacer for one checkpoint or merge.
     pub(super) fn pacer(&self) -> Pacer {
-        Pacer {
-            urgency: self.clone(),
-            slice_began: SystemClock.now().mono,
-        }
+        Pacer { urgency: self.clone(), slice_began: SystemClock.now().mono }
     }
 }
 
@@ -45,10 +42,7 @@ pub(super) struct Pacer {
 
 impl Pacer {
     /// Pauses if the current slice is over. Call it after each record, and hold no lock.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "runs on a dedicated thread, so blocking is safe"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     pub(super) fn pace(&mut self) {
         if self.urgency.0.load(Ordering::Relaxed) || SystemClock.now().mono.since(self.slice_began) < SLICE {
             return;

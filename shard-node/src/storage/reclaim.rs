@@ -87,13 +87,8 @@ impl Reclaimer {
             merging: true,
             compaction_due: None,
         };
-        let thread = std::thread::Builder::new()
-            .name("storage-reclaimer".into())
-            .spawn(move || worker.run(&inbox))?;
-        Ok(Self {
-            handle: ReclaimerHandle { jobs, urgency },
-            thread: Some(thread),
-        })
+        let thread = std::thread::Builder::new().name("storage-reclaimer".into()).spawn(move || worker.run(&inbox))?;
+        Ok(Self { handle: ReclaimerHandle { jobs, urgency }, thread: Some(thread) })
     }
 
     pub(super) fn handle(&self) -> &ReclaimerHandle {
@@ -112,17 +107,8 @@ impl ReclaimerHandle {
 
     pub(super) fn discard(&self, space: Space, start: Bytes, end: Bytes) -> Discarded {
         let done = Discarded::default();
-        let job = ReclaimJob::Discard {
-            space,
-            start,
-            end,
-            done: done.clone(),
-        };
-        if self.send_urgent(job) {
-            done
-        } else {
-            Discarded::at_once()
-        }
+        let job = ReclaimJob::Discard { space, start, end, done: done.clone() };
+        if self.send_urgent(job) { done } else { Discarded::at_once() }
     }
 
     /// Requests merges after a checkpoint. With `compact`, also requests the compaction that frees disk space.
@@ -164,20 +150,14 @@ impl Worker {
                 (false, None) => Some(inbox.recv().unwrap_or(ReclaimJob::Stop)),
             };
             match job {
-                Some(ReclaimJob::Discard {
-                    space,
-                    start,
-                    end,
-                    done,
-                }) => {
+                Some(ReclaimJob::Discard { space, start, end, done }) => {
                     self.change(|engine| engine.drop_range(space, &start, &end));
                     done.0.store(true, Ordering::Release);
                 }
                 Some(ReclaimJob::Merge { compact }) => {
                     self.merging = true;
                     if compact {
-                        self.compaction_due
-                            .get_or_insert(SystemClock.now().mono + self.compact_after);
+                        self.compaction_due.get_or_insert(SystemClock.now().mono + self.compact_after);
                     }
                 }
                 Some(ReclaimJob::Stop) => return,
@@ -187,11 +167,7 @@ impl Worker {
     }
 
     fn merge(&mut self) {
-        if self
-            .compaction_due
-            .take_if(|due| *due <= SystemClock.now().mono)
-            .is_some()
-        {
+        if self.compaction_due.take_if(|due| *due <= SystemClock.now().mono).is_some() {
             // An operator may be waiting for the disk space.
             self.engine.merge_urgency.raise();
             for space in Space::ALL {

@@ -47,11 +47,7 @@ impl SnapshotSource {
             group,
             next: Some(start),
             end,
-            meta: SnapshotMeta {
-                position: applied.position,
-                time: applied.time,
-                epoch_starts: Vec::new(),
-            },
+            meta: SnapshotMeta { position: applied.position, time: applied.time, epoch_starts: Vec::new() },
             number: 0,
         })
     }
@@ -112,12 +108,7 @@ pub(super) struct Staging {
 
 impl Staging {
     pub(super) fn new(transfer: TransferId, generation: Generation) -> Self {
-        Staging {
-            transfer,
-            generation,
-            next: 0,
-            complete: false,
-        }
+        Staging { transfer, generation, next: 0, complete: false }
     }
 
     pub(super) fn generation(&self) -> Generation {
@@ -135,10 +126,7 @@ impl Staging {
             return Ok(());
         }
         if transfer != self.transfer || chunk.number != self.next || self.complete {
-            return Err(bad(
-                group,
-                format!("received part {} instead of part {}", chunk.number, self.next),
-            ));
+            return Err(bad(group, format!("received part {} instead of part {}", chunk.number, self.next)));
         }
         let records = parse(&chunk.data).map_err(|e| bad(group, format!("part {}: {e}", chunk.number)))?;
         for (kind, key, value) in records {
@@ -165,10 +153,7 @@ impl Staging {
         };
         let applied = LastApplied::read(store, group, staging.generation)?;
         if (applied.position, applied.time) != (base.position, base.time) {
-            return Err(bad(
-                group,
-                format!("it ends at entry {} instead of {}", applied.position, base.position),
-            ));
+            return Err(bad(group, format!("it ends at entry {} instead of {}", applied.position, base.position)));
         }
         Ok(staging.generation)
     }

@@ -126,10 +126,7 @@ impl Store {
             record
         };
         Box::new(Walk::new(&self.hidden, start, move |from: &[u8]| -> RecordIter<'a> {
-            Box::new(
-                self.all_records(Space::State, from, end)
-                    .map(move |record| record.map(hide)),
-            )
+            Box::new(self.all_records(Space::State, from, end).map(move |record| record.map(hide)))
         }))
     }
 
@@ -155,10 +152,7 @@ impl Store {
     /// Sets the value of a key that must not exist yet. If the key is deleted before this change is written to disk,
     /// the backend never sees the key.
     pub fn put_new(&mut self, space: Space, key: Bytes, value: Bytes) {
-        debug_assert!(
-            !matches!(self.get(space, &key), Ok(Some(_))),
-            "`put_new` was called for a key that has a value"
-        );
+        debug_assert!(!matches!(self.get(space, &key), Ok(Some(_))), "`put_new` was called for a key that has a value");
         self.before_put(space, &key, &value);
         self.open.set_new(space, key, value);
     }
@@ -279,13 +273,7 @@ impl Store {
     /// [`Store::is_discarding`] returns false, and then delete those records.
     pub(super) fn discard(&mut self, group: GroupId, (start, end): (Bytes, Bytes)) {
         let dead_since = self.require(Durability::Synced);
-        self.dead.push(DeadState {
-            group,
-            start,
-            end,
-            dead_since,
-            discarded: None,
-        });
+        self.dead.push(DeadState { group, start, end, dead_since, discarded: None });
     }
 
     /// Whether a discard of the group's old state is scheduled or running. A discard only frees disk space. The caller
@@ -356,9 +344,7 @@ impl Reader for Store {
             return self.all_records(space, start, end);
         }
         let end = end.to_vec();
-        Box::new(Walk::new(&self.deleted, start, move |from: &[u8]| {
-            self.all_records(space, from, &end)
-        }))
+        Box::new(Walk::new(&self.deleted, start, move |from: &[u8]| self.all_records(space, from, &end)))
     }
 }
 
@@ -371,21 +357,10 @@ pub struct StoreSnapshot {
 
 impl Reader for StoreSnapshot {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        get_through(
-            once(&self.open).chain(self.in_flight.as_deref()),
-            &*self.backend,
-            space,
-            key,
-        )
+        get_through(once(&self.open).chain(self.in_flight.as_deref()), &*self.backend, space, key)
     }
 
     fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        records_through(
-            once(&self.open).chain(self.in_flight.as_deref()),
-            &*self.backend,
-            space,
-            start,
-            end,
-        )
+        records_through(once(&self.open).chain(self.in_flight.as_deref()), &*self.backend, space, start, end)
     }
 }

@@ -32,12 +32,7 @@ pub(super) struct WatchBacklog {
 impl WatchBacklog {
     /// Creates the backlog of a log that was just opened and has records after `kept_after`.
     pub(super) fn new(kept_after: Index, base: Index, log: &[Entry]) -> Self {
-        let mut backlog = WatchBacklog {
-            kept_after,
-            marks: VecDeque::from([(base, 0)]),
-            appended: 0,
-            most: 0,
-        };
+        let mut backlog = WatchBacklog { kept_after, marks: VecDeque::from([(base, 0)]), appended: 0, most: 0 };
         for entry in log {
             backlog.append(entry);
         }
@@ -130,16 +125,8 @@ mod tests {
     fn the_backlog_keeps_about_the_requested_size() {
         let mut backlog = appended(100);
         backlog.keep(1024 * 1024);
-        assert_eq!(
-            backlog.on_compaction(Index(0), Index(20)),
-            Index(0),
-            "the backlog is still below its limit"
-        );
-        assert_eq!(
-            backlog.on_compaction(Index(20), Index(60)),
-            Index(28),
-            "32 entries have 1 MiB"
-        );
+        assert_eq!(backlog.on_compaction(Index(0), Index(20)), Index(0), "the backlog is still below its limit");
+        assert_eq!(backlog.on_compaction(Index(20), Index(60)), Index(28), "32 entries have 1 MiB");
         assert_eq!(backlog.on_compaction(Index(60), Index(61)), Index(28));
         backlog.keep(0);
         assert_eq!(backlog.on_compaction(Index(61), Index(62)), Index(62));
@@ -148,24 +135,15 @@ mod tests {
     #[test]
     fn imports_count_with_an_eighth_of_their_size() {
         let import = MoveStep::Import {
-            page: MovePage {
-                records: vec![0; 1024 * 1024].into(),
-                ..MovePage::default()
-            },
+            page: MovePage { records: vec![0; 1024 * 1024].into(), ..MovePage::default() },
             copy_start: None,
             after: Index::ZERO,
         };
-        let command = Command::Move(Box::new(MoveOperation {
-            id: MoveId(1),
-            request: MoveRequest::Step(import),
-        }));
+        let command = Command::Move(Box::new(MoveOperation { id: MoveId(1), request: MoveRequest::Step(import) }));
         let (payload, mut backlog) = (Payload::Command(command.encode()), appended(0));
         for index in 1..=20 {
             let payload = payload.clone();
-            backlog.append(&Entry {
-                payload,
-                ..entry(index)
-            });
+            backlog.append(&Entry { payload, ..entry(index) });
         }
         backlog.keep(1024 * 1024);
         assert_eq!(backlog.on_compaction(Index(0), Index(20)), Index(12));

@@ -98,16 +98,9 @@ impl Writer {
         let named = |name: &str| std::thread::Builder::new().name(name.into());
         let checkpoints = named("storage-checkpoint").spawn(move || checkpoints.run(&checkpoint_inbox));
         let journal = named("storage-writer").spawn(move || appender.run(&inbox, &notifier));
-        let threads = Some(Threads {
-            jobs,
-            journal: journal.map_err(failed)?,
-            checkpoints: checkpoints.map_err(failed)?,
-        });
-        let writer = Writer {
-            threads,
-            finished,
-            reclaimer,
-        };
+        let threads =
+            Some(Threads { jobs, journal: journal.map_err(failed)?, checkpoints: checkpoints.map_err(failed)? });
+        let writer = Writer { threads, finished, reclaimer };
         Ok((engine, writer))
     }
 
@@ -155,11 +148,7 @@ impl Drop for Writer {
 /// harmless, because the next start writes the same batches again.
 fn recover(directory: Directory, options: DiskOptions) -> Result<(Arc<Engine>, Journal), StorageError> {
     let checkpoint = Checkpoint::open(&directory)?;
-    let Recovered {
-        mut changes,
-        has_dropped_tail,
-        mut journal,
-    } = Journal::recover(&directory, checkpoint.through)?;
+    let Recovered { mut changes, has_dropped_tail, mut journal } = Journal::recover(&directory, checkpoint.through)?;
     if has_dropped_tail {
         tracing::warn!(
             "dropped an unreadable write at the end of the journal, which is normal after a power loss; \
@@ -217,9 +206,7 @@ impl JournalWriter {
 
     fn write(&mut self, id: BatchId, batch: &Batch, sync: bool) -> BatchDone {
         let start = SystemClock.now().mono;
-        wait_while(&self.engine, || {
-            self.bytes >= self.bytes_max && self.finished.load(Ordering::Acquire) < self.begun
-        });
+        wait_while(&self.engine, || self.bytes >= self.bytes_max && self.finished.load(Ordering::Acquire) < self.begun);
         self.bytes += batch.footprint();
         if self.bytes >= self.bytes_max / URGENT_SHARE {
             self.engine.checkpoint_urgency.raise();
@@ -231,12 +218,7 @@ impl JournalWriter {
             SystemClock.now().mono.since(written)
         });
         let write = written.since(start);
-        BatchDone {
-            id,
-            result,
-            write,
-            sync,
-        }
+        BatchDone { id, result, write, sync }
     }
 
     fn begin_checkpoint(&mut self, changes: Arc<Batch>, reclaim: bool) {
@@ -246,11 +228,7 @@ impl JournalWriter {
             self.engine.checkpoint_urgency.clear();
             self.begun += 1;
             let through = self.journal.last();
-            self.send(CheckpointJob::Write {
-                changes,
-                through,
-                reclaim,
-            });
+            self.send(CheckpointJob::Write { changes, through, reclaim });
         }
     }
 
@@ -276,11 +254,7 @@ impl CheckpointWriter {
     fn run(self, inbox: &Receiver<CheckpointJob>) {
         for job in inbox {
             match job {
-                CheckpointJob::Write {
-                    changes,
-                    through,
-                    reclaim,
-                } => {
+                CheckpointJob::Write { changes, through, reclaim } => {
                     // If the checkpoint fails, its changes stay in memory, and the next batch reports the error.
                     if self.write(&changes, through).is_ok() {
                         drop(changes);
@@ -301,10 +275,7 @@ impl CheckpointWriter {
 }
 
 /// Waits while a condition holds and the storage has not failed.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "runs on a dedicated thread, so blocking is safe"
-)]
+#[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
 fn wait_while(engine: &Engine, condition: impl Fn() -> bool) {
     while condition() && engine.health().is_ok() {
         std::thread::sleep(POLL);

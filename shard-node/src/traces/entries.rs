@@ -36,11 +36,7 @@ impl Entries {
             if known.is_some_and(|entry| entry.epoch >= epoch) || self.entries.len() >= FOLLOWED {
                 continue;
             }
-            let entry = EntryTrace {
-                sent_by: *sent_by,
-                epoch,
-                received: now,
-            };
+            let entry = EntryTrace { sent_by: *sent_by, epoch, received: now };
             self.entries.insert((group, *index), entry);
         }
     }

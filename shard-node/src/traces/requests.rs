@@ -126,19 +126,14 @@ impl RequestSpans {
                 sent_to: Vec::new(),
                 acknowledged: Vec::new(),
             });
-            self.places
-                .insert((followed.group, position.index), TracedWrite::Asked(*id));
+            self.places.insert((followed.group, position.index), TracedWrite::Asked(*id));
         }
     }
 
     pub(super) fn durable(&mut self, done: &BatchDone, now: Mono) {
         let sync = done.sync.unwrap_or_default();
         let sync_us = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
-        for entry in self
-            .followed
-            .values_mut()
-            .filter_map(|followed| followed.entry.as_mut())
-        {
+        for entry in self.followed.values_mut().filter_map(|followed| followed.entry.as_mut()) {
             if done.id >= entry.batch {
                 entry.durable.get_or_insert((now, sync_us));
             }
@@ -174,10 +169,7 @@ impl RequestSpans {
             }
             entry.sent_to.push(to);
             entry.sent.get_or_insert(now);
-            traced.push(TracedEntry {
-                index: index.0,
-                trace: to_wire(Some(entry.replicate)),
-            });
+            traced.push(TracedEntry { index: index.0, trace: to_wire(Some(entry.replicate)) });
         }
         traced
     }
@@ -221,9 +213,7 @@ impl RequestSpans {
             let wait = Piece::part_of(followed.context, "wait", followed.taken, now);
             trace::record(wait.into_record(&anchor));
         }
-        let Followed {
-            context, group, entry, ..
-        } = followed;
+        let Followed { context, group, entry, .. } = followed;
         let Some(entry) = entry else { return };
         let place = (group, entry.position.index);
         self.places.remove(&place);
@@ -231,16 +221,12 @@ impl RequestSpans {
         if let Some(done) = entry.replicated(receipt) {
             record_replication(&anchor, context, &entry, done);
         } else if !entry.sent_to.is_empty() {
-            self.places
-                .insert(place, TracedWrite::Answered(Box::new((context, entry))));
+            self.places.insert(place, TracedWrite::Answered(Box::new((context, entry))));
         }
     }
 
     pub(super) fn forget(&mut self, id: RequestId) {
-        let entry = self
-            .followed
-            .remove(&id)
-            .and_then(|followed| Some((followed.group, followed.entry?)));
+        let entry = self.followed.remove(&id).and_then(|followed| Some((followed.group, followed.entry?)));
         if let Some((group, entry)) = entry {
             self.places.remove(&(group, entry.position.index));
         }
@@ -319,9 +305,7 @@ fn record_replication(anchor: &Anchor, parent: TraceContext, entry: &Entry, done
     piece.attributes = vec![("fulcrum.index", entry.position.index.0.into())];
     let mut record = piece.into_record(anchor);
     let seen = entry.acknowledged.iter().filter(|(_, at)| *at <= done);
-    record.events = seen
-        .map(|(node, at)| (anchor.at(*at), format!("acknowledged by {node}").into()))
-        .collect();
+    record.events = seen.map(|(node, at)| (anchor.at(*at), format!("acknowledged by {node}").into())).collect();
     trace::record(record);
 }
 

@@ -12,18 +12,11 @@ use std::sync::{Mutex, PoisonError};
 const GROUP: GroupId = GroupId(7);
 
 fn context(span: u64) -> TraceContext {
-    TraceContext {
-        trace: 1,
-        span,
-        sampled: true,
-    }
+    TraceContext { trace: 1, span, sampled: true }
 }
 
 fn message(epoch: u64, body: Body) -> Message {
-    let header = Header {
-        epoch: Epoch(epoch),
-        ..Header::default()
-    };
+    let header = Header { epoch: Epoch(epoch), ..Header::default() };
     Message { header, body }
 }
 
@@ -80,9 +73,7 @@ fn an_entry_from_a_primary_is_traced_until_its_acknowledgement_is_sent() {
 #[test]
 fn unacknowledged_entries_expire_and_their_number_is_limited() {
     let mut traces = Traces::default();
-    let many: Vec<Traced> = (1..=2 * FOLLOWED as u64)
-        .map(|index| (Index(index), context(index)))
-        .collect();
+    let many: Vec<Traced> = (1..=2 * FOLLOWED as u64).map(|index| (Index(index), context(index))).collect();
     traces.received(NodeId(1), GROUP, &append(1, 1..=1), &many, Mono(0));
     assert_eq!(traces.entries.len(), FOLLOWED);
     traces.tick(Mono(0) + ACK_TIMEOUT);
@@ -115,12 +106,7 @@ fn a_read_that_waits_beyond_its_iteration_records_the_wait() {
     // A process can install only one recorder. This is the only test that needs one.
     trace::install(Recorder::new(Kept, 0.0)).unwrap();
     let mut traces = Traces::default();
-    let scan = Query::Scan {
-        start: Default::default(),
-        end: Default::default(),
-        limit: 1,
-        max_bytes: 1,
-    };
+    let scan = Query::Scan { start: Default::default(), end: Default::default(), limit: 1, max_bytes: 1 };
     let [at_once, later] = [(RequestId(1), context(71)), (RequestId(2), context(72))];
     traces.iteration_begins();
     traces.taken(at_once.0, &read(Query::get(Vec::new())), at_once.1, Mono(1), Mono(2));

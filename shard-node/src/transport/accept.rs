@@ -45,9 +45,9 @@ impl PeerIncarnations {
 
     fn check(&self, node: NodeId, boot: BootId) -> Result<(), Status> {
         match self.last().get(&node) {
-            Some(last) if *last != boot => Err(Status::aborted(format!(
-                "{node} has restarted; this link belongs to its previous incarnation"
-            ))),
+            Some(last) if *last != boot => {
+                Err(Status::aborted(format!("{node} has restarted; this link belongs to its previous incarnation")))
+            }
             _ => Ok(()),
         }
     }
@@ -73,10 +73,7 @@ impl PeerService {
             )));
         }
         if hello.from == me.node.0 {
-            return Err(Status::failed_precondition(format!(
-                "two processes run as {}; stop one of them",
-                me.node
-            )));
+            return Err(Status::failed_precondition(format!("two processes run as {}; stop one of them", me.node)));
         }
         let (from, boot) = (NodeId(hello.from), BootId(hello.boot));
         self.incarnations.begins(from, boot);
@@ -116,12 +113,7 @@ impl PeerService {
             });
             let traced = traced.collect();
             let (group, message) = message_from_wire(wire)?;
-            Ok(FromPeer {
-                from,
-                group,
-                message,
-                traced,
-            })
+            Ok(FromPeer { from, group, message, traced })
         });
         let messages = decoded
             .collect::<Result<Vec<_>, fulcrum_common::wire::Malformed>>()
@@ -138,9 +130,7 @@ impl Peer for PeerService {
     async fn link(&self, request: Request<Streaming<PeerBatch>>) -> Result<Response<LinkClosed>, Status> {
         let mut batches = request.into_inner();
         let Some(mut first) = batches.message().await? else {
-            return Ok(Response::new(LinkClosed {
-                reason: "the sender closed the link without a message".to_owned(),
-            }));
+            return Ok(Response::new(LinkClosed { reason: "the sender closed the link without a message".to_owned() }));
         };
         let (from, boot) = self.introduced(first.hello.take()).inspect_err(|status| {
             tracing::warn!(%status, "rejected a link from a peer");
@@ -148,16 +138,11 @@ impl Peer for PeerService {
         self.take_in(from, first)?;
         let mut delayed = VecDeque::new();
         while let Some(batch) = self.next_batch(from, &mut batches, &mut delayed).await? {
-            let taken = self
-                .incarnations
-                .check(from, boot)
-                .and_then(|()| self.take_in(from, batch));
+            let taken = self.incarnations.check(from, boot).and_then(|()| self.take_in(from, batch));
             taken.inspect_err(|status| {
                 tracing::warn!(%from, %status, "closing a link from a peer");
             })?;
         }
-        Ok(Response::new(LinkClosed {
-            reason: "the sender closed the link".to_owned(),
-        }))
+        Ok(Response::new(LinkClosed { reason: "the sender closed the link".to_owned() }))
     }
 }

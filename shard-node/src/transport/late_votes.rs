@@ -33,18 +33,12 @@ mod tests {
         let last = LogPosition::default();
         let mut votes = LateVotes::default();
         let mut sent_epoch = |epoch, body| {
-            let header = Header {
-                epoch: Epoch(epoch),
-                ..Header::default()
-            };
+            let header = Header { epoch: Epoch(epoch), ..Header::default() };
             let message = Message { header, body };
             let sent = votes.delay(NodeId(2), GroupId(1), &message);
             sent.map(|sent| sent.header.epoch.0)
         };
-        let request = || Body::RequestVote {
-            last,
-            given_up_at: None,
-        };
+        let request = || Body::RequestVote { last, given_up_at: None };
         assert_eq!(sent_epoch(2, request()), None);
         assert_eq!(sent_epoch(2, request()), None);
         assert_eq!(sent_epoch(2, Body::Vote { last }), Some(2));

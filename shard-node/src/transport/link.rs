@@ -79,11 +79,7 @@ async fn address_of(peer: NodeId, map: &mut watch::Receiver<Arc<ClusterMap>>) ->
 
 /// Waits until the cluster map has a different address for the peer.
 async fn moved(peer: NodeId, address: &str, map: &mut watch::Receiver<Arc<ClusterMap>>) {
-    if map
-        .wait_for(|map| map.address(peer).is_some_and(|now| now != address))
-        .await
-        .is_err()
-    {
+    if map.wait_for(|map| map.address(peer).is_some_and(|now| now != address)).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
@@ -100,16 +96,8 @@ async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
 }
 
 fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
-    let hello = Hello {
-        cluster_id: local.cluster.to_string(),
-        from: local.node.0,
-        to: peer.0,
-        boot: local.boot.0,
-    };
-    PeerBatch {
-        hello: Some(hello),
-        messages: Vec::new(),
-    }
+    let hello = Hello { cluster_id: local.cluster.to_string(), from: local.node.0, to: peer.0, boot: local.boot.0 };
+    PeerBatch { hello: Some(hello), messages: Vec::new() }
 }
 
 /// Why a stream ended.
@@ -122,21 +110,12 @@ struct StreamEnd {
 
 /// Sends messages until the stream ends. Returns the reason.
 async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc<Outgoing>) -> StreamEnd {
-    let batches = Batches {
-        queue: queue.clone(),
-        introduction: Some(hello),
-    };
+    let batches = Batches { queue: queue.clone(), introduction: Some(hello) };
     let mut client = PeerClient::with_interceptor(channel, shows).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
     match client.link(batches).await {
-        Ok(closed) => StreamEnd {
-            reason: closed.into_inner().reason,
-            refused: false,
-        },
+        Ok(closed) => StreamEnd { reason: closed.into_inner().reason, refused: false },
         Err(status) => StreamEnd {
-            refused: matches!(
-                status.code(),
-                Code::FailedPrecondition | Code::InvalidArgument | Code::Unauthenticated
-            ),
+            refused: matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument | Code::Unauthenticated),
             reason: status.to_string(),
         },
     }

@@ -88,13 +88,7 @@ fn size_hint(body: &Body) -> usize {
 fn put_body(to: &mut BytesMut, body: &Body) {
     to.put_u8(VERSION);
     match body {
-        Body::Append {
-            previous,
-            entries,
-            commit,
-            held,
-            heartbeat,
-        } => {
+        Body::Append { previous, entries, commit, held, heartbeat } => {
             to.put_u8(APPEND);
             put_position(to, *previous);
             put_varint(to, commit.0);
@@ -102,16 +96,7 @@ fn put_body(to: &mut BytesMut, body: &Body) {
             put_heartbeat(to, heartbeat);
             put_list(to, entries, put_entry);
         }
-        Body::Acknowledge {
-            persisted,
-            matched,
-            applied,
-            heartbeat_ack,
-            promises,
-            round,
-            own_clock,
-            leaving,
-        } => {
+        Body::Acknowledge { persisted, matched, applied, heartbeat_ack, promises, round, own_clock, leaving } => {
             to.put_u8(ACKNOWLEDGE);
             for number in [persisted.0, matched.0, applied.0, heartbeat_ack.0, *round, own_clock.0] {
                 put_varint(to, number);
@@ -119,11 +104,7 @@ fn put_body(to: &mut BytesMut, body: &Body) {
             to.put_u8(u8::from(*promises));
             to.put_u8(u8::from(*leaving));
         }
-        Body::Mismatch {
-            refused,
-            try_next,
-            heartbeat_ack,
-        } => {
+        Body::Mismatch { refused, try_next, heartbeat_ack } => {
             to.put_u8(MISMATCH);
             put_position(to, *refused);
             put_position(to, *try_next);
@@ -147,11 +128,7 @@ fn put_body(to: &mut BytesMut, body: &Body) {
             to.put_u8(PROBE);
             put_extent(to, extent);
         }
-        Body::ProbeReply {
-            extent,
-            eligible,
-            healthy,
-        } => {
+        Body::ProbeReply { extent, eligible, healthy } => {
             to.put_u8(PROBE_REPLY);
             put_extent(to, extent);
             to.put_u8(u8::from(*eligible));
@@ -176,10 +153,7 @@ fn put_body(to: &mut BytesMut, body: &Body) {
             put_position(to, *previous);
             put_list(to, entries, put_entry);
         }
-        Body::History {
-            committed,
-            epoch_starts,
-        } => {
+        Body::History { committed, epoch_starts } => {
             to.put_u8(HISTORY);
             put_position(to, *committed);
             put_epoch_starts(to, epoch_starts);
@@ -235,13 +209,8 @@ fn body_from_bytes(bytes: Bytes) -> Result<Body, Malformed> {
             try_next: from.position("mismatch.try_next")?,
             heartbeat_ack: Mono(from.varint("mismatch.heartbeat_ack")?),
         },
-        STALE => Body::Stale {
-            configuration: from.read("configuration", get_configuration)?,
-        },
-        SNAPSHOT => Body::Snapshot {
-            transfer: TransferId(from.varint("snapshot.transfer")?),
-            chunk: from.chunk()?,
-        },
+        STALE => Body::Stale { configuration: from.read("configuration", get_configuration)? },
+        SNAPSHOT => Body::Snapshot { transfer: TransferId(from.varint("snapshot.transfer")?), chunk: from.chunk()? },
         SNAPSHOT_PROGRESS => Body::SnapshotProgress {
             transfer: TransferId(from.varint("snapshot_progress.transfer")?),
             next: from.varint("snapshot_progress.next")?,
@@ -256,9 +225,7 @@ fn body_from_bytes(bytes: Bytes) -> Result<Body, Malformed> {
             last: from.position("request_vote.last")?,
             given_up_at: from.optional("request_vote.given_up_at")?.map(Mono),
         },
-        VOTE => Body::Vote {
-            last: from.position("vote.last")?,
-        },
+        VOTE => Body::Vote { last: from.position("vote.last")? },
         FETCH => Body::Fetch {
             last: from.position("fetch.last")?,
             epoch_starts: from.read("fetch.epoch_starts", get_epoch_starts)?,

@@ -77,15 +77,7 @@ impl Transport {
         dialer: Dialer,
         bound_bytes: usize,
     ) -> Self {
-        Self {
-            local,
-            network,
-            map,
-            dialer,
-            bound_bytes,
-            links: BTreeMap::new(),
-            late_votes: LateVotes::default(),
-        }
+        Self { local, network, map, dialer, bound_bytes, links: BTreeMap::new(), late_votes: LateVotes::default() }
     }
 
     /// Queues a message. Delivery is not guaranteed. Call this method within a tokio runtime.
@@ -100,22 +92,10 @@ impl Transport {
         let Some(message) = message else { return };
         let link = self.links.entry(to).or_insert_with(|| {
             let queue = Outgoing::new(self.bound_bytes);
-            let task = link::run(
-                self.local.clone(),
-                to,
-                self.map.clone(),
-                self.dialer.clone(),
-                queue.clone(),
-            );
-            Link {
-                queue,
-                _task: AbortOnDropHandle::new(tokio::spawn(task)),
-            }
+            let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queue.clone());
+            Link { queue, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
         });
-        link.queue.push(PeerMessage {
-            traced,
-            ..message_to_wire(group, &message)
-        });
+        link.queue.push(PeerMessage { traced, ..message_to_wire(group, &message) });
     }
 
     /// Returns the state of the queue to each peer.

@@ -101,8 +101,7 @@ impl Network {
     /// Whether messages from `from` reach `to`.
     #[must_use]
     pub fn connects(&self, from: NodeId, to: NodeId) -> bool {
-        self.faults_if_any()
-            .is_none_or(|faults| !faults.partitioned.contains(&(from, to)))
+        self.faults_if_any().is_none_or(|faults| !faults.partitioned.contains(&(from, to)))
     }
 
     /// The delay of messages from `from` to `to`, if they have one.

@@ -63,10 +63,7 @@ pub(crate) struct Depth {
 
 impl Outgoing {
     pub(crate) fn new(bound_bytes: usize) -> Arc<Self> {
-        Arc::new(Self {
-            state: Mutex::default(),
-            bound_bytes,
-        })
+        Arc::new(Self { state: Mutex::default(), bound_bytes })
     }
 
     fn state(&self) -> MutexGuard<'_, PeerQueue> {
@@ -80,11 +77,7 @@ impl Outgoing {
             state.dropped += 1;
             if !std::mem::replace(&mut state.has_met_oversized, true) {
                 let (group, bytes) = (message.group, message.body.len());
-                tracing::error!(
-                    group,
-                    bytes,
-                    "dropped a message to a peer that exceeds the size limit; this is a bug"
-                );
+                tracing::error!(group, bytes, "dropped a message to a peer that exceeds the size limit; this is a bug");
             }
             return;
         }
@@ -168,11 +161,7 @@ mod tests {
     use futures::StreamExt;
 
     fn message(group: u64, len: usize) -> PeerMessage {
-        PeerMessage {
-            group,
-            body: vec![0; len].into(),
-            ..PeerMessage::default()
-        }
+        PeerMessage { group, body: vec![0; len].into(), ..PeerMessage::default() }
     }
 
     fn groups(batch: &PeerBatch) -> Vec<u64> {
@@ -183,22 +172,12 @@ mod tests {
     async fn messages_queued_together_share_a_batch() {
         let queue = Outgoing::new(1 << 20);
         queue.set_online(true);
-        let mut batches = Batches {
-            queue: queue.clone(),
-            introduction: None,
-        };
+        let mut batches = Batches { queue: queue.clone(), introduction: None };
         for group in 1..=3 {
             queue.push(message(group, 10));
         }
         assert_eq!(groups(&batches.next().await.unwrap()), [1, 2, 3]);
-        assert_eq!(
-            queue.depth(),
-            Depth {
-                online: true,
-                sent: 3,
-                ..Depth::default()
-            }
-        );
+        assert_eq!(queue.depth(), Depth { online: true, sent: 3, ..Depth::default() });
     }
 
     #[tokio::test]
@@ -208,10 +187,7 @@ mod tests {
         for len in [600 << 10, 600 << 10, 3 << 20, 10] {
             queue.push(message(1, len));
         }
-        let batches = Batches {
-            queue,
-            introduction: None,
-        };
+        let batches = Batches { queue, introduction: None };
         let lengths: Vec<_> = batches.take(4).map(|batch| batch.messages.len()).collect().await;
         assert_eq!(lengths, [1, 1, 1, 1]);
     }

@@ -20,12 +20,7 @@ fn one(mode: Mode) -> KeyspaceOptions {
 }
 
 fn op(id: u64, op: v1::pipeline_op::Op) -> v1::PipelineOp {
-    v1::PipelineOp {
-        id,
-        op: Some(op),
-        deadline_ms: 0,
-        trace: Default::default(),
-    }
+    v1::PipelineOp { id, op: Some(op), deadline_ms: 0, trace: Default::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -34,19 +29,12 @@ async fn a_pipeline_answers_every_operation_by_its_id() {
     use v1::pipeline_op::Op;
     let cluster = Cluster::start(1).await;
     cluster.create("users", one(Mode::Sync)).await;
-    let puts = (0..500)
-        .map(|id| op(id, Op::Put(put("users", &format!("k{id}"), "v"))))
-        .collect();
+    let puts = (0..500).map(|id| op(id, Op::Put(put("users", &format!("k{id}"), "v")))).collect();
     let others = vec![
         op(1000, Op::Get(get("users", "first"))),
         op(1001, Op::Get(get("nope", "k"))),
         op(1002, Op::Put(put("users", "", "v"))),
-        v1::PipelineOp {
-            id: 1003,
-            op: None,
-            deadline_ms: 0,
-            trace: Default::default(),
-        },
+        v1::PipelineOp { id: 1003, op: None, deadline_ms: 0, trace: Default::default() },
     ];
     let requests = [puts, others].map(|ops: Vec<v1::PipelineOp>| ops.into_iter().collect::<PipelineRequest>());
     let mut kv = cluster.kv(1).await;
@@ -67,31 +55,21 @@ async fn a_pipeline_answers_every_operation_by_its_id() {
         A::Error(error) => error.code.clone(),
         other => panic!("{other:?}"),
     };
-    assert_eq!(
-        [code(1001), code(1002), code(1003)],
-        ["UNKNOWN_KEYSPACE", "INVALID", "INVALID"]
-    );
+    assert_eq!([code(1001), code(1002), code(1003)], ["UNKNOWN_KEYSPACE", "INVALID", "INVALID"]);
     assert!(batches < 100, "{batches} batches for 504 responses");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_is_answered_item_by_item() {
     let cluster = Cluster::start(1).await;
-    let options = KeyspaceOptions {
-        groups: 4,
-        ..one(Mode::Sync)
-    };
+    let options = KeyspaceOptions { groups: 4, ..one(Mode::Sync) };
     cluster.store.create_keyspace("users", options).await.unwrap();
     let mut kv = cluster.kv(1).await;
     for i in 0..40 {
         cluster.write("users", &format!("k{i}"), &format!("v{i}")).await;
     }
     let keys = (0..41).map(|i| format!("k{i}").into_bytes().into()).collect();
-    let request = v1::BatchGetRequest {
-        keyspace: "users".into(),
-        keys,
-        options: None,
-    };
+    let request = v1::BatchGetRequest { keyspace: "users".into(), keys, options: None };
     let answer = kv.batch_get(request).await.unwrap().into_inner();
     assert_eq!(answer.receipts.len(), 4);
     for (i, item) in answer.items.iter().enumerate() {
@@ -109,37 +87,12 @@ async fn errors_keep_their_details_over_the_network() {
     cluster.create("fast", one(Mode::Async)).await;
     let mut kv = cluster.kv(1).await;
     let mut error_of = async |request| error_from_status(&kv.get(request).await.unwrap_err());
-    let linearizable = v1::ReadOptions {
-        consistency: Some(Level::Linearizable.into()),
-        ..Default::default()
-    };
-    let asked = v1::GetRequest {
-        options: Some(linearizable),
-        ..get("fast", "k")
-    };
-    assert_eq!(
-        error_of(asked).await,
-        RequestError::IllegalLevel {
-            level: Level::Linearizable,
-            mode: Mode::Async
-        }
-    );
-    assert_eq!(
-        error_of(get("slow", "k")).await,
-        RequestError::UnknownKeyspace {
-            keyspace: "slow".into()
-        }
-    );
-    assert!(matches!(
-        error_of(get("fast", &"k".repeat(5000))).await,
-        RequestError::Invalid { .. }
-    ));
-    let scan = kv
-        .scan(v1::ScanRequest {
-            keyspace: "fast".into(),
-            ..Default::default()
-        })
-        .await;
+    let linearizable = v1::ReadOptions { consistency: Some(Level::Linearizable.into()), ..Default::default() };
+    let asked = v1::GetRequest { options: Some(linearizable), ..get("fast", "k") };
+    assert_eq!(error_of(asked).await, RequestError::IllegalLevel { level: Level::Linearizable, mode: Mode::Async });
+    assert_eq!(error_of(get("slow", "k")).await, RequestError::UnknownKeyspace { keyspace: "slow".into() });
+    assert!(matches!(error_of(get("fast", &"k".repeat(5000))).await, RequestError::Invalid { .. }));
+    let scan = kv.scan(v1::ScanRequest { keyspace: "fast".into(), ..Default::default() }).await;
     assert!(
         matches!(error_from_status(&scan.unwrap_err()), RequestError::Invalid { reason } if reason.contains("router"))
     );
@@ -152,25 +105,14 @@ async fn errors_keep_their_details_over_the_network() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ordered_write_has_an_unknown_outcome_at_its_deadline() {
     let cluster = Cluster::start(2).await;
-    cluster
-        .create(
-            "users",
-            KeyspaceOptions {
-                min_in_sync: 2,
-                ..KeyspaceOptions::of(Mode::Sync, 2)
-            },
-        )
-        .await;
+    cluster.create("users", KeyspaceOptions { min_in_sync: 2, ..KeyspaceOptions::of(Mode::Sync, 2) }).await;
     cluster.all_in_sync().await;
     let primary = cluster.write("users", "k", "v").await;
     cluster.network.partition_between(1.into(), 2.into());
     let mut request = tonic::Request::new(put("users", "k", "w"));
     request.set_timeout(Duration::from_millis(400));
     let status = cluster.kv(primary).await.put(request).await.unwrap_err();
-    assert!(
-        matches!(error_from_status(&status), RequestError::Unknown { .. }),
-        "{status}"
-    );
+    assert!(matches!(error_from_status(&status), RequestError::Unknown { .. }), "{status}");
     cluster.network.heal();
     cluster.all_in_sync().await;
 }
@@ -192,24 +134,15 @@ async fn a_router_exchanges_batches() {
         push_request(&mut batch, id, &request.as_ref(), passthrough);
     };
     let first = || Query::get(vec!["first".into()]);
-    let coalesced = |keys: [&'static str; 2]| Query::Get {
-        keys: keys.map(Bytes::from).into(),
-        coalesced: true,
-    };
+    let coalesced = |keys: [&'static str; 2]| Query::Get { keys: keys.map(Bytes::from).into(), coalesced: true };
     request(1, 1, false, first());
     request(2, 99, true, first());
     request(4, 1, true, first());
     request(5, 1, true, coalesced(["none", "first"]));
     request(6, 1, true, coalesced(["first", ""]));
-    let malformed = internal::Request {
-        id: 3,
-        ..Default::default()
-    };
+    let malformed = internal::Request { id: 3, ..Default::default() };
     batch.push(&malformed);
-    let unknown_command = internal::Command {
-        encoded: Bytes::from_static(&[1, 99]),
-        seen: Vec::new(),
-    };
+    let unknown_command = internal::Command { encoded: Bytes::from_static(&[1, 99]), seen: Vec::new() };
     batch.push(&internal::Request {
         id: 7,
         keyspace: 1,
@@ -218,11 +151,7 @@ async fn a_router_exchanges_batches() {
         ..Default::default()
     });
     let mut shard = ShardClient::new(channel(cluster.nodes[&1].local_addr()).await);
-    let mut answers = shard
-        .exchange(futures::stream::iter([batch.take()]))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut answers = shard.exchange(futures::stream::iter([batch.take()])).await.unwrap().into_inner();
     let mut seen = std::collections::BTreeMap::new();
     while let Some(batch) = answers.message().await.unwrap() {
         for response in batch.items() {
@@ -234,29 +163,17 @@ async fn a_router_exchanges_batches() {
         panic!("{:?}", seen[&1]);
     };
     assert!(matches!(&read.answer, Answer::Values(values) if values[0].as_ref().unwrap().value == "write"));
-    let Ok(Reply::Passthrough {
-        message,
-        staleness,
-        weaker: false,
-    }) = &seen[&4]
-    else {
+    let Ok(Reply::Passthrough { message, staleness, weaker: false }) = &seen[&4] else {
         panic!("{:?}", seen[&4]);
     };
     let passthrough = v1::GetResponse::decode(&message[..]).unwrap();
     assert_eq!(passthrough.value.unwrap().value, "write");
-    assert_eq!(
-        passthrough.receipt.unwrap().staleness_us.map(Duration::from_micros),
-        *staleness
-    );
+    assert_eq!(passthrough.receipt.unwrap().staleness_us.map(Duration::from_micros), *staleness);
     let Ok(Reply::PassthroughMany { messages, .. }) = &seen[&5] else {
         panic!("{:?}", seen[&5]);
     };
-    let many = messages
-        .iter()
-        .map(|message| v1::GetResponse::decode(&message[..]).unwrap());
-    let many: Vec<_> = many
-        .map(|got| (got.value.map(|value| value.value), got.receipt.unwrap().index))
-        .collect();
+    let many = messages.iter().map(|message| v1::GetResponse::decode(&message[..]).unwrap());
+    let many: Vec<_> = many.map(|got| (got.value.map(|value| value.value), got.receipt.unwrap().index)).collect();
     let index = read.receipt.index.0;
     assert_eq!(many, [(None, index), (Some("write".into()), index)]);
     assert!(matches!(seen[&6], Err(RequestError::Invalid { .. })), "{:?}", seen[&6]);
@@ -282,13 +199,7 @@ async fn an_operator_moves_a_primary() {
     .await;
     let refused = shard.hand_over(HandOverRequest { group: 1, to: 0 }).await.unwrap_err();
     assert!(matches!(error_from_status(&refused), RequestError::NotPrimary { .. }));
-    let forced = shard
-        .force_start(internal::ForceStartRequest {
-            group: 1,
-            dead: Vec::new(),
-        })
-        .await
-        .unwrap_err();
+    let forced = shard.force_start(internal::ForceStartRequest { group: 1, dead: Vec::new() }).await.unwrap_err();
     assert!(matches!(error_from_status(&forced), RequestError::Invalid { .. }));
 }
 
@@ -316,24 +227,13 @@ async fn an_async_failover_records_the_lost_writes() {
     cluster.start_node(primary).await;
     let lost = wait_for("the loss to be recorded", || async {
         let mut shard = ShardClient::new(channel(cluster.nodes[&primary].local_addr()).await);
-        let request = CertificatesRequest {
-            group: 0,
-            with_entries: true,
-        };
+        let request = CertificatesRequest { group: 0, with_entries: true };
         let parts = shard.certificates(request).await.unwrap().into_inner().parts;
         parts.into_iter().find(|part| part.extent_known)
     })
     .await;
-    assert_eq!(
-        (lost.keyspace.as_str(), lost.acknowledged_lost, lost.seen_on),
-        ("events", 1, primary)
-    );
-    let written: Vec<_> = lost
-        .entries
-        .iter()
-        .flat_map(|entry| &entry.writes)
-        .map(|write| &*write.key)
-        .collect();
+    assert_eq!((lost.keyspace.as_str(), lost.acknowledged_lost, lost.seen_on), ("events", 1, primary));
+    let written: Vec<_> = lost.entries.iter().flat_map(|entry| &entry.writes).map(|write| &*write.key).collect();
     assert!(written.contains(&&b"k"[..]), "{lost:?}");
     let metrics = scrape(cluster.nodes[&primary].metrics_addr().unwrap()).await;
     let line = "fulcrum_shard_node_diverged_entries_total{keyspace=\"events\"} ";
@@ -370,17 +270,12 @@ async fn metrics_cover_requests_replicas_and_disks() {
             "metadata_calls_total{operation=\"compare_and_swap\",outcome=\"answered\"}",
             "disk_healthy 1",
         ];
-        all.iter()
-            .all(|name| metrics.contains(&format!("\nfulcrum_shard_node_{name}")))
-            .then_some(metrics)
+        all.iter().all(|name| metrics.contains(&format!("\nfulcrum_shard_node_{name}"))).then_some(metrics)
     })
     .await;
     for line in metrics.lines().filter(|line| !line.starts_with('#')) {
         let name = line.split(['{', ' ']).next().unwrap();
-        let base = ["_bucket", "_sum", "_count"]
-            .iter()
-            .find_map(|end| name.strip_suffix(end))
-            .unwrap_or(name);
+        let base = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
         let reported = metrics.contains(&format!("# HELP {name} ")) || metrics.contains(&format!("# HELP {base} "));
         assert!(reported, "{name} has no help text");
     }

@@ -21,13 +21,7 @@ async fn a_write_is_replicated_and_its_receipts_prove_it() {
     cluster.create("users", sync()).await;
     cluster.all_in_sync().await;
     let primary = cluster.write("users", "k", "v").await;
-    let answer = cluster
-        .kv(primary)
-        .await
-        .put(put("users", "k", "w"))
-        .await
-        .unwrap()
-        .into_inner();
+    let answer = cluster.kv(primary).await.put(put("users", "k", "w")).await.unwrap().into_inner();
     let receipt = answer.receipt.unwrap();
     assert!(receipt.durable, "{receipt:?}");
     assert_eq!((receipt.replica, receipt.acknowledged_by), (primary, vec![1, 2, 3]));
@@ -36,13 +30,7 @@ async fn a_write_is_replicated_and_its_receipts_prove_it() {
     assert_eq!((node, value(&answer)), (primary, Some(&b"w"[..])));
     let receipt = answer.receipt.unwrap();
     assert_eq!(receipt.basis(), v1::StalenessBasis::Lease);
-    let missing = cluster
-        .kv(primary)
-        .await
-        .get(get("users", "none"))
-        .await
-        .unwrap()
-        .into_inner();
+    let missing = cluster.kv(primary).await.get(get("users", "none")).await.unwrap().into_inner();
     assert_eq!(value(&missing), None);
 }
 
@@ -82,11 +70,7 @@ async fn a_shutdown_transfers_the_primary_role_first() {
     let successor = cluster.write("users", "k", "w").await;
     assert_ne!(successor, primary);
     // A planned transfer does not wait until the grace period (1.3 s) has expired.
-    assert!(
-        asked.elapsed() < Duration::from_millis(1400),
-        "the transfer took {:?}",
-        asked.elapsed()
-    );
+    assert!(asked.elapsed() < Duration::from_millis(1400), "the transfer took {:?}", asked.elapsed());
     let left = cluster.store.live_nodes().await.unwrap();
     assert!(!left.contains(&fulcrum_types::NodeId(primary)), "{left:?}");
 }
@@ -104,10 +88,7 @@ async fn a_partitioned_backup_leaves_the_in_sync_set_and_returns() {
         Some(written.into_inner().receipt?.acknowledged_by)
     })
     .await;
-    assert!(
-        !acknowledged_by.contains(&backup) && acknowledged_by.len() == 2,
-        "{acknowledged_by:?}"
-    );
+    assert!(!acknowledged_by.contains(&backup) && acknowledged_by.len() == 2, "{acknowledged_by:?}");
     cluster.network.heal();
     cluster.all_in_sync().await;
     let (_, answer) = cluster.read("users", "k").await;

@@ -31,10 +31,7 @@ const FINGERPRINT: Fingerprint = Fingerprint(7);
 #[async_trait]
 impl GroupClient for Committed {
     async fn ask(&self, to: Participant, operation: Operation, _deadline: Duration) -> Result<Answered, RequestError> {
-        let decision = Decision::Committed {
-            fingerprint: FINGERPRINT,
-            parts: vec![],
-        };
+        let decision = Decision::Committed { fingerprint: FINGERPRINT, parts: vec![] };
         let answer = match &operation {
             Operation::Transaction(TransactionOperation::LookUp(_)) => {
                 TransactionAnswer::State(TransactionState::Decided(decision))
@@ -131,10 +128,7 @@ async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
     let cluster = node(Some(home.clone())).await;
     let id = begun_now();
     let vote = ask(&cluster, prepare(id)).await.unwrap();
-    assert!(
-        matches!(vote, TransactionAnswer::Vote(Vote::Prepared { .. })),
-        "{vote:?}"
-    );
+    assert!(matches!(vote, TransactionAnswer::Vote(Vote::Prepared { .. })), "{vote:?}");
     wait_for("the participant to resolve on its own", || async {
         let list = ask(&cluster, TransactionOperation::List { limit: 10 }).await.unwrap();
         (list == TransactionAnswer::List(vec![])).then_some(())
@@ -159,11 +153,7 @@ async fn a_read_that_finds_an_intent_asks_the_home_group() {
     let cluster = node(Some(Arc::new(Committed::default()))).await;
     ask(&cluster, prepare(begun_now())).await.unwrap();
     let (_, found) = cluster.read("accounts", "order").await;
-    assert_eq!(
-        found.value.unwrap().value,
-        "paid",
-        "the read must return the committed intent"
-    );
+    assert_eq!(found.value.unwrap().value, "paid", "the read must return the committed intent");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

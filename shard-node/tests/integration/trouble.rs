@@ -40,17 +40,9 @@ async fn a_node_accepts_no_connections_before_its_data_is_open() {
     let mut cluster = Cluster::start(2).await;
     cluster.nodes.remove(&2).unwrap().shutdown().await.unwrap();
     let port = ReservedPort::any().unwrap();
-    let clock = Arc::new(ConnectionProbe {
-        at: port.address().unwrap(),
-        accepted: Mutex::default(),
-    });
-    let config = ShardNodeConfig {
-        listen: clock.at,
-        ..cluster.config(2)
-    };
-    let node = ShardNode::start(config, Arc::new(cluster.metadata.clone()), clock.clone())
-        .await
-        .unwrap();
+    let clock = Arc::new(ConnectionProbe { at: port.address().unwrap(), accepted: Mutex::default() });
+    let config = ShardNodeConfig { listen: clock.at, ..cluster.config(2) };
+    let node = ShardNode::start(config, Arc::new(cluster.metadata.clone()), clock.clone()).await.unwrap();
     std::net::TcpStream::connect(clock.at).expect("a started node must accept connections");
     node.shutdown().await.unwrap();
     let accepted = clock.accepted.lock().unwrap();
@@ -61,52 +53,24 @@ async fn a_node_accepts_no_connections_before_its_data_is_open() {
 async fn each_failed_start_has_its_own_error() {
     let mut cluster = Cluster::start(2).await;
     let taken = cluster.nodes[&1].local_addr();
-    let error = refused(
-        &cluster,
-        ShardNodeConfig {
-            listen: taken,
-            ..cluster.config(2)
-        },
-    )
-    .await;
-    assert!(
-        matches!(&error, StartError::PortInUse { address, .. } if *address == taken.to_string()),
-        "{error}"
-    );
+    let error = refused(&cluster, ShardNodeConfig { listen: taken, ..cluster.config(2) }).await;
+    assert!(matches!(&error, StartError::PortInUse { address, .. } if *address == taken.to_string()), "{error}");
 
     let error = refused(&cluster, cluster.config(1)).await;
     assert!(matches!(error, StartError::DirectoryLocked { .. }), "{error}");
 
     cluster.nodes.remove(&1).unwrap().shutdown().await.unwrap();
-    let other = ShardNodeConfig {
-        cluster_id: "other".into(),
-        ..cluster.config(1)
-    };
+    let other = ShardNodeConfig { cluster_id: "other".into(), ..cluster.config(1) };
     let error = refused(&cluster, other).await;
-    assert!(
-        matches!(&error, StartError::OtherCluster { found, .. } if found == "test"),
-        "{error}"
-    );
+    assert!(matches!(&error, StartError::OtherCluster { found, .. } if found == "test"), "{error}");
 
-    let other_node = ShardNodeConfig {
-        node: 9,
-        ..cluster.config(1)
-    };
+    let other_node = ShardNodeConfig { node: 9, ..cluster.config(1) };
     let error = refused(&cluster, other_node).await.to_string();
-    assert!(
-        error.contains("belongs to node") && error.contains("node id"),
-        "{error}"
-    );
+    assert!(error.contains("belongs to node") && error.contains("node id"), "{error}");
 
-    let without_id = ShardNodeConfig {
-        node: 0,
-        ..cluster.config(1)
-    };
+    let without_id = ShardNodeConfig { node: 0, ..cluster.config(1) };
     let error = refused(&cluster, without_id).await;
-    assert!(
-        matches!(&error, StartError::Config(reason) if reason.contains("node")),
-        "{error}"
-    );
+    assert!(matches!(&error, StartError::Config(reason) if reason.contains("node")), "{error}");
 
     // The node must still start normally after the failed starts.
     cluster.start_node(1).await;
@@ -142,36 +106,13 @@ async fn random_bytes_on_the_port_do_not_stop_the_node() {
 async fn invalid_links_and_links_for_other_nodes_are_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
-    let hello = Hello {
-        cluster_id: "test".into(),
-        from: 2,
-        to: 1,
-        boot: 5,
-    };
-    let malformed = PeerMessage {
-        group: 1,
-        body: vec![1, 1, 255].into(),
-        ..Default::default()
-    };
+    let hello = Hello { cluster_id: "test".into(), from: 2, to: 1, boot: 5 };
+    let malformed = PeerMessage { group: 1, body: vec![1, 1, 255].into(), ..Default::default() };
     let cases = [
         (None, Vec::new(), "must contain `hello`"),
-        (
-            Some(Hello {
-                cluster_id: "other".into(),
-                ..hello.clone()
-            }),
-            Vec::new(),
-            "to cluster 'test'",
-        ),
+        (Some(Hello { cluster_id: "other".into(), ..hello.clone() }), Vec::new(), "to cluster 'test'"),
         (Some(Hello { to: 3, ..hello.clone() }), Vec::new(), "not n3"),
-        (
-            Some(Hello {
-                from: 1,
-                ..hello.clone()
-            }),
-            Vec::new(),
-            "two processes",
-        ),
+        (Some(Hello { from: 1, ..hello.clone() }), Vec::new(), "two processes"),
         (Some(hello), vec![malformed], "malformed"),
     ];
     for (hello, messages, why) in cases {
@@ -188,12 +129,7 @@ async fn a_link_from_a_previous_incarnation_is_closed() {
     let cluster = Cluster::start(1).await;
     let address = cluster.nodes[&1].local_addr();
     let hello = |boot| PeerBatch {
-        hello: Some(Hello {
-            cluster_id: "test".into(),
-            from: 2,
-            to: 1,
-            boot,
-        }),
+        hello: Some(Hello { cluster_id: "test".into(), from: 2, to: 1, boot }),
         messages: Vec::new(),
     };
     let (early, batches) = tokio::sync::mpsc::channel(4);
@@ -211,10 +147,7 @@ async fn a_link_from_a_previous_incarnation_is_closed() {
     for boot in [5, 6] {
         early.send(PeerBatch::default()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!(
-            !link.is_finished(),
-            "the link was closed before incarnation {boot} connected"
-        );
+        assert!(!link.is_finished(), "the link was closed before incarnation {boot} connected");
         let mut peer = PeerClient::new(channel(address).await);
         peer.link(futures::stream::iter([hello(boot)])).await.unwrap();
     }

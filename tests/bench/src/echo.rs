@@ -45,10 +45,7 @@ impl BareEcho {
             .name("echo".into())
             .spawn(move || runtime.block_on(serve(listener, stopped)))
             .context("cannot start the thread of the echo server")?;
-        Ok(Self {
-            client: connect(address).await?,
-            _stop: Arc::new(stop),
-        })
+        Ok(Self { client: connect(address).await?, _stop: Arc::new(stop) })
     }
 
     /// Makes one call. Fails if the response differs in length from the payload.
@@ -67,10 +64,7 @@ impl BareEcho {
 }
 
 async fn connect(address: SocketAddr) -> Result<EchoClient<Channel>> {
-    let channel = Endpoint::from_shared(format!("http://{address}"))?
-        .tcp_nodelay(true)
-        .connect()
-        .await?;
+    let channel = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect().await?;
     Ok(EchoClient::new(channel))
 }
 

@@ -27,13 +27,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
         healed(&client, &keyspace).await?;
     }
     let worst = seconds.iter().copied().fold(0.0, f64::max);
-    let detail = format!(
-        "worst of {CRASHES} crashes of a primary; median {:.2} s",
-        median(seconds)
-    );
-    Ok(vec![
-        Row::new("failover to first acknowledged write", worst, "s", detail).bar(Bar::AtMost(3.0)),
-    ])
+    let detail = format!("worst of {CRASHES} crashes of a primary; median {:.2} s", median(seconds));
+    Ok(vec![Row::new("failover to first acknowledged write", worst, "s", detail).bar(Bar::AtMost(3.0))])
 }
 
 /// Waits until every group has all its replicas in sync.
@@ -41,17 +36,10 @@ async fn healed(client: &Client, keyspace: &Keyspace) -> Result<()> {
     let until = Instant::now() + HEALED_WITHIN;
     loop {
         let status = client.admin().status(Some(keyspace.name())).await?;
-        let broken = status
-            .groups
-            .iter()
-            .find(|group| !group.ready || group.in_sync.len() < group.replicas.len());
+        let broken = status.groups.iter().find(|group| !group.ready || group.in_sync.len() < group.replicas.len());
         let Some(broken) = broken else { return Ok(()) };
         if Instant::now() > until {
-            bail!(
-                "{} has replicas out of sync {} s after the restart: {broken:?}",
-                broken.id,
-                HEALED_WITHIN.as_secs()
-            );
+            bail!("{} has replicas out of sync {} s after the restart: {broken:?}", broken.id, HEALED_WITHIN.as_secs());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -60,10 +60,7 @@ pub(crate) struct Stopwatch {
 
 impl Stopwatch {
     pub(crate) fn start() -> Self {
-        Self {
-            begun: Instant::now(),
-            cpu: cpu_seconds(),
-        }
+        Self { begun: Instant::now(), cpu: cpu_seconds() }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -89,12 +86,7 @@ pub(crate) fn with_latencies(load: Load, mut latencies: Vec<u32>) -> Load {
         let position = position.min(latencies.len().saturating_sub(1));
         latencies.get(position).copied().unwrap_or(0)
     };
-    Load {
-        p50_us: f64::from(at(0.50)),
-        p99_us: f64::from(at(0.99)),
-        slowest_us: f64::from(at(1.0)),
-        ..load
-    }
+    Load { p50_us: f64::from(at(0.50)), p99_us: f64::from(at(0.99)), slowest_us: f64::from(at(1.0)), ..load }
 }
 
 /// Pseudorandom numbers that select the keys. They are the same in every run.

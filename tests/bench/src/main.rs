@@ -101,12 +101,7 @@ struct Plan {
 
 impl Options {
     fn plan(&self) -> Plan {
-        Plan {
-            rounds: self.rounds,
-            round: Duration::from_millis(self.round_ms),
-            keys: self.keys,
-            mode: self.mode,
-        }
+        Plan { rounds: self.rounds, round: Duration::from_millis(self.round_ms), keys: self.keys, mode: self.mode }
     }
 }
 

@@ -16,19 +16,14 @@ pub(crate) struct Fsyncs {
 impl Fsyncs {
     /// Returns the difference from an earlier measurement.
     pub(crate) fn since(self, before: Self) -> Self {
-        Self {
-            count: self.count - before.count,
-            seconds: self.seconds - before.seconds,
-        }
+        Self { count: self.count - before.count, seconds: self.seconds - before.seconds }
     }
 }
 
 pub(crate) async fn fsyncs(cluster: &LocalCluster) -> Result<Fsyncs> {
     let mut sum = Fsyncs::default();
     for node in cluster.nodes() {
-        let address = cluster
-            .node_metrics_address(node)
-            .context("a node has no metrics address")?;
+        let address = cluster.node_metrics_address(node).context("a node has no metrics address")?;
         let text = scrape(address).await?;
         sum.count += sample(&text, "fulcrum_shard_node_fsync_seconds_count")?;
         sum.seconds += sample(&text, "fulcrum_shard_node_fsync_seconds_sum")?;
@@ -40,12 +35,7 @@ pub(crate) async fn fsyncs(cluster: &LocalCluster) -> Result<Fsyncs> {
 pub(crate) async fn phases(router: SocketAddr) -> Result<Vec<(&'static str, f64)>> {
     let text = scrape(router).await?;
     let mean = |phase: &'static str| {
-        let of = |what| {
-            sample(
-                &text,
-                &format!("fulcrum_coordinator_phase_seconds_{what}{{phase=\"{phase}\"}}"),
-            )
-        };
+        let of = |what| sample(&text, &format!("fulcrum_coordinator_phase_seconds_{what}{{phase=\"{phase}\"}}"));
         let (sum, count) = (of("sum")?, of("count")?);
         Ok((phase, sum / count.max(1.0) * 1e3))
     };
@@ -58,9 +48,7 @@ pub(crate) async fn total(address: SocketAddr, name: &str) -> Result<f64> {
 }
 
 fn sum_of_series(text: &str, name: &str) -> Result<f64> {
-    let series = text
-        .lines()
-        .filter_map(|line| line.strip_prefix(name)?.strip_prefix('{'));
+    let series = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{'));
     let values = series.filter_map(|series| series.rsplit_once(' ')?.1.parse::<f64>().ok());
     let sum = values.reduce(|sum, value| sum + value);
     sum.with_context(|| format!("metric {name} not found"))

@@ -24,11 +24,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let before = resident_mib()?;
-    let options = LocalClusterOptions {
-        nodes: 1,
-        memory: Some(MEMORY),
-        ..LocalClusterOptions::default()
-    };
+    let options = LocalClusterOptions { nodes: 1, memory: Some(MEMORY), ..LocalClusterOptions::default() };
     let mut cluster = LocalCluster::start(options).await?;
     let client = Client::connect_smart(scenario::config(&cluster)).await?;
     let few = scenario::keyspace(&client, "few", plan.mode, 1, 8).await?;
@@ -50,10 +46,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
             "whole process including router and client; {before:.0} MiB at start, {empty:.0} MiB without keys; loaded in {loading:.0} s",
         ),
     );
-    let ratios = with_few
-        .iter()
-        .zip(&with_many)
-        .map(|(few, many)| many.p99_us / few.p99_us);
+    let ratios = with_few.iter().zip(&with_many).map(|(few, many)| many.p99_us / few.p99_us);
     let each = |loads: &[Load], figure: fn(&Load) -> f64| median(loads.iter().map(figure).collect());
     let shown = |loads: &[Load]| {
         format!(
@@ -74,17 +67,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
         "restart to serving, 1 million keys",
         restart.as_secs_f64(),
         "s",
-        format!(
-            "after a crash; includes the grace period of {:.1} s",
-            grace.as_secs_f64()
-        ),
+        format!("after a crash; includes the grace period of {:.1} s", grace.as_secs_f64()),
     )
     .bar(Bar::AtMost(2.0 + grace.as_secs_f64()));
-    Ok(vec![
-        memory.bar(Bar::AtMost(300.0)),
-        restart,
-        latency.bar(Bar::AtMost(1.5)),
-    ])
+    Ok(vec![memory.bar(Bar::AtMost(300.0)), restart, latency.bar(Bar::AtMost(1.5))])
 }
 
 /// Measures gets in the small and in the large keyspace alternately. There are only a few callers: on a saturated node,

@@ -43,12 +43,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
 /// Compares the latency of the mode at index `place` with the latency of `sync`, which is at index 0 in each round.
 fn latency(rounds: &[Vec<Load>], place: usize) -> Row {
     let p50 = |place: usize| median(rounds.iter().map(|loads| loads[place].p50_us).collect());
-    let ratio = median(
-        rounds
-            .iter()
-            .map(|loads| loads[place].p50_us / loads[0].p50_us)
-            .collect(),
-    );
+    let ratio = median(rounds.iter().map(|loads| loads[place].p50_us / loads[0].p50_us).collect());
     let detail = format!("p50 {:.0} us, in sync {:.0} us", p50(place), p50(0));
     let name = format!("durable put in {}, p50", MODES[place]);
     Row::new(&name, ratio, "x sync", detail).bar(Bar::AtMost(1.1))

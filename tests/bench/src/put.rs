@@ -91,10 +91,7 @@ fn rows(rounds: &[PutRound]) -> Vec<Row> {
             "  operations per fsync",
             each(|round| shared(round.unary.answered, round.unary_disk)),
             "",
-            format!(
-                "pipelined {:.1}",
-                each(|round| shared(round.pipelined.answered, round.pipelined_disk))
-            ),
+            format!("pipelined {:.1}", each(|round| shared(round.pipelined.answered, round.pipelined_disk))),
         ),
         Row::new(
             "  share of time in fsync",

@@ -23,13 +23,7 @@ pub(crate) struct Row {
 
 impl Row {
     pub(crate) fn new(name: &str, measured: f64, unit: &str, detail: String) -> Self {
-        Self {
-            name: name.to_owned(),
-            measured,
-            unit: unit.to_owned(),
-            bar: None,
-            detail,
-        }
+        Self { name: name.to_owned(), measured, unit: unit.to_owned(), bar: None, detail }
     }
 
     pub(crate) fn bar(mut self, bar: Bar) -> Self {
@@ -61,11 +55,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
         };
         let measured = format!("{:.2} {}", row.measured, row.unit);
         // Writing to a string cannot fail.
-        let _ = writeln!(
-            text,
-            "{:name_width$}  {measured:>16}  {bar:>8}  {verdict:4}  {}",
-            row.name, row.detail
-        );
+        let _ = writeln!(text, "{:name_width$}  {measured:>16}  {bar:>8}  {verdict:4}  {}", row.name, row.detail);
     }
     text
 }

@@ -23,11 +23,7 @@ const LOADERS: u64 = 8;
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
 pub(crate) async fn cluster(nodes: u64) -> Result<LocalCluster> {
-    let options = LocalClusterOptions {
-        nodes,
-        metrics: MetricsPorts::Any,
-        ..LocalClusterOptions::default()
-    };
+    let options = LocalClusterOptions { nodes, metrics: MetricsPorts::Any, ..LocalClusterOptions::default() };
     Ok(LocalCluster::start(options).await?)
 }
 
@@ -69,11 +65,7 @@ pub(crate) async fn keyspace_with(client: &Client, name: &str, spec: KeyspaceSpe
             return Ok(client.keyspace(name));
         }
         if Instant::now() > until {
-            bail!(
-                "keyspace {name} does not serve requests after {} s: {:?}",
-                READY_WITHIN.as_secs(),
-                status.groups
-            );
+            bail!("keyspace {name} does not serve requests after {} s: {:?}", READY_WITHIN.as_secs(), status.groups);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -127,10 +119,7 @@ pub(crate) async fn write_batch(keyspace: &Keyspace, ops: Vec<WriteOp>) -> Resul
 pub(crate) async fn get(keyspace: &Keyspace, number: u64) -> Result<()> {
     let got = keyspace.get(key(number)).send().await.map_err(annotate)?;
     let found = got.value.map(|value| value.value.len());
-    ensure!(
-        found == Some(VALUE_BYTES),
-        "key {number} has no value of {VALUE_BYTES} bytes"
-    );
+    ensure!(found == Some(VALUE_BYTES), "key {number} has no value of {VALUE_BYTES} bytes");
     Ok(())
 }
 

@@ -53,9 +53,7 @@ pub(crate) struct VariantOptions {
 
 pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let collector = Collector::start()?;
-    let variants = VARIANTS
-        .iter()
-        .map(|(_, ratio)| Process::start(*ratio, collector.address()));
+    let variants = VARIANTS.iter().map(|(_, ratio)| Process::start(*ratio, collector.address()));
     let mut variants = variants.collect::<Result<Vec<_>>>()?;
     for variant in &mut variants {
         variant.next_line()?;
@@ -111,18 +109,15 @@ fn rows(rounds: &Rounds) -> Vec<Row> {
 
 /// Returns, for each round, the ratio of a variant's measured value to that of the first variant.
 fn compared(rounds: &Rounds, load: usize, variant: usize, figure: fn(&Load) -> f64) -> Vec<f64> {
-    let ratios = rounds
-        .iter()
-        .map(|round| figure(&round[load][variant].0) / figure(&round[load][0].0));
+    let ratios = rounds.iter().map(|round| figure(&round[load][variant].0) / figure(&round[load][0].0));
     ratios.collect()
 }
 
 fn detail(rounds: &Rounds, load: usize, variant: usize) -> String {
     let each = |figure: fn(&Load) -> f64| median(rounds.iter().map(|round| figure(&round[load][variant].0)).collect());
     let ratios = compared(rounds, load, variant, |load| load.per_second);
-    let (least, most) = ratios.iter().fold((f64::MAX, 0.0_f64), |(least, most), ratio| {
-        (least.min(*ratio), most.max(*ratio))
-    });
+    let (least, most) =
+        ratios.iter().fold((f64::MAX, 0.0_f64), |(least, most), ratio| (least.min(*ratio), most.max(*ratio)));
     let spans = rounds.iter().map(|round| {
         let (load, spans) = &round[load][variant];
         *spans as f64 / load.answered.max(1) as f64
@@ -177,10 +172,7 @@ impl Process {
     }
 
     fn run(&mut self, load: &str, time: Duration) -> Result<Load> {
-        let input = self
-            .input
-            .as_mut()
-            .context("the process of a variant has no standard input")?;
+        let input = self.input.as_mut().context("the process of a variant has no standard input")?;
         writeln!(input, "{} {load}", time.as_millis())?;
         Ok(serde_json::from_str(&self.next_line()?)?)
     }
@@ -211,10 +203,7 @@ pub(crate) async fn serve(variant: &VariantOptions) -> Result<()> {
     let at_router = UnaryKeyspace::connect(cluster.router_address(), "users").await?;
     println!("ready");
     while let Some(line) = next_request().await? {
-        let (time, load) = line
-            .trim_end()
-            .split_once(' ')
-            .context("the request does not name a load")?;
+        let (time, load) = line.trim_end().split_once(' ').context("the request does not name a load")?;
         let time = Duration::from_millis(time.parse()?);
         let measured = match load {
             "get" => get::unary(&at_router, time).await?,
@@ -238,9 +227,7 @@ const LAST_SPANS: Duration = Duration::from_millis(1_200);
 async fn next_request() -> Result<Option<String>> {
     let read = || {
         let mut line = String::new();
-        std::io::stdin()
-            .read_line(&mut line)
-            .map(|bytes| (bytes > 0).then_some(line))
+        std::io::stdin().read_line(&mut line).map(|bytes| (bytes > 0).then_some(line))
     };
     Ok(tokio::task::spawn_blocking(read).await??)
 }

@@ -22,10 +22,7 @@ impl UnaryKeyspace {
     /// Connects with the same settings as the echo client.
     pub(crate) async fn connect(address: SocketAddr, name: &str) -> Result<Self> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true);
-        Ok(Self {
-            client: KvClient::new(endpoint.connect().await?),
-            name: name.to_owned(),
-        })
+        Ok(Self { client: KvClient::new(endpoint.connect().await?), name: name.to_owned() })
     }
 
     /// Reads a key. Fails if its value is missing or has the wrong size.

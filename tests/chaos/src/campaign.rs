@@ -54,10 +54,7 @@ pub fn list() -> String {
 
 fn shown(bars: &Requirements) -> String {
     let mut parts = Vec::new();
-    parts.extend(
-        bars.first_ack
-            .map(|bar| format!("first acknowledged write within {}", span(bar))),
-    );
+    parts.extend(bars.first_ack.map(|bar| format!("first acknowledged write within {}", span(bar))));
     parts.extend(bars.pause.map(|bar| format!("no pause longer than {}", span(bar))));
     parts.extend(bars.no_failure.then(|| "no failed request".to_owned()));
     parts.extend(bars.no_failover.then(|| "no failover".to_owned()));
@@ -125,10 +122,7 @@ struct StopSignals {
 impl StopSignals {
     fn listen() -> Result<Self> {
         let on = |kind| signal(kind).context("cannot install signal handlers");
-        Ok(Self {
-            interrupt: on(SignalKind::interrupt())?,
-            terminate: on(SignalKind::terminate())?,
-        })
+        Ok(Self { interrupt: on(SignalKind::interrupt())?, terminate: on(SignalKind::terminate())? })
     }
 
     async fn received(&mut self) {
@@ -156,17 +150,9 @@ async fn one(
     let paint = Paint::for_stdout();
     println!("{}  {}", paint.bold(scenario.name), scenario.about);
     let setup = site.setup(options, scenario)?;
-    let parameters = PlanParameters {
-        nodes: options.nodes,
-        run_time: options.run_time,
-        mode: options.mode,
-    };
-    let mut series = Series {
-        scenario: scenario.name.to_owned(),
-        backend: site.name(),
-        nodes: options.nodes,
-        runs: Vec::new(),
-    };
+    let parameters = PlanParameters { nodes: options.nodes, run_time: options.run_time, mode: options.mode };
+    let mut series =
+        Series { scenario: scenario.name.to_owned(), backend: site.name(), nodes: options.nodes, runs: Vec::new() };
     let mut cluster: Option<Cluster> = None;
     let mut interrupted = false;
     for number in 0..options.runs {
@@ -201,11 +187,7 @@ async fn one(
                 failed.backend.keep_logs(&kept.join("logs")).await?;
                 finish(failed).await?;
             }
-            println!(
-                "      data saved in {}; repeat with: {}",
-                kept.display(),
-                reports.replay(scenario, seed)
-            );
+            println!("      data saved in {}; repeat with: {}", kept.display(), reports.replay(scenario, seed));
         }
         series.runs.push(outcome);
         reports.put(&series)?;

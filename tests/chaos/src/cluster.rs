@@ -60,10 +60,7 @@ impl Cluster {
     /// # Errors
     /// The cluster rejects the setting.
     pub async fn keep_primaries(&self) -> Result<()> {
-        let change = PlacementChange {
-            rebalance_interval: Some(Duration::ZERO),
-            ..PlacementChange::default()
-        };
+        let change = PlacementChange { rebalance_interval: Some(Duration::ZERO), ..PlacementChange::default() };
         let changed = self.client.admin().placement(change).await;
         changed.context("cannot disable load balancing of primaries")?;
         Ok(())
@@ -100,11 +97,7 @@ impl Cluster {
             let took = Duration::from_nanos(now().saturating_sub(began));
             match seen {
                 Ok((status, certificates)) => {
-                    return Ok(HealthyCluster {
-                        status,
-                        certificates,
-                        took,
-                    });
+                    return Ok(HealthyCluster { status, certificates, took });
                 }
                 Err(missing) if took > within => {
                     return Err(missing)
@@ -188,9 +181,7 @@ impl Cluster {
 async fn connect(routers: &[String], deadline: Duration) -> Result<Client> {
     let (first, others) = routers.split_first().context("the cluster has no routers")?;
     let config = others.iter().fold(Config::new(first), |config, other| config.or(other));
-    Client::connect(config.deadline(deadline))
-        .await
-        .context("cannot connect to a router")
+    Client::connect(config.deadline(deadline)).await.context("cannot connect to a router")
 }
 
 async fn start_all(backend: &mut dyn Backend) -> Result<()> {

@@ -26,10 +26,7 @@ impl Share {
     /// Adds the counts of `other` to the counts of `self`, and returns the result.
     #[must_use]
     pub fn and(self, other: Share) -> Share {
-        Share {
-            succeeded: self.succeeded + other.succeeded,
-            all: self.all + other.all,
-        }
+        Share { succeeded: self.succeeded + other.succeeded, all: self.all + other.all }
     }
 
     /// Returns the fraction of operations that succeeded, from 0 to 1. Returns `None` if there were no operations.
@@ -56,10 +53,7 @@ impl Availability {
     /// Returns the availability of all operations.
     #[must_use]
     pub fn all(self) -> Share {
-        self.hit_reads
-            .and(self.hit_writes)
-            .and(self.other_reads)
-            .and(self.other_writes)
+        self.hit_reads.and(self.hit_writes).and(self.other_reads).and(self.other_writes)
     }
 
     /// Adds the numbers of another run.
@@ -104,10 +98,7 @@ pub struct Measurements {
 /// Computes the measurements. `from` and `to` are the start and the end of the load.
 #[must_use]
 pub fn measure(samples: &[Sample], injected: &[InjectedFault], from: u64, to: u64) -> Measurements {
-    let hit: BTreeSet<GroupId> = injected
-        .iter()
-        .flat_map(|injected| injected.led.iter().copied())
-        .collect();
+    let hit: BTreeSet<GroupId> = injected.iter().flat_map(|injected| injected.led.iter().copied()).collect();
     let first_fault = injected.iter().map(|injected| injected.at).min().unwrap_or(from);
     let pause = longest_pause(samples, from, to);
     let mut measured = Measurements {
@@ -180,11 +171,7 @@ fn longest_pause(samples: &[Sample], from: u64, to: u64) -> Pause {
         acks.extend([from, to]);
         acks.retain(|at| (from..=to).contains(at));
         acks.sort_unstable();
-        let pause = |pair: &[u64]| Pause {
-            length: pair[1] - pair[0],
-            at: pair[0],
-            group,
-        };
+        let pause = |pair: &[u64]| Pause { length: pair[1] - pair[0], at: pair[0], group };
         acks.windows(2).map(pause).max()
     });
     longest.max().unwrap_or_default()
@@ -232,25 +219,15 @@ mod tests {
             write(110, 2_110, 1, Some("UNAVAILABLE")),
             write(2_120, 2_130, 2, None),
             write(2_140, 2_150, 2, None),
-            Sample {
-                group: GroupId(2),
-                ..write(110, 1_110, 1, Some("UNAVAILABLE"))
-            },
+            Sample { group: GroupId(2), ..write(110, 1_110, 1, Some("UNAVAILABLE")) },
         ];
         let measured = measure(&samples, &[injected(Fault::Kill, 100)], 0, 2_200 * MS);
         assert_eq!(measured.first_acks_ms, [2_030]);
         assert_eq!(measured.never_again, [2]);
-        assert_eq!(
-            measured.longest_pause_ms, 2_200,
-            "the second group acknowledges no write"
-        );
+        assert_eq!(measured.longest_pause_ms, 2_200, "the second group acknowledges no write");
         assert_eq!(measured.failures, BTreeMap::from([("UNAVAILABLE".to_owned(), 2)]));
         let writes = measured.availability.hit_writes;
-        assert_eq!(
-            (writes.succeeded, writes.all),
-            (3, 5),
-            "operations that ended before the fault do not count"
-        );
+        assert_eq!((writes.succeeded, writes.all), (3, 5), "operations that ended before the fault do not count");
         let drained = measure(&samples, &[injected(Fault::Drain, 100)], 0, 2_200 * MS);
         assert!(drained.first_acks_ms.is_empty() && drained.never_again.is_empty());
     }

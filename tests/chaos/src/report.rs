@@ -68,9 +68,7 @@ impl Series {
     #[must_use]
     pub fn summary(&self) -> Summary {
         let valid = || self.runs.iter().filter(|run| run.invalid.is_none());
-        let mut acks: Vec<u64> = valid()
-            .flat_map(|run| run.measured.first_acks_ms.iter().copied())
-            .collect();
+        let mut acks: Vec<u64> = valid().flat_map(|run| run.measured.first_acks_ms.iter().copied()).collect();
         acks.sort_unstable();
         Summary {
             scenario: self.scenario.clone(),
@@ -81,10 +79,7 @@ impl Series {
             failovers: valid().map(|run| run.failovers).sum(),
             failover_p50_ms: acks.get(acks.len().saturating_sub(1) / 2).copied(),
             failover_worst_ms: acks.last().copied(),
-            pause_worst_ms: valid()
-                .map(|run| run.measured.longest_pause_ms)
-                .max()
-                .unwrap_or_default(),
+            pause_worst_ms: valid().map(|run| run.measured.longest_pause_ms).max().unwrap_or_default(),
             availability: valid().fold(Availability::default(), |sum, run| sum.and(run.measured.availability)),
             violations: valid().map(RunResult::violations).sum(),
             missed: valid().map(|run| run.missed.len()).sum(),
@@ -107,19 +102,13 @@ impl ReportDirectory {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let mode = options.mode.map(|mode| format!(" --mode {mode}"));
-        Self {
-            folder: options.reports(),
-            flags: options.backend.flag().to_owned() + &mode.unwrap_or_default(),
-        }
+        Self { folder: options.reports(), flags: options.backend.flag().to_owned() + &mode.unwrap_or_default() }
     }
 
     /// Returns the command that repeats a run.
     #[must_use]
     pub fn replay(&self, scenario: &Scenario, seed: u64) -> String {
-        format!(
-            "cargo xtask chaos{} --scenario {} --runs 1 --seed {seed}",
-            self.flags, scenario.name
-        )
+        format!("cargo xtask chaos{} --scenario {} --runs 1 --seed {seed}", self.flags, scenario.name)
     }
 
     fn series_folder(&self) -> PathBuf {
@@ -133,16 +122,10 @@ impl ReportDirectory {
     pub fn put(&self, series: &Series) -> Result<()> {
         let folder = self.series_folder();
         std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        write(
-            &folder.join(format!("{}.json", series.scenario)),
-            &serde_json::to_string_pretty(series)?,
-        )?;
+        write(&folder.join(format!("{}.json", series.scenario)), &serde_json::to_string_pretty(series)?)?;
         let all = self.all()?;
         let summaries: Vec<Summary> = all.iter().map(Series::summary).collect();
-        write(
-            &self.folder.join("report.json"),
-            &serde_json::to_string_pretty(&summaries)?,
-        )?;
+        write(&self.folder.join("report.json"), &serde_json::to_string_pretty(&summaries)?)?;
         write(&self.folder.join("report.md"), &markdown(&all, &summaries))
     }
 
@@ -174,10 +157,7 @@ impl ReportDirectory {
         let folder = self.failed(scenario, outcome.seed);
         std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         write(&folder.join("outcome.json"), &serde_json::to_string_pretty(outcome)?)?;
-        write(
-            &folder.join("replay.txt"),
-            &format!("{}\n", self.replay(scenario, outcome.seed)),
-        )?;
+        write(&folder.join("replay.txt"), &format!("{}\n", self.replay(scenario, outcome.seed)))?;
         for (keyspace, history) in evidence.iter().flat_map(|evidence| &evidence.histories) {
             write(&folder.join(format!("history-{keyspace}.txt")), history)?;
         }
@@ -246,11 +226,7 @@ const LEGEND: &str = "failover: time from a fault to the first write that anothe
 #[must_use]
 pub fn table(summaries: &[Summary], paint: Paint) -> String {
     let align = |place| if place == 0 { Align::Left } else { Align::Right };
-    let columns: Vec<(&str, Align)> = COLUMNS
-        .iter()
-        .enumerate()
-        .map(|(at, name)| (*name, align(at)))
-        .collect();
+    let columns: Vec<(&str, Align)> = COLUMNS.iter().enumerate().map(|(at, name)| (*name, align(at))).collect();
     let mut table = Table::new(&columns);
     for summary in summaries {
         table.row(cells(summary));
@@ -270,13 +246,7 @@ fn markdown(all: &[Series], summaries: &[Summary]) -> String {
     let _ = writeln!(text, "\n{LEGEND}");
     for series in all {
         for run in series.runs.iter().filter(|run| !run.holds()) {
-            let _ = writeln!(
-                text,
-                "\n## {} with seed {}\n\n{}",
-                series.scenario,
-                run.seed,
-                reasons(run).join("\n")
-            );
+            let _ = writeln!(text, "\n## {} with seed {}\n\n{}", series.scenario, run.seed, reasons(run).join("\n"));
         }
     }
     text
@@ -291,10 +261,7 @@ pub fn reasons(run: &RunResult) -> Vec<String> {
     let missed = run.missed.iter().map(|what| format!("- missed: {what}")).chain(like);
     let broken = run.checks.iter().filter(|check| !check.holds()).map(|check| {
         let shown = check.shown.first().map_or(String::new(), |shown| format!(": {shown}"));
-        format!(
-            "- {}: {} violations, {} undecided{shown}",
-            check.name, check.violations, check.undecided
-        )
+        format!("- {}: {} violations, {} undecided{shown}", check.name, check.violations, check.undecided)
     });
     invalid.chain(missed).chain(broken).collect()
 }
@@ -333,21 +300,12 @@ mod tests {
     fn run(seed: u64, acks: &[u64]) -> RunResult {
         let mut run = RunResult::invalid(seed, String::new());
         run.invalid = None;
-        run.measured = Measurements {
-            operations: 6_000,
-            first_acks_ms: acks.to_vec(),
-            ..Measurements::default()
-        };
+        run.measured = Measurements { operations: 6_000, first_acks_ms: acks.to_vec(), ..Measurements::default() };
         run
     }
 
     fn series(runs: Vec<RunResult>) -> Series {
-        Series {
-            scenario: "kill-primary".to_owned(),
-            backend: "process".to_owned(),
-            nodes: 5,
-            runs,
-        }
+        Series { scenario: "kill-primary".to_owned(), backend: "process".to_owned(), nodes: 5, runs }
     }
 
     #[test]
@@ -360,20 +318,10 @@ mod tests {
             shown: Vec::new(),
             undecided: 1,
         });
-        let runs = vec![
-            run(1, &[1_000, 3_000]),
-            broken,
-            RunResult::invalid(3, "not observed".to_owned()),
-        ];
+        let runs = vec![run(1, &[1_000, 3_000]), broken, RunResult::invalid(3, "not observed".to_owned())];
         let summary = series(runs).summary();
-        assert_eq!(
-            (summary.runs, summary.passed, summary.invalid, summary.violations),
-            (3, 1, 1, 1)
-        );
-        assert_eq!(
-            (summary.failover_p50_ms, summary.failover_worst_ms),
-            (Some(1_000), Some(3_000))
-        );
+        assert_eq!((summary.runs, summary.passed, summary.invalid, summary.violations), (3, 1, 1, 1));
+        assert_eq!((summary.failover_p50_ms, summary.failover_worst_ms), (Some(1_000), Some(3_000)));
         assert_eq!(summary.operations, 12_000);
     }
 
@@ -389,24 +337,15 @@ mod tests {
         let reports = reports(&[]);
         let failed = RunResult::invalid(7, "the link still delivers data".to_owned());
         reports.put(&series(vec![failed.clone()])).unwrap();
-        let other = Series {
-            scenario: "drain".to_owned(),
-            ..series(vec![run(1, &[])])
-        };
+        let other = Series { scenario: "drain".to_owned(), ..series(vec![run(1, &[])]) };
         reports.put(&other).unwrap();
         let text = std::fs::read_to_string(folder.path().join("report.md")).unwrap();
-        assert!(
-            text.contains("| kill-primary | 0/1 |") && text.contains("| drain | 1/1 |"),
-            "{text}"
-        );
+        assert!(text.contains("| kill-primary | 0/1 |") && text.contains("| drain | 1/1 |"), "{text}");
         assert!(text.contains("invalid: the link still delivers data"), "{text}");
         let scenario = Scenario::named("kill-primary").unwrap();
         let kept = reports.keep(&scenario, &failed, None).unwrap();
         let replay = std::fs::read_to_string(kept.join("replay.txt")).unwrap();
-        assert_eq!(
-            replay.trim(),
-            "cargo xtask chaos --scenario kill-primary --runs 1 --seed 7"
-        );
+        assert_eq!(replay.trim(), "cargo xtask chaos --scenario kill-primary --runs 1 --seed 7");
         assert_eq!(
             other_options.replay(&scenario, 7),
             "cargo xtask chaos --backend docker --mode raft --scenario kill-primary --runs 1 --seed 7"

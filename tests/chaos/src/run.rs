@@ -150,9 +150,7 @@ pub async fn run(
     let mut checks = changing.join_all().await;
     cluster.until_led(&grounds.names, LED_WITHIN).await?;
     let certain = cluster.until_certain(DOUBT_AT_MOST).await?;
-    let whole = cluster
-        .until_whole(&grounds.names, !scenario.loses_disks, WHOLE_WITHIN)
-        .await;
+    let whole = cluster.until_whole(&grounds.names, !scenario.loses_disks, WHOLE_WITHIN).await;
     let mut last = BankLog::new(LAST_TELLER);
     let statement = bank::statement(&cluster.client, &grounds.accounts, &mut last).await;
     statement.context("cannot read all balances at the end")?;
@@ -181,16 +179,12 @@ pub async fn run(
         ..RunResult::invalid(seed, String::new())
     };
     outcome.invalid = None;
-    let mut evidence = Evidence {
-        histories: BTreeMap::new(),
-    };
+    let mut evidence = Evidence { histories: BTreeMap::new() };
     if let Ok(whole) = &whole {
         outcome.whole_after_ms = millis(whole.took);
         outcome.certified = whole.certificates.iter().map(|one| one.acknowledged_lost).sum();
         let after: BTreeMap<GroupId, u64> = whole.status.groups.iter().map(|g| (g.id, g.epoch.0)).collect();
-        let changes = after
-            .iter()
-            .map(|(group, epoch)| epoch - epochs_before.get(group).copied().unwrap_or(*epoch));
+        let changes = after.iter().map(|(group, epoch)| epoch - epochs_before.get(group).copied().unwrap_or(*epoch));
         outcome.failovers = changes.sum();
         let judged = judge_all(cluster, &grounds_of(&grounds.all), &records, &injected, whole).await?;
         checks.extend(judged.checks);
@@ -212,12 +206,8 @@ pub async fn run(
 
     // Exclude the reads that the setup made before the load started. The setup's writes were already removed from the
     // samples.
-    let samples: Vec<_> = records
-        .samples
-        .iter()
-        .filter(|one| one.began >= began || one.kind == OperationKind::Write)
-        .copied()
-        .collect();
+    let samples: Vec<_> =
+        records.samples.iter().filter(|one| one.began >= began || one.kind == OperationKind::Write).copied().collect();
     outcome.measured = measure(&samples, &injected, began, ended);
     outcome.measured.operations = records.logs.values().flatten().map(|log| log.len() as u64).sum();
     bank.failures.join(failures);
@@ -241,12 +231,7 @@ fn grounds_of(all: &[Arc<crate::load::LoadKeyspace>]) -> Vec<(String, Mode)> {
 }
 
 async fn epochs(cluster: &Cluster, keyspaces: &[String]) -> Result<BTreeMap<GroupId, u64>> {
-    let status = cluster
-        .client
-        .admin()
-        .status(None)
-        .await
-        .context("cannot read the cluster status")?;
+    let status = cluster.client.admin().status(None).await.context("cannot read the cluster status")?;
     let ours = status.groups.iter().filter(|group| keyspaces.contains(&group.keyspace));
     Ok(ours.map(|group| (group.id, group.epoch.0)).collect())
 }
@@ -281,8 +266,7 @@ impl LoadClients {
                 load.clients.spawn(probe(context.clone(), keyspace(0), place.clone()));
             }
             for _ in 0..CLIENTS {
-                load.clients
-                    .spawn(client(context.clone(), keyspace(number / 4), ground.clone(), number));
+                load.clients.spawn(client(context.clone(), keyspace(number / 4), ground.clone(), number));
                 number += 1;
             }
         }
@@ -290,23 +274,16 @@ impl LoadClients {
             let client = cluster.connect(0, DEADLINE).await?;
             let (context, accounts) = (context.clone(), grounds.accounts.clone());
             match teller < TRANSFERS {
-                true => load
-                    .tellers
-                    .spawn(bank::transfers(context, client, accounts, number + teller)),
-                false => load
-                    .tellers
-                    .spawn(bank::statements(context, client, accounts, number + teller)),
+                true => load.tellers.spawn(bank::transfers(context, client, accounts, number + teller)),
+                false => load.tellers.spawn(bank::statements(context, client, accounts, number + teller)),
             };
         }
         number += TRANSFERS + STATEMENTS;
         let began = now();
         for appender in 0..APPENDERS {
-            let client = cluster
-                .connect(usize::try_from(appender % 2).unwrap_or(0), DEADLINE)
-                .await?;
+            let client = cluster.connect(usize::try_from(appender % 2).unwrap_or(0), DEADLINE).await?;
             let (context, shelves) = (context.clone(), grounds.shelves.clone());
-            load.appenders
-                .spawn(lists::appends(context, client, shelves, number + appender, began));
+            load.appenders.spawn(lists::appends(context, client, shelves, number + appender, began));
         }
         Ok(load)
     }
@@ -323,8 +300,7 @@ impl LoadClients {
         let numbered = (FIRST_ROUTER_CLIENTS..).zip(grounds.all.iter().cycle());
         for (number, ground) in numbered.take(16) {
             let keyspace = connection.keyspace(&ground.name);
-            self.clients
-                .spawn(client(context.clone(), keyspace, ground.clone(), number));
+            self.clients.spawn(client(context.clone(), keyspace, ground.clone(), number));
         }
         Ok(())
     }
@@ -381,12 +357,7 @@ async fn conduct(
             PlanStep::Strike(place) => {
                 let event = &plan.events[place];
                 let injected = injector.strike(event.fault, event.target).await?;
-                records.push(format!(
-                    "{:.2} s  {}: {}",
-                    second(injected.at),
-                    injected.member,
-                    injected.fault
-                ));
+                records.push(format!("{:.2} s  {}: {}", second(injected.at), injected.member, injected.fault));
                 let until = event.lasts.map_or(end, |lasts| injected.at + nanos(lasts));
                 agenda.insert((until, number), PlanStep::Heal(injected.clone()));
                 number += 1;
@@ -394,12 +365,7 @@ async fn conduct(
             }
             PlanStep::Heal(injected) => {
                 injector.heal(&injected).await?;
-                records.push(format!(
-                    "{:.2} s  {}: end of {}",
-                    second(now()),
-                    injected.member,
-                    injected.fault
-                ));
+                records.push(format!("{:.2} s  {}: end of {}", second(now()), injected.member, injected.fault));
             }
         }
     }
@@ -429,22 +395,13 @@ async fn judge_all(
     injected: &[InjectedFault],
     whole: &HealthyCluster,
 ) -> Result<RunChecks> {
-    let mut all = RunChecks {
-        checks: Vec::new(),
-        lost_sync: 0,
-        lost_async: 0,
-        histories: BTreeMap::new(),
-    };
+    let mut all = RunChecks { checks: Vec::new(), lost_sync: 0, lost_async: 0, histories: BTreeMap::new() };
     for (name, mode) in grounds {
         let finals = judge::final_reads(&cluster.client, name, *mode).await?;
         let (history, whole, judged_name, mode) = (records.history(name), whole.clone(), name.clone(), *mode);
         let gone = gone(injected, &whole, name);
         let judging = tokio::task::spawn_blocking(move || {
-            let healed = HealedKeyspace {
-                status: &whole.status,
-                certificates: &whole.certificates,
-                finals,
-            };
+            let healed = HealedKeyspace { status: &whole.status, certificates: &whole.certificates, finals };
             let mut judged = judge::keyspace(&judged_name, mode, &history, &healed);
             if mode.may_lose_writes() {
                 let check = judge::certified(&judged_name, &history, &whole.certificates, &gone);
@@ -460,11 +417,8 @@ async fn judge_all(
             false => all.lost_sync += judged.lost,
         }
         if !holds {
-            let lines: Vec<String> = history
-                .operations()
-                .iter()
-                .map(|one| format!("{} {one}", one.key.escape_ascii()))
-                .collect();
+            let lines: Vec<String> =
+                history.operations().iter().map(|one| format!("{} {one}", one.key.escape_ascii())).collect();
             all.histories.insert(name.clone(), lines.join("\n"));
         }
     }
@@ -476,8 +430,7 @@ fn gone(injected: &[InjectedFault], whole: &HealthyCluster, name: &str) -> BTree
     let ours = whole.status.groups.iter().filter(|group| group.keyspace == name);
     let ours: BTreeSet<GroupId> = ours.map(|group| group.id).collect();
     let lost = injected.iter().filter(|injected| injected.fault == Fault::LoseDisk);
-    lost.flat_map(|injected| injected.led.intersection(&ours).copied())
-        .collect()
+    lost.flat_map(|injected| injected.led.intersection(&ours).copied()).collect()
 }
 
 fn certainty(certain: &Result<Duration, usize>) -> Check {
@@ -517,10 +470,7 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
         missed.extend(missed_first_ack(measured, bar));
     }
     if let Some(code) = bars.error.filter(|code| !measured.failures.contains_key(*code)) {
-        missed.push(format!(
-            "no request failed with {code}; errors: {:?}",
-            measured.failures
-        ));
+        missed.push(format!("no request failed with {code}; errors: {:?}", measured.failures));
     }
     if let Some(bar) = bars.pause.filter(|bar| measured.longest_pause_ms > millis(*bar)) {
         missed.push(format!(
@@ -558,10 +508,7 @@ fn missed_first_ack(measured: &Measurements, bar: Duration) -> Option<String> {
 /// Checks that `raft` groups acknowledge no write while the links are blocked, and recover within 5 s afterwards.
 /// Returns a description of the unmet requirement, if any.
 fn missed_stall(measured: &Measurements) -> Option<String> {
-    let early = measured
-        .first_acks_ms
-        .first()
-        .filter(|ms| **ms < millis(PARTIAL_LINKS_LAST));
+    let early = measured.first_acks_ms.first().filter(|ms| **ms < millis(PARTIAL_LINKS_LAST));
     let early = early.map(|ms| format!("raft acknowledged a write after {ms} ms, although it must stall"));
     early.or_else(|| missed_first_ack(measured, PARTIAL_LINKS_LAST + Duration::from_secs(5)))
 }

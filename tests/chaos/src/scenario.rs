@@ -101,36 +101,15 @@ const NONE: Requirements = Requirements {
     error: None,
     stalls_raft: false,
 };
-const AFTER_KILL: Requirements = Requirements {
-    first_ack: Some(ms(3_000)),
-    ..NONE
-};
-const AFTER_SILENCE: Requirements = Requirements {
-    first_ack: Some(ms(5_000)),
-    ..NONE
-};
+const AFTER_KILL: Requirements = Requirements { first_ack: Some(ms(3_000)), ..NONE };
+const AFTER_SILENCE: Requirements = Requirements { first_ack: Some(ms(5_000)), ..NONE };
 
 /// All scenarios.
 pub const ALL: &[Scenario] = &[
-    scenario(
-        "kill-primary",
-        "SIGKILL of a primary, restarted after 4 s",
-        &[],
-        AFTER_KILL,
-        kill_primary,
-    ),
-    scenario(
-        "pause-long",
-        "SIGSTOP of a primary for longer than its lease",
-        &[],
-        AFTER_SILENCE,
-        pause_long,
-    ),
+    scenario("kill-primary", "SIGKILL of a primary, restarted after 4 s", &[], AFTER_KILL, kill_primary),
+    scenario("pause-long", "SIGSTOP of a primary for longer than its lease", &[], AFTER_SILENCE, pause_long),
     Scenario {
-        bars: Requirements {
-            no_failover: true,
-            ..NONE
-        },
+        bars: Requirements { no_failover: true, ..NONE },
         ..scenario(
             "short-stalls",
             "repeated SIGSTOP of all nodes in turn, shorter than the lease",
@@ -139,23 +118,14 @@ pub const ALL: &[Scenario] = &[
             short_stalls,
         )
     },
-    scenario(
-        "blackhole",
-        "a primary is partitioned from all other members",
-        PARTITION,
-        AFTER_SILENCE,
-        blackhole,
-    ),
+    scenario("blackhole", "a primary is partitioned from all other members", PARTITION, AFTER_SILENCE, blackhole),
     scenario(
         "partition-peers",
         "a primary is partitioned from the other nodes, but not from etcd and the routers",
         PARTITION,
         // This scenario sets no `first_ack` limit. An `async` primary keeps serving until its lease expires, so the
         // outage has no exact start time.
-        Requirements {
-            pause: Some(ms(5_000)),
-            ..NONE
-        },
+        Requirements { pause: Some(ms(5_000)), ..NONE },
         partition_peers,
     ),
     scenario(
@@ -173,31 +143,12 @@ pub const ALL: &[Scenario] = &[
         one_way,
     ),
     Scenario {
-        bars: Requirements {
-            no_failover: true,
-            ..NONE
-        },
-        ..scenario(
-            "partition-etcd",
-            "a primary is partitioned only from etcd",
-            PARTITION,
-            NONE,
-            partition_etcd,
-        )
+        bars: Requirements { no_failover: true, ..NONE },
+        ..scenario("partition-etcd", "a primary is partitioned only from etcd", PARTITION, NONE, partition_etcd)
     },
-    scenario(
-        "partition-routers",
-        "a primary is partitioned only from the routers",
-        PARTITION,
-        NONE,
-        partition_routers,
-    ),
+    scenario("partition-routers", "a primary is partitioned only from the routers", PARTITION, NONE, partition_routers),
     Scenario {
-        bars: Requirements {
-            no_failure: true,
-            no_failover: true,
-            ..NONE
-        },
+        bars: Requirements { no_failure: true, no_failover: true, ..NONE },
         ..scenario("etcd-down", "etcd is down for 60 s", &[], NONE, etcd_down)
     },
     Scenario {
@@ -218,10 +169,7 @@ pub const ALL: &[Scenario] = &[
             "partial-links",
             "SIGKILL of a primary; only a node that lacks the last writes reaches the others",
             PARTITION,
-            Requirements {
-                stalls_raft: true,
-                ..AFTER_SILENCE
-            },
+            Requirements { stalls_raft: true, ..AFTER_SILENCE },
             partial_links,
         )
     },
@@ -231,73 +179,25 @@ pub const ALL: &[Scenario] = &[
             "minority-side",
             "a primary and a router are partitioned from all other members",
             PARTITION,
-            Requirements {
-                error: Some("NO_MAJORITY"),
-                ..AFTER_SILENCE
-            },
+            Requirements { error: Some("NO_MAJORITY"), ..AFTER_SILENCE },
             minority_side,
         )
     },
-    scenario(
-        "disk-full",
-        "the disk of a primary is full",
-        &[Ability::Fill],
-        NONE,
-        disk_full,
-    ),
-    scenario(
-        "fsync-stall",
-        "the fsyncs of a primary hang for 4 s",
-        FAILPOINTS,
-        AFTER_SILENCE,
-        fsync_stall,
-    ),
-    scenario(
-        "fsync-error",
-        "an fsync of a primary fails",
-        FAILPOINTS,
-        AFTER_SILENCE,
-        fsync_error,
-    ),
-    scenario(
-        "slow-links",
-        "all links of a primary are slow",
-        &[Ability::Delay],
-        NONE,
-        slow_links,
-    ),
+    scenario("disk-full", "the disk of a primary is full", &[Ability::Fill], NONE, disk_full),
+    scenario("fsync-stall", "the fsyncs of a primary hang for 4 s", FAILPOINTS, AFTER_SILENCE, fsync_stall),
+    scenario("fsync-error", "an fsync of a primary fails", FAILPOINTS, AFTER_SILENCE, fsync_error),
+    scenario("slow-links", "all links of a primary are slow", &[Ability::Delay], NONE, slow_links),
     Scenario {
-        bars: Requirements {
-            no_failover: true,
-            ..NONE
-        },
-        ..scenario(
-            "clock-jump",
-            "the wall clock of a primary jumps by hours and back",
-            FAILPOINTS,
-            NONE,
-            clock_jump,
-        )
+        bars: Requirements { no_failover: true, ..NONE },
+        ..scenario("clock-jump", "the wall clock of a primary jumps by hours and back", FAILPOINTS, NONE, clock_jump)
     },
     Scenario {
         bars: PLANNED,
-        ..scenario(
-            "drain",
-            "SIGTERM of a primary, which transfers its groups",
-            &[],
-            NONE,
-            drain,
-        )
+        ..scenario("drain", "SIGTERM of a primary, which transfers its groups", &[], NONE, drain)
     },
     Scenario {
         bars: PLANNED,
-        ..scenario(
-            "rolling-restart",
-            "SIGTERM and restart of each node in turn",
-            &[],
-            NONE,
-            rolling_restart,
-        )
+        ..scenario("rolling-restart", "SIGTERM and restart of each node in turn", &[], NONE, rolling_restart)
     },
     scenario(
         "kill-catching-up",
@@ -306,13 +206,7 @@ pub const ALL: &[Scenario] = &[
         NONE,
         kill_catching_up,
     ),
-    scenario(
-        "kill-router",
-        "SIGKILL of a router with its coordinator during commits, twice",
-        &[],
-        NONE,
-        kill_router,
-    ),
+    scenario("kill-router", "SIGKILL of a router with its coordinator during commits, twice", &[], NONE, kill_router),
     scenario(
         "async-tail",
         "a primary is partitioned from its backups for 80 ms, then killed",
@@ -330,40 +224,16 @@ pub const ALL: &[Scenario] = &[
             lost_disk,
         )
     },
-    scenario(
-        "random",
-        "random faults at random times, some simultaneous",
-        RANDOM,
-        NONE,
-        random,
-    ),
+    scenario("random", "random faults at random times, some simultaneous", RANDOM, NONE, random),
     Scenario {
         change: Some(Change::Scale),
-        ..scenario(
-            "scale",
-            "all keyspaces grow and shrink during random faults",
-            RANDOM,
-            NONE,
-            random,
-        )
+        ..scenario("scale", "all keyspaces grow and shrink during random faults", RANDOM, NONE, random)
     },
     Scenario {
         change: Some(Change::Alter),
-        ..scenario(
-            "alter",
-            "keyspaces change their mode during random faults",
-            RANDOM,
-            NONE,
-            random,
-        )
+        ..scenario("alter", "keyspaces change their mode during random faults", RANDOM, NONE, random)
     },
-    scenario(
-        "machine-pause",
-        "the machine of a primary is paused",
-        MACHINES,
-        AFTER_SILENCE,
-        machine_pause,
-    ),
+    scenario("machine-pause", "the machine of a primary is paused", MACHINES, AFTER_SILENCE, machine_pause),
     scenario(
         "machine-restart",
         "the machine of a primary is killed and restarted",
@@ -372,10 +242,7 @@ pub const ALL: &[Scenario] = &[
         machine_restart,
     ),
     Scenario {
-        bars: Requirements {
-            no_failure: true,
-            ..NONE
-        },
+        bars: Requirements { no_failure: true, ..NONE },
         ..scenario(
             "machine-drain",
             "the machine of a primary is drained, as before maintenance",
@@ -397,11 +264,7 @@ pub const ALL: &[Scenario] = &[
 ];
 
 /// Requirements for planned maintenance.
-const PLANNED: Requirements = Requirements {
-    pause: Some(ms(200)),
-    no_failure: true,
-    ..NONE
-};
+const PLANNED: Requirements = Requirements { pause: Some(ms(200)), no_failure: true, ..NONE };
 const PARTITION: &[Ability] = &[Ability::Partition];
 const FAILPOINTS: &[Ability] = &[Ability::Failpoints];
 const UNHEARD: &[Ability] = &[Ability::Partition, Ability::Unheard];
@@ -415,17 +278,7 @@ const fn scenario(
     bars: Requirements,
     plan: fn(&mut Rng, &PlanParameters) -> Plan,
 ) -> Scenario {
-    Scenario {
-        name,
-        about,
-        needs,
-        bars,
-        plan,
-        loses_disks: false,
-        needs_votes: false,
-        replicas: 3,
-        change: None,
-    }
+    Scenario { name, about, needs, bars, plan, loses_disks: false, needs_votes: false, replicas: 3, change: None }
 }
 
 impl Scenario {
@@ -449,11 +302,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    const SHAPE: PlanParameters = PlanParameters {
-        nodes: 5,
-        run_time: None,
-        mode: None,
-    };
+    const SHAPE: PlanParameters = PlanParameters { nodes: 5, run_time: None, mode: None };
 
     #[test]
     fn a_plan_depends_only_on_its_seed() {
@@ -467,10 +316,7 @@ mod tests {
     fn every_fault_starts_during_the_load_and_names_are_unique() {
         let names: BTreeSet<&str> = ALL.iter().map(|scenario| scenario.name).collect();
         assert_eq!(names.len(), ALL.len());
-        for (scenario, seed) in ALL
-            .iter()
-            .flat_map(|scenario| (0..50).map(move |seed| (scenario, seed)))
-        {
+        for (scenario, seed) in ALL.iter().flat_map(|scenario| (0..50).map(move |seed| (scenario, seed))) {
             let plan = scenario.plan(seed, &SHAPE);
             assert!(!plan.events.is_empty(), "{} {seed}", scenario.name);
             for event in &plan.events {
@@ -505,17 +351,10 @@ mod tests {
 
     #[test]
     fn the_run_time_option_extends_the_plan() {
-        let parameters = PlanParameters {
-            run_time: Some(Duration::from_secs(600)),
-            ..SHAPE
-        };
+        let parameters = PlanParameters { run_time: Some(Duration::from_secs(600)), ..SHAPE };
         let plan = Scenario::named("short-stalls").unwrap().plan(1, &parameters);
         assert!(plan.events.len() > 300 && plan.load.as_secs() == 600);
         let long = ms(700);
-        assert!(
-            plan.events
-                .iter()
-                .all(|event| event.lasts.is_some_and(|lasts| lasts < long))
-        );
+        assert!(plan.events.iter().all(|event| event.lasts.is_some_and(|lasts| lasts < long)));
     }
 }

@@ -127,11 +127,7 @@ mod tests {
             let refused = ALL.iter().filter_map(|scenario| {
                 let why = site.refuses(&options, scenario)?;
                 let need = scenario.needs.iter().find(|need| why.starts_with(&need.to_string()));
-                assert!(
-                    need.is_some_and(|need| why.len() > need.to_string().len() + 2),
-                    "{}: {why}",
-                    scenario.name
-                );
+                assert!(need.is_some_and(|need| why.len() > need.to_string().len() + 2), "{}: {why}", scenario.name);
                 Some(scenario.name)
             });
             refused.collect()
@@ -140,10 +136,7 @@ mod tests {
         let machines = ["machine-pause", "machine-restart", "machine-drain", "rollout"];
         let and_machines = |skipped: &[&'static str]| [skipped, &machines].concat();
         assert_eq!(skipped(&namespaces, &[]), machines);
-        assert_eq!(
-            skipped(&namespaces, &["--links", "namespaces"]),
-            and_machines(&["slow-links"])
-        );
+        assert_eq!(skipped(&namespaces, &["--links", "namespaces"]), and_machines(&["slow-links"]));
         assert_eq!(skipped(&proxies, &[]), and_machines(&["disk-full"]));
         assert_eq!(
             skipped(&Site::Kubernetes, &[]),

@@ -32,16 +32,7 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
     };
     let folder = tempfile::tempdir().unwrap();
     let output = Command::new(CHAOS)
-        .args([
-            "--scenario",
-            "kill-primary",
-            "--runs",
-            "1",
-            "--seed",
-            "1",
-            "--nodes",
-            "3",
-        ])
+        .args(["--scenario", "kill-primary", "--runs", "1", "--seed", "1", "--nodes", "3"])
         .arg("--programs")
         .arg(programs())
         .arg("--etcd")
@@ -60,16 +51,9 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
     assert_eq!(run.violations(), 0, "{said}");
     assert!(run.measured.operations >= 5_000, "{said}");
     assert!(!run.measured.first_acks_ms.is_empty() && run.failovers > 0, "{said}");
-    assert!(
-        run.checks
-            .iter()
-            .all(|check| check.judged > 0 || check.name.contains("certificates")),
-        "{said}"
-    );
+    assert!(run.checks.iter().all(|check| check.judged > 0 || check.name.contains("certificates")), "{said}");
     let left = std::fs::read_dir(folder.path()).unwrap().flatten();
-    let left: Vec<String> = left
-        .map(|entry| entry.file_name().to_string_lossy().into_owned())
-        .collect();
+    let left: Vec<String> = left.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     assert!(!left.iter().any(|name| name.starts_with("cluster-")), "{left:?}");
 }
 
@@ -91,12 +75,9 @@ async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblin
 
     let small_side = [Member::Router(1), Member::Node(NodeId(1))];
     let members = cluster.backend.members();
-    let links = members
-        .iter()
-        .flat_map(|from| members.iter().map(|to| Link { from: *from, to: *to }));
-    let cut: Vec<Link> = links
-        .filter(|link| small_side.contains(&link.from) != small_side.contains(&link.to))
-        .collect();
+    let links = members.iter().flat_map(|from| members.iter().map(|to| Link { from: *from, to: *to }));
+    let cut: Vec<Link> =
+        links.filter(|link| small_side.contains(&link.from) != small_side.contains(&link.to)).collect();
     cluster.backend.partition_all(&cut).await.unwrap();
     let (milk, eggs) = tokio::join!(
         minority.put("cart", "milk").replacing(&seen).send(),
@@ -119,20 +100,10 @@ async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblin
 
 /// Starts 3 nodes and 2 routers, and creates the `leaderless` keyspace `carts` with quorums of 1.
 async fn cluster_with_carts(etcd: PathBuf, folder: &Path) -> Cluster {
-    let setup = process::Setup {
-        links: Links::Proxies,
-        nodes: 3,
-        routers: 2,
-        programs: programs(),
-        etcd,
-        small_disks: false,
-    };
+    let setup =
+        process::Setup { links: Links::Proxies, nodes: 3, routers: 2, programs: programs(), etcd, small_disks: false };
     let cluster = Cluster::start(Setup::Process(setup), folder).await.unwrap();
-    let carts = KeyspaceSpec {
-        write_quorum: Some(1),
-        read_quorum: Some(1),
-        ..spec(Mode::Leaderless, 1, 3)
-    };
+    let carts = KeyspaceSpec { write_quorum: Some(1), read_quorum: Some(1), ..spec(Mode::Leaderless, 1, 3) };
     cluster.client.admin().create_keyspace("carts", carts).await.unwrap();
     cluster.until_whole(&["carts".to_owned()], false, WITHIN).await.unwrap();
     cluster
@@ -148,10 +119,7 @@ async fn until_values(carts: &Keyspace, quorum: u32, expected: &[&str]) -> Sibli
         if values == expected {
             return read;
         }
-        assert!(
-            tokio::time::Instant::now() < until,
-            "{values:?} instead of {expected:?}"
-        );
+        assert!(tokio::time::Instant::now() < until, "{values:?} instead of {expected:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -32,9 +32,7 @@ impl Stories {
     pub fn of(package: &str) -> Self {
         let folder = Path::new(package).join("testscripts");
         let files = std::fs::read_dir(&folder).expect("the folder `testscripts` must be readable");
-        let mut paths: Vec<_> = files
-            .map(|f| f.expect("the folder `testscripts` must be readable").path())
-            .collect();
+        let mut paths: Vec<_> = files.map(|f| f.expect("the folder `testscripts` must be readable").path()).collect();
         paths.retain(|p| p.extension().is_some_and(|e| e == "txt"));
         paths.sort();
         Self { paths }
@@ -60,10 +58,7 @@ impl Stories {
             } else if let (Some((e, a)), false) = (first, update) {
                 wrong.push(format!("{}:\n  expected {e}\n  printed  {a}", path.display()));
             } else if expected != actual && !update {
-                wrong.push(format!(
-                    "{}: the output is longer or shorter than expected",
-                    path.display()
-                ));
+                wrong.push(format!("{}: the output is longer or shorter than expected", path.display()));
             }
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));

@@ -49,10 +49,7 @@ fn main() -> ExitCode {
             let all = modes(&arguments).flat_map(scenarios::of);
             let ids: BTreeSet<&str> = all.map(|scenario| scenario.id).collect();
             if !ids.contains(id.as_str()) {
-                eprintln!(
-                    "error: no scenario '{id}'; use one of {}",
-                    Vec::from_iter(ids).join(", ")
-                );
+                eprintln!("error: no scenario '{id}'; use one of {}", Vec::from_iter(ids).join(", "));
                 return ExitCode::from(2);
             }
             print_scenario(id, &arguments)
@@ -64,9 +61,7 @@ fn main() -> ExitCode {
 /// Returns the modes that the arguments select.
 fn modes(arguments: &Arguments) -> impl Iterator<Item = Mode> {
     let only = arguments.mode;
-    MODES
-        .into_iter()
-        .filter(move |mode| only.is_none_or(|only| only == *mode))
+    MODES.into_iter().filter(move |mode| only.is_none_or(|only| only == *mode))
 }
 
 /// Prints the matrix. Returns `true` if no check failed.

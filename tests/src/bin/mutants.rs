@@ -37,13 +37,9 @@ const KNOWN: &str = include_str!("../../mutants.txt");
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     quiet_panics();
-    let threads = arguments
-        .threads
-        .or_else(|| std::thread::available_parallelism().ok().map(usize::from));
+    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
     let bugs: Vec<PlantedBug> = PlantedBug::all();
-    let bugs = bugs
-        .into_iter()
-        .filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name().contains(part)));
+    let bugs = bugs.into_iter().filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name().contains(part)));
     let (mut killed, mut survived, mut hidden) = (0, 0, 0);
     println!("{:<36} {:<38} {:>6} {:>8}", "planted bug", "found by", "seeds", "seed");
     for bug in bugs {
@@ -71,22 +67,13 @@ fn main() -> ExitCode {
     }
     println!("{killed} found by simulation, {hidden} only by other tests, {survived} not found");
     println!("{killed} passed, {survived} failed");
-    if survived == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    if survived == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Runs seeds until one finds the bug. Returns the report of that seed and the number of seeds that were run.
 fn hunt(bug: PlantedBug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>, u64) {
-    let known = KNOWN
-        .lines()
-        .filter_map(|line| line.split_once(' '))
-        .find(|(_, name)| *name == bug.name());
-    let first = known
-        .and_then(|(seed, _)| seed.parse().ok())
-        .filter(|_| arguments.quick);
+    let known = KNOWN.lines().filter_map(|line| line.split_once(' ')).find(|(_, name)| *name == bug.name());
+    let first = known.and_then(|(seed, _)| seed.parse().ok()).filter(|_| arguments.quick);
     let fresh = arguments.start..arguments.start + arguments.seeds;
     let seeds: Vec<u64> = first.into_iter().chain(fresh).collect();
     let (mut found, mut tried) = (None, 0);

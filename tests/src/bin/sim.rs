@@ -63,9 +63,7 @@ fn main() -> ExitCode {
         quiet_panics();
     }
     let seeds = seeds(&arguments, choice);
-    let threads = arguments
-        .threads
-        .or_else(|| std::thread::available_parallelism().ok().map(usize::from));
+    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
     let mut summary = Summary::default();
     let progress = ProgressLine::new(seeds.len());
     let one = |seed| run(seed, choice, PlantedBug::default(), arguments.trace);
@@ -87,11 +85,7 @@ fn main() -> ExitCode {
     }
     let failed = summary.failed.len() as u64;
     println!("{} passed, {failed} failed", summary.seeds - failed);
-    if failed == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn seeds(arguments: &Arguments, choice: PlanOptions) -> Vec<u64> {
@@ -139,22 +133,14 @@ struct ProgressLine {
 
 impl ProgressLine {
     fn new(of: usize) -> Self {
-        Self {
-            of,
-            terminal: std::io::stderr().is_terminal() && of > 1,
-        }
+        Self { of, terminal: std::io::stderr().is_terminal() && of > 1 }
     }
 
     fn show(&self, summary: &Summary) {
         if !self.terminal || !summary.seeds.is_multiple_of(8) {
             return;
         }
-        eprint!(
-            "\r{} of {} seeds, {} failed ",
-            summary.seeds,
-            self.of,
-            summary.failed.len()
-        );
+        eprint!("\r{} of {} seeds, {} failed ", summary.seeds, self.of, summary.failed.len());
         let _ = std::io::stderr().flush();
     }
 

@@ -51,11 +51,7 @@ fn in_words(cell: &Cell) -> Vec<String> {
     match cell {
         Cell::Holds { seeds: 1 } => vec!["holds".into(), "(1 seed)".into()],
         Cell::Holds { seeds } => vec!["holds".into(), format!("({seeds} seeds)")],
-        Cell::HoldsExcept {
-            seeds,
-            quorums,
-            scenario,
-        } => {
+        Cell::HoldsExcept { seeds, quorums, scenario } => {
             let exception = vec![format!("not if {quorums}:"), (*scenario).into()];
             [in_words(&Cell::Holds { seeds: *seeds }), exception].concat()
         }
@@ -70,10 +66,7 @@ fn row(cells: Vec<Vec<String>>) -> Vec<String> {
     let height = cells.iter().map(Vec::len).max().unwrap_or(0);
     let part = |lines: &[String], at: usize| lines.get(at).cloned().unwrap_or_default();
     let line = |at| {
-        let line: String = cells
-            .iter()
-            .map(|cell| format!("  {:CELLS$}", part(cell, at)))
-            .collect();
+        let line: String = cells.iter().map(|cell| format!("  {:CELLS$}", part(cell, at))).collect();
         line.trim_end().to_owned()
     };
     (0..height).map(line).collect()
@@ -86,11 +79,9 @@ pub fn json(columns: &[(Mode, Vec<Cell>)]) -> Value {
         let cells = columns.iter().map(|(mode, cells)| {
             let value = match &cells[number] {
                 Cell::Holds { seeds } => json!({ "result": "holds", "seeds": seeds }),
-                Cell::HoldsExcept {
-                    seeds,
-                    quorums,
-                    scenario,
-                } => json!({ "result": "holds", "seeds": seeds, "except": quorums, "scenario": scenario }),
+                Cell::HoldsExcept { seeds, quorums, scenario } => {
+                    json!({ "result": "holds", "seeds": seeds, "except": quorums, "scenario": scenario })
+                }
                 Cell::NotNeeded => json!({ "result": "not_needed" }),
                 Cell::NotPromised { scenario } => json!({ "result": "not_promised", "scenario": scenario }),
                 Cell::Failed { reason } => json!({ "result": "failed", "reason": reason }),
@@ -113,11 +104,7 @@ mod tests {
         let seeds = 100_000;
         let cell = |mode, property: &Property| match (property.scenario_in(mode), property.exception_in(mode)) {
             (Some(scenario), _) => Cell::NotPromised { scenario },
-            (None, Some((quorums, scenario))) => Cell::HoldsExcept {
-                seeds,
-                quorums,
-                scenario,
-            },
+            (None, Some((quorums, scenario))) => Cell::HoldsExcept { seeds, quorums, scenario },
             (None, None) => Cell::Holds { seeds },
         };
         let column = |mode| (mode, PROPERTIES.iter().map(|property| cell(mode, property)).collect());
@@ -142,9 +129,7 @@ acknowledged writes survive a crash
     #[test]
     fn a_failed_cell_has_its_reason_below_the_matrix() {
         let mut columns = columns();
-        columns[1].1[0] = Cell::Failed {
-            reason: "seed 7".into(),
-        };
+        columns[1].1[0] = Cell::Failed { reason: "seed 7".into() };
         let text = text(&columns);
         let last = "FAILED: sync: acknowledged writes survive a crash\n  seed 7";
         assert!(text.ends_with(last), "{text}");

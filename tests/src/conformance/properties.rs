@@ -71,10 +71,7 @@ pub static PROPERTIES: [Property; 17] = [
         name: "acknowledged writes survive a crash",
         proof: Proof::Checkers(&["durability", "durable", "disk after a crash"]),
         missing: &[(ASYNC, "lost-tail")],
-        leaderless: Leaderless::Except {
-            quorums: "W = 1",
-            scenario: "lost-disk",
-        },
+        leaderless: Leaderless::Except { quorums: "W = 1", scenario: "lost-disk" },
     },
     Property {
         name: "each key is linearizable",
@@ -122,17 +119,11 @@ pub static PROPERTIES: [Property; 17] = [
         name: "both sides of a partition accept writes",
         proof: Proof::Scenario("both-sides"),
         missing: &[(ORDERED, "minority-side")],
-        leaderless: Leaderless::Except {
-            quorums: "W > 1",
-            scenario: "minority-side",
-        },
+        leaderless: Leaderless::Except { quorums: "W > 1", scenario: "minority-side" },
     },
     Property {
         name: "failover works without the metadata store",
-        proof: Proof::Checkers(&[
-            "failover without the metadata store",
-            "progress without the metadata store",
-        ]),
+        proof: Proof::Checkers(&["failover without the metadata store", "progress without the metadata store"]),
         missing: &[(BY_STORE, "store-outage")],
         leaderless: Leaderless::Proof("store-outage"),
     },
@@ -152,10 +143,7 @@ pub static PROPERTIES: [Property; 17] = [
         name: "four replicas survive two crashes",
         proof: Proof::Scenario("two-of-four"),
         missing: &[(VOTING, "two-of-four")],
-        leaderless: Leaderless::Except {
-            quorums: "W > 2",
-            scenario: "no-quorum",
-        },
+        leaderless: Leaderless::Except { quorums: "W > 2", scenario: "no-quorum" },
     },
     Property {
         name: "reads are correct with any clock",
@@ -270,11 +258,7 @@ fn with_exception(cell: Cell, property: &Property, mode: Mode) -> Cell {
         return cell;
     };
     match shows_anomaly(scenario, mode) {
-        Cell::NotPromised { .. } => Cell::HoldsExcept {
-            seeds,
-            quorums,
-            scenario,
-        },
+        Cell::NotPromised { .. } => Cell::HoldsExcept { seeds, quorums, scenario },
         failed => failed,
     }
 }
@@ -297,11 +281,7 @@ struct Simulation {
 
 impl Simulation {
     fn run(mode: Mode, transactions: bool, seeds: &[u64], threads: usize) -> Self {
-        let choice = PlanOptions {
-            mode: Some(mode),
-            transactions,
-            ..PlanOptions::default()
-        };
+        let choice = PlanOptions { mode: Some(mode), transactions, ..PlanOptions::default() };
         let mut results = Self::default();
         let one = |seed| run(seed, choice, PlantedBug::default(), false);
         each(seeds, threads, one, |report| {
@@ -325,9 +305,7 @@ impl Simulation {
             checks.iter().any(|check| failure.property.starts_with(*check))
         }
         let is_of_any = |failure: &RunFailure| {
-            let mut promised = PROPERTIES
-                .iter()
-                .filter(|property| property.scenario_in(mode).is_none());
+            let mut promised = PROPERTIES.iter().filter(|property| property.scenario_in(mode).is_none());
             promised.any(|property| match property.proof {
                 Proof::Checkers(checks) | Proof::TransactionCheckers(checks) => is_of(checks, failure),
                 Proof::Scenario(_) | Proof::None => false,
@@ -376,9 +354,7 @@ fn shows_no_anomaly(id: &'static str, mode: Mode, seeds: &[u64], threads: usize)
         first = Some(failed(format!("{id}: {reason}; {}", replay(id, mode, seed))));
         false
     });
-    first.unwrap_or(Cell::Holds {
-        seeds: seeds.len() as u64,
-    })
+    first.unwrap_or(Cell::Holds { seeds: seeds.len() as u64 })
 }
 
 #[cfg(test)]
@@ -389,9 +365,7 @@ mod tests {
     fn every_cell_has_a_proof_or_a_scenario_and_every_scenario_a_cell() {
         for modes in [ORDERED, LEADERLESS] {
             let mut unused: Vec<&str> = scenarios::of(modes[0]).iter().map(|scenario| scenario.id).collect();
-            let cells = PROPERTIES
-                .iter()
-                .flat_map(|property| modes.iter().map(move |mode| (property, *mode)));
+            let cells = PROPERTIES.iter().flat_map(|property| modes.iter().map(move |mode| (property, *mode)));
             for (property, mode) in cells {
                 let id = match (property.scenario_in(mode), property.proof_in(mode)) {
                     (Some(id), _) | (None, Some(Proof::Scenario(id))) => Some(id),

@@ -20,10 +20,7 @@ impl Agreement {
     /// Another replica has committed a different entry at the same index.
     pub fn check(&mut self, group: GroupId, node: NodeId, disk: &Inspection) -> Result<(), String> {
         for (at, fingerprint) in disk.committed() {
-            let known = self
-                .committed
-                .entry((group, at.index))
-                .or_insert((at.epoch, fingerprint, node));
+            let known = self.committed.entry((group, at.index)).or_insert((at.epoch, fingerprint, node));
             if (known.0, known.1) != (at.epoch, fingerprint) {
                 let (epoch, _, other) = *known;
                 return Err(format!(

@@ -30,10 +30,7 @@ pub fn check(change: &Change) -> Result<(), String> {
         };
     }
     if after.epoch < before.epoch {
-        return Err(format!(
-            "{by} decreased the epoch from {} to {}",
-            before.epoch, after.epoch
-        ));
+        return Err(format!("{by} decreased the epoch from {} to {}", before.epoch, after.epoch));
     }
     if after.epoch == before.epoch {
         return within_epoch(change);
@@ -45,10 +42,7 @@ pub fn check(change: &Change) -> Result<(), String> {
     match after.primary {
         Some(new) if before.is_in_sync(new) => {}
         new => {
-            return Err(format!(
-                "{by} promoted {new:?}, which is not in the in-sync set {:?}",
-                before.in_sync
-            ));
+            return Err(format!("{by} promoted {new:?}, which is not in the in-sync set {:?}", before.in_sync));
         }
     }
     match after.in_sync.iter().find(|m| !before.has_member(**m)) {
@@ -67,25 +61,15 @@ fn within_epoch(change: &Change) -> Result<(), String> {
         return Err(format!("{by} changed the primary within {}", before.epoch));
     }
     if before.primary != Some(*by) {
-        return Err(format!(
-            "{by}, which is not the primary of {}, changed its in-sync set",
-            before.epoch
-        ));
+        return Err(format!("{by}, which is not the primary of {}, changed its in-sync set", before.epoch));
     }
     Ok(())
 }
 
 fn well_formed(configuration: &GroupConfiguration) -> Result<(), String> {
-    let GroupConfiguration {
-        primary,
-        in_sync,
-        replicas,
-        ..
-    } = configuration;
+    let GroupConfiguration { primary, in_sync, replicas, .. } = configuration;
     if !in_sync.windows(2).all(|pair| pair[0].node < pair[1].node) {
-        return Err(format!(
-            "the in-sync set is not sorted by node or has duplicates: {in_sync:?}"
-        ));
+        return Err(format!("the in-sync set is not sorted by node or has duplicates: {in_sync:?}"));
     }
     if let Some(outsider) = in_sync.iter().find(|m| !replicas.contains(&m.node)) {
         return Err(format!("{outsider:?} is in the in-sync set, but is not a replica"));
@@ -113,13 +97,7 @@ mod tests {
     }
 
     fn judge(by: u64, before: GroupConfiguration, after: GroupConfiguration) -> Result<(), String> {
-        check(&Change {
-            at: 0,
-            by: NodeId(by),
-            group: GroupId(1),
-            before,
-            after,
-        })
+        check(&Change { at: 0, by: NodeId(by), group: GroupId(1), before, after })
     }
 
     #[test]
@@ -130,18 +108,9 @@ mod tests {
             judge(3, before.clone(), configuration(2, 3, &[3])).is_err(),
             "promoted a node outside the in-sync set"
         );
-        assert!(
-            judge(2, before.clone(), configuration(2, 2, &[2, 3])).is_err(),
-            "added a member during a promotion"
-        );
-        assert!(
-            judge(2, before.clone(), configuration(1, 2, &[2])).is_err(),
-            "promoted a node without a new epoch"
-        );
-        assert!(
-            judge(2, before, configuration(0, 2, &[2])).is_err(),
-            "decreased the epoch"
-        );
+        assert!(judge(2, before.clone(), configuration(2, 2, &[2, 3])).is_err(), "added a member during a promotion");
+        assert!(judge(2, before.clone(), configuration(1, 2, &[2])).is_err(), "promoted a node without a new epoch");
+        assert!(judge(2, before, configuration(0, 2, &[2])).is_err(), "decreased the epoch");
     }
 
     #[test]
@@ -149,9 +118,6 @@ mod tests {
         let before = configuration(1, 1, &[1, 2]);
         assert_eq!(judge(1, before.clone(), configuration(1, 1, &[1, 2, 3])), Ok(()));
         assert!(judge(2, before.clone(), configuration(1, 1, &[1])).is_err());
-        assert!(
-            judge(1, before, configuration(1, 1, &[2])).is_err(),
-            "removed the primary from its in-sync set"
-        );
+        assert!(judge(1, before, configuration(1, 1, &[2])).is_err(), "removed the primary from its in-sync set");
     }
 }

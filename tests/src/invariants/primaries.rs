@@ -24,9 +24,7 @@ impl Primaries {
             let first = *self.led.entry((group, status.epoch)).or_insert((node, boot));
             if first != (node, boot) {
                 let ((a, a_boot), epoch) = (first, status.epoch);
-                return Err(format!(
-                    "{group} has two primaries in {epoch}: {a} ({a_boot}) and {node} ({boot})"
-                ));
+                return Err(format!("{group} has two primaries in {epoch}: {a} ({a_boot}) and {node} ({boot})"));
             }
         }
         Ok(())

@@ -92,18 +92,12 @@ impl Records {
         // A participant deletes its transaction record after 30 s, so the checker may never see the participant's
         // verdict. Such a participant counts as resolved if it listed the transaction as prepared earlier and no longer
         // lists it.
-        let holds = |other: &GroupId| {
-            self.newest
-                .get(other)
-                .is_some_and(|(_, prepared)| prepared.contains(&id))
-        };
+        let holds = |other: &GroupId| self.newest.get(other).is_some_and(|(_, prepared)| prepared.contains(&id));
         let missing =
             |other: &&GroupId| !known.verdicts.contains_key(other) && (holds(other) || !known.prepared.contains(other));
         match known.groups.iter().find(missing) {
             None => Ok(()),
-            Some(other) => Err(format!(
-                "{group} has forgotten the commit of {id}, but {other} has not resolved it"
-            )),
+            Some(other) => Err(format!("{group} has forgotten the commit of {id}, but {other} has not resolved it")),
         }
     }
 
@@ -159,23 +153,16 @@ impl Records {
         }
         let first = known.verdicts.entry(group).or_insert(verdict);
         if commits(first) != commits(&verdict) {
-            return Err(format!(
-                "{group} has changed its record of {id} from {first:?} to {verdict:?}"
-            ));
+            return Err(format!("{group} has changed its record of {id} from {first:?} to {verdict:?}"));
         }
-        let other = known
-            .verdicts
-            .iter()
-            .find(|(_, other)| commits(other) != commits(&verdict));
+        let other = known.verdicts.iter().find(|(_, other)| commits(other) != commits(&verdict));
         if let Some((other, instead)) = other {
-            return Err(format!(
-                "{id}: {group} has recorded {verdict:?}, but {other} has recorded {instead:?}"
-            ));
+            return Err(format!("{id}: {group} has recorded {verdict:?}, but {other} has recorded {instead:?}"));
         }
         match known.reported {
-            Some(reported) if reported != commits(&verdict) => Err(format!(
-                "{id}: {group} has recorded {verdict:?}, but a client received the opposite outcome"
-            )),
+            Some(reported) if reported != commits(&verdict) => {
+                Err(format!("{id}: {group} has recorded {verdict:?}, but a client received the opposite outcome"))
+            }
             _ => Ok(()),
         }
     }
@@ -207,26 +194,14 @@ mod tests {
     use super::*;
     use fulcrum_types::AbortCause;
 
-    const ID: TransactionId = TransactionId {
-        begun_at_ms: 1,
-        client: fulcrum_types::ClientId(1),
-        sequence: fulcrum_types::Sequence(1),
-    };
+    const ID: TransactionId =
+        TransactionId { begun_at_ms: 1, client: fulcrum_types::ClientId(1), sequence: fulcrum_types::Sequence(1) };
     const COMMIT: Verdict = Verdict::Commit(Fingerprint(7));
-    const ABORT: Verdict = Verdict::Abort {
-        of: None,
-        cause: AbortCause::Client,
-    };
+    const ABORT: Verdict = Verdict::Abort { of: None, cause: AbortCause::Client };
 
     fn records() -> Records {
         let mut records = Records::default();
-        records.begin(
-            ID,
-            Fingerprint(7),
-            GroupId(1),
-            BTreeSet::from([GroupId(1), GroupId(2)]),
-            0,
-        );
+        records.begin(ID, Fingerprint(7), GroupId(1), BTreeSet::from([GroupId(1), GroupId(2)]), 0);
         records
     }
 
@@ -235,22 +210,13 @@ mod tests {
         let mut seen = records();
         assert!(seen.recorded(GroupId(1), ID, COMMIT).is_ok());
         assert!(seen.recorded(GroupId(2), ID, COMMIT).is_ok());
-        assert!(
-            seen.recorded(GroupId(1), ID, ABORT).is_err(),
-            "a group changed its verdict"
-        );
+        assert!(seen.recorded(GroupId(1), ID, ABORT).is_err(), "a group changed its verdict");
         let mut seen = records();
         assert!(seen.recorded(GroupId(1), ID, COMMIT).is_ok());
-        assert!(
-            seen.recorded(GroupId(2), ID, ABORT).is_err(),
-            "two groups have different verdicts"
-        );
+        assert!(seen.recorded(GroupId(2), ID, ABORT).is_err(), "two groups have different verdicts");
         let mut seen = records();
         let other = Verdict::Commit(Fingerprint(8));
-        assert!(
-            seen.recorded(GroupId(1), ID, other).is_err(),
-            "the commit is that of another transaction"
-        );
+        assert!(seen.recorded(GroupId(1), ID, other).is_err(), "the commit is that of another transaction");
     }
 
     #[test]
@@ -258,20 +224,11 @@ mod tests {
         let mut seen = records();
         assert!(seen.recorded(GroupId(1), ID, COMMIT).is_ok());
         seen.shows(GroupId(2), Index(7), &BTreeSet::from([ID]));
-        assert!(
-            seen.resolved_everywhere(GroupId(1), ID).is_err(),
-            "the other group is still prepared"
-        );
+        assert!(seen.resolved_everywhere(GroupId(1), ID).is_err(), "the other group is still prepared");
         seen.shows(GroupId(2), Index(6), &BTreeSet::new());
-        assert!(
-            seen.resolved_everywhere(GroupId(1), ID).is_err(),
-            "a lagging replica is no proof"
-        );
+        assert!(seen.resolved_everywhere(GroupId(1), ID).is_err(), "a lagging replica is no proof");
         seen.shows(GroupId(2), Index(8), &BTreeSet::new());
-        assert!(
-            seen.resolved_everywhere(GroupId(1), ID).is_ok(),
-            "the other group has resolved it"
-        );
+        assert!(seen.resolved_everywhere(GroupId(1), ID).is_ok(), "the other group has resolved it");
     }
 
     #[test]

@@ -63,9 +63,7 @@ impl Voting {
         }
         let first = *self.votes.entry((group, epoch, voter)).or_insert(candidate);
         if first != candidate {
-            return Err(format!(
-                "{node} voted for {first} and for {candidate} in {epoch} of {group}"
-            ));
+            return Err(format!("{node} voted for {first} and for {candidate} in {epoch} of {group}"));
         }
         Ok(())
     }
@@ -86,9 +84,7 @@ impl Voting {
             && number < *left
             && configuration.epoch > *epoch
         {
-            return Err(format!(
-                "votes elected a primary of {group} after it changed to sync in {epoch}"
-            ));
+            return Err(format!("votes elected a primary of {group} after it changed to sync in {epoch}"));
         }
         self.check_primary(group, node, status)?;
         self.check_configuration(group, &status.configuration)
@@ -103,8 +99,7 @@ impl Voting {
             *newest = change;
         }
         self.primaries.remove(&(group, node));
-        self.votes
-            .retain(|(of, epoch, voter), _| (*of, voter.node) != (group, node) || *epoch <= c.epoch);
+        self.votes.retain(|(of, epoch, voter), _| (*of, voter.node) != (group, node) || *epoch <= c.epoch);
     }
 
     fn check_primary(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<(), String> {
@@ -119,16 +114,14 @@ impl Voting {
         if self.ended.contains(&(group, epoch)) {
             return Err(format!("{node} leads {group} again in {epoch}, after it had stopped"));
         }
-        let mut seen = known
-            .filter(|known| known.epoch == epoch)
-            .unwrap_or(PrimaryObservation {
-                epoch,
-                version: status.version,
-                inherited: status.commit,
-                last: status.last.index,
-                before_change: Index::ZERO,
-                is_frozen: false,
-            });
+        let mut seen = known.filter(|known| known.epoch == epoch).unwrap_or(PrimaryObservation {
+            epoch,
+            version: status.version,
+            inherited: status.commit,
+            last: status.last.index,
+            before_change: Index::ZERO,
+            is_frozen: false,
+        });
         if !status.ready && status.commit > seen.inherited {
             return Err(format!(
                 "{node} committed {} of {group} before an entry of its own epoch {epoch}",
@@ -161,9 +154,7 @@ impl Voting {
         if let Some(known) = self.configurations.get(&(group, version)) {
             return match *known == content {
                 true => Ok(None),
-                false => Err(format!(
-                    "{group} has two configurations {version}: {known:?} and {content:?}"
-                )),
+                false => Err(format!("{group} has two configurations {version}: {known:?} and {content:?}")),
             };
         }
         let before = self.configurations.get(&(group, version.prev()));
@@ -176,9 +167,7 @@ impl Voting {
         match changes {
             0 => Ok(None),
             1 => Ok(Some(CHANGE_OF_VOTERS)),
-            _ => Err(format!(
-                "{group} changed {changes} voters in one step: {configuration:?}"
-            )),
+            _ => Err(format!("{group} changed {changes} voters in one step: {configuration:?}")),
         }
     }
 }
@@ -225,10 +214,7 @@ mod tests {
         assert_eq!(knows(configuration(1, 0, &[1])), Ok(None));
         assert_eq!(knows(configuration(1, 1, &[1, 2])), Ok(Some(CHANGE_OF_VOTERS)));
         assert_eq!(knows(configuration(1, 1, &[1, 2])), Ok(None));
-        assert!(
-            knows(configuration(1, 1, &[1, 3])).is_err(),
-            "two configurations with one version"
-        );
+        assert!(knows(configuration(1, 1, &[1, 3])).is_err(), "two configurations with one version");
         assert!(knows(configuration(1, 2, &[1, 3])).is_err(), "two changes in one step");
         assert_eq!(knows(configuration(2, 0, &[1, 2])), Ok(Some(ELECTION)));
     }

@@ -38,14 +38,7 @@ impl Process {
     /// Creates a process that has sent no requests yet.
     #[must_use]
     pub fn new(id: ClientId, issued_at_ms: u64, careful: bool) -> Self {
-        Self {
-            id,
-            issued_at_ms,
-            ids_ahead_ms: 0,
-            careful,
-            next: Sequence(1),
-            open: BTreeSet::new(),
-        }
+        Self { id, issued_at_ms, ids_ahead_ms: 0, careful, next: Sequence(1), open: BTreeSet::new() }
     }
 
     /// Returns the idempotency key of a new operation.
@@ -59,12 +52,7 @@ impl Process {
         // Half of the processes send no low-water mark, like programs without a client library.
         let low_water = self.open.first().filter(|_| self.id.0.is_multiple_of(2));
         let low_water = low_water.copied().unwrap_or(Sequence::ZERO);
-        Some(IdempotencyKey {
-            client: self.id,
-            sequence,
-            issued_at_ms: self.issued_at_ms,
-            low_water,
-        })
+        Some(IdempotencyKey { client: self.id, sequence, issued_at_ms: self.issued_at_ms, low_water })
     }
 
     /// Ends an operation, so that the low-water mark can pass it.
@@ -198,11 +186,7 @@ impl Lane {
     /// Creates a simulated client session (a lane) with the given number.
     #[must_use]
     pub fn new(number: u64, process: usize, rng: Rng) -> Self {
-        let mut names = NameGenerator {
-            lane: number,
-            sessions: 0,
-            values: 0,
-        };
+        let mut names = NameGenerator { lane: number, sessions: 0, values: 0 };
         Self {
             process,
             tally: Tally::default(),
@@ -250,10 +234,7 @@ impl Lane {
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match &self.open.as_ref()?.operation {
-            Operation::Read(ReadRequest {
-                query: Query::Get { keys, .. },
-                ..
-            }) => keys.first(),
+            Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) => keys.first(),
             Operation::Write(requests) => Some(&requests.first()?.ops.first()?.key),
             _ => None,
         }
@@ -309,12 +290,7 @@ impl Lane {
             Some(new) if !careful => (Condition::None, Call::Put(new)),
             new => self.conditional(&key, new),
         };
-        let op = WriteOp {
-            key,
-            condition,
-            mutation,
-            context: Default::default(),
-        };
+        let op = WriteOp { key, condition, mutation, context: Default::default() };
         self.begin_write(now, now + load.timeout, group.group, op, call, process);
     }
 
@@ -332,10 +308,7 @@ impl Lane {
         let cas = |condition| Call::CompareAndSet { condition, value: new };
         let known = self.known.get(key).cloned();
         match (self.rng.below(10), known) {
-            (0..2, Some((version, _))) => (
-                Condition::VersionIs(version),
-                cas(Required::VersionIs(Index(version.0))),
-            ),
+            (0..2, Some((version, _))) => (Condition::VersionIs(version), cas(Required::VersionIs(Index(version.0)))),
             (2, Some((_, value))) => {
                 let required = Required::ValueIs(ValueId::of(&value));
                 (Condition::ValueIs(value), cas(required))
@@ -351,19 +324,9 @@ impl Lane {
         let ticket = self.log.begin(now, key.clone(), Call::Get(level));
         let seen = self.seen.get(&group).copied();
         let query = Query::get(vec![key]);
-        let operation = Operation::Read(ReadRequest {
-            seen,
-            ..ReadRequest::new(level, query)
-        });
-        self.open = Some(InFlightOperation {
-            ticket,
-            group,
-            operation,
-            key: None,
-            until,
-            ambiguous: false,
-            look_up: false,
-        });
+        let operation = Operation::Read(ReadRequest { seen, ..ReadRequest::new(level, query) });
+        self.open =
+            Some(InFlightOperation { ticket, group, operation, key: None, until, ambiguous: false, look_up: false });
     }
 
     /// Starts a write of a new value, with an optional time to live.
@@ -385,12 +348,7 @@ impl Lane {
         let ticket = self.log.begin(now, op.key.clone(), call);
         let idempotency = process.open();
         let seen = self.seen.get(&group).copied();
-        let operation = Operation::Write(vec![WriteRequest {
-            idempotency,
-            seen,
-            ops: vec![op],
-            quorum: 0,
-        }]);
+        let operation = Operation::Write(vec![WriteRequest { idempotency, seen, ops: vec![op], quorum: 0 }]);
         self.open = Some(InFlightOperation {
             ticket,
             group,
@@ -414,11 +372,7 @@ impl Lane {
         };
         let any = self.rng.one_of(replicas);
         let wants_primary = !matches!(&operation, Operation::Read(r) if r.level != Level::Linearizable);
-        let believed = self
-            .believed
-            .get(&open.group)
-            .copied()
-            .filter(|_| wants_primary && !self.rng.percent(5));
+        let believed = self.believed.get(&open.group).copied().filter(|_| wants_primary && !self.rng.percent(5));
         let wait = self.rng.range(timeout / 8, timeout / 2);
         Some(Attempt {
             number: self.attempts,
@@ -478,13 +432,8 @@ impl Lane {
         let outcome = match &answered.answer {
             Answer::Values(values) => {
                 let value = values.first().cloned().flatten();
-                if let (
-                    Some(v),
-                    Operation::Read(ReadRequest {
-                        query: Query::Get { keys, .. },
-                        ..
-                    }),
-                ) = (&value, &open.operation)
+                if let (Some(v), Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. })) =
+                    (&value, &open.operation)
                 {
                     self.known.insert(keys[0].clone(), (v.version, v.value.clone()));
                 }
@@ -572,11 +521,7 @@ impl Lane {
         let unsafe_to_repeat = write && open.ambiguous && open.key.is_none();
         // Retry a write with an unknown outcome for up to 30 s past its deadline. Fewer unknown outcomes let the
         // checker reach a verdict on more histories.
-        let until = if write && open.ambiguous {
-            open.until + 30 * SEC
-        } else {
-            open.until
-        };
+        let until = if write && open.ambiguous { open.until + 30 * SEC } else { open.until };
         if at < until && !unsafe_to_repeat {
             return LaneAction::Retry(at);
         }
@@ -587,11 +532,7 @@ impl Lane {
     /// Returns the outcome of an operation that ends without a response.
     fn verdict(&self) -> Outcome {
         match &self.open {
-            Some(InFlightOperation {
-                ambiguous: true,
-                operation: Operation::Write(_),
-                ..
-            }) => Outcome::Unknown,
+            Some(InFlightOperation { ambiguous: true, operation: Operation::Write(_), .. }) => Outcome::Unknown,
             _ => Outcome::Failed,
         }
     }
@@ -634,9 +575,7 @@ impl Lane {
 
 fn written(outcomes: &[WriteOutcome]) -> Outcome {
     match outcomes.first() {
-        Some(WriteOutcome::Applied { version, .. }) => Outcome::Written {
-            version: Some(Index(version.0)),
-        },
+        Some(WriteOutcome::Applied { version, .. }) => Outcome::Written { version: Some(Index(version.0)) },
         Some(WriteOutcome::ConditionFailed { .. }) => Outcome::Mismatch { seen: None },
         _ => Outcome::Unknown,
     }

@@ -28,9 +28,7 @@ impl World {
             return stored;
         }
         let replicas = stored.replicas.iter().filter_map(|node| self.status(group, *node));
-        let newest = replicas
-            .map(|status| status.configuration)
-            .max_by_key(|known| known.version);
+        let newest = replicas.map(|status| status.configuration).max_by_key(|known| known.version);
         newest.filter(|known| known.version > stored.version).unwrap_or(stored)
     }
 
@@ -38,9 +36,7 @@ impl World {
     #[must_use]
     pub fn primaries(&self) -> BTreeMap<GroupId, NodeId> {
         let groups = self.plan.groups.iter().map(|plan| plan.group);
-        groups
-            .filter_map(|group| Some((group, self.newest_configuration(group).primary?)))
-            .collect()
+        groups.filter_map(|group| Some((group, self.newest_configuration(group).primary?))).collect()
     }
 
     /// Returns whether every group has a primary that serves, all its replicas are in sync, and the metadata store has
@@ -63,18 +59,12 @@ impl World {
         let ready = led.is_some_and(|s| s.role == Role::Primary && s.ready && s.version == configuration.version);
         // A voting group counts as settled only if all replicas know its latest configuration. Otherwise a failure of
         // the primary could undo the last change of voters.
-        let mut replicas = configuration
-            .replicas
-            .iter()
-            .filter_map(|node| self.status(group, *node));
+        let mut replicas = configuration.replicas.iter().filter_map(|node| self.status(group, *node));
         let is_known = !self.plan.mode_of(group).is_voting() || replicas.all(|s| s.version == configuration.version);
         ready
             && is_known
             && configuration.in_sync.len() == configuration.replicas.len()
-            && configuration
-                .replicas
-                .iter()
-                .all(|node| self.holds_listed_data(&configuration, group, *node))
+            && configuration.replicas.iter().all(|node| self.holds_listed_data(&configuration, group, *node))
     }
 
     /// Returns whether the configuration lists the data id that the node has on disk.
@@ -184,9 +174,7 @@ impl World {
             let hard = hard_state(&self.hosts[node].disk, group).ok()??;
             Some(hard.configuration)
         });
-        let in_memory = replicas
-            .iter()
-            .filter_map(|node| Some(self.status(group, *node)?.configuration));
+        let in_memory = replicas.iter().filter_map(|node| Some(self.status(group, *node)?.configuration));
         let mut known = on_disk.chain(in_memory).map(|configuration| configuration.in_sync);
         known.all(|voters| voters.len() >= 3 && voters.iter().all(|m| self.is_intact(group, m)))
     }
@@ -224,14 +212,9 @@ impl World {
             self.hide_older_disk(node);
         }
         self.watch.primaries.forget(node);
-        self.record.event(now, &[42, node.0], || {
-            format!("{node} has lost its disk or received an older copy")
-        });
-        let reverted: Vec<DataId> = self
-            .groups_on(node)
-            .into_iter()
-            .filter_map(|group| self.data_on_disk(group, node))
-            .collect();
+        self.record.event(now, &[42, node.0], || format!("{node} has lost its disk or received an older copy"));
+        let reverted: Vec<DataId> =
+            self.groups_on(node).into_iter().filter_map(|group| self.data_on_disk(group, node)).collect();
         if let Some(host) = self.hosts.get_mut(&node) {
             host.reverted.extend(reverted);
         }

@@ -72,8 +72,7 @@ impl World {
         let gathering = host.coalesced.gathering.entry(group).or_default();
         gathering.push((caller, request));
         if gathering.len() == 1 {
-            self.queue
-                .at(self.now + wait, SimulationEvent::Coalesced(to, boot, group));
+            self.queue.at(self.now + wait, SimulationEvent::Coalesced(to, boot, group));
         }
     }
 
@@ -95,13 +94,8 @@ impl World {
         };
         let deadline = asked.iter().map(|(_, request)| request.deadline).min();
         request.deadline = deadline.unwrap_or(request.deadline);
-        request.operation = Operation::Write(
-            asked
-                .iter()
-                .filter_map(|(_, request)| single_write(request))
-                .cloned()
-                .collect(),
-        );
+        request.operation =
+            Operation::Write(asked.iter().filter_map(|(_, request)| single_write(request)).cloned().collect());
         host.coalesced.count += 1;
         let number = host.coalesced.count;
         let several = asked.len() > 1;
@@ -119,10 +113,7 @@ impl World {
         let Some(host) = self.hosts.get_mut(&node) else { return };
         let asked = host.coalesced.handed_in.remove(&number).unwrap_or_default();
         match result {
-            Ok(Answered {
-                answer: Answer::Written(results),
-                receipt,
-            }) if results.len() == asked.len() => {
+            Ok(Answered { answer: Answer::Written(results), receipt }) if results.len() == asked.len() => {
                 for ((caller, _), result) in asked.into_iter().zip(results) {
                     if result.is_err() {
                         self.record.reached("coalesced write failed");
@@ -146,11 +137,8 @@ impl World {
                 }
             }
             Ok(other) => {
-                let reason = format!(
-                    "{node} answered {} coalesced writes with an unexpected {:?}",
-                    asked.len(),
-                    other.answer
-                );
+                let reason =
+                    format!("{node} answered {} coalesced writes with an unexpected {:?}", asked.len(), other.answer);
                 self.fail("coalesced writes", reason);
             }
         }

@@ -22,10 +22,7 @@ const PROPERTY: &str = "time to live (expiry without writes)";
 /// Returns the history without the operations on the time-to-live keys.
 pub(super) fn without(history: &History) -> History {
     let judged = history.operations().iter();
-    judged
-        .filter(|operation| !operation.key.starts_with(PREFIX.as_bytes()))
-        .cloned()
-        .collect()
+    judged.filter(|operation| !operation.key.starts_with(PREFIX.as_bytes())).cloned().collect()
 }
 
 /// Writes a value with a time to live in each group, and waits until the value has expired and reads no longer return
@@ -33,13 +30,9 @@ pub(super) fn without(history: &History) -> History {
 pub(super) fn values_go(world: &mut World, due: Time) {
     let keys = keys(&world.plan);
     for (group, key) in &keys {
-        world.insist(
-            "progress (a write with a time to live)",
-            due,
-            |lane, now, until, process| {
-                lane.begin_put(now, until, (*group, key.clone()), Some(TIME_TO_LIVE), process);
-            },
-        );
+        world.insist("progress (a write with a time to live)", due, |lane, now, until, process| {
+            lane.begin_put(now, until, (*group, key.clone()), Some(TIME_TO_LIVE), process);
+        });
     }
     let gone_by = world.now + GONE_WITHIN;
     for (group, key) in keys {

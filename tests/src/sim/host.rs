@@ -186,9 +186,7 @@ impl Host {
         let version = self.disk_version;
         // Use the copy only if the node can detect that it is outdated. `recorded` is the metadata store's disk version
         // when the copy was taken. The version on the copy may be one higher than `recorded`.
-        let older = self
-            .copy
-            .take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));
+        let older = self.copy.take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));
         let is_older = older.is_some();
         self.disk = older.map_or_else(MemoryDisk::new, |(disk, _)| disk);
         is_older

@@ -65,21 +65,13 @@ impl Inspection {
         for entry in &self.log {
             starts.entry(entry.position.epoch).or_insert(entry.position.index);
         }
-        SurvivingLog {
-            starts,
-            last: self.last().index,
-        }
+        SurvivingLog { starts, last: self.last().index }
     }
 
     /// Returns the state at the end of the log.
     #[must_use]
     pub fn state(&self, group: GroupId, node: NodeId) -> ReplicaState {
-        ReplicaState {
-            group,
-            node,
-            applied: self.last().index,
-            checksum: self.checksum,
-        }
+        ReplicaState { group, node, applied: self.last().index, checksum: self.checksum }
     }
 
     /// Returns the committed entries with their fingerprints.
@@ -118,7 +110,5 @@ fn fingerprint(entry: &Entry) -> u64 {
         Payload::Noop => return 0,
         Payload::Command(command) => command,
     };
-    payload.iter().fold(entry.time.0, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    })
+    payload.iter().fold(entry.time.0, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }

@@ -42,9 +42,7 @@ pub struct Evidence<'a> {
 /// # Errors
 /// The first violation.
 pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
-    let Evidence {
-        plan, history, disks, ..
-    } = evidence;
+    let Evidence { plan, history, disks, .. } = evidence;
     let logs: BTreeMap<GroupId, SurvivingLog> = (evidence.primaries.iter())
         .filter_map(|(group, node)| Some((*group, disks.get(&(*group, *node))?.surviving_log())))
         .chain(evidence.joined.iter().flat_map(JoinedLogs::logs))
@@ -52,14 +50,8 @@ pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
     // If clock rates differ by more than the drift limit, leases guarantee nothing. Reads that depend on leases are not
     // checked.
     let beyond = plan.profile == Profile::BeyondBound;
-    let leaseless = beyond.then(|| {
-        history
-            .operations()
-            .iter()
-            .filter(|o| !has_lease_proof(o))
-            .cloned()
-            .collect::<History>()
-    });
+    let leaseless =
+        beyond.then(|| history.operations().iter().filter(|o| !has_lease_proof(o)).cloned().collect::<History>());
     let judged = leaseless.as_ref().unwrap_or(history);
 
     if !plan.mode.may_lose_writes() {
@@ -89,10 +81,7 @@ pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
         weaker_accepted: false,
     };
     none(judged, "receipts", receipts::check(judged, &promise).violations)?;
-    let states: Vec<_> = disks
-        .iter()
-        .map(|((group, node), disk)| disk.state(*group, *node))
-        .collect();
+    let states: Vec<_> = disks.iter().map(|((group, node), disk)| disk.state(*group, *node)).collect();
     none(history, "convergence", convergence::check_settled(&states))?;
     Ok(lost)
 }
@@ -116,13 +105,7 @@ pub fn watches_reported_all(watchers: &[Watcher], evidence: &Evidence) -> Result
 /// Counts acknowledged writes that did not survive. Only `async` may lose any, and loss certificates must list all of
 /// them.
 fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> Result<u64, RunFailure> {
-    let Evidence {
-        plan,
-        history,
-        disks,
-        finals,
-        ..
-    } = evidence;
+    let Evidence { plan, history, disks, finals, .. } = evidence;
     let mut certificates = Certificates::default();
     for ((group, _), disk) in disks {
         for (taken_by, at) in &disk.diverged {
@@ -142,10 +125,7 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     let last = durability::check_final(history, finals, |place| !known.contains(&place));
     none(history, "durability of values", last.altered)?;
     if let Some(place) = last.lost.first() {
-        return Err(broken(
-            "durability of values",
-            format!("lost write: {}", history.operations()[*place]),
-        ));
+        return Err(broken("durability of values", format!("lost write: {}", history.operations()[*place])));
     }
     Ok(report.lost.len() as u64)
 }
@@ -154,10 +134,7 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
 /// failovers. In `async`, a failover can discard the log that a replica served the read from. A read from such a
 /// discarded log may miss a write without violating its staleness bound.
 fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, SurvivingLog>) -> bool {
-    let read = violation
-        .operations
-        .first()
-        .and_then(|place| history.operations().get(*place));
+    let read = violation.operations.first().and_then(|place| history.operations().get(*place));
     let position = read.and_then(Operation::position);
     position.is_none_or(|(group, at)| logs.get(&group).is_none_or(|log| log.contains(at)))
 }
@@ -189,9 +166,5 @@ fn none(history: &History, property: &'static str, violations: Vec<Violation>) -
 }
 
 pub(super) fn broken(property: &'static str, reason: String) -> RunFailure {
-    RunFailure {
-        at: 0,
-        property,
-        reason,
-    }
+    RunFailure { at: 0, property, reason }
 }

@@ -85,13 +85,7 @@ impl MetadataStore {
     /// Creates a store with the first configuration of each group.
     #[must_use]
     pub fn new(rng: Rng, manners: MetadataQuality, configurations: BTreeMap<GroupId, GroupConfiguration>) -> Self {
-        Self {
-            rng,
-            manners,
-            outage_until: 0,
-            is_away: false,
-            configurations,
-        }
+        Self { rng, manners, outage_until: 0, is_away: false, configurations }
     }
 
     /// Returns the current configuration of a group.
@@ -131,13 +125,7 @@ impl MetadataStore {
         }
         let after = proposal.stored_in(ConfigVersion(expected.0 + self.rng.range(1, 3)));
         self.configurations.insert(group, after.clone());
-        Ok(Change {
-            at,
-            by,
-            group,
-            before,
-            after,
-        })
+        Ok(Change { at, by, group, before, after })
     }
 
     /// Chooses the delivery outcome of a request. `reaches` is true if the node can send to the store. `hears` is true
@@ -146,35 +134,21 @@ impl MetadataStore {
         let manners = self.manners;
         let gives_up = now + manners.timeout;
         let late = gives_up + self.rng.skewed(MS, manners.late_max.max(MS));
-        let lost = RequestDelivery {
-            lands: None,
-            ends: gives_up,
-            answered: false,
-        };
+        let lost = RequestDelivery { lands: None, ends: gives_up, answered: false };
         if !reaches || self.rng.ppm(manners.request_lost_ppm) {
             return lost;
         }
         if now < self.outage_until {
             let kept = manners.late_max > 0 && self.rng.percent(50);
-            return RequestDelivery {
-                lands: kept.then(|| late.max(self.outage_until)),
-                ..lost
-            };
+            return RequestDelivery { lands: kept.then(|| late.max(self.outage_until)), ..lost };
         }
         if self.rng.ppm(manners.late_ppm) {
-            return RequestDelivery {
-                lands: Some(late),
-                ..lost
-            };
+            return RequestDelivery { lands: Some(late), ..lost };
         }
         let lands = now + self.rng.skewed(MS / 2, manners.delay_max);
         let ends = lands + self.rng.skewed(MS / 2, manners.delay_max);
         let answered = hears && ends < gives_up && !self.rng.ppm(manners.answer_lost_ppm);
-        RequestDelivery {
-            lands: Some(lands),
-            ends: if answered { ends } else { gives_up },
-            answered,
-        }
+        RequestDelivery { lands: Some(lands), ends: if answered { ends } else { gives_up }, answered }
     }
 
     /// Returns the arrival times of a change's watch event and of its duplicate, if any.
@@ -182,10 +156,7 @@ impl MetadataStore {
         let manners = self.manners;
         let first = now.max(self.outage_until) + self.rng.skewed(MS, manners.watch_max);
         let twice = self.rng.ppm(manners.watch_twice_ppm);
-        (
-            first,
-            twice.then(|| first + self.rng.skewed(MS, manners.watch_max.max(MS) * 4)),
-        )
+        (first, twice.then(|| first + self.rng.skewed(MS, manners.watch_max.max(MS) * 4)))
     }
 
     /// Ends all faults of the store and its connections.
@@ -202,22 +173,12 @@ mod tests {
     #[test]
     fn only_one_of_two_concurrent_swaps_succeeds() {
         let group = GroupId(1);
-        let first = GroupConfiguration {
-            version: ConfigVersion(1),
-            ..GroupConfiguration::default()
-        };
-        let mut store = MetadataStore::new(
-            Rng::new(1),
-            MetadataQuality::GOOD,
-            BTreeMap::from([(group, first.clone())]),
-        );
-        let won = store
-            .compare_and_swap(0, NodeId(1), group, ConfigVersion(1), first.clone())
-            .unwrap();
+        let first = GroupConfiguration { version: ConfigVersion(1), ..GroupConfiguration::default() };
+        let mut store =
+            MetadataStore::new(Rng::new(1), MetadataQuality::GOOD, BTreeMap::from([(group, first.clone())]));
+        let won = store.compare_and_swap(0, NodeId(1), group, ConfigVersion(1), first.clone()).unwrap();
         assert!(won.after.version > won.before.version);
-        let lost = store
-            .compare_and_swap(1, NodeId(2), group, ConfigVersion(1), first)
-            .unwrap_err();
+        let lost = store.compare_and_swap(1, NodeId(2), group, ConfigVersion(1), first).unwrap_err();
         assert_eq!(lost, won.after);
     }
 }

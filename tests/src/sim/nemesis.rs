@@ -25,11 +25,7 @@ impl World {
             return;
         }
         let drains = self.plan.drains && self.nemesis.percent(25);
-        let drawn = if drains {
-            Some(Fault::Drain)
-        } else {
-            self.nemesis.pick(&self.plan.faults)
-        };
+        let drawn = if drains { Some(Fault::Drain) } else { self.nemesis.pick(&self.plan.faults) };
         if let Some(fault) = drawn {
             let lasts = self.nemesis.skewed(20 * MS, self.plan.fault_max);
             self.inflict(fault, lasts);
@@ -184,9 +180,7 @@ impl World {
             self.network.partition(*from, *to);
         }
         if !self.nemesis.percent(25) {
-            return self
-                .queue
-                .at(self.now + lasts, SimulationEvent::Relief(FaultEnd::Mend(links)));
+            return self.queue.at(self.now + lasts, SimulationEvent::Relief(FaultEnd::Mend(links)));
         }
         for link in links {
             let at = self.now + self.nemesis.range(lasts / 2, lasts);
@@ -201,8 +195,7 @@ impl World {
                 for (from, to) in &links {
                     self.network.mend(*from, *to);
                 }
-                self.record
-                    .event(self.now, &[41, links.len() as u64], || "a partition ends".into());
+                self.record.event(self.now, &[41, links.len() as u64], || "a partition ends".into());
             }
             FaultEnd::Calm if self.hostile => self.network.quality = self.plan.quality,
             FaultEnd::Calm => {}
@@ -229,13 +222,8 @@ impl World {
     pub fn isolate(&mut self, node: NodeId, lasts: Time) {
         self.struck(Fault::Isolate, || format!("{node} for {} ms", lasts / MS));
         let one = Endpoint::Node(node);
-        let mut others: Vec<Endpoint> = self
-            .plan
-            .nodes
-            .iter()
-            .filter(|n| **n != node)
-            .map(|n| Endpoint::Node(*n))
-            .collect();
+        let mut others: Vec<Endpoint> =
+            self.plan.nodes.iter().filter(|n| **n != node).map(|n| Endpoint::Node(*n)).collect();
         if self.nemesis.percent(30) {
             others.extend(self.outsiders());
         }
@@ -265,19 +253,10 @@ impl World {
     fn partition_one_way(&mut self, node: NodeId, lasts: Time) {
         let deaf = self.nemesis.percent(50);
         let one = Endpoint::Node(node);
-        let others = self
-            .plan
-            .nodes
-            .iter()
-            .filter(|n| **n != node)
-            .map(|n| Endpoint::Node(*n));
+        let others = self.plan.nodes.iter().filter(|n| **n != node).map(|n| Endpoint::Node(*n));
         let links = others.map(|o| if deaf { (o, one) } else { (one, o) }).collect();
         self.struck(Fault::OneWay, || {
-            format!(
-                "{node} {} nothing for {} ms",
-                if deaf { "receives" } else { "sends" },
-                lasts / MS
-            )
+            format!("{node} {} nothing for {} ms", if deaf { "receives" } else { "sends" }, lasts / MS)
         });
         self.partition(links, lasts);
     }
@@ -320,11 +299,8 @@ impl World {
         if let Some(host) = self.hosts.get_mut(&node) {
             host.slow = times;
         }
-        self.struck(Fault::DiskSlow, || {
-            format!("{node} is {times} times slower for {} ms", lasts / MS)
-        });
-        self.queue
-            .at(self.now + lasts, SimulationEvent::Relief(FaultEnd::Speed(node)));
+        self.struck(Fault::DiskSlow, || format!("{node} is {times} times slower for {} ms", lasts / MS));
+        self.queue.at(self.now + lasts, SimulationEvent::Relief(FaultEnd::Speed(node)));
     }
 
     fn change_rate(&mut self, node: NodeId) {
@@ -352,9 +328,7 @@ impl World {
         if let Some(host) = self.hosts.get_mut(&node) {
             host.clock.set_wall_offset(offset);
         }
-        self.struck(Fault::WallJump, || {
-            format!("the wall clock of {node} is {offset} ms off")
-        });
+        self.struck(Fault::WallJump, || format!("the wall clock of {node} is {offset} ms off"));
     }
 
     /// Returns how long an outage of the metadata store lasts. A voting or leaderless group needs the store only to
@@ -393,11 +367,7 @@ impl World {
         let (Some(primary), in_sync) = (configuration.primary, configuration.in_sync) else {
             return;
         };
-        let to = self
-            .nemesis
-            .pick(&in_sync)
-            .map(|m| m.node)
-            .filter(|_| self.nemesis.percent(50));
+        let to = self.nemesis.pick(&in_sync).map(|m| m.node).filter(|_| self.nemesis.percent(50));
         if self.hosts[&primary].node.is_none() {
             return;
         }
@@ -413,8 +383,5 @@ impl World {
 
 fn links_between(ends: &[Endpoint], apart: impl Fn(usize, usize) -> bool) -> Vec<(Endpoint, Endpoint)> {
     let pairs = (0..ends.len()).flat_map(|a| (0..ends.len()).map(move |b| (a, b)));
-    pairs
-        .filter(|(a, b)| a != b && apart(*a, *b))
-        .map(|(a, b)| (ends[a], ends[b]))
-        .collect()
+    pairs.filter(|(a, b)| a != b && apart(*a, *b)).map(|(a, b)| (ends[a], ends[b])).collect()
 }

@@ -94,13 +94,7 @@ impl Network {
     /// Creates a network with this quality.
     #[must_use]
     pub fn new(rng: Rng, quality: Quality) -> Self {
-        Self {
-            rng,
-            quality,
-            partitions: BTreeMap::new(),
-            without_store: None,
-            latest: BTreeMap::new(),
-        }
+        Self { rng, quality, partitions: BTreeMap::new(), without_store: None, latest: BTreeMap::new() }
     }
 
     /// Interrupts one direction of a link. Interruptions are counted, and each must be ended separately.
@@ -161,14 +155,7 @@ impl Network {
     }
 
     fn arrival(&mut self, now: Time, from: Endpoint, to: Endpoint) -> Time {
-        let Quality {
-            delay_min,
-            delay_max,
-            straggler_max,
-            straggler_ppm,
-            fifo,
-            ..
-        } = self.quality;
+        let Quality { delay_min, delay_max, straggler_max, straggler_ppm, fifo, .. } = self.quality;
         let mut at = now + self.rng.skewed(delay_min, delay_max);
         if self.rng.ppm(straggler_ppm) {
             at += self.rng.skewed(delay_max, straggler_max);

@@ -29,9 +29,7 @@ impl World {
         if let Err(reason) = self.boot(node, boot) {
             return self.fail("start", format!("{node} cannot start: {reason}"));
         }
-        self.record.event(self.now, &[10, node.0, boot.0], || {
-            format!("{node} starts as incarnation {boot}")
-        });
+        self.record.event(self.now, &[10, node.0, boot.0], || format!("{node} starts as incarnation {boot}"));
         self.queue.at(self.now, SimulationEvent::Tick(node, boot));
         for group in self.groups_on(node) {
             self.queue.at(self.now + MS, SimulationEvent::Lookup(node, boot, group));
@@ -67,12 +65,7 @@ impl World {
     }
 
     pub(super) fn groups_on(&self, node: NodeId) -> Vec<GroupId> {
-        self.plan
-            .groups
-            .iter()
-            .filter(|g| g.replicas.contains(&node))
-            .map(|g| g.group)
-            .collect()
+        self.plan.groups.iter().filter(|g| g.replicas.contains(&node)).map(|g| g.group).collect()
     }
 
     /// Delivers a tick to a node and schedules the next one.
@@ -81,9 +74,7 @@ impl World {
         if !host.is_running(boot) {
             return;
         }
-        let overdue = host
-            .at_disk
-            .is_some_and(|(_, since)| self.now - since > self.plan.sync_overdue());
+        let overdue = host.at_disk.is_some_and(|(_, since)| self.now - since > self.plan.sync_overdue());
         let every = host.clock.true_span(self.plan.tick);
         let waiting = host.inbox.iter().any(|i| matches!(i, Event::Tick { .. }));
         if !waiting {
@@ -129,8 +120,7 @@ impl World {
         };
         let mut outputs = Vec::new();
         for (number, event) in (1..).zip(inbox) {
-            self.record
-                .event(self.now, &words(node, &event), || format!("{node} <- {event:?}"));
+            self.record.event(self.now, &words(node, &event), || format!("{node} <- {event:?}"));
             running.handle(now, event);
             // Release the pending outputs after every eighth event. The real event loop also does so in the middle of
             // an iteration, but less often.
@@ -149,11 +139,7 @@ impl World {
         }
         let lease = self.plan.options.lease.as_nanos() as Time;
         // Most stalls are short. Some last long enough for another node to take over.
-        let span = if host.rng.percent(30) {
-            host.rng.range(lease, 4 * lease)
-        } else {
-            host.rng.skewed(MS, lease)
-        };
+        let span = if host.rng.percent(30) { host.rng.range(lease, 4 * lease) } else { host.rng.skewed(MS, lease) };
         let at = self.now + span;
         host.read_early = Some(now);
         self.note_wall_error(span.div_ceil(MS) as i64);
@@ -169,22 +155,17 @@ impl World {
         if let (Some(early), Some(running)) = (host.read_early.take(), &mut host.node) {
             // Handle the requests that arrived during the stall with the outdated clock reading, as the real event loop
             // can. The node checks their responses against a fresh clock reading.
-            let (late, rest): (VecDeque<Event>, _) = std::mem::take(&mut host.inbox)
-                .into_iter()
-                .partition(|event| matches!(event, Event::Request { .. }));
+            let (late, rest): (VecDeque<Event>, _) =
+                std::mem::take(&mut host.inbox).into_iter().partition(|event| matches!(event, Event::Request { .. }));
             host.inbox = rest;
             for event in late {
-                self.record
-                    .event(self.now, &words(node, &event), || format!("{node} <- (late) {event:?}"));
+                self.record.event(self.now, &words(node, &event), || format!("{node} <- (late) {event:?}"));
                 running.handle(early, event);
             }
         }
         let now = host.now(self.now);
         let mut outputs = Vec::new();
-        let again = host
-            .node
-            .as_mut()
-            .is_some_and(|running| running.end_iteration(now, &mut outputs));
+        let again = host.node.as_mut().is_some_and(|running| running.end_iteration(now, &mut outputs));
         self.watch_node(node);
         if self.crashes_in_iteration(node, CrashStep::Sent) {
             return;
@@ -221,35 +202,19 @@ impl World {
                 }
                 self.watch_vote(node, to, group, &message);
                 let [a, b, c, d, e, f] = words_of(&message);
-                self.record
-                    .event(self.now, &[11, node.0, to.0, group.0, a, b, c, d, e, f], || {
-                        format!("{node} -> {to} {group} {message:?}")
-                    });
+                self.record.event(self.now, &[11, node.0, to.0, group.0, a, b, c, d, e, f], || {
+                    format!("{node} -> {to} {group} {message:?}")
+                });
                 let (from_end, to_end) = (Endpoint::Node(node), Endpoint::Node(to));
                 self.transmit(from_end, to_end, || {
-                    Some(SimulationEvent::Peer {
-                        from: node,
-                        to,
-                        group,
-                        message: message.clone(),
-                    })
+                    Some(SimulationEvent::Peer { from: node, to, group, message: message.clone() })
                 });
             }
             Output::Reply { id, result } => self.send_reply(node, id, result),
-            Output::CompareAndSwap {
-                group,
-                attempt,
-                expected,
-                proposal,
-            } => {
+            Output::CompareAndSwap { group, attempt, expected, proposal } => {
                 self.send_swap(node, group, attempt, expected, proposal);
             }
-            Output::Call {
-                call,
-                to,
-                operation,
-                deadline,
-            } => {
+            Output::Call { call, to, operation, deadline } => {
                 let host = &self.hosts[&node];
                 let span = host.clock.true_span(deadline.as_nanos() as Time);
                 let owner = Owner::Node(node, host.boot, call);
@@ -275,10 +240,7 @@ impl World {
     fn witness(&self, receipt: &Receipt, node: NodeId) -> Option<&MemoryDisk> {
         let host = self.hosts.get(&node).filter(|h| h.wiped_in.is_none())?;
         // In `async`, a later primary may have discarded the entry.
-        let same_epoch = || {
-            self.status(receipt.group, node)
-                .is_some_and(|s| s.epoch == receipt.epoch)
-        };
+        let same_epoch = || self.status(receipt.group, node).is_some_and(|s| s.epoch == receipt.epoch);
         let keeps_entry = !self.plan.mode_of(receipt.group).may_lose_writes();
         (keeps_entry || same_epoch()).then_some(&host.disk)
     }
@@ -293,11 +255,7 @@ impl World {
 
     /// Sends a response to its caller, and checks acknowledgements.
     pub(super) fn send_reply_to(&mut self, node: NodeId, caller: Caller, result: Result<Answered, RequestError>) {
-        if let Ok(Answered {
-            answer: Answer::Written(_),
-            receipt,
-        }) = &result
-        {
+        if let Ok(Answered { answer: Answer::Written(_), receipt }) = &result {
             if self.plan.mode.may_lose_writes() && self.plan.profile != Profile::BeyondBound {
                 let verdict = self.watch.acknowledgements.check(receipt.group, receipt.epoch, node);
                 self.must("acknowledgements", verdict);
@@ -318,13 +276,7 @@ impl World {
             },
         };
         let from = Endpoint::Node(node);
-        self.transmit(from, to, || {
-            Some(SimulationEvent::Reply {
-                from: node,
-                caller,
-                result: result.clone(),
-            })
-        });
+        self.transmit(from, to, || Some(SimulationEvent::Reply { from: node, caller, result: result.clone() }));
     }
 
     fn observed(&mut self, node: NodeId, observation: &Observation) {
@@ -367,8 +319,7 @@ impl World {
             _ => return,
         };
         self.record.reached(what);
-        self.record
-            .event(self.now, &[12, node.0], || format!("{node}: {observation:?}"));
+        self.record.event(self.now, &[12, node.0], || format!("{node}: {observation:?}"));
     }
 
     /// Checks the invariants of a node's ordered replicas.
@@ -442,11 +393,7 @@ impl World {
         };
         let mut points = Vec::new();
         let now = host.now(self.now);
-        points.push(if host.at_disk.is_some() {
-            "during a sync"
-        } else {
-            "with an idle disk"
-        });
+        points.push(if host.at_disk.is_some() { "during a sync" } else { "with an idle disk" });
         for plan in &self.plan.groups {
             let Some(status) = running.group_status(plan.group, now) else {
                 continue;
@@ -472,13 +419,9 @@ fn words(node: NodeId, event: &Event) -> [u64; 4] {
     let (kind, a, b) = match event {
         Event::BatchDone(done) => (0, done.id.0, 0),
         Event::Tick { disk_healthy } => (1, u64::from(*disk_healthy), 0),
-        Event::Peer { from, group, message } => (
-            2,
-            from.0,
-            words_of(message)
-                .into_iter()
-                .fold(group.0, |h, w| h.wrapping_mul(31).wrapping_add(w)),
-        ),
+        Event::Peer { from, group, message } => {
+            (2, from.0, words_of(message).into_iter().fold(group.0, |h, w| h.wrapping_mul(31).wrapping_add(w)))
+        }
         Event::Request { id, .. } => (3, id.0, 0),
         Event::Configuration { group, configuration } => (4, group.0, configuration.version.0),
         Event::CasOutcome { group, attempt, .. } => (5, group.0, attempt.0),

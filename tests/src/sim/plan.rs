@@ -252,11 +252,7 @@ impl Plan {
         let nodes: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         let options = options(&mut rng, mode, factor);
         // Voting groups always sync before they respond.
-        let fsync = if rng.percent(8) && !mode.is_voting() {
-            Fsync::Interval
-        } else {
-            Fsync::Always
-        };
+        let fsync = if rng.percent(8) && !mode.is_voting() { Fsync::Interval } else { Fsync::Always };
         let beyond = profile == Profile::BeyondBound;
         let keyspace = keyspace(&mut rng, beyond, factor, fsync, &options);
         let map = Arc::new(cluster_map(&nodes, keyspace));
@@ -330,11 +326,7 @@ impl Plan {
     /// Returns the limits of the state machines, which a node derives from the keyspace.
     #[must_use]
     pub fn limits(&self) -> Limits {
-        let keyspace = self
-            .map
-            .keyspace(KeyspaceId(1))
-            .map(|k| k.options.clone())
-            .unwrap_or_default();
+        let keyspace = self.map.keyspace(KeyspaceId(1)).map(|k| k.options.clone()).unwrap_or_default();
         Limits {
             retention: keyspace.idempotency_retention,
             tombstones: keyspace.tombstone_retention,
@@ -400,8 +392,7 @@ pub(super) fn cluster_map(nodes: &[NodeId], keyspace: KeyspaceOptions) -> Cluste
     for node in nodes {
         map.set_node(*node, NodeInfo::new(format!("{node}")));
     }
-    map.add_keyspace("simulation", keyspace)
-        .expect("the keyspace options are valid");
+    map.add_keyspace("simulation", keyspace).expect("the keyspace options are valid");
     map.with_version(MapVersion(1))
 }
 
@@ -421,11 +412,7 @@ fn keyspace(rng: &mut Rng, beyond: bool, factor: usize, fsync: Fsync, options: &
         fsync,
         idempotency_retention: Duration::from_secs(rng.one_of(&[3, 60, 600])).max(least),
         tombstone_retention: Duration::from_secs(rng.one_of(&[1, 60])).max(shortest),
-        timing: Timing {
-            heartbeat: options.heartbeat,
-            lease: options.lease,
-            grace: options.grace,
-        },
+        timing: Timing { heartbeat: options.heartbeat, lease: options.lease, grace: options.grace },
         ..KeyspaceOptions::of(options.mode, factor as u32)
     }
 }
@@ -439,20 +426,10 @@ fn odd_clocks(seed: u64, nodes: &[NodeId], factor: usize) -> Vec<NodeId> {
 pub(super) fn groups(map: &ClusterMap, keyspace: KeyspaceId, keys: usize) -> Vec<GroupPlan> {
     let of = |group| {
         let names = (0..).map(|number| Bytes::from(format!("key {number}")));
-        names
-            .filter(|name| map.group_of(keyspace, name) == Some(group))
-            .take(keys)
-            .collect()
+        names.filter(|name| map.group_of(keyspace, name) == Some(group)).take(keys).collect()
     };
     let groups = map.groups_of(keyspace);
-    groups
-        .map(|group| GroupPlan {
-            keyspace,
-            group,
-            replicas: map.replicas(group).to_vec(),
-            keys: of(group),
-        })
-        .collect()
+    groups.map(|group| GroupPlan { keyspace, group, replicas: map.replicas(group).to_vec(), keys: of(group) }).collect()
 }
 
 fn options(rng: &mut Rng, mode: Mode, replicas: usize) -> Options {
@@ -490,10 +467,7 @@ fn options(rng: &mut Rng, mode: Mode, replicas: usize) -> Options {
 fn quality(rng: &mut Rng, profile: Profile, heartbeat: Time) -> Quality {
     let delay_max = rng.range(MS, heartbeat / 4);
     if matches!(profile, Profile::Calm) || rng.percent(20) {
-        return Quality {
-            delay_max,
-            ..Quality::GOOD
-        };
+        return Quality { delay_max, ..Quality::GOOD };
     }
     Quality {
         loss_ppm: rng.one_of(&[0, 1_000, 20_000, 100_000]),
@@ -509,10 +483,7 @@ fn quality(rng: &mut Rng, profile: Profile, heartbeat: Time) -> Quality {
 fn manners(rng: &mut Rng, profile: Profile, heartbeat: Time) -> MetadataQuality {
     let delay_max = rng.range(MS, heartbeat);
     if matches!(profile, Profile::Calm) || (profile != Profile::Metadata && rng.percent(30)) {
-        return MetadataQuality {
-            delay_max,
-            ..MetadataQuality::GOOD
-        };
+        return MetadataQuality { delay_max, ..MetadataQuality::GOOD };
     }
     MetadataQuality {
         delay_max,
@@ -528,10 +499,7 @@ fn manners(rng: &mut Rng, profile: Profile, heartbeat: Time) -> MetadataQuality 
 
 fn disk(rng: &mut Rng) -> DiskSpeed {
     let sync_min = rng.one_of(&[20 * US, 200 * US, 2 * MS]);
-    DiskSpeed {
-        sync_min,
-        sync_max: sync_min * rng.range(1, 10),
-    }
+    DiskSpeed { sync_min, sync_max: sync_min * rng.range(1, 10) }
 }
 
 fn load(rng: &mut Rng, options: &Options) -> Load {
@@ -549,21 +517,8 @@ fn load(rng: &mut Rng, options: &Options) -> Load {
 
 fn faults(rng: &mut Rng, profile: Profile) -> Vec<Fault> {
     let network = [Fault::Isolate, Fault::Split, Fault::OneWay, Fault::Link, Fault::Storm];
-    let crash = [
-        Fault::Crash,
-        Fault::CrashAll,
-        Fault::Wipe,
-        Fault::Pause,
-        Fault::DiskStall,
-        Fault::DiskSlow,
-    ];
-    let metadata = [
-        Fault::MetadataOutage,
-        Fault::MetadataPartition,
-        Fault::Crash,
-        Fault::Isolate,
-        Fault::Pause,
-    ];
+    let crash = [Fault::Crash, Fault::CrashAll, Fault::Wipe, Fault::Pause, Fault::DiskStall, Fault::DiskSlow];
+    let metadata = [Fault::MetadataOutage, Fault::MetadataPartition, Fault::Crash, Fault::Isolate, Fault::Pause];
     let candidates: &[Fault] = match profile {
         Profile::Calm => &[],
         Profile::Network => &network,
@@ -582,17 +537,9 @@ mod tests {
 
     #[test]
     fn every_plan_has_valid_options_and_enough_replicas() {
-        for (mode, transactions) in [
-            (None, false),
-            (None, true),
-            (Some(Mode::Raft), false),
-            (Some(Mode::Paxos), true),
-        ] {
-            let choice = PlanOptions {
-                mode,
-                transactions,
-                ..PlanOptions::default()
-            };
+        for (mode, transactions) in [(None, false), (None, true), (Some(Mode::Raft), false), (Some(Mode::Paxos), true)]
+        {
+            let choice = PlanOptions { mode, transactions, ..PlanOptions::default() };
             for seed in 0..2_000 {
                 let plan = Plan::of(seed, choice);
                 plan.options.validate().unwrap();
@@ -604,10 +551,7 @@ mod tests {
     #[test]
     fn seeds_that_found_bugs_keep_their_modes() {
         for (prefix, transactions) in [("", false), ("t", true)] {
-            let choice = PlanOptions {
-                transactions,
-                ..PlanOptions::default()
-            };
+            let choice = PlanOptions { transactions, ..PlanOptions::default() };
             for seed in seeds_of(REGRESSIONS, prefix) {
                 assert!(!Plan::of(seed, choice).mode.is_voting(), "seed {prefix}{seed}");
             }

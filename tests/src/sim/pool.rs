@@ -101,10 +101,7 @@ impl Summary {
         let mut lines = vec![
             format!("{} seeds, {hours:.2} simulated hours", self.seeds),
             format!("operations: {ok} succeeded, {failed} failed, {unknown} unknown"),
-            format!(
-                "acknowledged writes lost in async keyspaces, all certified: {}",
-                self.lost
-            ),
+            format!("acknowledged writes lost in async keyspaces, all certified: {}", self.lost),
         ];
         lines.push(format!("faults: {}", join(&self.faults)));
         lines.push(format!("nodes crashed: {}", join(&self.crash_points)));
@@ -126,9 +123,5 @@ impl Summary {
 
 fn join<K: std::fmt::Display>(counts: &BTreeMap<K, u64>) -> String {
     let parts: Vec<String> = counts.iter().map(|(what, count)| format!("{what} {count}")).collect();
-    if parts.is_empty() {
-        "none".into()
-    } else {
-        parts.join(", ")
-    }
+    if parts.is_empty() { "none".into() } else { parts.join(", ") }
 }

@@ -12,10 +12,7 @@ pub struct Queue<T> {
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
-        Self {
-            events: BTreeMap::new(),
-            scheduled: 0,
-        }
+        Self { events: BTreeMap::new(), scheduled: 0 }
     }
 }
 

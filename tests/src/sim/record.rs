@@ -45,11 +45,7 @@ impl RunRecord {
     /// Creates a record. With `trace`, it prints every event.
     #[must_use]
     pub fn new(trace: bool) -> Self {
-        Self {
-            trace,
-            hash: 0xcbf2_9ce4_8422_2325,
-            ..Self::default()
-        }
+        Self { trace, hash: 0xcbf2_9ce4_8422_2325, ..Self::default() }
     }
 
     /// Adds an event to the trace hash. `words` are the values to hash and must be the same in every run with this
@@ -112,12 +108,7 @@ impl RunRecord {
 pub fn words_of(message: &Message) -> [u64; 6] {
     let header = &message.header;
     let (kind, a, b) = match &message.body {
-        Body::Append {
-            previous,
-            entries,
-            commit,
-            ..
-        } => (1, previous.index.0 << 20 | entries.len() as u64, commit.0),
+        Body::Append { previous, entries, commit, .. } => (1, previous.index.0 << 20 | entries.len() as u64, commit.0),
         Body::Acknowledge { persisted, applied, .. } => (2, persisted.0, applied.0),
         Body::Mismatch { try_next, .. } => (3, try_next.index.0, try_next.epoch.0),
         Body::Snapshot { transfer, chunk } => (5, transfer.0, chunk.number),

@@ -33,13 +33,7 @@ impl World {
         }
         let lane = &mut self.lanes[number];
         let process = &mut self.processes[lane.process];
-        lane.begin(
-            self.now,
-            &self.plan.load,
-            self.plan.mode,
-            self.plan.first_groups(),
-            process,
-        );
+        lane.begin(self.now, &self.plan.load, self.plan.mode, self.plan.first_groups(), process);
         self.attempt(number);
     }
 
@@ -63,15 +57,11 @@ impl World {
         let Some(attempt) = attempt else {
             return;
         };
-        let caller = LaneAttempt {
-            lane: number,
-            attempt: attempt.number,
-        };
+        let caller = LaneAttempt { lane: number, attempt: attempt.number };
         let to = attempt.to;
-        self.record
-            .event(self.now, &[20, number as u64, attempt.number, to.0], || {
-                format!("client {} sends to {to}: {:?}", number + 1, attempt.request.operation)
-            });
+        self.record.event(self.now, &[20, number as u64, attempt.number, to.0], || {
+            format!("client {} sends to {to}: {:?}", number + 1, attempt.request.operation)
+        });
         self.queue.at(attempt.gives_up, SimulationEvent::Silence(caller));
         // The network never duplicates a request. If it did, an error response to one copy would not prove that the
         // other copy had no effect.
@@ -90,17 +80,8 @@ impl World {
             return;
         };
         if host.node.is_none() {
-            let result = Err(RequestError::Unreachable {
-                reason: "connection refused".into(),
-            });
-            return self.queue.at(
-                self.now + MS,
-                SimulationEvent::Reply {
-                    from: to,
-                    caller,
-                    result,
-                },
-            );
+            let result = Err(RequestError::Unreachable { reason: "connection refused".into() });
+            return self.queue.at(self.now + MS, SimulationEvent::Reply { from: to, caller, result });
         }
         let Some(request) = self.befall(to, caller, request) else {
             return;
@@ -126,13 +107,7 @@ impl World {
         let awaited = lane.awaits(caller.attempt);
         self.record.event(
             self.now,
-            &[
-                21,
-                caller.lane as u64,
-                caller.attempt,
-                from.0,
-                u64::from(result.is_ok()),
-            ],
+            &[21, caller.lane as u64, caller.attempt, from.0, u64::from(result.is_ok())],
             || {
                 let late = if awaited { "" } else { " (too late)" };
                 match result {
@@ -175,10 +150,9 @@ impl World {
         if !lane.awaits(caller.attempt) {
             return;
         }
-        self.record
-            .event(self.now, &[22, caller.lane as u64, caller.attempt], || {
-                format!("client {} receives no response", caller.lane + 1)
-            });
+        self.record.event(self.now, &[22, caller.lane as u64, caller.attempt], || {
+            format!("client {} receives no response", caller.lane + 1)
+        });
         let process = &mut self.processes[lane.process];
         let next = lane.silence(self.now, process);
         self.go_on(caller.lane, next);

@@ -20,9 +20,7 @@ impl Rng {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut fill = seed;
-        Self {
-            state: std::array::from_fn(|_| splitmix(&mut fill)),
-        }
+        Self { state: std::array::from_fn(|_| splitmix(&mut fill)) }
     }
 
     /// Creates an independent stream.
@@ -31,10 +29,7 @@ impl Rng {
     }
 
     /// Returns the next 64 bits.
-    #[allow(
-        clippy::should_implement_trait,
-        reason = "the stream never ends, so `Option` would be useless"
-    )]
+    #[allow(clippy::should_implement_trait, reason = "the stream never ends, so `Option` would be useless")]
     pub fn next(&mut self) -> u64 {
         let [s0, s1, s2, s3] = &mut self.state;
         let result = s1.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -99,10 +94,7 @@ mod tests {
     #[test]
     fn the_stream_of_a_seed_never_changes() {
         let mut rng = Rng::new(1);
-        assert_eq!(
-            [rng.next(), rng.next()],
-            [12_966_619_160_104_079_557, 9_600_361_134_598_540_522]
-        );
+        assert_eq!([rng.next(), rng.next()], [12_966_619_160_104_079_557, 9_600_361_134_598_540_522]);
     }
 
     #[test]

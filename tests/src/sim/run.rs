@@ -47,9 +47,7 @@ pub const REGRESSIONS: &str = include_str!("../../seeds.txt");
 #[must_use]
 pub fn seeds_of(list: &str, prefix: &str) -> Vec<u64> {
     let words = list.lines().filter_map(|line| line.split_whitespace().next());
-    words
-        .filter_map(|word| word.strip_prefix(prefix)?.parse().ok())
-        .collect()
+    words.filter_map(|word| word.strip_prefix(prefix)?.parse().ok()).collect()
 }
 
 /// Runs one seed.
@@ -107,9 +105,7 @@ thread_local! {
 
 fn words(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    let text = text
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("panic without a message");
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic without a message");
     format!("{text} ({})", LAST_PANIC.take())
 }
 
@@ -136,9 +132,7 @@ pub fn finish(world: &mut World) -> u64 {
     world.run_under_load(World::is_settled);
     world.load = false;
     world.wait("progress (replicas in sync)", due, World::is_settled);
-    world.wait("progress (clients done)", due, |w| {
-        !w.lanes.iter().any(Lane::is_busy) && w.are_batches_done()
-    });
+    world.wait("progress (clients done)", due, |w| !w.lanes.iter().any(Lane::is_busy) && w.are_batches_done());
     world.write_all(due);
     // Wait until all replicas have applied all entries, or a final read could return an old value. Sessions do not
     // prevent that: a client starts a new session if a failover lost writes that it had seen, and even a lagging
@@ -212,13 +206,8 @@ impl World {
         while self.failure.is_none() && !holds(self) {
             if self.now >= due {
                 let state = self.describe();
-                return self.fail(
-                    what,
-                    format!(
-                        "not reached within {} s after healing:\n{state}",
-                        self.plan.healing / SEC
-                    ),
-                );
+                return self
+                    .fail(what, format!("not reached within {} s after healing:\n{state}", self.plan.healing / SEC));
             }
             self.run_until(self.now + 20 * MS);
         }
@@ -226,9 +215,7 @@ impl World {
 
     fn all_keys(&self) -> Vec<(GroupId, Bytes)> {
         let groups = self.plan.first_groups().iter();
-        groups
-            .flat_map(|g| g.keys.iter().map(|key| (g.group, key.clone())))
-            .collect()
+        groups.flat_map(|g| g.keys.iter().map(|key| (g.group, key.clone()))).collect()
     }
 
     /// Returns the strongest level at which the keyspace can be read.

@@ -23,50 +23,24 @@ impl World {
         let (reaches, hears) = self.connection(by);
         let boot = self.hosts[&by].boot;
         let passage = self.metadata.passage(self.now, reaches, hears);
-        self.record
-            .event(self.now, &[30, by.0, group.0, attempt.0, expected.0], || {
-                format!("{by} proposes to change {group} from {expected} to {proposal:?}: {passage:?}")
-            });
+        self.record.event(self.now, &[30, by.0, group.0, attempt.0, expected.0], || {
+            format!("{by} proposes to change {group} from {expected} to {proposal:?}: {passage:?}")
+        });
         if let Some(at) = passage.lands {
             let answer_at = passage.answered.then_some(passage.ends);
-            let swap = Swap {
-                by,
-                boot,
-                group,
-                attempt,
-                expected,
-                proposal,
-                answer_at,
-            };
+            let swap = Swap { by, boot, group, attempt, expected, proposal, answer_at };
             self.queue.at(at, SimulationEvent::Swap(Box::new(swap)));
         }
         if !passage.answered {
             self.record.reached("compare-and-swap with an unknown outcome");
             let outcome = CasOutcome::Unknown;
-            self.queue.at(
-                passage.ends,
-                SimulationEvent::Swapped {
-                    node: by,
-                    boot,
-                    group,
-                    attempt,
-                    outcome,
-                },
-            );
+            self.queue.at(passage.ends, SimulationEvent::Swapped { node: by, boot, group, attempt, outcome });
         }
     }
 
     /// Executes a compare-and-swap that reached the store.
     pub(super) fn swap(&mut self, swap: Swap) {
-        let Swap {
-            by,
-            boot,
-            group,
-            attempt,
-            expected,
-            proposal,
-            answer_at,
-        } = swap;
+        let Swap { by, boot, group, attempt, expected, proposal, answer_at } = swap;
         if self.hosts[&by].is_void(boot) {
             return;
         }
@@ -75,14 +49,10 @@ impl World {
             Ok(change) => (true, change.after.version),
             Err(current) => (false, current.version),
         };
-        self.record.event(
-            self.now,
-            &[31, by.0, group.0, attempt.0, u64::from(won), version.0],
-            || match &swapped {
-                Ok(change) => format!("{by} has changed {group}: {:?}", change.after),
-                Err(_) => format!("{by} cannot change {group}, which already has {version}"),
-            },
-        );
+        self.record.event(self.now, &[31, by.0, group.0, attempt.0, u64::from(won), version.0], || match &swapped {
+            Ok(change) => format!("{by} has changed {group}: {:?}", change.after),
+            Err(_) => format!("{by} cannot change {group}, which already has {version}"),
+        });
         let outcome = match swapped {
             Err(current) => CasOutcome::Lost(current),
             Ok(change) => {
@@ -102,16 +72,7 @@ impl World {
             }
         };
         if let Some(at) = answer_at {
-            self.queue.at(
-                at,
-                SimulationEvent::Swapped {
-                    node: by,
-                    boot,
-                    group,
-                    attempt,
-                    outcome,
-                },
-            );
+            self.queue.at(at, SimulationEvent::Swapped { node: by, boot, group, attempt, outcome });
         }
     }
 
@@ -141,10 +102,7 @@ impl World {
             let boot = self.hosts[&node].boot;
             let (first, second) = self.metadata.watch_arrivals(self.now);
             for at in [Some(first), second].into_iter().flatten() {
-                self.queue.at(
-                    at,
-                    SimulationEvent::Configuration(node, boot, group, configuration.clone()),
-                );
+                self.queue.at(at, SimulationEvent::Configuration(node, boot, group, configuration.clone()));
             }
         }
     }
@@ -152,14 +110,7 @@ impl World {
     /// Delivers the result of a compare-and-swap, if the requesting incarnation of the node still runs.
     pub(super) fn swapped(&mut self, node: NodeId, boot: BootId, group: GroupId, attempt: CasId, outcome: CasOutcome) {
         if self.hosts[&node].is_running(boot) {
-            self.deliver(
-                node,
-                Event::CasOutcome {
-                    group,
-                    attempt,
-                    outcome,
-                },
-            );
+            self.deliver(node, Event::CasOutcome { group, attempt, outcome });
         }
     }
 
@@ -172,10 +123,7 @@ impl World {
         let passage = self.metadata.passage(self.now, reaches, hears);
         if passage.answered {
             let configuration = self.metadata.read(group).clone();
-            self.queue.at(
-                passage.ends,
-                SimulationEvent::Configuration(node, boot, group, configuration),
-            );
+            self.queue.at(passage.ends, SimulationEvent::Configuration(node, boot, group, configuration));
         } else {
             self.queue.at(passage.ends, SimulationEvent::Lookup(node, boot, group));
         }
@@ -195,14 +143,11 @@ impl World {
         }
         if !self.connection(node).1 {
             let at = self.now + 50 * MS;
-            return self
-                .queue
-                .at(at, SimulationEvent::Configuration(node, boot, group, configuration));
+            return self.queue.at(at, SimulationEvent::Configuration(node, boot, group, configuration));
         }
-        self.record
-            .event(self.now, &[32, node.0, group.0, configuration.version.0], || {
-                format!("{node} learns that {group} has {}", configuration.version)
-            });
+        self.record.event(self.now, &[32, node.0, group.0, configuration.version.0], || {
+            format!("{node} learns that {group} has {}", configuration.version)
+        });
         self.deliver(node, Event::Configuration { group, configuration });
     }
 
@@ -222,9 +167,6 @@ impl World {
             return (false, false);
         }
         let (node, store) = (Endpoint::Node(node), Endpoint::Metadata);
-        (
-            !self.network.is_partitioned(node, store),
-            !self.network.is_partitioned(store, node),
-        )
+        (!self.network.is_partitioned(node, store), !self.network.is_partitioned(store, node))
     }
 }

@@ -30,12 +30,7 @@ impl NodeClock {
     /// Creates a clock that shows `origin` at time 0.
     #[must_use]
     pub fn new(origin: u64, rate_ppm: i64) -> Self {
-        Self {
-            since: 0,
-            shown: origin,
-            rate_ppm,
-            wall_offset_ms: 0,
-        }
+        Self { since: 0, shown: origin, rate_ppm, wall_offset_ms: 0 }
     }
 
     fn mono(&self, at: Time) -> u64 {
@@ -48,10 +43,7 @@ impl NodeClock {
     #[must_use]
     pub fn read(&self, at: Time) -> Now {
         let wall = WALL_ORIGIN_MS as i64 + (at / MS) as i64 + self.wall_offset_ms;
-        Now {
-            mono: Mono(self.mono(at)),
-            wall_ms: wall.max(0) as u64,
-        }
+        Now { mono: Mono(self.mono(at)), wall_ms: wall.max(0) as u64 }
     }
 
     /// Changes the rate of the monotonic clock without a jump.

@@ -18,10 +18,7 @@ impl World {
             Body::Fetched { .. } => return self.record.voting(FETCH),
             _ => return,
         };
-        let voter = Member {
-            node,
-            data: message.header.data,
-        };
+        let voter = Member { node, data: message.header.data };
         let verdict = match hard_state(&self.hosts[&node].disk, group) {
             Ok(hard) => {
                 let on_disk = hard.and_then(|hard| hard.voted);
@@ -36,10 +33,7 @@ impl World {
     /// Returns whether a restarted replica has helped to elect a primary without verifying its log. A replica must then
     /// record the writes that it truncates. The durability checker still requires that none of them was acknowledged.
     pub(super) fn has_unverified_epoch(&self, group: GroupId) -> bool {
-        let mut on_disks = self
-            .hosts
-            .values()
-            .filter_map(|host| hard_state(&host.disk, group).ok().flatten());
+        let mut on_disks = self.hosts.values().filter_map(|host| hard_state(&host.disk, group).ok().flatten());
         on_disks.any(|hard| hard.configuration.unverified > Epoch::ZERO)
     }
 

@@ -158,10 +158,7 @@ impl Watcher {
         if keep == changes.len() {
             self.cursor = reached;
         } else if let Some(last) = changes[..keep].last() {
-            self.cursor = Cursor {
-                position: last.position,
-                part: Some(last.ordinal + 1),
-            };
+            self.cursor = Cursor { position: last.position, part: Some(last.ordinal + 1) };
         }
     }
 
@@ -172,10 +169,7 @@ impl Watcher {
     pub fn judge(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
         self.in_order()?;
         if let Some(change) = self.reported.iter().find(|change| !log.contains(change.position)) {
-            return Err(format!(
-                "{}: the watch reported a change that did not survive: {change:?}",
-                self.group
-            ));
+            return Err(format!("{}: the watch reported a change that did not survive: {change:?}", self.group));
         }
         self.nothing_missing(evidence, log)?;
         self.nothing_invented(evidence)?;
@@ -185,10 +179,7 @@ impl Watcher {
     fn in_order(&self) -> Result<(), String> {
         let place = |change: &Change| (change.position.index, change.ordinal);
         match self.reported.windows(2).find(|pair| place(&pair[0]) >= place(&pair[1])) {
-            Some(pair) => Err(format!(
-                "{}: the watch reported changes twice or out of order: {pair:?}",
-                self.group
-            )),
+            Some(pair) => Err(format!("{}: the watch reported changes twice or out of order: {pair:?}", self.group)),
             None => Ok(()),
         }
     }
@@ -227,10 +218,7 @@ impl Watcher {
             _ => false,
         });
         match wrong {
-            Some(change) => Err(format!(
-                "{}: the watch reported a write without effect: {change:?}",
-                self.group
-            )),
+            Some(change) => Err(format!("{}: the watch reported a write without effect: {change:?}", self.group)),
             None => Ok(()),
         }
     }
@@ -244,10 +232,8 @@ impl Watcher {
         for change in &self.reported {
             match &change.kind {
                 ChangeKind::Put(value) => {
-                    let seen = Seen::Present {
-                        value: ValueId::of(&value.value),
-                        version: Some(Index(value.version.0)),
-                    };
+                    let seen =
+                        Seen::Present { value: ValueId::of(&value.value), version: Some(Index(value.version.0)) };
                     state.insert(&change.key, seen);
                 }
                 ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => {

@@ -61,9 +61,8 @@ impl World {
 
     pub(super) fn lose_store(&mut self) {
         let node = self.victim();
-        self.record.event(self.now, &[95, node.0], || {
-            format!("{node} loses its connection to the metadata store for good")
-        });
+        self.record
+            .event(self.now, &[95, node.0], || format!("{node} loses its connection to the metadata store for good"));
         self.without_store.victim = Some((node, self.now));
         self.share_metadata();
     }
@@ -158,14 +157,10 @@ impl World {
         if self.plan.store_loss == StoreLoss::None {
             return;
         }
-        self.wait(
-            "progress (a map at every node)",
-            self.now + self.plan.healing,
-            |world| {
-                let all_run = world.hosts.values().all(|host| host.node.is_some());
-                all_run && world.without_store.unchecked.values().all(|has_map| *has_map)
-            },
-        );
+        self.wait("progress (a map at every node)", self.now + self.plan.healing, |world| {
+            let all_run = world.hosts.values().all(|host| host.node.is_some());
+            all_run && world.without_store.unchecked.values().all(|has_map| *has_map)
+        });
     }
 
     /// Cuts the power of all nodes, if the run has this fault and syncs all writes. Returns whether it did.

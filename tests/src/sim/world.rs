@@ -295,10 +295,8 @@ impl World {
             self.now = at.max(self.now);
             self.happen(event);
             if self.queue.len() > MOST_PLANNED {
-                let reason = format!(
-                    "{} events are queued; they probably create each other in a loop",
-                    self.queue.len()
-                );
+                let reason =
+                    format!("{} events are queued; they probably create each other in a loop", self.queue.len());
                 self.fail("bounded (messages in flight)", reason);
             }
         }
@@ -311,12 +309,7 @@ impl World {
             SimulationEvent::EndIteration(node, boot) => self.end_iteration(node, boot),
             SimulationEvent::DiskDone(node, boot) => self.disk_done(node, boot),
             SimulationEvent::Start(node) => self.start(node),
-            SimulationEvent::Peer {
-                from,
-                to,
-                group,
-                message,
-            } => self.peer(from, to, group, message),
+            SimulationEvent::Peer { from, to, group, message } => self.peer(from, to, group, message),
             SimulationEvent::Request { to, caller, request } => self.request(to, caller, request),
             SimulationEvent::Reply { from, caller, result } => self.reply(from, caller, &result),
             SimulationEvent::Coalesced(node, boot, group) if self.hosts[&node].is_running(boot) => {
@@ -327,13 +320,7 @@ impl World {
             SimulationEvent::Again(lane) => self.attempt(lane),
             SimulationEvent::Silence(caller) => self.silence(caller),
             SimulationEvent::Swap(swap) => self.swap(*swap),
-            SimulationEvent::Swapped {
-                node,
-                boot,
-                group,
-                attempt,
-                outcome,
-            } => {
+            SimulationEvent::Swapped { node, boot, group, attempt, outcome } => {
                 self.swapped(node, boot, group, attempt, outcome);
             }
             SimulationEvent::Lookup(node, boot, group) => self.look_up(node, boot, group),
@@ -385,8 +372,7 @@ impl World {
             let rate = rate(&mut host.rng, within);
             host.clock.set_rate(self.now, rate);
             if host.at_disk.is_some() {
-                self.queue
-                    .at(self.now + MS, SimulationEvent::DiskDone(host.id, host.boot));
+                self.queue.at(self.now + MS, SimulationEvent::DiskDone(host.id, host.boot));
             }
         }
         for node in self.plan.nodes.clone() {
@@ -411,9 +397,7 @@ impl World {
     /// Counts a fault that took effect and adds it to the trace.
     pub fn struck(&mut self, fault: Fault, describe: impl FnOnce() -> String) {
         self.record.fault(fault);
-        self.record.event(self.now, &[97, fault as u64], || {
-            format!("FAULT {fault}: {}", describe())
-        });
+        self.record.event(self.now, &[97, fault as u64], || format!("FAULT {fault}: {}", describe()));
     }
 
     /// Sends a message over the simulated network, which may drop or duplicate it. `copy` is called to create the event

@@ -26,11 +26,7 @@ impl Story {
             Some(first) => self.transaction(first)?.priority,
             None => Priority(id),
         };
-        let begun = Transaction {
-            id,
-            priority,
-            ..Transaction::default()
-        };
+        let begun = Transaction { id, priority, ..Transaction::default() };
         self.transactions.insert(name.into(), begun);
         Ok(Vec::new())
     }
@@ -46,34 +42,18 @@ impl Story {
         };
         let mut seen = vec![Observed::default(); items.len()];
         for (places, part) in places.iter().zip(values) {
-            places
-                .iter()
-                .zip(part.observed)
-                .for_each(|(place, value)| seen[*place] = value);
+            places.iter().zip(part.observed).for_each(|(place, value)| seen[*place] = value);
         }
-        let reported: Vec<String> = keys
-            .iter()
-            .zip(&seen)
-            .map(|(key, seen)| format!("{key}={}", text(seen)))
-            .collect();
+        let reported: Vec<String> = keys.iter().zip(&seen).map(|(key, seen)| format!("{key}={}", text(seen))).collect();
         self.transaction(name)?.reads.extend(items.into_iter().zip(seen));
         Ok(vec![format!("{name} reads {}", reported.join(" "))])
     }
 
     pub(super) fn scan(&mut self, name: &str, key: &str) -> CommandOutput {
         let at = self.item(key)?.at;
-        let query = Query::Scan {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            limit: 100,
-            max_bytes: 1 << 20,
-        };
+        let query = Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 100, max_bytes: 1 << 20 };
         let operation = Operation::Read(ReadRequest::new(Level::Linearizable, query));
-        match self
-            .world
-            .ask_group_from_script(at, operation)
-            .map(|answered| answered.map(|a| a.answer))
-        {
+        match self.world.ask_group_from_script(at, operation).map(|answered| answered.map(|a| a.answer)) {
             Some(Ok(Answer::Rows { rows, .. })) => Ok(vec![format!("{name} finds {} keys", rows.len())]),
             other => Err(format!("no rows: {other:?}")),
         }
@@ -102,9 +82,7 @@ impl Story {
         for mishap in mishaps {
             self.have_in_store(mishap)?;
         }
-        let dies = self.world.transactions.coordinators[self.coordinator]
-            .dies_before
-            .is_some();
+        let dies = self.world.transactions.coordinators[self.coordinator].dies_before.is_some();
         let called = (self.world).begin_script_call(self.coordinator, CoordinatorRequest::Commit(commit), timeout);
         self.called = Some(called);
         if dies {
@@ -125,12 +103,7 @@ impl Story {
         let want = CoordinatorRequest::LookUp {
             home_slot: None,
             id: transaction.id,
-            places: transaction
-                .writes
-                .first()
-                .map(|(item, _)| item.at)
-                .into_iter()
-                .collect(),
+            places: transaction.writes.first().map(|(item, _)| item.at).into_iter().collect(),
             settle: settle.then_some(AbortCause::Client),
         };
         let reported = self.world.call_from_script(self.coordinator, want);
@@ -151,9 +124,7 @@ impl Story {
     /// Replaces transaction ids with their names in the script.
     fn with_names(&self, reported: &str) -> String {
         let named = self.transactions.iter();
-        named.fold(reported.to_owned(), |reported, (name, one)| {
-            reported.replace(&one.id.to_string(), name)
-        })
+        named.fold(reported.to_owned(), |reported, (name, one)| reported.replace(&one.id.to_string(), name))
     }
 }
 
@@ -169,11 +140,7 @@ fn state_in_words(state: &TransactionState) -> String {
 
 impl Transaction {
     fn as_request(&self) -> CommitRequest {
-        let mut commit = CommitRequest {
-            id: self.id,
-            priority: self.priority,
-            ..CommitRequest::default()
-        };
+        let mut commit = CommitRequest { id: self.id, priority: self.priority, ..CommitRequest::default() };
         for (item, seen) in &self.reads {
             let what = seen.check(item.key.key.clone());
             let keyspace = item.keyspace.clone();

@@ -9,14 +9,7 @@ use fulcrum_tests::sim::world::World;
 use fulcrum_types::{Decision, GroupId, NodeId, Resolved, TransactionAnswer, Verdict, Vote};
 
 /// Names of the operations that coordinators send, as scripts use them.
-const NAMES: [&str; 6] = [
-    "prepare",
-    "decide commit",
-    "decide abort",
-    "resolve",
-    "forget",
-    "heartbeat",
-];
+const NAMES: [&str; 6] = ["prepare", "decide commit", "decide abort", "resolve", "forget", "heartbeat"];
 
 fn known(words: &[&str]) -> Result<&'static str, String> {
     let name = words.join(" ");
@@ -39,17 +32,7 @@ impl Story {
                 self.world.transactions.coordinators[self.coordinator].dies_before = Some(doom);
                 return Ok(());
             }
-            [
-                "the",
-                "primary",
-                "of",
-                group,
-                "dies",
-                "before",
-                operation @ ..,
-                "is",
-                moment,
-            ] => {
+            ["the", "primary", "of", group, "dies", "before", operation @ .., "is", moment] => {
                 let before = match *moment {
                     "ordered" => CrashStep::Ordered,
                     "sent" => CrashStep::Sent,
@@ -65,11 +48,7 @@ impl Story {
             _ => return Err(format!("unknown fault '{mishap}'")),
         };
         let (group, operation) = (self.group(group)?, known(operation)?);
-        let one = PlannedFault {
-            group,
-            operation,
-            mishap,
-        };
+        let one = PlannedFault { group, operation, mishap };
         self.world.transactions.moments.in_store.push(one);
         Ok(())
     }
@@ -84,8 +63,7 @@ impl Story {
 
     /// Crashes the coordinator of the last call. Later commands use the other coordinator.
     pub(super) fn kill_coordinator(&mut self) -> CommandOutput {
-        self.world
-            .kill_coordinator(self.coordinator, "by a command of the script");
+        self.world.kill_coordinator(self.coordinator, "by a command of the script");
         self.coordinator = 1 - self.coordinator;
         Ok(Vec::new())
     }
@@ -94,9 +72,8 @@ impl Story {
     pub(super) fn answers(&mut self) -> CommandOutput {
         let reported = self.world.transactions.moments.reported.replace(Vec::new());
         let counts = |one: &ObservedResponse| NAMES[..5].contains(&one.operation);
-        let reported: Vec<_> = (reported.unwrap_or_default().iter().filter(|one| counts(one)))
-            .map(|one| self.in_words(one))
-            .collect();
+        let reported: Vec<_> =
+            (reported.unwrap_or_default().iter().filter(|one| counts(one))).map(|one| self.in_words(one)).collect();
         if reported.is_empty() {
             return Ok(vec!["no responses".into()]);
         }
@@ -114,11 +91,7 @@ impl Story {
         let names = GROUPS.into_iter().zip(&self.world.plan.groups);
         let of = names.into_iter().find(|(_, plan)| plan.group == one.group);
         let group = of.map_or("?", |(name, _)| name);
-        format!(
-            "{group} answers {} from {caller}: {}",
-            one.operation,
-            answer_in_words(&one.answer)
-        )
+        format!("{group} answers {} from {caller}: {}", one.operation, answer_in_words(&one.answer))
     }
 
     /// Prints the transaction records on the primary of each group.

@@ -74,12 +74,7 @@ type CommandOutput = Result<Vec<String>, String>;
 /// Starts a cluster without random faults: three nodes, two coordinators, and three groups in two keyspaces. Each group
 /// has a different primary.
 fn world(planted: PlantedBug) -> World {
-    let choice = PlanOptions {
-        mode: Some(Mode::Sync),
-        profile: Profile::Calm,
-        transactions: true,
-        moves: false,
-    };
+    let choice = PlanOptions { mode: Some(Mode::Sync), profile: Profile::Calm, transactions: true, moves: false };
     let fits = |plan: &Plan| {
         let all_three = plan.nodes.len() == 3 && plan.groups.len() == 3 && plan.groups[0].replicas.len() == 3;
         all_three && plan.fsync == Fsync::Always
@@ -115,13 +110,7 @@ fn number(word: &str) -> Result<u64, String> {
 
 impl Story {
     fn new(planted: PlantedBug) -> Self {
-        Self {
-            world: world(planted),
-            transactions: BTreeMap::new(),
-            coordinator: 0,
-            called: None,
-            sequence: 0,
-        }
+        Self { world: world(planted), transactions: BTreeMap::new(), coordinator: 0, called: None, sequence: 0 }
     }
 
     fn group(&self, name: &str) -> Result<GroupId, String> {
@@ -181,10 +170,7 @@ impl Story {
 }
 
 fn text(seen: &Observed) -> String {
-    let value = seen
-        .value
-        .as_ref()
-        .map(|value| String::from_utf8_lossy(&value.value).into_owned());
+    let value = seen.value.as_ref().map(|value| String::from_utf8_lossy(&value.value).into_owned());
     value.unwrap_or_else(|| "nothing".into())
 }
 

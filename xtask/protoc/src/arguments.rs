@@ -34,9 +34,7 @@ impl Arguments {
             } else if text == "--include_source_info" {
                 parsed.with_source_info = true;
             } else if text.starts_with('-') {
-                return Err(format!(
-                    "unknown flag {text}; set PROTOC to the path of a protoc that supports it"
-                ));
+                return Err(format!("unknown flag {text}; set PROTOC to the path of a protoc that supports it"));
             } else {
                 parsed.files.push(word.into());
             }
@@ -61,10 +59,8 @@ fn value_of(
         let value = rest.next().ok_or_else(|| format!("{text} needs a value"))?;
         return Ok(Some(value));
     }
-    let attached = text
-        .strip_prefix(long)
-        .and_then(|value| value.strip_prefix('='))
-        .or_else(|| text.strip_prefix(short));
+    let attached =
+        text.strip_prefix(long).and_then(|value| value.strip_prefix('=')).or_else(|| text.strip_prefix(short));
     Ok(attached.map(OsString::from))
 }
 

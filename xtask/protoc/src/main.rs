@@ -16,10 +16,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let words = std::env::args_os().skip(1);
-    match Arguments::parse(words)
-        .map_err(Into::into)
-        .and_then(|arguments| compile(&arguments))
-    {
+    match Arguments::parse(words).map_err(Into::into).and_then(|arguments| compile(&arguments)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("fulcrum-protoc: {error}");
@@ -47,11 +44,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
         std::fs::write(path("a.proto"), "syntax = \"proto3\"; package a; message A {}").unwrap();
-        std::fs::write(
-            path("b.proto"),
-            "syntax = \"proto3\"; import \"a.proto\"; message B { a.A a = 1; }",
-        )
-        .unwrap();
+        std::fs::write(path("b.proto"), "syntax = \"proto3\"; import \"a.proto\"; message B { a.A a = 1; }").unwrap();
         let arguments = |file: &str| Arguments {
             includes: vec![folder.path().to_owned()],
             output: path("set"),

@@ -42,11 +42,7 @@ pub(crate) struct Started {
 
 impl Ledger {
     pub(crate) fn new(folder: &Path, plan: Plan) -> Self {
-        Self {
-            folder: folder.to_owned(),
-            plan,
-            started: Vec::new(),
-        }
+        Self { folder: folder.to_owned(), plan, started: Vec::new() }
     }
 
     /// Reads the ledger of a folder. It is empty if the file does not exist.
@@ -54,10 +50,7 @@ impl Ledger {
         let file = folder.join(FILE);
         let mut ledger = match std::fs::read(&file) {
             Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| {
-                format!(
-                    "cannot read {}; stop the cluster's processes by hand, then remove the file",
-                    file.display()
-                )
+                format!("cannot read {}; stop the cluster's processes by hand, then remove the file", file.display())
             })?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ledger::default(),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", file.display())),
@@ -210,23 +203,14 @@ mod tests {
     fn signals_only_the_process_that_was_started() {
         let (mut child, started) = sleeping();
         assert!(started.is_running());
-        let later = Started {
-            ticks: started.ticks + 1,
-            ..started.clone()
-        };
-        let other = Started {
-            program: "/bin/cat".into(),
-            ..started.clone()
-        };
+        let later = Started { ticks: started.ticks + 1, ..started.clone() };
+        let other = Started { program: "/bin/cat".into(), ..started.clone() };
         for foreign in [later, other] {
             assert!(!foreign.is_running());
             assert!(!foreign.terminate());
             foreign.kill();
         }
-        assert!(
-            child.try_wait().unwrap().is_none(),
-            "a process with another start time or program was killed"
-        );
+        assert!(child.try_wait().unwrap().is_none(), "a process with another start time or program was killed");
         assert!(started.terminate());
         // A zombie process does not count as running.
         while started.is_running() {
@@ -241,13 +225,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         assert!(Ledger::load(folder.path()).unwrap().started.is_empty());
         let (mut child, started) = sleeping();
-        let mut ledger = Ledger::new(
-            folder.path(),
-            Plan {
-                nodes: 5,
-                ..Plan::default()
-            },
-        );
+        let mut ledger = Ledger::new(folder.path(), Plan { nodes: 5, ..Plan::default() });
         ledger.started.push(started);
         ledger.save().unwrap();
         let mut read = Ledger::load(folder.path()).unwrap();

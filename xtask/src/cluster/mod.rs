@@ -152,9 +152,7 @@ fn chosen(args: &UpArgs, ledger: &Ledger) -> Result<Plan> {
 
 fn programs(args: &UpArgs) -> Result<PathBuf> {
     if let Some(built) = &args.programs {
-        return built
-            .canonicalize()
-            .with_context(|| format!("cannot open {}", built.display()));
+        return built.canonicalize().with_context(|| format!("cannot open {}", built.display()));
     }
     workspace::programs(args.release)
 }
@@ -185,12 +183,7 @@ fn until_ready(ledger: &Ledger, member: &Member) -> Result<()> {
     });
     match settled {
         Some(true) => Ok(()),
-        Some(false) => bail!(
-            "{} has ended; the last lines of {}:\n{}",
-            member.name,
-            log.display(),
-            last_lines(&log)
-        ),
+        Some(false) => bail!("{} has ended; the last lines of {}:\n{}", member.name, log.display(), last_lines(&log)),
         None => bail!("{} is not ready: {reason}; see {}", member.name, log.display()),
     }
 }
@@ -258,11 +251,7 @@ fn stop(leaving: &[&Started]) {
         all_ended.then_some(())
     });
     for started in leaving.iter().filter(|started| started.is_running()) {
-        println!(
-            "{} did not stop within {} s: killed",
-            started.name,
-            STOPPED_WITHIN.as_secs()
-        );
+        println!("{} did not stop within {} s: killed", started.name, STOPPED_WITHIN.as_secs());
         started.kill();
     }
 }
@@ -274,10 +263,7 @@ fn status(folder: &Path) -> Result<u8> {
         return Ok(1);
     }
     let mut all_well = true;
-    println!(
-        "{:<12} {:>8}  {:<22} {:<38} state",
-        "process", "pid", "address", "metrics"
-    );
+    println!("{:<12} {:>8}  {:<22} {:<38} state", "process", "pid", "address", "metrics");
     for started in &ledger.started {
         let state = match started.is_running() {
             false => Err("has ended: restart it with `cargo xtask cluster up`".to_owned()),

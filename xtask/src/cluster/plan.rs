@@ -26,11 +26,7 @@ pub(crate) struct Plan {
 
 impl Default for Plan {
     fn default() -> Self {
-        Self {
-            nodes: 3,
-            routers: 1,
-            base_port: DEFAULT_PORT,
-        }
+        Self { nodes: 3, routers: 1, base_port: DEFAULT_PORT }
     }
 }
 
@@ -68,12 +64,7 @@ impl Plan {
     /// All processes, in the order in which they start.
     pub(crate) fn members(&self) -> impl Iterator<Item = Member> + use<> {
         let base = self.base_port;
-        let member = move |role, name: String, number, at| Member {
-            name,
-            role,
-            number,
-            port: base + at,
-        };
+        let member = move |role, name: String, number, at| Member { name, role, number, port: base + at };
         let etcd = [member(Role::Etcd, "etcd".to_owned(), 1, ETCD_AT)];
         let nodes = (1..=self.nodes).map(move |n| member(Role::Node, format!("node-{n}"), n, NODES_AT + n));
         let routers = (1..=self.routers).map(move |n| member(Role::Router, format!("router-{n}"), n, n - 1));
@@ -138,10 +129,7 @@ impl Member {
 }
 
 fn flags<const N: usize>(flags: [(&str, String); N]) -> Vec<String> {
-    flags
-        .into_iter()
-        .flat_map(|(flag, value)| [flag.to_owned(), value])
-        .collect()
+    flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }
 
 #[cfg(test)]
@@ -151,11 +139,7 @@ mod tests {
 
     #[test]
     fn the_largest_cluster_uses_different_ports_within_200_of_the_first() {
-        let plan = Plan {
-            nodes: MAX_NODES,
-            routers: MAX_ROUTERS,
-            base_port: 60_000,
-        };
+        let plan = Plan { nodes: MAX_NODES, routers: MAX_ROUTERS, base_port: 60_000 };
         let members: Vec<Member> = plan.members().collect();
         let mut ports: Vec<u16> = members.iter().map(|member| member.port).collect();
         ports.push(plan.base_port + ETCD_PEERS_AT);

@@ -16,10 +16,7 @@ pub(crate) fn ready(started: &Started) -> Result<(), String> {
         Role::Etcd => "/health",
         _ => "/readyz",
     };
-    let address = started
-        .metrics
-        .trim_start_matches("http://")
-        .trim_end_matches("/metrics");
+    let address = started.metrics.trim_start_matches("http://").trim_end_matches("/metrics");
     let response =
         http::get(address, path, WITHIN, MAX_RESPONSE_BYTES).map_err(|error| format!("does not respond: {error}"))?;
     match response.is_ok() && (started.role != Role::Etcd || response.body.contains("\"true\"")) {

@@ -19,24 +19,13 @@ impl Cluster {
         // An interrupted run may have left processes behind.
         down(&folder)?;
         let (ledger, programs) = up(&folder, &args)?;
-        let args = UpArgs {
-            programs: Some(programs.clone()),
-            ..args
-        };
-        Ok(Self {
-            folder,
-            ledger,
-            programs,
-            args,
-        })
+        let args = UpArgs { programs: Some(programs.clone()), ..args };
+        Ok(Self { folder, ledger, programs, args })
     }
 
     /// Kills a process with SIGKILL.
     pub(crate) fn kill(&self, name: &str) -> Result<()> {
-        let started = self
-            .ledger
-            .running(name)
-            .with_context(|| format!("{name} is not running"))?;
+        let started = self.ledger.running(name).with_context(|| format!("{name} is not running"))?;
         started.kill();
         Ok(())
     }

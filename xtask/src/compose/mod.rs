@@ -103,10 +103,7 @@ impl Compose {
 
     fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(self.0[0]);
-        command
-            .current_dir(root())
-            .args(&self.0[1..])
-            .args(["--project-name", PROJECT]);
+        command.current_dir(root()).args(&self.0[1..]).args(["--project-name", PROJECT]);
         FILES.iter().for_each(|file| {
             command.args(["--file", file]);
         });
@@ -134,9 +131,7 @@ impl Compose {
         };
         let said = String::from_utf8_lossy(&said).into_owned();
         let pairs = said.lines().filter_map(|line| line.split_once(' '));
-        Ok(pairs
-            .map(|(service, state)| (service.to_owned(), state.to_owned()))
-            .collect())
+        Ok(pairs.map(|(service, state)| (service.to_owned(), state.to_owned())).collect())
     }
 
     /// Waits until all services are healthy. A service without a health check only needs to be running.

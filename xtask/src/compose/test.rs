@@ -35,10 +35,8 @@ const SEEN_WITHIN: Duration = Duration::from_secs(120);
 /// seconds.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
 /// Recording rules without data in this test, because no request fails.
-const NEED_NOT_HAVE_DATA: [&str; 2] = [
-    "keyspace_cause:fulcrum_errors:rate5m",
-    "keyspace_cause:fulcrum_errors:ratio_rate5m",
-];
+const NEED_NOT_HAVE_DATA: [&str; 2] =
+    ["keyspace_cause:fulcrum_errors:rate5m", "keyspace_cause:fulcrum_errors:ratio_rate5m"];
 /// Deadline of each client command. It is longer than a restart.
 const DEADLINE: &str = "30s";
 
@@ -63,8 +61,7 @@ pub(super) fn run(compose: &Compose, services: &[String]) -> Result<u8> {
     for service in services {
         compose.run(&["restart", service])?;
         compose.until_healthy(services)?;
-        user.finds_everything()
-            .with_context(|| format!("the check after a restart of {service} failed"))?;
+        user.finds_everything().with_context(|| format!("the check after a restart of {service} failed"))?;
         println!("passed: all data is there after a restart of {service}");
     }
     compose.run(&["down"])?;
@@ -72,8 +69,7 @@ pub(super) fn run(compose: &Compose, services: &[String]) -> Result<u8> {
     words.extend(services.iter().map(String::as_str));
     compose.run(&words)?;
     compose.until_healthy(services)?;
-    user.finds_everything()
-        .context("the check after a restart of all services failed")?;
+    user.finds_everything().context("the check after a restart of all services failed")?;
     println!("passed: all data is there after a restart of all services");
     user.fulcrum(ROUTERS[0], &["keyspace", "drop", KEYSPACE, "--yes"])?;
     println!("all checks passed. The services keep running: stop them with `cargo xtask compose down`");
@@ -131,10 +127,7 @@ fn look(prometheus: &Prometheus) -> Result<Vec<String>> {
     if recorded.is_empty() {
         missing.push("recording rules".to_owned());
     }
-    for name in recorded
-        .iter()
-        .filter(|name| !NEED_NOT_HAVE_DATA.contains(&name.as_str()))
-    {
+    for name in recorded.iter().filter(|name| !NEED_NOT_HAVE_DATA.contains(&name.as_str())) {
         if prometheus.sum(name)?.is_none() {
             missing.push(name.clone());
         }
@@ -160,10 +153,7 @@ fn not_up(targets: &Value) -> Vec<String> {
 fn recorded(rules: &Value) -> Vec<String> {
     let groups = rules["groups"].as_array().into_iter().flatten();
     let rules = groups.filter_map(|group| group["rules"].as_array()).flatten();
-    rules
-        .filter_map(|rule| rule["name"].as_str())
-        .map(str::to_owned)
-        .collect()
+    rules.filter_map(|rule| rule["name"].as_str()).map(str::to_owned).collect()
 }
 
 /// Runs the `fulcrum` command line client on this machine.
@@ -201,10 +191,7 @@ impl User {
         }
         self.fulcrum(ROUTERS[0], &["keyspace", "create", KEYSPACE, "--mode", "sync"])?;
         for (number, router) in ROUTERS.iter().enumerate() {
-            self.fulcrum(
-                router,
-                &["put", KEYSPACE, &format!("key/{number}"), &format!("value {number}")],
-            )?;
+            self.fulcrum(router, &["put", KEYSPACE, &format!("key/{number}"), &format!("value {number}")])?;
         }
         Ok(())
     }

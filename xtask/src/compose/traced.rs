@@ -40,9 +40,7 @@ pub(super) fn lacks(log: &str, trace: &str) -> Vec<String> {
     let mut lacking: Vec<String> = missing.map(|(service, name)| format!("{service} {name}")).collect();
     let ids: BTreeSet<&str> = spans.iter().map(|span| span.id.as_str()).collect();
     // Only the root span, which the `fulcrum` command creates, has no parent.
-    let orphans = spans
-        .iter()
-        .filter(|span| span.name != "fulcrum" && !ids.contains(span.parent.as_str()));
+    let orphans = spans.iter().filter(|span| span.name != "fulcrum" && !ids.contains(span.parent.as_str()));
     lacking.extend(orphans.map(|span| format!("the parent of {} {}", span.service, span.name)));
     lacking
 }
@@ -65,11 +63,7 @@ fn spans(log: &str) -> Vec<Span> {
         };
         let value = value.trim().to_owned();
         match (field.trim(), spans.last_mut()) {
-            ("Trace ID", _) => spans.push(Span {
-                service: service.clone(),
-                trace: value,
-                ..Span::default()
-            }),
+            ("Trace ID", _) => spans.push(Span { service: service.clone(), trace: value, ..Span::default() }),
             ("Parent ID", Some(span)) => span.parent = value,
             ("ID", Some(span)) => span.id = value,
             ("Name", Some(span)) => span.name = value,
@@ -96,9 +90,7 @@ mod tests {
 
     fn put() -> Vec<String> {
         let numbered = OF_A_PUT.iter().enumerate();
-        numbered
-            .map(|(number, (service, name))| span(service, name, number + 1, number))
-            .collect()
+        numbered.map(|(number, (service, name))| span(service, name, number + 1, number)).collect()
     }
 
     #[test]
@@ -107,10 +99,7 @@ mod tests {
         assert_eq!(lacks(&put().concat(), &"f".repeat(32)).len(), OF_A_PUT.len());
         let mut torn = put();
         torn.remove(3);
-        assert_eq!(
-            lacks(&torn.concat(), TRACE),
-            ["fulcrum-router forward", "the parent of fulcrum-shard-node write"]
-        );
+        assert_eq!(lacks(&torn.concat(), TRACE), ["fulcrum-router forward", "the parent of fulcrum-shard-node write"]);
     }
 
     #[test]
@@ -118,14 +107,8 @@ mod tests {
         let two =
             span("fulcrum-router", "forward", 7, 6) + "Span #1\n    Trace ID       : ff\n    Name           : other\n";
         let seen = spans(&two);
-        assert_eq!(
-            (seen[0].id.as_str(), seen[0].parent.as_str()),
-            ("0000000000000007", "0000000000000006")
-        );
-        assert_eq!(
-            (seen[1].service.as_str(), seen[1].name.as_str()),
-            ("fulcrum-router", "other")
-        );
+        assert_eq!((seen[0].id.as_str(), seen[0].parent.as_str()), ("0000000000000007", "0000000000000006"));
+        assert_eq!((seen[1].service.as_str(), seen[1].name.as_str()), ("fulcrum-router", "other"));
     }
 
     #[test]

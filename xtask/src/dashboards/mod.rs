@@ -33,10 +33,7 @@ use crate::workspace::{entries_of, root};
 use panel::Dashboard;
 use prometheus::{Prometheus, Span};
 
-const PACKAGE: Package = Package {
-    name: "prometheus",
-    program: "usr/bin/prometheus",
-};
+const PACKAGE: Package = Package { name: "prometheus", program: "usr/bin/prometheus" };
 const BASE_PORT: u16 = 17_400;
 /// Offset of Prometheus's port from the base port. No process of the cluster uses that port.
 const PROMETHEUS_AT: u16 = 190;
@@ -80,23 +77,13 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     let promtool = program.with_file_name("promtool");
 
     let mut report = Report::new("dashboards check");
-    report.step("syntax of the rules", || {
-        run_promtool(&promtool, &["check", "rules"], "rules")
-    })?;
-    report.step("tests of the rules", || {
-        run_promtool(&promtool, &["test", "rules"], "tests")
-    })?;
-    let up = UpArgs {
-        base_port: Some(args.base_port),
-        programs: args.programs.clone(),
-        ..UpArgs::default()
-    };
+    report.step("syntax of the rules", || run_promtool(&promtool, &["check", "rules"], "rules"))?;
+    report.step("tests of the rules", || run_promtool(&promtool, &["test", "rules"], "tests"))?;
+    let up = UpArgs { base_port: Some(args.base_port), programs: args.programs.clone(), ..UpArgs::default() };
     let mut cluster = Cluster::start(folder.join("cluster"), up)?;
     let address = format!("127.0.0.1:{}", args.base_port + PROMETHEUS_AT);
     let prometheus = Prometheus::start(&program, &folder.join("prometheus"), &address, &cluster.ledger)?;
-    report.step("commands in the runbooks", || {
-        runbooks::check(root(), &cluster.programs.join("fulcrum"))
-    })?;
+    report.step("commands in the runbooks", || runbooks::check(root(), &cluster.programs.join("fulcrum")))?;
     let begun = prometheus.now()?;
     report.step("load and node failures", || {
         scenario::run(&mut cluster, &prometheus, &folder.join("load")).map(|()| 0)

@@ -75,24 +75,15 @@ impl Prometheus {
         };
         let settled = until(READY_WITHIN, is_ready);
         if ended || settled.is_none() {
-            bail!(
-                "Prometheus did not become ready at {address}; see {}",
-                folder.join("log").display()
-            );
+            bail!("Prometheus did not become ready at {address}; see {}", folder.join("log").display());
         }
         println!("Prometheus at http://{address}");
-        Ok(Self {
-            address: address.to_owned(),
-            _process: Some(process),
-        })
+        Ok(Self { address: address.to_owned(), _process: Some(process) })
     }
 
     /// Uses a Prometheus that is already running.
     pub(crate) fn at(address: &str) -> Self {
-        Self {
-            address: address.to_owned(),
-            _process: None,
-        }
+        Self { address: address.to_owned(), _process: None }
     }
 
     /// Calls the HTTP API and returns the data of the response.
@@ -117,10 +108,8 @@ impl Prometheus {
     pub(super) fn over(&self, expr: &str, span: Span) -> Result<Vec<f64>> {
         let step = ((span.to - span.from) / POINTS).max(1.0).to_string();
         let (from, to) = (span.from.to_string(), span.to.to_string());
-        let data = self.call(
-            "/api/v1/query_range",
-            &[("query", expr), ("start", &from), ("end", &to), ("step", &step)],
-        )?;
+        let data =
+            self.call("/api/v1/query_range", &[("query", expr), ("start", &from), ("end", &to), ("step", &step)])?;
         Ok(values(&data))
     }
 
@@ -140,10 +129,7 @@ impl Prometheus {
     pub(super) fn renamed_labels(&self) -> Result<Vec<String>> {
         let data = self.call("/api/v1/labels", &[])?;
         let labels = data.as_array().into_iter().flatten().filter_map(Value::as_str);
-        Ok(labels
-            .filter(|label| label.starts_with("exported_"))
-            .map(str::to_owned)
-            .collect())
+        Ok(labels.filter(|label| label.starts_with("exported_")).map(str::to_owned).collect())
     }
 
     /// The values of a label in the series that match a selector.
@@ -157,11 +143,7 @@ impl Prometheus {
     pub(crate) fn check_rules(&self) -> Result<u8> {
         let data = self.call("/api/v1/rules", &[])?;
         let groups = data["groups"].as_array().cloned().unwrap_or_default();
-        let rules: Vec<&Value> = groups
-            .iter()
-            .filter_map(|group| group["rules"].as_array())
-            .flatten()
-            .collect();
+        let rules: Vec<&Value> = groups.iter().filter_map(|group| group["rules"].as_array()).flatten().collect();
         let failed: Vec<&&Value> = rules.iter().filter(|rule| rule["health"] != "ok").collect();
         for rule in &failed {
             println!("{}: {} {}", rule["name"], rule["health"], rule["lastError"]);
@@ -189,10 +171,7 @@ fn prepare(folder: &Path, ledger: &Ledger) -> Result<()> {
 }
 
 fn with_short_intervals(configuration: &str) -> String {
-    let line = |line: &str| match REPLACED_INTERVALS
-        .iter()
-        .find(|key| line.trim_start().starts_with(*key))
-    {
+    let line = |line: &str| match REPLACED_INTERVALS.iter().find(|key| line.trim_start().starts_with(*key)) {
         Some(key) => format!("  {key}: {INTERVAL}\n"),
         None => format!("{line}\n"),
     };
@@ -207,10 +186,7 @@ fn targets(ledger: &Ledger) -> Value {
             Role::Router => "router",
             Role::Coordinator => "coordinator",
         };
-        let address = started
-            .metrics
-            .trim_start_matches("http://")
-            .trim_end_matches("/metrics");
+        let address = started.metrics.trim_start_matches("http://").trim_end_matches("/metrics");
         json!({"targets": [address], "labels": {"cluster": CLUSTER, "service": service}})
     };
     ledger.started.iter().map(target).collect()
@@ -247,13 +223,6 @@ mod tests {
         let written = with_short_intervals(&committed);
         let lines = written.lines().zip(committed.lines());
         let changed: Vec<&str> = lines.filter(|(new, old)| new != old).map(|(new, _)| new).collect();
-        assert_eq!(
-            changed,
-            [
-                "  scrape_interval: 1s",
-                "  scrape_timeout: 1s",
-                "  evaluation_interval: 1s"
-            ]
-        );
+        assert_eq!(changed, ["  scrape_interval: 1s", "  scrape_timeout: 1s", "  evaluation_interval: 1s"]);
     }
 }

@@ -33,11 +33,7 @@ pub(super) fn check(root: &Path, fulcrum: &Path) -> Result<u8> {
         let help = process::output_of(&mut help).map(|help| String::from_utf8_lossy(&help).into_owned());
         let missing = match &help {
             Err(_) => Some("such command"),
-            Ok(help) => usage
-                .flags
-                .iter()
-                .map(String::as_str)
-                .find(|flag| !help.contains(*flag)),
+            Ok(help) => usage.flags.iter().map(String::as_str).find(|flag| !help.contains(*flag)),
         };
         if let Some(missing) = missing {
             println!("fulcrum {}: no {missing}; a runbook uses it", usage.command.join(" "));
@@ -79,14 +75,8 @@ mod tests {
     fn finds_commands_and_flags_but_no_placeholders() {
         let text = "Use `fulcrum failover replay GROUP --yes`, not `fulcrum_x_total` or `etcdctl x`; `fulcrum status`.";
         let word = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        let replay = Usage {
-            command: word(&["failover", "replay"]),
-            flags: word(&["--yes"]),
-        };
-        let status = Usage {
-            command: word(&["status"]),
-            flags: Vec::new(),
-        };
+        let replay = Usage { command: word(&["failover", "replay"]), flags: word(&["--yes"]) };
+        let status = Usage { command: word(&["status"]), flags: Vec::new() };
         assert_eq!(commands(text), [replay, status]);
     }
 }

@@ -41,12 +41,8 @@ struct Clients<'a> {
 
 pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, logs: &Path) -> Result<()> {
     std::fs::create_dir_all(logs).with_context(|| format!("cannot create {}", logs.display()))?;
-    let router = cluster
-        .ledger
-        .started
-        .iter()
-        .find(|one| one.role == Role::Router)
-        .context("the cluster has no router")?;
+    let router =
+        cluster.ledger.started.iter().find(|one| one.role == Role::Router).context("the cluster has no router")?;
     let mut clients = Clients {
         fulcrum: cluster.programs.join("fulcrum"),
         router: router.address.clone(),
@@ -97,18 +93,7 @@ impl Clients<'_> {
     fn prepare(&self) -> Result<()> {
         self.run(&["keyspace", "create", BANK])?;
         for (keyspace, mode) in [(SYNC, "sync"), (ASYNC, "async"), (LEADERLESS, "leaderless")] {
-            self.run(&[
-                "bench",
-                keyspace,
-                "--mode",
-                mode,
-                "--records",
-                RECORDS,
-                "--clients",
-                "1",
-                "--duration",
-                "1s",
-            ])?;
+            self.run(&["bench", keyspace, "--mode", mode, "--records", RECORDS, "--clients", "1", "--duration", "1s"])?;
         }
         Ok(())
     }
@@ -131,35 +116,15 @@ impl Clients<'_> {
 
     fn read_and_write(&mut self) -> Result<()> {
         for level in ["linearizable", "bounded:500ms", "session", "eventual"] {
-            self.load(
-                &format!("sync-{level}"),
-                SYNC,
-                "A",
-                &["--level", level, "--clients", "1"],
-            )?;
+            self.load(&format!("sync-{level}"), SYNC, "A", &["--level", level, "--clients", "1"])?;
         }
         for level in ["bounded:500ms", "session", "eventual"] {
-            self.load(
-                &format!("async-{level}"),
-                ASYNC,
-                "A",
-                &["--level", level, "--clients", "1"],
-            )?;
+            self.load(&format!("async-{level}"), ASYNC, "A", &["--level", level, "--clients", "1"])?;
         }
         self.load("leaderless", LEADERLESS, "A", &["--clients", "1"])?;
         self.load("scans", SYNC, "E", &["--clients", "1"])?;
-        self.load(
-            "weaker",
-            ASYNC,
-            "C",
-            &["--level", "linearizable", "--accept", "session", "--clients", "1"],
-        )?;
-        self.load(
-            "pipelined",
-            ASYNC,
-            "A",
-            &["--level", "eventual", "--clients", "4", "--pipeline", "16"],
-        )?;
+        self.load("weaker", ASYNC, "C", &["--level", "linearizable", "--accept", "session", "--clients", "1"])?;
+        self.load("pipelined", ASYNC, "A", &["--level", "eventual", "--clients", "4", "--pipeline", "16"])?;
         self.start("watch", &["watch", SYNC])
     }
 
@@ -187,10 +152,8 @@ impl Clients<'_> {
     fn transact(&self, rounds: u32) -> Result<()> {
         for round in 0..rounds {
             let value = format!("put {BANK} alice {round}");
-            let scripts: [[&str; 2]; 2] = [
-                [&value, "put check-bank bob 1"],
-                ["get check-bank bob", "put check-bank carol 1"],
-            ];
+            let scripts: [[&str; 2]; 2] =
+                [[&value, "put check-bank bob 1"], ["get check-bank bob", "put check-bank carol 1"]];
             let mut pair = Vec::new();
             for [first, second] in scripts {
                 let mut command = self.command(&["txn", "run", "--deadline", "3s", "-e", first, "-e", second]);
@@ -212,11 +175,7 @@ impl Clients<'_> {
     fn wait(mut self) -> Result<()> {
         let all = self.running.len();
         let ended = until(LOAD_TIMEOUT, || {
-            let ended = self
-                .running
-                .iter_mut()
-                .filter_map(|one| one.ended().ok().flatten())
-                .count();
+            let ended = self.running.iter_mut().filter_map(|one| one.ended().ok().flatten()).count();
             (ended + 1 >= all || process::interrupted().is_some()).then_some(())
         });
         ended.with_context(|| format!("the workload did not finish within {} s", LOAD_TIMEOUT.as_secs()))

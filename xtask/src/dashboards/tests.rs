@@ -28,9 +28,7 @@ fn files(folder: &str) -> Vec<String> {
 /// rules, which contain colons.
 fn metrics(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
-    words
-        .filter(|word| word.starts_with("fulcrum_") || word.contains(":fulcrum_"))
-        .collect()
+    words.filter(|word| word.starts_with("fulcrum_") || word.contains(":fulcrum_")).collect()
 }
 
 /// Returns a superset of the metric names that the services register. Source files can build names from a prefix
@@ -38,14 +36,10 @@ fn metrics(text: &str) -> BTreeSet<&str> {
 /// set may accept a name that does not exist, but never rejects a name that exists.
 fn registered(tree: &Tree) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    let services = tree
-        .sources()
-        .filter(|(path, _)| !CLIENTS.iter().any(|folder| path.starts_with(folder)));
+    let services = tree.sources().filter(|(path, _)| !CLIENTS.iter().any(|folder| path.starts_with(folder)));
     for (path, source) in services {
         // The files of a folder `metrics` share the prefix in its `mod.rs`.
-        let parent = path
-            .rsplit_once("/metrics/")
-            .map(|(crate_src, _)| read(&format!("{crate_src}/metrics/mod.rs")));
+        let parent = path.rsplit_once("/metrics/").map(|(crate_src, _)| read(&format!("{crate_src}/metrics/mod.rs")));
         let source = format!("{source}{}", parent.unwrap_or_default());
         let (mut literals, mut prefixes) = (BTreeSet::new(), BTreeSet::from([""]));
         for (at, _) in source.match_indices('"') {
@@ -58,9 +52,7 @@ fn registered(tree: &Tree) -> BTreeSet<String> {
                 prefixes.insert(name);
             }
         }
-        let all = prefixes
-            .iter()
-            .flat_map(|prefix| literals.iter().map(move |name| format!("{prefix}{name}")));
+        let all = prefixes.iter().flat_map(|prefix| literals.iter().map(move |name| format!("{prefix}{name}")));
         names.extend(all.filter(|name| name.starts_with("fulcrum_")));
     }
     names
@@ -79,26 +71,13 @@ fn every_metric_in_dashboards_rules_and_runbooks_exists() {
     let registered = registered(&Tree::load(root()).unwrap());
     let rules = read(RECORDING);
     let mut unknown = Vec::new();
-    for path in [
-        files(FOLDER),
-        files(RUNBOOKS),
-        vec![RECORDING.to_owned(), ALERTS.to_owned()],
-    ]
-    .concat()
-    {
+    for path in [files(FOLDER), files(RUNBOOKS), vec![RECORDING.to_owned(), ALERTS.to_owned()]].concat() {
         let text = read(&path);
-        for metric in metrics(&text)
-            .into_iter()
-            .filter(|name| !exists(name, &registered, &rules))
-        {
+        for metric in metrics(&text).into_iter().filter(|name| !exists(name, &registered, &rules)) {
             unknown.push(format!("{path}: {metric}"));
         }
     }
-    assert!(
-        unknown.is_empty(),
-        "no service and no rule defines:\n{}",
-        unknown.join("\n")
-    );
+    assert!(unknown.is_empty(), "no service and no rule defines:\n{}", unknown.join("\n"));
     assert!(!exists("fulcrum_router_misspelt_total", &registered, &rules));
 }
 
@@ -117,10 +96,7 @@ fn dashboards_are_complete_and_work_with_any_data_source() {
             }
         }
         for variable in json["templating"]["list"].as_array().unwrap() {
-            assert!(
-                variable["type"] == "datasource" || variable["allValue"] == ALL,
-                "{path}: {variable}"
-            );
+            assert!(variable["type"] == "datasource" || variable["allValue"] == ALL, "{path}: {variable}");
         }
         check_data_sources(&path, &json);
     }
@@ -128,10 +104,7 @@ fn dashboards_are_complete_and_work_with_any_data_source() {
 
 fn check_data_sources(path: &str, json: &Value) {
     if let Some(source) = json.get("datasource") {
-        assert_eq!(
-            source["uid"], "${datasource}",
-            "{path}: the reader selects the data source"
-        );
+        assert_eq!(source["uid"], "${datasource}", "{path}: the reader selects the data source");
     }
     match json {
         Value::Array(list) => list.iter().for_each(|child| check_data_sources(path, child)),
@@ -164,10 +137,7 @@ fn every_alert_has_a_runbook_and_tests() {
         let name = alert.lines().next().unwrap();
         let page = alert.lines().find_map(|line| line.trim().strip_prefix("runbook_url: "));
         let page = page.unwrap_or_else(|| panic!("{name} has no runbook"));
-        assert!(
-            read(page).lines().next().unwrap().contains(name),
-            "{page} is not about {name}"
-        );
+        assert!(read(page).lines().next().unwrap().contains(name), "{page} is not about {name}");
         assert!(list.contains(name), "{RUNBOOKS}/README.md does not list {name}");
         // Each alert needs one test case in which it fires and one in which it does not. The single case of
         // `FulcrumRequestErrors` covers both.

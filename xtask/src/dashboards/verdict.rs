@@ -24,24 +24,15 @@ pub(super) fn panels(prometheus: &Prometheus, dashboards: &[Dashboard], span: Sp
                 }
             }
         }
-        println!(
-            "{}: {} panels, {queries} queries",
-            dashboard.title,
-            dashboard.panels().count()
-        );
+        println!("{}: {} panels, {queries} queries", dashboard.title, dashboard.panels().count());
     }
     Ok(code)
 }
 
 /// Substitutes the dashboard variables as Grafana does when all values are selected, and runs the query.
 fn evaluate(prometheus: &Prometheus, dashboard: &Dashboard, query: &Query, span: Span) -> Result<Vec<f64>> {
-    let expr = query
-        .expr
-        .replace("$__rate_interval", RATE_INTERVAL)
-        .replace("$__range", &span.length());
-    let expr = dashboard
-        .variables()
-        .fold(expr, |expr, (name, _)| expr.replace(&format!("${name}"), ALL));
+    let expr = query.expr.replace("$__rate_interval", RATE_INTERVAL).replace("$__range", &span.length());
+    let expr = dashboard.variables().fold(expr, |expr, (name, _)| expr.replace(&format!("${name}"), ALL));
     match query.instant {
         true => prometheus.at_the_end(&expr, span),
         false => prometheus.over(&expr, span),

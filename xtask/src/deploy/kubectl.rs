@@ -13,10 +13,7 @@ use crate::debian_fetch::{self, Package, Tools};
 use crate::process::{self, on_path};
 
 const VARIABLE: &str = "FULCRUM_KUBECTL";
-const PACKAGE: Package = Package {
-    name: "kubernetes-client",
-    program: "usr/bin/kubectl",
-};
+const PACKAGE: Package = Package { name: "kubernetes-client", program: "usr/bin/kubectl" };
 
 /// The first minor version whose kustomize supports `patches`.
 const OLDEST: u32 = 21;
@@ -50,9 +47,8 @@ fn find(folder: &Path) -> Result<PathBuf> {
     let folder = folder.join("kubectl");
     let fetched = folder.join(PACKAGE.program);
     let named = std::env::var_os(VARIABLE).map(PathBuf::from);
-    let there = named
-        .or_else(|| on_path("kubectl"))
-        .or_else(|| Some(fetched.clone()).filter(|fetched| fetched.is_file()));
+    let there =
+        named.or_else(|| on_path("kubectl")).or_else(|| Some(fetched.clone()).filter(|fetched| fetched.is_file()));
     if let Some(program) = there {
         return Ok(program);
     }
@@ -67,9 +63,7 @@ fn find(folder: &Path) -> Result<PathBuf> {
 
 fn version_of(program: &Path) -> Result<String> {
     let mut version = Command::new(program);
-    version
-        .args(["version", "--client", "--output=json"])
-        .stderr(Stdio::null());
+    version.args(["version", "--client", "--output=json"]).stderr(Stdio::null());
     Ok(String::from_utf8_lossy(&process::output_of(&mut version)?).into_owned())
 }
 

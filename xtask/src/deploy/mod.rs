@@ -51,11 +51,7 @@ pub(crate) fn run(args: &DeployArgs) -> Result<u8> {
         return Ok(NO_PYTHON);
     };
     let mut check = Command::new(python);
-    check
-        .arg(root().join("deploy/check/check.py"))
-        .arg("--root")
-        .arg(root())
-        .env("PYTHONDONTWRITEBYTECODE", "1");
+    check.arg(root().join("deploy/check/check.py")).arg("--root").arg(root()).env("PYTHONDONTWRITEBYTECODE", "1");
     let left_out = match args.command {
         DeployCommand::Write => {
             check.arg("--write");

@@ -51,22 +51,13 @@ pub(crate) fn ensure(folder: &Path, requirements: &Path) -> Result<Python> {
     }
     let new_enough = "import sys, venv; sys.exit(sys.version_info < (3, 10))";
     if process::run(Command::new(&system).args(["-c", new_enough]))? != 0 {
-        return Ok(Python::Missing(format!(
-            "{} is too old or has no venv module; {NEEDED}",
-            system.display()
-        )));
+        return Ok(Python::Missing(format!("{} is too old or has no venv module; {NEEDED}", system.display())));
     }
     println!("pip installs into {}:", venv.display());
-    wanted
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .for_each(|line| println!("  {line}"));
+    wanted.lines().filter(|line| !line.starts_with('#')).for_each(|line| println!("  {line}"));
     std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     if process::run(Command::new(&system).args(["-m", "venv", "--clear"]).arg(&venv))? != 0 {
-        return Ok(Python::Missing(format!(
-            "{} cannot create an environment; {NEEDED}",
-            system.display()
-        )));
+        return Ok(Python::Missing(format!("{} cannot create an environment; {NEEDED}", system.display())));
     }
     let mut pip = Command::new(&program);
     pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r"]);

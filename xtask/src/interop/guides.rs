@@ -18,11 +18,7 @@ use crate::workspace::root;
 const FOLDER: &str = "docs/clients";
 
 /// The guides, each with its languages in the order in which their programs run.
-const GUIDES: [(&str, &[&str]); 3] = [
-    ("python.md", &["sh", "python"]),
-    ("node.md", &["js"]),
-    ("any.md", &["sh"]),
-];
+const GUIDES: [(&str, &[&str]); 3] = [("python.md", &["sh", "python"]), ("node.md", &["js"]), ("any.md", &["sh"])];
 
 /// Adds one step for each guide.
 pub(super) fn run(report: &mut Report, stage: &Stage) -> Result<()> {

@@ -148,18 +148,8 @@ pub(crate) fn run(args: &InteropArgs) -> Result<u8> {
             ..UpArgs::default()
         };
         let cluster = Cluster::start(folder.join("cluster"), up)?;
-        let secured = Secured::start(
-            folder.join("secured"),
-            &cluster.programs,
-            &etcd_of(&cluster),
-            args.base_port,
-        )?;
-        let stage = Stage {
-            secured,
-            cluster,
-            folder,
-            tools,
-        };
+        let secured = Secured::start(folder.join("secured"), &cluster.programs, &etcd_of(&cluster), args.base_port)?;
+        let stage = Stage { secured, cluster, folder, tools };
         for part in parts.iter().copied().filter(|part| part.is_client()) {
             report.step(part.name(), || stage.client(part, &mut results))?;
         }
@@ -214,10 +204,7 @@ impl Stage {
             .env("FULCRUM_NODES", addresses(&self.cluster, Role::Node).join(","))
             .env("FULCRUM_ETCD_URL", etcd_of(&self.cluster))
             .env("FULCRUM_CLUSTER_ID", CLUSTER)
-            .env(
-                "FULCRUM_ROUTER_PROGRAM",
-                self.cluster.programs.join(Role::Router.program()),
-            )
+            .env("FULCRUM_ROUTER_PROGRAM", self.cluster.programs.join(Role::Router.program()))
             .env("FULCRUM_PROTOS", root().join("common/proto"))
             .env("FULCRUM_STUBS", self.folder.join("stubs"));
     }

@@ -13,9 +13,7 @@ use crate::workspace::root;
 
 /// Adds a step for the style and one for the compatibility.
 pub(super) fn check(report: &mut Report, tools: &Tools, against: Option<&str>) -> Result<()> {
-    report.step("protos: style", || {
-        process::run(tools.buf().args(["lint", "common/proto"]).current_dir(root()))
-    })?;
+    report.step("protos: style", || process::run(tools.buf().args(["lint", "common/proto"]).current_dir(root())))?;
     report.step("protos: compatibility", || {
         let revision = match against {
             Some(named) => named.to_owned(),
@@ -23,24 +21,14 @@ pub(super) fn check(report: &mut Report, tools: &Tools, against: Option<&str>) -
         };
         println!("comparing with {revision}");
         let earlier = format!(".git#ref={revision},subdir=common/proto");
-        process::run(
-            tools
-                .buf()
-                .args(["breaking", "common/proto", "--against", &earlier])
-                .current_dir(root()),
-        )
+        process::run(tools.buf().args(["breaking", "common/proto", "--against", &earlier]).current_dir(root()))
     })
 }
 
 /// The latest tag, or the merge base with main if there is no tag.
 fn base() -> Result<String> {
     let git = |arguments: &[&str]| {
-        let output = process::output_of(
-            Command::new("git")
-                .current_dir(root())
-                .args(arguments)
-                .stderr(Stdio::null()),
-        );
+        let output = process::output_of(Command::new("git").current_dir(root()).args(arguments).stderr(Stdio::null()));
         output.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
     };
     git(&["describe", "--tags", "--abbrev=0"]).or_else(|_| git(&["merge-base", "HEAD", "main"]))

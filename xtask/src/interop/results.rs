@@ -36,8 +36,7 @@ impl Results {
             bail!("{client} ran no test");
         }
         for line in text.lines() {
-            self.add_line(column, line)
-                .with_context(|| format!("invalid result of {client}: {line}"))?;
+            self.add_line(column, line).with_context(|| format!("invalid result of {client}: {line}"))?;
         }
         Ok(())
     }
@@ -105,9 +104,7 @@ mod tests {
     #[test]
     fn a_feature_passes_if_all_its_tests_pass() {
         let mut results = Results::default();
-        results
-            .add("python", "scan\tpass\t0.5\ta\nscan\tpass\t0.6\tb\nwatch\tpass\t1\tc\n")
-            .unwrap();
+        results.add("python", "scan\tpass\t0.5\ta\nscan\tpass\t0.6\tb\nwatch\tpass\t1\tc\n").unwrap();
         results.add("buf", "scan\tpass\t0.1\ta\nscan\tfail\t0.1\tb\n").unwrap();
         let table = results.table();
         assert!(table.contains("pass 2, 1.1 s"), "{table}");

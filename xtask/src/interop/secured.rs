@@ -69,16 +69,8 @@ impl Secured {
             running: Vec::new(),
         };
         let node = secured.folder.join("node-1");
-        let node = [
-            "--node",
-            "1",
-            "--data-dir",
-            node.to_str().context("the path of the data folder is not UTF-8")?,
-        ];
-        for (program, port, own) in [
-            ("fulcrum-shard-node", port, &node[..]),
-            ("fulcrum-router", port + 1, &[]),
-        ] {
+        let node = ["--node", "1", "--data-dir", node.to_str().context("the path of the data folder is not UTF-8")?];
+        for (program, port, own) in [("fulcrum-shard-node", port, &node[..]), ("fulcrum-router", port + 1, &[])] {
             println!("starting {program} with TLS");
             let mut command = Command::new(programs.join(program));
             command.args(["--etcd", etcd, "--cluster-id", CLUSTER]).args(own);
@@ -91,11 +83,7 @@ impl Secured {
     }
 
     fn spawn(&mut self, mut command: Command, name: &str, port: u16) -> Result<()> {
-        for (flag, file) in [
-            ("--tls-ca", "ca.pem"),
-            ("--tls-cert", "service.pem"),
-            ("--tls-key", "service.key"),
-        ] {
+        for (flag, file) in [("--tls-ca", "ca.pem"), ("--tls-cert", "service.pem"), ("--tls-key", "service.key")] {
             command.arg(flag).arg(self.certificates().join(file));
         }
         let path = self.folder.join(format!("{name}.log"));

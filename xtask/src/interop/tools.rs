@@ -29,10 +29,7 @@ impl Tools {
     /// # Errors
     /// A folder cannot be read or written.
     pub(super) fn ensure(folder: &Path, wanted: impl Fn(Tool) -> bool) -> Result<Result<Self, String>> {
-        let mut tools = Self {
-            python: PathBuf::new(),
-            node_folder: folder.join("node"),
-        };
+        let mut tools = Self { python: PathBuf::new(), node_folder: folder.join("node") };
         if wanted(Tool::Python) {
             match python::ensure(folder, &root().join("tests/interop/python/requirements.txt"))? {
                 Python::There(program) => tools.python = program,
@@ -79,12 +76,7 @@ impl Tools {
         let reporter = root().join("tests/interop/node/reporter.js");
         let mut command = Command::new("node");
         command
-            .args([
-                "--test",
-                "--test-concurrency=1",
-                "--test-reporter=spec",
-                "--test-reporter-destination=stdout",
-            ])
+            .args(["--test", "--test-concurrency=1", "--test-reporter=spec", "--test-reporter-destination=stdout"])
             .arg(format!("--test-reporter={}", reporter.display()))
             .arg(format!("--test-reporter-destination={}", results.display()))
             .args(files)

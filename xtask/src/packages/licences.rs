@@ -64,9 +64,7 @@ fn licence_texts(folder: &Path) -> Result<Vec<String>> {
 
 /// Returns the third-party crates in the programs, sorted by name. Excludes dev-dependencies and build dependencies.
 fn third_party(metadata: &Metadata) -> Vec<&Package> {
-    let programs = metadata
-        .members()
-        .filter(|member| PROGRAM_CRATES.contains(&member.name.as_str()));
+    let programs = metadata.members().filter(|member| PROGRAM_CRATES.contains(&member.name.as_str()));
     let mut open: Vec<&str> = programs.map(|member| member.id.as_str()).collect();
     let mut found = BTreeSet::new();
     while let Some(id) = open.pop() {
@@ -75,9 +73,8 @@ fn third_party(metadata: &Metadata) -> Vec<&Package> {
         }
     }
     let packages = metadata.packages.iter();
-    let mut third_party: Vec<&Package> = packages
-        .filter(|package| package.source.is_some() && found.contains(package.id.as_str()))
-        .collect();
+    let mut third_party: Vec<&Package> =
+        packages.filter(|package| package.source.is_some() && found.contains(package.id.as_str())).collect();
     third_party.sort_by(|a, b| (&a.name, &a.version).cmp(&(&b.name, &b.version)));
     third_party
 }
@@ -100,9 +97,7 @@ mod tests {
             })
         };
         let node = |id: &str, deps: &[(&str, Option<&str>)]| -> Value {
-            let deps = deps
-                .iter()
-                .map(|(id, kind)| json!({"pkg": id, "dep_kinds": [{"kind": kind}]}));
+            let deps = deps.iter().map(|(id, kind)| json!({"pkg": id, "dep_kinds": [{"kind": kind}]}));
             json!({"id": id, "deps": deps.collect::<Vec<_>>()})
         };
         let registry = Some("registry");

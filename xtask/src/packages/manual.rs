@@ -34,12 +34,7 @@ fn command(program: &Path, name: &str, words: &[&str], folder: &Path) -> Result<
 fn subcommands(help: &str) -> impl Iterator<Item = &str> {
     let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
     let section = section.take_while(|line| !line.is_empty());
-    section.filter_map(|line| {
-        line.strip_prefix("  ")?
-            .split(' ')
-            .next()
-            .filter(|name| !name.is_empty())
-    })
+    section.filter_map(|line| line.strip_prefix("  ")?.split(' ').next().filter(|name| !name.is_empty()))
 }
 
 /// Converts a help text to roff.
@@ -88,13 +83,7 @@ mod tests {
     #[test]
     fn converts_a_help_text_to_sections() {
         let page = page("x-y", HELP);
-        assert!(
-            page.contains(".SH NAME\nx\\-y \\- Store keys\n.SH SYNOPSIS\n.nf\nx <COMMAND>\n"),
-            "{page}"
-        );
-        assert!(
-            page.contains("\n.SH \"Options\"\n.nf\n  \\-h, \\-\\-help\n\\&.end\n"),
-            "{page}"
-        );
+        assert!(page.contains(".SH NAME\nx\\-y \\- Store keys\n.SH SYNOPSIS\n.nf\nx <COMMAND>\n"), "{page}");
+        assert!(page.contains("\n.SH \"Options\"\n.nf\n  \\-h, \\-\\-help\n\\&.end\n"), "{page}");
     }
 }

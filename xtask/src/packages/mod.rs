@@ -50,11 +50,7 @@ pub(crate) struct PackageArgs {
 
 /// `cargo xtask package`
 pub(crate) fn run(args: &PackageArgs) -> Result<u8> {
-    let needed: &[&str] = if args.test {
-        &["dpkg-deb", "chroot"]
-    } else {
-        &["dpkg-deb"]
-    };
+    let needed: &[&str] = if args.test { &["dpkg-deb", "chroot"] } else { &["dpkg-deb"] };
     if let Some(missing) = needed.iter().find(|tool| on_path(tool).is_none()) {
         eprintln!("error: {missing} is missing");
         return Ok(MISSING);
@@ -202,10 +198,7 @@ mod tests {
     fn the_debian_package_names_a_maintainer_with_an_address() {
         let fields = control_fields("1.0.0", "amd64", 34);
         let maintainer = fields.lines().find_map(|line| line.strip_prefix("Maintainer: "));
-        assert!(
-            maintainer.is_some_and(|name| name.contains(" <") && name.ends_with('>')),
-            "{fields}"
-        );
+        assert!(maintainer.is_some_and(|name| name.contains(" <") && name.ends_with('>')), "{fields}");
     }
 
     #[test]

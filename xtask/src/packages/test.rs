@@ -106,9 +106,7 @@ fn check_from_outside(case: &Case<'_>, system: &Path) -> Result<()> {
     if on_path("man").is_some() {
         let pages = system.join(case.prefix.trim_start_matches('/')).join("share/man");
         let mut man = Command::new("man");
-        man.arg("-M")
-            .arg(pages)
-            .args(["-w", "fulcrum", "fulcrum-keyspace-create"]);
+        man.arg("-M").arg(pages).args(["-w", "fulcrum", "fulcrum-keyspace-create"]);
         succeeds(man.args(SERVICES.map(|service| format!("fulcrum-{service}"))))?;
     }
     if on_path("systemd-analyze").is_some() {
@@ -116,9 +114,7 @@ fn check_from_outside(case: &Case<'_>, system: &Path) -> Result<()> {
         let units = system.join("usr/lib/systemd");
         succeeds(Command::new("cp").args(["-r", "/usr/lib/systemd/system"]).arg(units))?;
         let mut verify = Command::new("systemd-analyze");
-        verify
-            .args(["verify", "--man=no"])
-            .arg(format!("--root={}", system.display()));
+        verify.args(["verify", "--man=no"]).arg(format!("--root={}", system.display()));
         succeeds(verify.args(SERVICES.map(|service| format!("fulcrum-{service}.service"))))?;
     }
     Ok(())

@@ -12,13 +12,8 @@ use anyhow::{Context, Result};
 
 use crate::workspace::{Metadata, Package};
 
-const PURE: [&str; 5] = [
-    "fulcrum-types",
-    "fulcrum-replication",
-    "fulcrum-placement",
-    "fulcrum-two-phase",
-    "fulcrum-slot-move",
-];
+const PURE: [&str; 5] =
+    ["fulcrum-types", "fulcrum-replication", "fulcrum-placement", "fulcrum-two-phase", "fulcrum-slot-move"];
 
 /// Crates with a runtime, a transport, a clock, randomness or I/O.
 #[rustfmt::skip]
@@ -35,25 +30,13 @@ const LAYERS: [(&str, &[&str]); 11] = [
     ("fulcrum-two-phase", &["fulcrum-types"]),
     ("fulcrum-slot-move", &["fulcrum-types"]),
     ("fulcrum-placement", &["fulcrum-types"]),
-    (
-        "fulcrum-common",
-        &["fulcrum-types", "fulcrum-replication", "fulcrum-placement"],
-    ),
+    ("fulcrum-common", &["fulcrum-types", "fulcrum-replication", "fulcrum-placement"]),
     ("fulcrum-metadata-etcd", &["fulcrum-types", "fulcrum-common"]),
     (
         "fulcrum-shard-node",
-        &[
-            "fulcrum-types",
-            "fulcrum-common",
-            "fulcrum-replication",
-            "fulcrum-placement",
-            "fulcrum-slot-move",
-        ],
+        &["fulcrum-types", "fulcrum-common", "fulcrum-replication", "fulcrum-placement", "fulcrum-slot-move"],
     ),
-    (
-        "fulcrum-coordinator",
-        &["fulcrum-types", "fulcrum-common", "fulcrum-two-phase"],
-    ),
+    ("fulcrum-coordinator", &["fulcrum-types", "fulcrum-common", "fulcrum-two-phase"]),
     (
         "fulcrum-router",
         &[
@@ -65,28 +48,15 @@ const LAYERS: [(&str, &[&str]); 11] = [
             "fulcrum-coordinator",
         ],
     ),
-    (
-        "fulcrum-client",
-        &[
-            "fulcrum-types",
-            "fulcrum-common",
-            "fulcrum-replication",
-            "fulcrum-placement",
-        ],
-    ),
+    ("fulcrum-client", &["fulcrum-types", "fulcrum-common", "fulcrum-replication", "fulcrum-placement"]),
 ];
 
 /// The crate with the controls that break a cluster.
 const LAB: &str = "fulcrum-lab";
 
 /// The crates of production processes. They may not depend on [`LAB`], directly or through other crates.
-const PRODUCTION: [&str; 5] = [
-    "fulcrum-services",
-    "fulcrum-router",
-    "fulcrum-console",
-    "fulcrum-coordinator",
-    "fulcrum-shard-node",
-];
+const PRODUCTION: [&str; 5] =
+    ["fulcrum-services", "fulcrum-router", "fulcrum-console", "fulcrum-coordinator", "fulcrum-shard-node"];
 
 pub(super) fn check(metadata: &Metadata) -> Result<Vec<String>> {
     let mut found = layers(metadata);
@@ -97,11 +67,7 @@ pub(super) fn check(metadata: &Metadata) -> Result<Vec<String>> {
         let package =
             package.with_context(|| format!("{name} is not in the workspace: update the list of pure crates"))?;
         found.extend(impure_dependencies(metadata, package));
-        let file = package
-            .manifest_path
-            .parent()
-            .unwrap_or(Path::new("."))
-            .join("clippy.toml");
+        let file = package.manifest_path.parent().unwrap_or(Path::new(".")).join("clippy.toml");
         lints.push((name, std::fs::read_to_string(file).unwrap_or_default()));
     }
     found.extend(different_lints(&lints));
@@ -112,25 +78,18 @@ pub(super) fn check(metadata: &Metadata) -> Result<Vec<String>> {
 fn different_lints(files: &[(&str, String)]) -> Vec<String> {
     let expected = files.first().map_or("", |(_, text)| text);
     let different = files.iter().filter(|(_, text)| text.is_empty() || text != expected);
-    different
-        .map(|(name, _)| format!("{name} needs the same clippy.toml as the other pure crates"))
-        .collect()
+    different.map(|(name, _)| format!("{name} needs the same clippy.toml as the other pure crates")).collect()
 }
 
 fn layers(metadata: &Metadata) -> Vec<String> {
-    let names: BTreeMap<&str, &str> = metadata
-        .members()
-        .map(|member| (member.id.as_str(), member.name.as_str()))
-        .collect();
+    let names: BTreeMap<&str, &str> =
+        metadata.members().map(|member| (member.id.as_str(), member.name.as_str())).collect();
     let mut found = Vec::new();
     for (name, allowed) in LAYERS {
         let Some(member) = metadata.members().find(|member| member.name == name) else {
             continue;
         };
-        let below = metadata
-            .normal_dependencies(&member.id)
-            .into_iter()
-            .filter_map(|id| names.get(id));
+        let below = metadata.normal_dependencies(&member.id).into_iter().filter_map(|id| names.get(id));
         let wrong = below.filter(|dependency| !allowed.contains(dependency));
         found.extend(wrong.map(|dependency| {
             format!("{name} may not depend on {dependency}: see LAYERS in xtask/src/policy/layering.rs")
@@ -140,9 +99,7 @@ fn layers(metadata: &Metadata) -> Vec<String> {
 }
 
 fn lab_in_production(metadata: &Metadata) -> Vec<String> {
-    let production = metadata
-        .members()
-        .filter(|member| PRODUCTION.contains(&member.name.as_str()));
+    let production = metadata.members().filter(|member| PRODUCTION.contains(&member.name.as_str()));
     let dependencies = production.flat_map(|member| all_dependencies(metadata, member));
     dependencies
         .filter(|(name, _)| *name == LAB)
@@ -163,11 +120,8 @@ fn impure_dependencies(metadata: &Metadata, package: &Package) -> Vec<String> {
 
 /// The names of the direct and transitive normal dependencies of a package, sorted, each with a path that leads to it.
 fn all_dependencies<'a>(metadata: &'a Metadata, package: &'a Package) -> Vec<(&'a str, String)> {
-    let names: BTreeMap<&str, &str> = metadata
-        .packages
-        .iter()
-        .map(|one| (one.id.as_str(), one.name.as_str()))
-        .collect();
+    let names: BTreeMap<&str, &str> =
+        metadata.packages.iter().map(|one| (one.id.as_str(), one.name.as_str())).collect();
     let mut seen = BTreeSet::new();
     let mut waiting = vec![(package.id.as_str(), package.name.clone())];
     let mut found = Vec::new();
@@ -205,22 +159,14 @@ mod tests {
         let core = packages[0].clone();
         let found = impure_dependencies(&tree(packages.clone(), &edges), &core);
         let path = "fulcrum-replication -> bytes -> helper -> getrandom";
-        assert_eq!(
-            found,
-            [format!(
-                "fulcrum-replication is a pure crate and may not depend on getrandom ({path})"
-            )]
-        );
+        assert_eq!(found, [format!("fulcrum-replication is a pure crate and may not depend on getrandom ({path})")]);
         assert_eq!(impure_dependencies(&tree(packages, &edges[..3]), &core), [""; 0]);
     }
 
     #[test]
     fn finds_dependencies_on_higher_layers() {
         let packages = ["fulcrum-types", "fulcrum-client", "fulcrum-router"].map(|name| package(name, None, None));
-        let edges = [
-            ("fulcrum-client", "fulcrum-types", None),
-            ("fulcrum-client", "fulcrum-router", None),
-        ];
+        let edges = [("fulcrum-client", "fulcrum-types", None), ("fulcrum-client", "fulcrum-router", None)];
         let found = layers(&tree(packages.to_vec(), &edges));
         assert_eq!(
             found,
@@ -236,12 +182,7 @@ mod tests {
             lab_in_production(&tree(packages.to_vec(), &edges))
         };
         let path = "fulcrum-services -> fulcrum-cli -> fulcrum-lab";
-        assert_eq!(
-            found(None),
-            [format!(
-                "a production service may not contain the controls of the lab ({path})"
-            )]
-        );
+        assert_eq!(found(None), [format!("a production service may not contain the controls of the lab ({path})")]);
         assert_eq!(found(Some("dev")), [""; 0]);
     }
 

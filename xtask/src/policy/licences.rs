@@ -15,9 +15,7 @@ pub(super) fn check(allowed: &BTreeSet<String>, metadata: &Metadata) -> Vec<Stri
         };
         match accepts(allowed, licence) {
             Some(true) => {}
-            Some(false) => found.push(format!(
-                "{name} has the licence `{licence}`, which deny.toml does not allow"
-            )),
+            Some(false) => found.push(format!("{name} has the licence `{licence}`, which deny.toml does not allow")),
             None => found.push(format!("{name} has an invalid licence expression: `{licence}`")),
         }
     }
@@ -92,9 +90,7 @@ mod tests {
     use super::*;
 
     fn allowed() -> BTreeSet<String> {
-        ["MIT", "Apache-2.0 WITH LLVM-exception", "Unicode-3.0"]
-            .map(str::to_owned)
-            .into()
+        ["MIT", "Apache-2.0 WITH LLVM-exception", "Unicode-3.0"].map(str::to_owned).into()
     }
 
     #[test]

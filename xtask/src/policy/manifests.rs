@@ -15,11 +15,7 @@ pub(super) fn check(root: &Path, metadata: &Metadata) -> Result<Vec<String>> {
     let mut found = wildcards(&read(&root.join("Cargo.toml"))?);
     for member in metadata.members() {
         let manifest = read(&member.manifest_path)?;
-        found.extend(
-            not_inherited(&manifest)
-                .into_iter()
-                .map(|what| format!("{}: {what}", member.name)),
-        );
+        found.extend(not_inherited(&manifest).into_iter().map(|what| format!("{}: {what}", member.name)));
     }
     Ok(found)
 }
@@ -30,16 +26,9 @@ fn read(path: &Path) -> Result<Table> {
 }
 
 fn wildcards(root: &Table) -> Vec<String> {
-    let dependencies = root
-        .get("workspace")
-        .and_then(|workspace| workspace.get("dependencies"));
+    let dependencies = root.get("workspace").and_then(|workspace| workspace.get("dependencies"));
     let dependencies = dependencies.and_then(Value::as_table).into_iter().flatten();
-    let version = |value: &Value| {
-        value
-            .as_str()
-            .or_else(|| value.get("version")?.as_str())
-            .map(str::to_owned)
-    };
+    let version = |value: &Value| value.as_str().or_else(|| value.get("version")?.as_str()).map(str::to_owned);
     dependencies
         .filter(|(_, value)| version(value).is_some_and(|version| version.contains('*')))
         .map(|(name, _)| format!("{name}: set a version in the root manifest instead of `*`"))
@@ -49,10 +38,7 @@ fn wildcards(root: &Table) -> Vec<String> {
 fn not_inherited(manifest: &Table) -> Vec<String> {
     let mut found = Vec::new();
     let inherits = |value: Option<&Value>| {
-        value
-            .and_then(|value| value.get("workspace"))
-            .and_then(Value::as_bool)
-            .unwrap_or(false)
+        value.and_then(|value| value.get("workspace")).and_then(Value::as_bool).unwrap_or(false)
     };
     for key in INHERITED {
         if !inherits(manifest.get("package").and_then(|package| package.get(key))) {
@@ -63,9 +49,7 @@ fn not_inherited(manifest: &Table) -> Vec<String> {
         found.push("lints are not inherited from the workspace".into());
     }
     let per_target = manifest.get("target").and_then(Value::as_table).into_iter().flatten();
-    let sections = per_target
-        .filter_map(|(_, section)| section.as_table())
-        .chain([manifest]);
+    let sections = per_target.filter_map(|(_, section)| section.as_table()).chain([manifest]);
     for section in sections {
         let tables = DEPENDENCIES.iter().filter_map(|name| section.get(*name)?.as_table());
         for (name, value) in tables.flatten() {
@@ -97,25 +81,14 @@ mod tests {
     #[test]
     fn finds_values_that_are_not_inherited() {
         let planted = GOOD.replace("version.workspace = true\nedition", "version = \"0.1.0\"\nedition");
-        assert_eq!(
-            problems(&planted),
-            ["package.version is not inherited from the workspace"]
-        );
+        assert_eq!(problems(&planted), ["package.version is not inherited from the workspace"]);
         assert_eq!(
             problems(&GOOD.replace("[lints]\nworkspace = true\n", "")),
             ["lints are not inherited from the workspace"]
         );
-        for section in [
-            "dev-dependencies",
-            "build-dependencies",
-            "target.'cfg(unix)'.dependencies",
-        ] {
+        for section in ["dev-dependencies", "build-dependencies", "target.'cfg(unix)'.dependencies"] {
             let planted = format!("{GOOD}[{section}]\nrand = \"0.9\"\n");
-            assert_eq!(
-                problems(&planted),
-                ["the version of rand is not inherited from the workspace"],
-                "{section}"
-            );
+            assert_eq!(problems(&planted), ["the version of rand is not inherited from the workspace"], "{section}");
         }
     }
 

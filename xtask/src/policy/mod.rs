@@ -57,10 +57,7 @@ pub(crate) fn check(root: &Path, metadata: &Metadata) -> Result<Outcome> {
     violations.extend(sources(metadata));
     violations.extend(manifests::check(root, metadata)?);
     violations.extend(layering::check(metadata)?);
-    Ok(Outcome {
-        violations,
-        notes: duplicates(metadata),
-    })
+    Ok(Outcome { violations, notes: duplicates(metadata) })
 }
 
 fn banned(bans: &[Ban], metadata: &Metadata) -> Vec<String> {
@@ -69,10 +66,7 @@ fn banned(bans: &[Ban], metadata: &Metadata) -> Vec<String> {
         let Some(ban) = bans.iter().find(|ban| ban.name == package.name) else {
             continue;
         };
-        found.push(format!(
-            "{} {} is banned: {}",
-            package.name, package.version, ban.reason
-        ));
+        found.push(format!("{} {} is banned: {}", package.name, package.version, ban.reason));
     }
     found
 }
@@ -85,9 +79,7 @@ fn sources(metadata: &Metadata) -> Vec<String> {
             Some(DEFAULT_REGISTRY) => {}
             None if metadata.workspace_members.contains(&package.id) => {}
             None => found.push(format!("{name} comes from a folder outside the workspace")),
-            Some(other) => found.push(format!(
-                "{name} comes from {other}: only the default registry is allowed"
-            )),
+            Some(other) => found.push(format!("{name} comes from {other}: only the default registry is allowed")),
         }
     }
     found
@@ -99,9 +91,7 @@ fn duplicates(metadata: &Metadata) -> Vec<String> {
         versions.entry(&package.name).or_default().insert(&package.version);
     }
     let several = versions.into_iter().filter(|(_, versions)| versions.len() > 1);
-    several
-        .map(|(name, versions)| format!("{name} in {} versions: {versions:?}", versions.len()))
-        .collect()
+    several.map(|(name, versions)| format!("{name} in {} versions: {versions:?}", versions.len())).collect()
 }
 
 #[cfg(test)]
@@ -124,55 +114,29 @@ mod tests {
     pub(super) fn tree(packages: Vec<Package>, edges: &[(&str, &str, Option<&str>)]) -> Metadata {
         let edge = |(_, to, kind): &(&str, &str, Option<&str>)| Dependency {
             pkg: (*to).into(),
-            dep_kinds: vec![DependencyKind {
-                kind: kind.map(str::to_owned),
-            }],
+            dep_kinds: vec![DependencyKind { kind: kind.map(str::to_owned) }],
         };
         let node = |package: &Package| Node {
             id: package.id.clone(),
-            deps: edges
-                .iter()
-                .filter(|(from, _, _)| *from == package.id)
-                .map(edge)
-                .collect(),
+            deps: edges.iter().filter(|(from, _, _)| *from == package.id).map(edge).collect(),
         };
         let nodes = packages.iter().map(node).collect();
-        let members = packages
-            .iter()
-            .filter(|package| package.source.is_none())
-            .map(|package| package.id.clone());
-        Metadata {
-            workspace_members: members.collect(),
-            resolve: Resolve { nodes },
-            packages,
-        }
+        let members = packages.iter().filter(|package| package.source.is_none()).map(|package| package.id.clone());
+        Metadata { workspace_members: members.collect(), resolve: Resolve { nodes }, packages }
     }
 
     #[test]
     fn finds_banned_crates() {
-        let bans = [Ban {
-            name: "openssl-sys".into(),
-            reason: "needs a system library".into(),
-        }];
-        let packages = vec![
-            package("openssl-sys", None, Some(DEFAULT_REGISTRY)),
-            package("bytes", None, None),
-        ];
-        assert_eq!(
-            banned(&bans, &tree(packages, &[])),
-            ["openssl-sys 1.0.0 is banned: needs a system library"]
-        );
+        let bans = [Ban { name: "openssl-sys".into(), reason: "needs a system library".into() }];
+        let packages = vec![package("openssl-sys", None, Some(DEFAULT_REGISTRY)), package("bytes", None, None)];
+        assert_eq!(banned(&bans, &tree(packages, &[])), ["openssl-sys 1.0.0 is banned: needs a system library"]);
     }
 
     #[test]
     fn finds_crates_from_other_sources() {
         let elsewhere = Some("git+https://example.org/x");
         let mut metadata = tree(
-            vec![
-                package("a", None, Some(DEFAULT_REGISTRY)),
-                package("b", None, elsewhere),
-                package("c", None, None),
-            ],
+            vec![package("a", None, Some(DEFAULT_REGISTRY)), package("b", None, elsewhere), package("c", None, None)],
             &[],
         );
         assert_eq!(sources(&metadata).len(), 1, "{:?}", sources(&metadata));
@@ -184,10 +148,7 @@ mod tests {
     fn finds_crates_with_several_versions() {
         let mut newer = package("syn", None, None);
         newer.version = "2.0.0".into();
-        let metadata = tree(
-            vec![package("syn", None, None), newer, package("bytes", None, None)],
-            &[],
-        );
+        let metadata = tree(vec![package("syn", None, None), newer, package("bytes", None, None)], &[]);
         assert_eq!(duplicates(&metadata), ["syn in 2 versions: {\"1.0.0\", \"2.0.0\"}"]);
     }
 }

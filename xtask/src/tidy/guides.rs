@@ -47,9 +47,8 @@ pub(super) fn names_in_guides(tree: &Tree) -> Vec<Finding> {
     let guides = tree.texts_ending_in(".md").filter(|(path, _)| path.starts_with(GUIDES));
     for (path, text) in guides {
         for (number, line) in code(text) {
-            let unknown = words(line)
-                .into_iter()
-                .filter(|word| !names.contains(word) && !foreign.contains(word.as_str()));
+            let unknown =
+                words(line).into_iter().filter(|word| !names.contains(word) && !foreign.contains(word.as_str()));
             findings.extend(unknown.map(|word| Finding {
                 path: path.to_owned(),
                 line: number,
@@ -65,13 +64,8 @@ pub(super) fn names_in_guides(tree: &Tree) -> Vec<Finding> {
 
 impl Names {
     fn of(tree: &Tree) -> Self {
-        let mut names = Self {
-            all: BTreeSet::new(),
-            services: BTreeSet::new(),
-        };
-        let protos = tree
-            .texts_ending_in(".proto")
-            .filter(|(path, _)| path.starts_with(PROTOS));
+        let mut names = Self { all: BTreeSet::new(), services: BTreeSet::new() };
+        let protos = tree.texts_ending_in(".proto").filter(|(path, _)| path.starts_with(PROTOS));
         for line in protos.flat_map(|(_, text)| text.lines()) {
             names.add(line.split("//").next().unwrap_or_default().trim());
         }
@@ -87,10 +81,7 @@ impl Names {
             }
             ["message" | "enum" | "oneof" | "rpc", name, ..] => name.split('(').next().unwrap_or(name),
             // A field (`type name = 1;`) or an enum value (`NAME = 1;`).
-            _ => match line
-                .split_once('=')
-                .and_then(|(left, _)| left.split_whitespace().last())
-            {
+            _ => match line.split_once('=').and_then(|(left, _)| left.split_whitespace().last()) {
                 Some(name) => name,
                 None => return,
             },
@@ -101,9 +92,7 @@ impl Names {
     /// Returns whether `word` is an API name. Also accepts the JSON spelling of a field and the name of a generated
     /// client class.
     fn contains(&self, word: &str) -> bool {
-        let stub = word
-            .strip_suffix("Stub")
-            .is_some_and(|service| self.services.contains(service));
+        let stub = word.strip_suffix("Stub").is_some_and(|service| self.services.contains(service));
         stub || self.all.contains(word) || self.all.contains(&snake(word))
     }
 }
@@ -134,9 +123,7 @@ fn words(line: &str) -> Vec<String> {
     let mut previous = ' ';
     while let Some(start) = rest.find(is_part) {
         let before = rest[..start].chars().next_back().unwrap_or(previous);
-        let end = rest[start..]
-            .find(|letter| !is_part(letter))
-            .map_or(rest.len(), |n| start + n);
+        let end = rest[start..].find(|letter| !is_part(letter)).map_or(rest.len(), |n| start + n);
         let (word, after) = (&rest[start..end], &rest[end..]);
         if counts(word, before, after) {
             found.push(word.to_owned());
@@ -195,9 +182,6 @@ mod tests {
 
     #[test]
     fn ignores_prose_and_console_blocks() {
-        assert_eq!(
-            found("kv.Fetch\n```console\n$ npm install a.fetch\n```\n"),
-            Vec::<usize>::new()
-        );
+        assert_eq!(found("kv.Fetch\n```console\n$ npm install a.fetch\n```\n"), Vec::<usize>::new());
     }
 }

@@ -8,16 +8,9 @@ pub(super) fn relative_links(tree: &Tree) -> Vec<Finding> {
     for (path, text) in tree.texts_ending_in(".md") {
         for (line, target) in targets(text) {
             let resolved = resolve(path, &target);
-            if !resolved
-                .as_ref()
-                .is_some_and(|resolved| resolved.is_empty() || tree.paths.contains(resolved))
-            {
+            if !resolved.as_ref().is_some_and(|resolved| resolved.is_empty() || tree.paths.contains(resolved)) {
                 let message = format!("the target of the link `{target}` does not exist");
-                findings.push(Finding {
-                    path: path.to_owned(),
-                    line,
-                    message,
-                });
+                findings.push(Finding { path: path.to_owned(), line, message });
             }
         }
     }
@@ -38,10 +31,7 @@ fn targets(text: &str) -> Vec<(usize, String)> {
         }
         let prose = without_code(line);
         let inline = prose.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        let definition = prose
-            .strip_prefix('[')
-            .and_then(|rest| rest.split_once("]: "))
-            .map(|(_, target)| target);
+        let definition = prose.strip_prefix('[').and_then(|rest| rest.split_once("]: ")).map(|(_, target)| target);
         for target in inline.chain(definition) {
             if let Some(target) = relative(target) {
                 found.push((index + 1, target.to_owned()));
@@ -58,9 +48,8 @@ fn without_code(line: &str) -> String {
 /// The path of a target without title and anchor. `None` for a web address or an anchor on the same page.
 fn relative(target: &str) -> Option<&str> {
     let target = target.split_whitespace().next()?.trim_matches(['<', '>']);
-    let has_scheme = target
-        .split_once(':')
-        .is_some_and(|(scheme, _)| scheme.chars().all(|c| c.is_ascii_alphanumeric()));
+    let has_scheme =
+        target.split_once(':').is_some_and(|(scheme, _)| scheme.chars().all(|c| c.is_ascii_alphanumeric()));
     let path = target.split('#').next()?;
     (!has_scheme && !path.is_empty()).then_some(path)
 }
@@ -101,10 +90,7 @@ mod tests {
 
     #[test]
     fn links_are_relative_to_their_document() {
-        let good = (
-            "docs/decisions/a.md",
-            "[up](../../README.md) [beside](b.md) [root](/README.md) [here](./)",
-        );
+        let good = ("docs/decisions/a.md", "[up](../../README.md) [beside](b.md) [root](/README.md) [here](./)");
         let tree = Tree::of(&[good, ("docs/decisions/b.md", ""), ("README.md", "")]);
         assert_eq!(relative_links(&tree), []);
     }

@@ -51,11 +51,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         guides::names_in_guides,
         words::words,
     ];
-    rules
-        .iter()
-        .flat_map(|rule| rule(tree))
-        .map(|finding| finding.to_string())
-        .collect()
+    rules.iter().flat_map(|rule| rule(tree)).map(|finding| finding.to_string()).collect()
 }
 
 impl Tree {
@@ -74,10 +70,7 @@ impl Tree {
     }
 
     fn new(files: impl IntoIterator<Item = (String, Option<String>)>) -> Tree {
-        let mut tree = Tree {
-            paths: BTreeSet::new(),
-            texts: BTreeMap::new(),
-        };
+        let mut tree = Tree { paths: BTreeSet::new(), texts: BTreeMap::new() };
         for (path, text) in files {
             let folders = path.match_indices('/').map(|(at, _)| path[..at].to_owned());
             tree.paths.extend(folders.chain([path.clone()]));
@@ -106,8 +99,7 @@ impl Tree {
 /// folders.
 fn listed(root: &Path) -> Result<Vec<String>> {
     let mut git = Command::new("git");
-    git.current_dir(root)
-        .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
+    git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     if let Ok(output) = process::output_of(git.stderr(std::process::Stdio::null())) {
         let output = String::from_utf8(output).context("cannot parse the file names of the repository")?;
         return Ok(output.split_terminator('\0').map(str::to_owned).collect());
@@ -122,15 +114,8 @@ fn walk(root: &Path, folder: &str, files: &mut Vec<String>) -> Result<()> {
     for entry in entries {
         let entry = entry.with_context(|| format!("cannot list {folder}"))?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let path = if folder.is_empty() {
-            name.clone()
-        } else {
-            format!("{folder}/{name}")
-        };
-        let is_folder = entry
-            .file_type()
-            .with_context(|| format!("cannot read the type of {path}"))?
-            .is_dir();
+        let path = if folder.is_empty() { name.clone() } else { format!("{folder}/{name}") };
+        let is_folder = entry.file_type().with_context(|| format!("cannot read the type of {path}"))?.is_dir();
         match is_folder {
             true if name.starts_with('.') && name != ".ci" && name != ".cargo" => {}
             true if folder.is_empty() && name.starts_with("target") => {}
@@ -148,11 +133,7 @@ mod tests {
     impl Tree {
         /// Builds an in-memory file tree for tests from pairs of path and content.
         pub(super) fn of(files: &[(&str, &str)]) -> Tree {
-            Tree::new(
-                files
-                    .iter()
-                    .map(|(path, text)| ((*path).to_owned(), Some((*text).to_owned()))),
-            )
+            Tree::new(files.iter().map(|(path, text)| ((*path).to_owned(), Some((*text).to_owned()))))
         }
     }
 

@@ -5,12 +5,7 @@ use super::{Finding, Tree};
 const MAX_LINES: usize = 700;
 
 /// Markers of unfinished work.
-const LEFTOVERS: [&str; 4] = [
-    concat!("FIX", "ME"),
-    concat!("TO", "DO"),
-    concat!("XX", "X"),
-    concat!("to", "do!"),
-];
+const LEFTOVERS: [&str; 4] = [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("to", "do!")];
 
 /// Paths and hosts that exist only on some machines.
 const FOREIGN_PLACES: [&str; 9] = [
@@ -28,36 +23,22 @@ const FOREIGN_PLACES: [&str; 9] = [
 /// Every Rust file must start with module docs.
 pub(super) fn module_docs(tree: &Tree) -> Vec<Finding> {
     let opens_with_docs = |text: &str| {
-        let mut lines = text
-            .lines()
-            .skip_while(|line| line.trim().is_empty() || line.starts_with("#!"));
+        let mut lines = text.lines().skip_while(|line| line.trim().is_empty() || line.starts_with("#!"));
         lines.next().is_some_and(|line| line.starts_with("//!"))
     };
     let missing = tree.texts_ending_in(".rs").filter(|(_, text)| !opens_with_docs(text));
     missing
-        .map(|(path, _)| {
-            finding(
-                path,
-                1,
-                "no module docs: start the file with `//!` and describe the module",
-            )
-        })
+        .map(|(path, _)| finding(path, 1, "no module docs: start the file with `//!` and describe the module"))
         .collect()
 }
 
 /// Reports Rust files with more than `MAX_LINES` lines.
 pub(super) fn file_length(tree: &Tree) -> Vec<Finding> {
-    let lengths = tree
-        .texts_ending_in(".rs")
-        .map(|(path, text)| (path, text.lines().count()));
+    let lengths = tree.texts_ending_in(".rs").map(|(path, text)| (path, text.lines().count()));
     let too_long = lengths.filter(|(_, lines)| *lines > MAX_LINES);
     too_long
         .map(|(path, lines)| {
-            finding(
-                path,
-                lines,
-                &format!("{lines} lines, the maximum is {MAX_LINES}: split the file"),
-            )
+            finding(path, lines, &format!("{lines} lines, the maximum is {MAX_LINES}: split the file"))
         })
         .collect()
 }
@@ -81,19 +62,13 @@ pub(super) fn foreign_places(tree: &Tree) -> Vec<Finding> {
 /// Every `#[allow]` and `#[expect]` needs a reason. Clippy's lint for this is not used, because it would also report
 /// generated code.
 pub(super) fn reasons(tree: &Tree) -> Vec<Finding> {
-    let opens = |line: &str| {
-        ["#[allow(", "#![allow(", "#[expect(", "#![expect("]
-            .iter()
-            .any(|open| line.starts_with(open))
-    };
+    let opens =
+        |line: &str| ["#[allow(", "#![allow(", "#[expect(", "#![expect("].iter().any(|open| line.starts_with(open));
     let mut findings = Vec::new();
     for (path, text) in tree.texts_ending_in(".rs") {
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         for (index, _) in lines.iter().enumerate().filter(|(_, line)| opens(line)) {
-            let end = lines[index..]
-                .iter()
-                .position(|line| line.contains(")]"))
-                .map_or(lines.len(), |n| index + n + 1);
+            let end = lines[index..].iter().position(|line| line.contains(")]")).map_or(lines.len(), |n| index + n + 1);
             if !lines[index..end].iter().any(|line| line.contains("reason = ")) {
                 findings.push(finding(path, index + 1, "add `reason = \"...\"`"));
             }
@@ -114,17 +89,13 @@ pub(super) fn crates_in_architecture(tree: &Tree) -> Vec<Finding> {
         contains_word(map, &format!("{folder}/")) || contains_word(map, &format!("fulcrum-{name}"))
     };
     let missing = manifests.filter(|folder| !named(folder));
-    missing
-        .map(|folder| finding(MAP, 1, &format!("add the crate `{folder}/`")))
-        .collect()
+    missing.map(|folder| finding(MAP, 1, &format!("add the crate `{folder}/`"))).collect()
 }
 
 fn each_line(tree: &Tree, rule: impl Fn(&str) -> Option<String>) -> Vec<Finding> {
     let texts = tree.texts.iter().filter(|(path, _)| !path.ends_with(".lock"));
     let lines = texts.flat_map(|(path, text)| text.lines().enumerate().map(move |(index, line)| (path, index, line)));
-    lines
-        .filter_map(|(path, index, line)| Some(finding(path, index + 1, &rule(line)?)))
-        .collect()
+    lines.filter_map(|(path, index, line)| Some(finding(path, index + 1, &rule(line)?))).collect()
 }
 
 pub(super) fn contains_word(line: &str, word: &str) -> bool {
@@ -138,11 +109,7 @@ pub(super) fn contains_word(line: &str, word: &str) -> bool {
 }
 
 pub(super) fn finding(path: &str, line: usize, message: &str) -> Finding {
-    Finding {
-        path: path.to_owned(),
-        line,
-        message: message.to_owned(),
-    }
+    Finding { path: path.to_owned(), line, message: message.to_owned() }
 }
 
 #[cfg(test)]
@@ -150,10 +117,7 @@ mod tests {
     use super::*;
 
     fn lines(findings: &[Finding]) -> Vec<(&str, usize)> {
-        findings
-            .iter()
-            .map(|finding| (finding.path.as_str(), finding.line))
-            .collect()
+        findings.iter().map(|finding| (finding.path.as_str(), finding.line)).collect()
     }
 
     #[test]
@@ -178,10 +142,8 @@ mod tests {
     #[test]
     fn finds_markers_of_unfinished_work_but_no_longer_words() {
         for word in LEFTOVERS {
-            let tree = Tree::of(&[
-                ("a.rs", &format!("fine\n// {word}: later\n")),
-                ("b.rs", &format!("fn a{word}s() {{}}")),
-            ]);
+            let tree =
+                Tree::of(&[("a.rs", &format!("fine\n// {word}: later\n")), ("b.rs", &format!("fn a{word}s() {{}}"))]);
             assert_eq!(lines(&leftovers(&tree)), [("a.rs", 2)], "{word}");
         }
     }
@@ -198,24 +160,14 @@ mod tests {
     #[test]
     fn finds_attributes_without_a_reason() {
         let text = "//! x\n#![allow(dead_code)]\n#[expect(lint, reason = \"why\")]\n#[allow(\n    lint,\n    reason = \"why\"\n)]\n  #[allow(lint)]\n";
-        assert_eq!(
-            lines(&reasons(&Tree::of(&[("a.rs", text)]))),
-            [("a.rs", 2), ("a.rs", 8)]
-        );
+        assert_eq!(lines(&reasons(&Tree::of(&[("a.rs", text)]))), [("a.rs", 2), ("a.rs", 8)]);
     }
 
     #[test]
     fn finds_crates_that_the_architecture_lacks() {
         let crates = [("cli/Cargo.toml", ""), ("common/Cargo.toml", ""), ("Cargo.toml", "")];
-        assert_eq!(
-            crates_in_architecture(&Tree::of(&crates)),
-            [],
-            "no finding without ARCHITECTURE.md"
-        );
-        let map = (
-            "ARCHITECTURE.md",
-            "`fulcrum-common` is shared; a public-cli/ is something else",
-        );
+        assert_eq!(crates_in_architecture(&Tree::of(&crates)), [], "no finding without ARCHITECTURE.md");
+        let map = ("ARCHITECTURE.md", "`fulcrum-common` is shared; a public-cli/ is something else");
         let findings = crates_in_architecture(&Tree::of(&[crates[0], crates[1], crates[2], map]));
         assert_eq!(findings.len(), 1);
         assert!(findings[0].message.contains("`cli/`"), "{}", findings[0]);

@@ -10,10 +10,7 @@ type Word = (&'static str, &'static str);
 
 /// Retired names, forbidden so that they are not reintroduced. Add the old name of each renamed type, function or term.
 const RETIRED_NAMES: &[Word] = &[
-    (
-        concat!("hori", "zon"),
-        "use `max_transaction_age`, \"maximum transaction age\"",
-    ),
+    (concat!("hori", "zon"), "use `max_transaction_age`, \"maximum transaction age\""),
     (concat!("sign of ", "life"), "use \"lease renewal\""),
     (concat!("refu", "sal"), "use `error`, `RequestError`"),
     (concat!("ProposalRef", "usal"), "use `ProposalError`"),
@@ -89,32 +86,21 @@ mod tests {
         let text = "//! x\n// Who asks?\nfn f() { g(\"nobody\") }\n// whose whole\n";
         assert_eq!(
             found(&[("a/src/a.rs", text)]),
-            [
-                "a/src/a.rs:2: `who`: name the component",
-                "a/src/a.rs:3: `nobody`: name the component"
-            ]
+            ["a/src/a.rs:2: `who`: name the component", "a/src/a.rs:3: `nobody`: name the component"]
         );
     }
 
     #[test]
     fn finds_retired_names_but_no_similar_words() {
         let text = "struct Errand;\nstruct Errands;\n// An errand.\n";
-        assert_eq!(
-            found(&[("a/src/a.rs", text)]),
-            ["a/src/a.rs:1: `Errand`: use `RoutedRequest`"]
-        );
+        assert_eq!(found(&[("a/src/a.rs", text)]), ["a/src/a.rs:1: `Errand`: use `RoutedRequest`"]);
     }
 
     #[test]
     fn ignores_tests_and_documents() {
         let text = "// fine\n#[cfg(test)]\nmod tests {\n    // Who asks for an Errand?\n}\n";
         let test = "// Who asks for an Errand?\n";
-        let files = [
-            ("a/src/a.rs", text),
-            ("a/tests/a.rs", test),
-            ("a/src/tests.rs", test),
-            ("a/a.md", test),
-        ];
+        let files = [("a/src/a.rs", text), ("a/tests/a.rs", test), ("a/src/tests.rs", test), ("a/a.md", test)];
         assert_eq!(found(&files), [""; 0]);
     }
 }

@@ -204,12 +204,8 @@ impl Controls {
 
     /// Measures the matrix on a second cluster. The workload of the page pauses, so that it does not add latency.
     async fn measure(&self, exclusive: OwnedRwLockWriteGuard<()>) {
-        *lock(&self.tradeoff) = Some(TradeoffRun {
-            running: true,
-            conditions_total: Condition::ALL.len(),
-            error: None,
-            matrix: None,
-        });
+        *lock(&self.tradeoff) =
+            Some(TradeoffRun { running: true, conditions_total: Condition::ALL.len(), error: None, matrix: None });
         let observer = |matrix: &Matrix| {
             if let Some(run) = &mut *lock(&self.tradeoff) {
                 run.matrix = Some(matrix.clone());

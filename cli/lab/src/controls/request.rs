@@ -134,10 +134,6 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Rejection> {
 fn within<T: PartialOrd + Display>(name: &str, value: T, range: &RangeInclusive<T>) -> Result<T, Rejection> {
     match range.contains(&value) {
         true => Ok(value),
-        false => Err(invalid(format!(
-            "`{name}` must be between {} and {}",
-            range.start(),
-            range.end()
-        ))),
+        false => Err(invalid(format!("`{name}` must be between {} and {}", range.start(), range.end()))),
     }
 }

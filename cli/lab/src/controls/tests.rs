@@ -21,10 +21,7 @@ impl Controls {
     async fn send(&self, request: Builder, body: &str) -> (u16, Value) {
         let request = request.header("host", HOST).body(Bytes::from(body.to_owned()));
         let response = self.handle(request.unwrap()).await;
-        (
-            response.status().as_u16(),
-            serde_json::from_slice(response.body()).unwrap(),
-        )
+        (response.status().as_u16(), serde_json::from_slice(response.body()).unwrap())
     }
 
     async fn post(&self, route: &str, body: &str) -> (u16, Value) {
@@ -104,15 +101,8 @@ async fn a_rejected_request_changes_nothing() {
 #[tokio::test]
 async fn the_lab_listens_only_on_loopback() {
     let listen = SocketAddr::from(([0, 0, 0, 0], 0));
-    let options = crate::LabOptions {
-        listen,
-        ..Default::default()
-    };
-    assert!(
-        Lab::start(options)
-            .await
-            .is_err_and(|error| error.0.contains("loopback"))
-    );
+    let options = crate::LabOptions { listen, ..Default::default() };
+    assert!(Lab::start(options).await.is_err_and(|error| error.0.contains("loopback")));
     let lab = start().await.lab;
     let page = LabPage::start(&lab, listen).await;
     assert!(page.is_err_and(|error| error.0.contains("loopback")));

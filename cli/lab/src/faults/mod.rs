@@ -41,9 +41,7 @@ impl Faults {
             history: Mutex::default(),
             network: cluster.network().clone(),
             metadata: cluster.metadata().clone(),
-            nodes: nodes
-                .filter_map(|node| Some((node, cluster.node_faults(node)?)))
-                .collect(),
+            nodes: nodes.filter_map(|node| Some((node, cluster.node_faults(node)?))).collect(),
             coordinator: Mutex::default(),
         }
     }

@@ -127,11 +127,7 @@ impl FaultHistory {
                 None => span.to_ms = Some(now_ms),
             }
         }
-        self.0.extend(labels.into_iter().map(|label| FaultSpan {
-            label,
-            from_ms: now_ms,
-            to_ms: None,
-        }));
+        self.0.extend(labels.into_iter().map(|label| FaultSpan { label, from_ms: now_ms, to_ms: None }));
         let mut excess = self.0.len().saturating_sub(SPANS_MAX);
         self.0.retain(|span| {
             let dropped = span.to_ms.is_some_and(|to_ms| excess > 0 || to_ms + KEEP_MS < now_ms);
@@ -147,10 +143,7 @@ mod tests {
 
     fn labels(links: &[(u64, u64)], link: Link) -> Vec<String> {
         let links = links.iter().map(|(from, to)| ((NodeId(*from), NodeId(*to)), link));
-        let state = FaultState {
-            links: links.collect(),
-            ..FaultState::default()
-        };
+        let state = FaultState { links: links.collect(), ..FaultState::default() };
         state.labels(&[1, 2, 3].map(NodeId))
     }
 
@@ -174,11 +167,7 @@ mod tests {
         assert_eq!(history.0[SPANS_MAX - 2].to_ms, Some(199));
         history.update(vec!["lasting".to_owned()], 200);
         history.update(vec!["lasting".to_owned()], 201 + KEEP_MS);
-        let lasting = FaultSpan {
-            label: "lasting".to_owned(),
-            from_ms: 0,
-            to_ms: None,
-        };
+        let lasting = FaultSpan { label: "lasting".to_owned(), from_ms: 0, to_ms: None };
         assert_eq!(history.0, [lasting]);
     }
 }

@@ -17,10 +17,7 @@ pub(super) type AccountPair = [String; 2];
 pub(super) async fn open_accounts(stage: &Stage<'_>, count: usize) -> Result<Vec<AccountPair>, Failure> {
     let map = stage.lab.map().await?;
     let keyspace = map.keyspace_by_name(KEYSPACE);
-    let groups: Vec<_> = keyspace
-        .iter()
-        .flat_map(|keyspace| map.groups_of(keyspace.id))
-        .collect();
+    let groups: Vec<_> = keyspace.iter().flat_map(|keyspace| map.groups_of(keyspace.id)).collect();
     if groups.len() < 2 {
         return Err(Failure::not_shown(format!("{KEYSPACE} needs at least 2 groups")));
     }
@@ -46,16 +43,10 @@ pub(super) async fn transfer(transaction: &Transaction, from: &str, to: &str, am
 
 /// Reads the balances of all accounts at one moment.
 pub(super) async fn balances(stage: &Stage<'_>, pairs: &[AccountPair]) -> Result<Vec<[i64; 2]>, Failure> {
-    let keys: Vec<(String, String)> = pairs
-        .concat()
-        .into_iter()
-        .map(|key| (KEYSPACE.to_owned(), key))
-        .collect();
+    let keys: Vec<(String, String)> = pairs.concat().into_iter().map(|key| (KEYSPACE.to_owned(), key)).collect();
     let snapshot = stage.lab.client().transactions().snapshot(keys).await?;
     let pairs = snapshot.values.chunks_exact(2);
-    Ok(pairs
-        .map(|pair| [0, 1].map(|at| balance(pair[at].as_ref().map(|found| &*found.value))))
-        .collect())
+    Ok(pairs.map(|pair| [0, 1].map(|at| balance(pair[at].as_ref().map(|found| &*found.value)))).collect())
 }
 
 /// A missing or malformed balance counts as 0, so that the check of the sum fails.
@@ -68,10 +59,7 @@ fn balance(value: Option<&[u8]>) -> i64 {
 pub(super) async fn in_doubt(stage: &Stage<'_>) -> Result<BTreeSet<TransactionId>, Failure> {
     let wait = Wait::new(format!("an answer from every group of {KEYSPACE}"));
     loop {
-        let which = ListInDoubt {
-            keyspace: Some(KEYSPACE.to_owned()),
-            ..ListInDoubt::default()
-        };
+        let which = ListInDoubt { keyspace: Some(KEYSPACE.to_owned()), ..ListInDoubt::default() };
         let listed = stage.lab.client().admin().in_doubt(which).await?;
         if listed.silent.is_empty() {
             return Ok(listed.transactions.iter().map(|(_, info)| info.id).collect());

@@ -42,9 +42,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     let Err(error) = ledger.write_at(node, &ledger.key, "2").await else {
-        return Err(Failure::broken(format!(
-            "the isolated {node} acknowledged a write to {ledger}"
-        )));
+        return Err(Failure::broken(format!("the isolated {node} acknowledged a write to {ledger}")));
     };
     stage.note(format!("{ledger}: the write fails with {}", words::refused(&error)));
 

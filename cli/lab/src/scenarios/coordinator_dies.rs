@@ -66,9 +66,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     orphans.extend(bank::in_doubt(stage).await?);
     lab.set_links(lab.all_links(), Link::Open);
     if orphans.is_empty() {
-        return Err(Failure::not_shown(
-            "no transaction was in doubt after the coordinator died",
-        ));
+        return Err(Failure::not_shown("no transaction was in doubt after the coordinator died"));
     }
     let open = orphans.len();
     stage.note(format!(
@@ -79,16 +77,11 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     bank::locks_released(stage).await?;
     let took = killed.elapsed();
     if took > DECIDED_WITHIN {
-        return Err(Failure::not_shown(format!(
-            "transactions stayed in doubt for {}",
-            span(took)
-        )));
+        return Err(Failure::not_shown(format!("transactions stayed in doubt for {}", span(took))));
     }
     let (took, committed) = (span(took), count_commits(stage, &orphans).await?);
     let aborted = open - committed;
-    stage.note(format!(
-        "after {took}, none is in doubt: {committed} committed, {aborted} aborted"
-    ));
+    stage.note(format!("after {took}, none is in doubt: {committed} committed, {aborted} aborted"));
 
     stage.next_step();
     check_balances(stage, &pairs, &acknowledged).await?;
@@ -134,9 +127,7 @@ async fn count_commits(stage: &Stage<'_>, transactions: &BTreeSet<TransactionId>
             TransactionOutcome::Committed(_) => committed += 1,
             TransactionOutcome::Aborted(_) => {}
             other => {
-                return Err(Failure::not_shown(format!(
-                    "transaction {id} has no decision: {other:?}"
-                )));
+                return Err(Failure::not_shown(format!("transaction {id} has no decision: {other:?}")));
             }
         }
     }
@@ -155,8 +146,6 @@ async fn check_balances(stage: &Stage<'_>, pairs: &[AccountPair], acknowledged: 
         }
     }
     let total: i64 = balances.iter().flatten().sum();
-    stage.note(format!(
-        "the balances add up to {total}, and contain every acknowledged transfer"
-    ));
+    stage.note(format!("the balances add up to {total}, and contain every acknowledged transfer"));
     Ok(())
 }

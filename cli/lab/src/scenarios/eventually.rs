@@ -45,10 +45,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.lab.set_links(stage.lab.links_to(reader), Link::Slow(DELAY));
     let (slow, context) = spread(stage, &carts, "2", &context).await?;
     if slow < DELAY {
-        return Err(Failure::not_shown(format!(
-            "the write arrived after {} despite the delay",
-            span(slow)
-        )));
+        return Err(Failure::not_shown(format!("the write arrived after {} despite the delay", span(slow))));
     }
 
     stage.next_step();
@@ -57,15 +54,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     carts.write(carts.other, "3", &context).await?;
     carts.keeps_only(reader, "2").await?;
     match carts.read(reader, BOUND).await {
-        Err(error) => stage.note(format!(
-            "{BOUND} read at {reader} fails with {}",
-            words::refused(&error)
-        )),
+        Err(error) => stage.note(format!("{BOUND} read at {reader} fails with {}", words::refused(&error))),
         Ok(read) => {
             let found = list(values(&read));
-            return Err(Failure::broken(format!(
-                "a {BOUND} read at the isolated {reader} returned {found}"
-            )));
+            return Err(Failure::broken(format!("a {BOUND} read at the isolated {reader} returned {found}")));
         }
     }
 

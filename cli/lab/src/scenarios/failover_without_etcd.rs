@@ -38,16 +38,11 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.lab.set_metadata(false);
     let killed = Instant::now();
     stage.lab.kill(node).await;
-    let (raft, paxos) = tokio::try_join!(
-        ledger.lossless_failover(stage, killed, "1"),
-        stock.lossless_failover(stage, killed, "1"),
-    )?;
+    let (raft, paxos) =
+        tokio::try_join!(ledger.lossless_failover(stage, killed, "1"), stock.lossless_failover(stage, killed, "1"),)?;
 
     stage.next_step();
-    tokio::try_join!(
-        orders.stays_without_primary(OUTAGE_CONTINUES),
-        feed.stays_without_primary(OUTAGE_CONTINUES),
-    )?;
+    tokio::try_join!(orders.stays_without_primary(OUTAGE_CONTINUES), feed.stays_without_primary(OUTAGE_CONTINUES),)?;
     let outage = span(killed.elapsed());
     stage.note(format!("{orders} and {feed} have had no primary for {outage}"));
 

@@ -67,9 +67,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     let certified = certified_keys(stage, &before).await?;
     if let Some(key) = feed_lost.iter().find(|key| !certified.contains(*key)) {
-        return Err(Failure::broken(format!(
-            "feed lost {key}, and no loss certificate lists it"
-        )));
+        return Err(Failure::broken(format!("feed lost {key}, and no loss certificate lists it")));
     }
     check_certified_are_missing(stage, node, fault, certified).await?;
     Ok(format!(
@@ -101,14 +99,9 @@ async fn write_and_kill(
         stage.note(format!("feed acknowledges {key} ({})", words::written(&receipt)));
     }
     let Err(error) = order_response else {
-        return Err(Failure::broken(format!(
-            "orders acknowledged {order}, which no backup received"
-        )));
+        return Err(Failure::broken(format!("orders acknowledged {order}, which no backup received")));
     };
-    stage.note(format!(
-        "orders does not acknowledge {order}: the client gets {}",
-        error.code()
-    ));
+    stage.note(format!("orders does not acknowledge {order}: the client gets {}", error.code()));
     Ok(keys)
 }
 
@@ -149,9 +142,7 @@ async fn check_certified_are_missing(
     let certified = Vec::from_iter(certified);
     let missing = stage.lab.missing("feed", &certified).await?;
     match certified.iter().find(|key| !missing.contains(key)) {
-        Some(key) => Err(Failure::broken(format!(
-            "a loss certificate lists {key}, but feed still has it"
-        ))),
+        Some(key) => Err(Failure::broken(format!("a loss certificate lists {key}, but feed still has it"))),
         None => Ok(()),
     }
 }
@@ -179,8 +170,6 @@ async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTr
         ));
     }
     let entries = certificates.iter().flat_map(|certificate| &certificate.entries);
-    let writes = entries
-        .filter(|entry| entry.acknowledged)
-        .flat_map(|entry| &entry.writes);
+    let writes = entries.filter(|entry| entry.acknowledged).flat_map(|entry| &entry.writes);
     Ok(writes.map(|write| String::from_utf8_lossy(&write.key).into()).collect())
 }

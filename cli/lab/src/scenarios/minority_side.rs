@@ -38,11 +38,7 @@ const WRITE_EVERY: Duration = Duration::from_millis(50);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    let roles = [
-        ("orders", Role::Primary),
-        ("feed", Role::Primary),
-        ("ledger", Role::Backup),
-    ];
+    let roles = [("orders", Role::Primary), ("feed", Role::Primary), ("ledger", Role::Backup)];
     let (node, [orders, feed, ledger]) = stage.arrange(roles).await?;
     ledger.replicated_to(node).await?;
 
@@ -68,21 +64,13 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let got = orders.read_at(node, Level::Eventual, None).await?;
     stage.note(words::read(&got));
     if words::value(&got) != "1" {
-        return Err(Failure::not_shown(format!(
-            "the isolated {node} did not return the old value 1"
-        )));
+        return Err(Failure::not_shown(format!("the isolated {node} did not return the old value 1")));
     }
     match orders.read_at(node, Level::Linearizable, None).await {
         Ok(got) => {
-            return Err(Failure::broken(format!(
-                "while {node} is isolated, a {}",
-                words::read(&got)
-            )));
+            return Err(Failure::broken(format!("while {node} is isolated, a {}", words::read(&got))));
         }
-        Err(error) => stage.note(format!(
-            "linearizable read at {node} fails with {}",
-            words::refused(&error)
-        )),
+        Err(error) => stage.note(format!("linearizable read at {node} fails with {}", words::refused(&error))),
     }
 
     stage.next_step();
@@ -90,17 +78,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     sleep(Duration::from_secs(1)).await;
     let second = staleness(stage, &ledger, node).await?;
     if second <= first {
-        return Err(Failure::broken(format!(
-            "the staleness bound of the isolated {node} did not grow"
-        )));
+        return Err(Failure::broken(format!("the staleness bound of the isolated {node} did not grow")));
     }
 
     stage.next_step();
     stage.recover().await?;
-    let (lost, total) = (
-        stage.lab.missing(&feed.keyspace, &acknowledged).await?.len(),
-        acknowledged.len(),
-    );
+    let (lost, total) = (stage.lab.missing(&feed.keyspace, &acknowledged).await?.len(), acknowledged.len());
     let read_back = format!("{feed} lost {lost} of the {total} writes that {node} acknowledged while it was isolated");
     if lost < total {
         return Err(Failure::not_shown(read_back));
@@ -127,16 +110,10 @@ async fn write_while_isolated(
     let mut last = None;
     let error = loop {
         let (key, sent) = (target.new_key(), cut.elapsed());
-        match stage
-            .lab
-            .write_at(node, &target.keyspace, &key, "1", WRITE_WITHIN)
-            .await
-        {
+        match stage.lab.write_at(node, &target.keyspace, &key, "1", WRITE_WITHIN).await {
             Ok(_) if sent >= allowed => {
                 let sent = span(sent);
-                return Err(Failure::broken(format!(
-                    "{node} acknowledged a write to {target} {sent} after the cut"
-                )));
+                return Err(Failure::broken(format!("{node} acknowledged a write to {target} {sent} after the cut")));
             }
             Ok(_) => {
                 last = Some(sent);
@@ -152,9 +129,7 @@ async fn write_while_isolated(
         None => "no write".to_owned(),
     };
     let code = error.code();
-    stage.note(format!(
-        "{target}: {node} acknowledges {acknowledged}; then the client gets {code}"
-    ));
+    stage.note(format!("{target}: {node} acknowledges {acknowledged}; then the client gets {code}"));
     Ok(keys)
 }
 

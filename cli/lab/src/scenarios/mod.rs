@@ -110,14 +110,8 @@ pub enum Chapter {
 
 impl Chapter {
     /// All topics.
-    pub const ALL: [Self; 6] = [
-        Self::SystemModels,
-        Self::Cap,
-        Self::Flp,
-        Self::TimeAndOrder,
-        Self::Replication,
-        Self::WeakConsistency,
-    ];
+    pub const ALL: [Self; 6] =
+        [Self::SystemModels, Self::Cap, Self::Flp, Self::TimeAndOrder, Self::Replication, Self::WeakConsistency];
 
     /// The heading of the topic.
     #[must_use]
@@ -150,11 +144,7 @@ mod tests {
     /// Plays a scenario that must fail with `reason`, and checks that the cluster is healthy afterwards. An overloaded
     /// machine can fail an earlier step, so the function repeats the run.
     async fn fails_with(scenario: &Scenario, reason: &str, interfere: fn(&Lab)) {
-        let options = LabOptions {
-            nodes: 3,
-            groups: 1,
-            ..LabOptions::default()
-        };
+        let options = LabOptions { nodes: 3, groups: 1, ..LabOptions::default() };
         let lab = Lab::start(options).await.unwrap();
         let until = Instant::now() + Duration::from_secs(120);
         loop {
@@ -184,10 +174,7 @@ mod tests {
             ledger.stays_without_primary(Duration::from_secs(1)).await?;
             Ok(String::new())
         }
-        let scenario = Scenario {
-            script: |stage| Box::pin(script(stage)),
-            ..split_vote::SCENARIO
-        };
+        let scenario = Scenario { script: |stage| Box::pin(script(stage)), ..split_vote::SCENARIO };
         fails_with(&scenario, "is down", |_| {}).await;
     }
 

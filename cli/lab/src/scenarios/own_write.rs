@@ -38,27 +38,18 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let stale = feed.stale_read(backup, Level::Eventual, 1, Duration::ZERO).await?;
     let (new, receipt) = &stale.written;
-    stage.note(format!(
-        "the client sets {} to {new} ({})",
-        feed.key,
-        words::written(receipt)
-    ));
+    stage.note(format!("the client sets {} to {new} ({})", feed.key, words::written(receipt)));
     stage.note(words::read(&stale.got));
 
     stage.next_step();
     let session = Session::new();
     session.observe(receipt);
-    stage.note(format!(
-        "the token names index {} of {}",
-        receipt.index.0, receipt.group
-    ));
+    stage.note(format!("the token names index {} of {}", receipt.index.0, receipt.group));
     let (asked, wait) = (Instant::now(), Wait::new(format!("a session read at {backup}")));
     let mut response = feed.read_at(backup, Level::Session, Some(&session)).await;
     if let Err(error) = &response {
         let code = error.code();
-        stage.note(format!(
-            "{backup} lacks that index and answers {code}; a router would now ask the primary"
-        ));
+        stage.note(format!("{backup} lacks that index and answers {code}; a router would now ask the primary"));
     }
     while response.is_err() {
         wait.pause().await?;
@@ -66,10 +57,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     let (got, took) = (response?, span(asked.elapsed()));
     if words::value(&got) != new.to_string() {
-        return Err(Failure::broken(format!(
-            "after the client wrote {new}, its {}",
-            words::read(&got)
-        )));
+        return Err(Failure::broken(format!("after the client wrote {new}, its {}", words::read(&got))));
     }
     stage.note(format!("{took} later, a {}", words::read(&got)));
     stage.linger().await;

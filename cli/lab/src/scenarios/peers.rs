@@ -35,45 +35,29 @@ impl<'a> Peers<'a> {
         let mut groups = status.groups.iter().filter(|group| group.keyspace == keyspace);
         let found = groups.find_map(|group| {
             let replicas = &group.in_sync;
-            let chosen = *replicas
-                .iter()
-                .find(|node| chosen.is_none_or(|chosen| chosen == **node))?;
+            let chosen = *replicas.iter().find(|node| chosen.is_none_or(|chosen| chosen == **node))?;
             Some((group, chosen, *replicas.iter().find(|node| **node != chosen)?))
         });
         let (group, chosen, other) = found
             .ok_or_else(|| Failure::not_shown(format!("no group of {keyspace} fits; start the lab with 5 nodes")))?;
         let (id, replicas) = (group.id, list(&group.in_sync));
-        stage.note(format!(
-            "{keyspace}/{id} (leaderless, W = R = 1) has replicas on {replicas}"
-        ));
-        Ok(Self {
-            chosen,
-            other,
-            key: new_key(&map, group.id),
-            replicas: group.in_sync.clone(),
-            keyspace,
-            stage,
-        })
+        stage.note(format!("{keyspace}/{id} (leaderless, W = R = 1) has replicas on {replicas}"));
+        Ok(Self { chosen, other, key: new_key(&map, group.id), replicas: group.in_sync.clone(), keyspace, stage })
     }
 
     /// Writes the key at one replica, and adds a note. The write replaces the values that `context` covers.
     pub(super) async fn write(&self, node: NodeId, value: &str, context: &Bytes) -> Result<Receipt, Failure> {
-        let put = v1::PutRequest {
-            context: context.clone(),
-            ..put_request(self.keyspace, &self.key, value)
-        };
+        let put = v1::PutRequest { context: context.clone(), ..put_request(self.keyspace, &self.key, value) };
         let receipt = self.stage.lab.put_at(node, put, REQUEST_WITHIN).await?;
         let (key, durable) = (&self.key, list(&receipt.acknowledged_by));
-        self.stage
-            .note(format!("{node} sets {key} to {value} (receipt: durable on {durable})"));
+        self.stage.note(format!("{node} sets {key} to {value} (receipt: durable on {durable})"));
         Ok(receipt)
     }
 
     /// Reads the key at one replica.
     pub(super) async fn read(&self, node: NodeId, level: Level) -> Result<SiblingsResult, Error> {
         let lab = self.stage.lab;
-        lab.read_siblings_at(node, self.keyspace, &self.key, level, REQUEST_WITHIN)
-            .await
+        lab.read_siblings_at(node, self.keyspace, &self.key, level, REQUEST_WITHIN).await
     }
 
     /// Waits until the replica on `node` has exactly the `expected` values, which are sorted. Returns their context.
@@ -94,8 +78,7 @@ impl<'a> Peers<'a> {
         for node in &self.replicas {
             context = self.until_at(*node, expected).await?;
         }
-        self.stage
-            .note(format!("every replica returns {}", expected.join(" and ")));
+        self.stage.note(format!("every replica returns {}", expected.join(" and ")));
         Ok(context)
     }
 

@@ -98,8 +98,6 @@ impl Measurement {
     /// Returns the number of writes that were acknowledged only after `node` had made them durable.
     fn waited_for(&self, node: NodeId) -> usize {
         let receipts = self.0.iter().map(|(_, receipt)| receipt);
-        receipts
-            .filter(|receipt| receipt.acknowledged_by.contains(&node))
-            .count()
+        receipts.filter(|receipt| receipt.acknowledged_by.contains(&node)).count()
     }
 }

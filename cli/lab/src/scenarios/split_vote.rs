@@ -66,18 +66,13 @@ async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) ->
             continue;
         };
         if group.ready {
-            return Err(Failure::not_shown(format!(
-                "{ledger} elected a primary despite the delays"
-            )));
+            return Err(Failure::not_shown(format!("{ledger} elected a primary despite the delays")));
         }
         if group.epoch > newest {
             newest = group.epoch;
             let candidates = group.replicas.iter().filter(|replica| replica.epoch == newest);
             let (at, candidates) = (span(killed.elapsed()), list(candidates.map(|replica| replica.node)));
-            stage.note(format!(
-                "after {at}: election for epoch {}, begun by {candidates}",
-                newest.0
-            ));
+            stage.note(format!("after {at}: election for epoch {}, begun by {candidates}", newest.0));
         }
     }
     Ok(newest.0 - ledger.epoch.0 - 1)

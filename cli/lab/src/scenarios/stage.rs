@@ -55,19 +55,14 @@ pub(super) struct Wait {
 impl Wait {
     /// Starts the time limit. `condition` names what the loop waits for.
     pub(super) fn new(condition: impl Into<String>) -> Self {
-        Self {
-            condition: condition.into(),
-            until: Instant::now() + WAIT_WITHIN,
-        }
+        Self { condition: condition.into(), until: Instant::now() + WAIT_WITHIN }
     }
 
     /// Pauses before the next poll. Fails once the time limit has passed.
     pub(super) async fn pause(&self) -> Result<(), Failure> {
         if Instant::now() >= self.until {
             let (seconds, condition) = (WAIT_WITHIN.as_secs(), &self.condition);
-            return Err(Failure::not_shown(format!(
-                "timed out after {seconds} s without {condition}"
-            )));
+            return Err(Failure::not_shown(format!("timed out after {seconds} s without {condition}")));
         }
         sleep(POLL_EVERY).await;
         Ok(())
@@ -94,22 +89,14 @@ impl Scenario {
             lab,
             began: Instant::now(),
             scenario: self,
-            report: Mutex::new(Report {
-                id: self.id,
-                steps: Vec::new(),
-                outcome: None,
-                took_ms: 0,
-            }),
+            report: Mutex::new(Report { id: self.id, steps: Vec::new(), outcome: None, took_ms: 0 }),
             observer: &observer,
         };
         stage.change(|_| {});
         let played = stage.run_script().await;
         let recovered = stage.recover().await;
         let outcome = match played.and_then(|text| recovered.map(|()| text)) {
-            Ok(text) => Outcome {
-                verdict: Verdict::Shown,
-                text,
-            },
+            Ok(text) => Outcome { verdict: Verdict::Shown, text },
             Err(Failure(outcome)) => outcome,
         };
         stage.change(|report| report.outcome = Some(outcome));

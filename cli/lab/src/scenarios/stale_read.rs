@@ -66,15 +66,9 @@ async fn read_old_value(
     backup: NodeId,
     after: u64,
 ) -> Result<(u64, Duration), Failure> {
-    let stale = feed
-        .stale_read(backup, Level::Bounded(BOUND), after, READ_AFTER)
-        .await?;
+    let stale = feed.stale_read(backup, Level::Bounded(BOUND), after, READ_AFTER).await?;
     let ((new, receipt), age, read) = (&stale.written, span(stale.age), words::read(&stale.got));
-    stage.note(format!(
-        "the client sets {} to {new} ({})",
-        feed.key,
-        words::written(receipt)
-    ));
+    stage.note(format!("the client sets {} to {new} ({})", feed.key, words::written(receipt)));
     stage.note(format!("{age} later, a {read}"));
     match stale.got.receipt.staleness {
         Some(bound) if (stale.age..=BOUND).contains(&bound) => Ok((*new, bound)),

@@ -69,10 +69,7 @@ impl Stage<'_> {
         let roles = targets.iter().zip(wanted);
         let roles = roles.map(|(target, (_, role))| format!("{role} of {target}"));
         self.note(format!("{node} is {}", list(roles)));
-        let targets = targets
-            .try_into()
-            .ok()
-            .expect("`select` returns one group per keyspace");
+        let targets = targets.try_into().ok().expect("`select` returns one group per keyspace");
         Ok((node, targets))
     }
 }
@@ -84,9 +81,7 @@ fn select<'a>(status: &'a ClusterStatus, wanted: &[(&str, Role)]) -> Option<(Nod
             let groups = status.groups.iter();
             let hosted = groups.filter(|group| group.keyspace == *keyspace && group.in_sync.contains(&node.id));
             let must_move = |group: &GroupStatus| (group.primary == Some(node.id)) != (*role == Role::Primary);
-            hosted
-                .map(|group| (must_move(group), group))
-                .min_by_key(|(moves, _)| *moves)
+            hosted.map(|group| (must_move(group), group)).min_by_key(|(moves, _)| *moves)
         });
         Some((node.id, groups.collect::<Option<Vec<_>>>()?))
     });
@@ -128,9 +123,7 @@ impl Target {
 
     /// Sends one write to a replica.
     pub(super) async fn write_at(&self, node: NodeId, key: &str, value: &str) -> Result<Receipt, Error> {
-        self.lab
-            .write_at(node, &self.keyspace, key, value, REQUEST_WITHIN)
-            .await
+        self.lab.write_at(node, &self.keyspace, key, value, REQUEST_WITHIN).await
     }
 
     /// Sends one read of [`Target::key`] to a replica.
@@ -141,9 +134,7 @@ impl Target {
         session: Option<&Session>,
     ) -> Result<GetResult, Error> {
         let (keyspace, key) = (&self.keyspace, &self.key);
-        self.lab
-            .read_at(node, keyspace, key, level, session, REQUEST_WITHIN)
-            .await
+        self.lab.read_at(node, keyspace, key, level, session, REQUEST_WITHIN).await
     }
 
     /// Sets [`Target::key`] at the primary. Retries until the primary acknowledges the write.
@@ -170,9 +161,7 @@ impl Target {
         let receipt = self.write_at_any(&self.backups, &self.new_key(), "1").await?;
         if began.elapsed() > FAILOVER_WITHIN {
             let (took, limit) = (words::span(began.elapsed()), FAILOVER_WITHIN.as_secs());
-            return Err(Failure::not_shown(format!(
-                "the failover of {self} took {took}, and the limit is {limit} s"
-            )));
+            return Err(Failure::not_shown(format!("the failover of {self} took {took}, and the limit is {limit} s")));
         }
         Ok((receipt, since.elapsed()))
     }

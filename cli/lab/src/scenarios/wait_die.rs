@@ -56,18 +56,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
 
     stage.next_step();
-    let schedule = Schedule {
-        older_began: Notify::new(),
-        commit: Barrier::new(2),
-        older_ended: Notify::new(),
-    };
+    let schedule = Schedule { older_began: Notify::new(), commit: Barrier::new(2), older_ended: Notify::new() };
     let (older, younger) = tokio::try_join!(older(stage, &schedule, a, b), younger(stage, &schedule, b, a))?;
     let conflicts = younger.retries.get("conflict");
     if (older.attempts, younger.attempts, conflicts) != (1, 2, Some(&1)) {
         let (older, younger) = (describe(&older), describe(&younger));
-        return Err(Failure::not_shown(format!(
-            "the older transfer {older}, and the younger one {younger}"
-        )));
+        return Err(Failure::not_shown(format!("the older transfer {older}, and the younger one {younger}")));
     }
     stage.note(format!("the younger transfer {}", describe(&younger)));
     lab.set_links(lab.all_links(), Link::Open);
@@ -132,10 +126,7 @@ async fn younger(
             }
             bank::transfer(&transaction, from, to, YOUNGER_AMOUNT).await?;
             if attempt == 1 {
-                stage.note(format!(
-                    "younger: {YOUNGER_AMOUNT} from B to A, id {}",
-                    transaction.id()
-                ));
+                stage.note(format!("younger: {YOUNGER_AMOUNT} from B to A, id {}", transaction.id()));
                 schedule.commit.wait().await;
             }
             Ok::<_, Failure>(())
@@ -148,12 +139,7 @@ fn describe(result: &TransactionResult<()>) -> String {
     let (attempt, took) = (result.attempts, span(result.took.committing));
     let aborts = match result.retries.is_empty() {
         true => "no abort".to_owned(),
-        false => list(
-            result
-                .retries
-                .iter()
-                .map(|(cause, count)| format!("{count} abort, cause: {cause}")),
-        ),
+        false => list(result.retries.iter().map(|(cause, count)| format!("{count} abort, cause: {cause}"))),
     };
     format!("commits in attempt {attempt} ({aborts}; committing took {took})")
 }

@@ -46,8 +46,6 @@ pub(super) fn read(got: &GetResult) -> String {
 
 /// Describes an error by its code and cause.
 pub(super) fn refused(error: &Error) -> String {
-    let cause = error
-        .request_error()
-        .map_or_else(|| error.to_string(), |error| error.why());
+    let cause = error.request_error().map_or_else(|| error.to_string(), |error| error.why());
     format!("{}: {cause}", error.code())
 }

@@ -51,9 +51,7 @@ impl ModeFigures {
         let mut latencies: Vec<Duration> = acknowledged.map(|write| write.took).collect();
         latencies.sort_unstable();
         let percentile = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().map(ms);
-        let surviving: Vec<_> = acknowledged_writes(samples)
-            .filter(|(write, _)| !lost.contains(&write.key))
-            .collect();
+        let surviving: Vec<_> = acknowledged_writes(samples).filter(|(write, _)| !lost.contains(&write.key)).collect();
         let stalest = measured(Some(Level::Eventual)).filter_map(|read| staleness(read, &surviving));
         Self {
             mode,
@@ -90,9 +88,7 @@ pub(super) fn ms(time: Duration) -> f64 {
 }
 
 fn available<'a>(requests: impl Iterator<Item = &'a Sample> + Clone) -> f64 {
-    let answered = requests
-        .clone()
-        .filter(|request| request.receipt.is_some() && request.took <= AVAILABLE_WITHIN);
+    let answered = requests.clone().filter(|request| request.receipt.is_some() && request.took <= AVAILABLE_WITHIN);
     answered.count() as f64 / requests.count().max(1) as f64
 }
 
@@ -108,9 +104,7 @@ fn longest_pause(samples: &[Sample], window: &Range<Instant>) -> Duration {
 /// The comparison includes the epoch, because a new primary can reuse the indexes of lost writes.
 fn staleness(read: &Sample, writes: &[(&Sample, &Receipt)]) -> Option<Duration> {
     let seen = read.receipt.as_ref()?;
-    let missed = writes
-        .iter()
-        .filter(|(_, written)| (written.epoch, written.index) > (seen.epoch, seen.index));
+    let missed = writes.iter().filter(|(_, written)| (written.epoch, written.index) > (seen.epoch, seen.index));
     let first = missed.map(|(write, _)| write.began + write.took).min()?;
     Some(read.began.saturating_duration_since(first))
 }

@@ -47,14 +47,8 @@ impl Condition {
         match self {
             Self::NoFault => ("no fault", "all nodes and links work"),
             Self::SlowReplica => ("slow replica", "messages to one backup take 40 ms"),
-            Self::DeadPrimary => (
-                "dead primary",
-                "the primary is killed; async loses its unsent writes, often none",
-            ),
-            Self::Partition => (
-                "partition",
-                "only clients reach the primary; async loses up to 1 s of writes",
-            ),
+            Self::DeadPrimary => ("dead primary", "the primary is killed; async loses its unsent writes, often none"),
+            Self::Partition => ("partition", "only clients reach the primary; async loses up to 1 s of writes"),
         }
     }
 
@@ -108,11 +102,7 @@ impl Matrix {
 /// # Errors
 /// See [`Lab::start`].
 pub async fn start_lab() -> Result<Lab, LabError> {
-    let options = LabOptions {
-        nodes: 3,
-        groups: 1,
-        ..LabOptions::default()
-    };
+    let options = LabOptions { nodes: 3, groups: 1, ..LabOptions::default() };
     Lab::start(options).await
 }
 
@@ -174,9 +164,7 @@ async fn measure_condition(lab: &Lab, condition: Condition, duration: Duration) 
     for (keyspace, mode) in KEYSPACES {
         let mut samples = lab.samples(load_began);
         samples.retain(|sample| sample.mode == mode);
-        let keys: Vec<String> = acknowledged_writes(&samples)
-            .map(|(write, _)| write.key.clone())
-            .collect();
+        let keys: Vec<String> = acknowledged_writes(&samples).map(|(write, _)| write.key.clone()).collect();
         let lost = lab.missing(keyspace, &keys).await?;
         let mut figures = ModeFigures::of(mode, &samples, &window, &lost);
         if !mode.is_ordered() {

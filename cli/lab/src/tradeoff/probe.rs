@@ -25,10 +25,7 @@ pub(super) async fn staleness(lab: &Lab, node: NodeId, until: Instant) -> Durati
         let Some(write) = lab.last_write(mode) else { continue };
         while Instant::now() < until {
             let age = (write.began + write.took).elapsed();
-            match lab
-                .read_at(node, keyspace, &write.key, Level::Eventual, None, READ_WITHIN)
-                .await
-            {
+            match lab.read_at(node, keyspace, &write.key, Level::Eventual, None, READ_WITHIN).await {
                 Ok(got) if got.value.is_none() => stalest = stalest.max(age),
                 _ => break,
             }

@@ -7,10 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 pub fn to_mode(mode: Mode) -> KeyspaceSpec {
-    KeyspaceSpec {
-        mode: Some(mode.to_string()),
-        ..KeyspaceSpec::default()
-    }
+    KeyspaceSpec { mode: Some(mode.to_string()), ..KeyspaceSpec::default() }
 }
 
 pub async fn until_changed(client: &Client, name: &str) {
@@ -64,11 +61,7 @@ async fn transactions_finish_and_keep_their_outcomes_after_a_change_to_async() {
     let (committed, ()) = tokio::join!(until_rejected, alter(&world.client, "accounts", to_mode(Mode::Async)));
     world.settled().await;
     assert_eq!(world.transactions.settle(&first).await.unwrap().outcome, outcome);
-    let by_id = OutcomeRequest {
-        id: first.id,
-        first_written: None,
-        settle: false,
-    };
+    let by_id = OutcomeRequest { id: first.id, first_written: None, settle: false };
     assert_eq!(world.transactions.outcome(by_id).await.unwrap().outcome, outcome);
 
     alter(&world.client, "accounts", to_mode(Mode::Sync)).await;
@@ -83,37 +76,24 @@ async fn transactions_finish_and_keep_their_outcomes_after_a_change_to_async() {
 #[tokio::test]
 async fn a_lower_min_in_sync_lets_a_group_accept_writes_again() {
     let mut world = World::new().await;
-    let min = |min| KeyspaceSpec {
-        min_in_sync: Some(min),
-        ..KeyspaceSpec::default()
-    };
+    let min = |min| KeyspaceSpec { min_in_sync: Some(min), ..KeyspaceSpec::default() };
     alter(&world.client, "stock", min(3)).await;
     assert!(world.cluster.crash_node(NodeId(1)).await);
     let stock = world.client.keyspace("stock");
     let refused = tokio::time::timeout(Duration::from_secs(4), stock.put("a", "1").send()).await;
     assert!(!matches!(refused, Ok(Ok(_))), "{refused:?}");
     alter(&world.client, "stock", min(2)).await;
-    assert_eq!(
-        stock.put("a", "2").await.unwrap().receipt.acknowledged_by,
-        [NodeId(2), NodeId(3)]
-    );
+    assert_eq!(stock.put("a", "2").await.unwrap().receipt.acknowledged_by, [NodeId(2), NodeId(3)]);
 }
 
 #[tokio::test]
 async fn the_replication_factor_grows_and_shrinks() {
     let world = World::new().await;
     let admin = world.client.admin();
-    let replicas = |replicas| KeyspaceSpec {
-        replication_factor: Some(replicas),
-        ..KeyspaceSpec::default()
-    };
+    let replicas = |replicas| KeyspaceSpec { replication_factor: Some(replicas), ..KeyspaceSpec::default() };
     let resize = async |mode: Mode| {
         let name = mode.name();
-        let spec = KeyspaceSpec {
-            groups: Some(1),
-            replication_factor: Some(1),
-            ..to_mode(mode)
-        };
+        let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..to_mode(mode) };
         admin.create_keyspace(name, spec).await.unwrap();
         let keyspace = world.client.keyspace(name);
         keyspace.put("old", "1").await.unwrap();

@@ -36,14 +36,8 @@ async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
     let client = Client::connect(config).await.unwrap();
     let missing = client.cut(&["orders".to_owned()]).await.map(drop);
     let unknown = missing.unwrap_err();
-    assert!(
-        matches!(unknown.request_error(), Some(RequestError::UnknownKeyspace { .. })),
-        "{unknown}"
-    );
-    let spec = KeyspaceSpec {
-        groups: Some(4),
-        ..KeyspaceSpec::default()
-    };
+    assert!(matches!(unknown.request_error(), Some(RequestError::UnknownKeyspace { .. })), "{unknown}");
+    let spec = KeyspaceSpec { groups: Some(4), ..KeyspaceSpec::default() };
     client.admin().create_keyspace("orders", spec).await.unwrap();
     write_all(&client, "before").await;
     let cut = client.cut(&[]).await.unwrap();
@@ -61,11 +55,7 @@ async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
     loop {
         match read_all(&cut).await {
             Err(error) if matches!(error.request_error(), Some(RequestError::BackupCutExpired { .. })) => break,
-            other => assert!(
-                Instant::now() < until,
-                "the cut still exists: {:?}",
-                other.map(|found| found.len())
-            ),
+            other => assert!(Instant::now() < until, "the cut still exists: {:?}", other.map(|found| found.len())),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -77,21 +67,14 @@ async fn the_client_does_not_retry_a_failed_cut() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
     let client = Client::connect(config).await.unwrap();
-    let spec = KeyspaceSpec {
-        groups: Some(8),
-        replication_factor: Some(1),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { groups: Some(8), replication_factor: Some(1), ..KeyspaceSpec::default() };
     client.admin().create_keyspace("orders", spec).await.unwrap();
     write_all(&client, "before").await;
     // After this crash, some groups have no primary and cannot elect a new one.
     assert!(cluster.crash_node(NodeId(1)).await);
     let asked = Instant::now();
     let refused = client.cut(&[]).await.map(drop).unwrap_err();
-    assert!(
-        matches!(refused.request_error(), Some(RequestError::Unreachable { .. })),
-        "{refused}"
-    );
+    assert!(matches!(refused.request_error(), Some(RequestError::Unreachable { .. })), "{refused}");
     assert!(asked.elapsed() < TIMEOUT / 2, "it took {:?}", asked.elapsed());
     cluster.stop().await;
 }

@@ -26,9 +26,7 @@ struct ShiftedClock {
 
 impl ShiftedClock {
     fn by(ahead_ms: i64) -> Arc<Self> {
-        Arc::new(Self {
-            ahead_ms: AtomicI64::new(ahead_ms),
-        })
+        Arc::new(Self { ahead_ms: AtomicI64::new(ahead_ms) })
     }
 
     fn set(&self, ahead_ms: i64) {
@@ -39,10 +37,7 @@ impl ShiftedClock {
 impl Clock for ShiftedClock {
     fn now(&self) -> Now {
         let now = SystemClock.now();
-        Now {
-            wall_ms: now.wall_ms.saturating_add_signed(self.ahead_ms.load(Ordering::SeqCst)),
-            ..now
-        }
+        Now { wall_ms: now.wall_ms.saturating_add_signed(self.ahead_ms.load(Ordering::SeqCst)), ..now }
     }
 }
 
@@ -52,10 +47,7 @@ async fn client(router: SocketAddr) -> Client {
 }
 
 async fn create(client: &Client, keyspace: &str) {
-    let spec = KeyspaceSpec {
-        groups: Some(2),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { groups: Some(2), ..KeyspaceSpec::default() };
     client.admin().create_keyspace(keyspace, spec).await.unwrap();
 }
 

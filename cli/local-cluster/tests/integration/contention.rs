@@ -33,11 +33,7 @@ async fn puts_succeed_while_many_transactions_read_their_key() {
         let mut times = Vec::new();
         for number in 0..PUTS {
             let began = Instant::now();
-            client
-                .keyspace("stock")
-                .put("configuration", number.to_string())
-                .await
-                .unwrap();
+            client.keyspace("stock").put("configuration", number.to_string()).await.unwrap();
             times.push(began.elapsed());
             sleep(Duration::from_millis(200)).await;
         }
@@ -45,17 +41,10 @@ async fn puts_succeed_while_many_transactions_read_their_key() {
         times
     };
     let (_, times) = tokio::join!(join_all((0..READERS).map(&reader)), writer);
-    println!(
-        "with puts: {} commits, {} attempts; the puts took {times:.0?}",
-        commits.get(),
-        attempts.get()
-    );
+    println!("with puts: {} commits, {} attempts; the puts took {times:.0?}", commits.get(), attempts.get());
     assert!(commits.get() > 0, "the puts starve the transactions");
     // Each put aborts every transaction in flight once, by invalidating its read. The transactions must not also abort
     // each other.
     let (commits, attempts) = (commits.get(), attempts.get());
-    assert!(
-        attempts < 2 * commits + (PUTS * READERS) as u32,
-        "{attempts} attempts for {commits} commits"
-    );
+    assert!(attempts < 2 * commits + (PUTS * READERS) as u32, "{attempts} attempts for {commits} commits");
 }

@@ -29,20 +29,13 @@ async fn until(what: &str, client: &Client, holds: impl Fn(&GroupStatus) -> bool
 /// Starts three nodes with a keyspace of one group and one key. All replicas are in sync.
 async fn start(mode: Mode, node_lease: Duration) -> (LocalCluster, Client) {
     let options = LocalClusterOptions {
-        times: TimesConfig {
-            node_lease,
-            ..TimesConfig::default()
-        },
+        times: TimesConfig { node_lease, ..TimesConfig::default() },
         ..LocalClusterOptions::default()
     };
     let cluster = LocalCluster::start(options).await.unwrap();
     let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
     let client = Client::connect(config).await.unwrap();
-    let spec = KeyspaceSpec {
-        mode: Some(mode.to_string()),
-        groups: Some(1),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(1), ..KeyspaceSpec::default() };
     client.admin().create_keyspace("users", spec).await.unwrap();
     client.keyspace("users").put("k", "1").await.unwrap();
     until("all in sync", &client, |group| group.in_sync.len() == 3).await;
@@ -87,19 +80,13 @@ async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
 
     let id = group(&client).await.id;
     let early = client.admin().force_start(id, others[0]).await.unwrap_err().to_string();
-    assert!(
-        early.contains("was not started") && early.contains("can elect a primary"),
-        "{early}"
-    );
+    assert!(early.contains("was not started") && early.contains("can elect a primary"), "{early}");
     let led = force_until(&client, others[0], Result::is_ok).await.unwrap();
     assert_eq!(led.node, others[0]);
     assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
     users.put("k", "2").await.unwrap();
     let report = client.admin().failover_report(None, false).await.unwrap();
-    assert!(
-        report.certificates.iter().any(|loss| loss.new_epoch == led.epoch),
-        "{report:?}"
-    );
+    assert!(report.certificates.iter().any(|loss| loss.new_epoch == led.epoch), "{report:?}");
 
     cluster.restart_node(primary).await.unwrap();
     until("all in sync again", &client, |group| group.in_sync.len() == 3).await;
@@ -165,16 +152,7 @@ async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
     let read = users.get("k").await.unwrap_err();
     assert!(read.to_string().contains("no majority of the voters"), "{read}");
     assert!(begun.elapsed() < FAILS_WITHIN, "{:?}", begun.elapsed());
-    assert!(
-        users
-            .clone()
-            .at(Level::Eventual)
-            .get("k")
-            .await
-            .unwrap()
-            .value
-            .is_some()
-    );
+    assert!(users.clone().at(Level::Eventual).get("k").await.unwrap().value.is_some());
     until("missing voters", &client, |group| group.missing_voters == gone).await;
 
     cluster.restart_node(gone[0]).await.unwrap();
@@ -192,10 +170,7 @@ async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
     let led = force_until(&client, left, Result::is_ok).await.unwrap();
     assert_eq!(led.node, left);
     let report = client.admin().failover_report(None, false).await.unwrap();
-    assert!(
-        report.certificates.iter().any(|loss| loss.new_epoch == led.epoch),
-        "{report:?}"
-    );
+    assert!(report.certificates.iter().any(|loss| loss.new_epoch == led.epoch), "{report:?}");
 
     for node in gone {
         cluster.restart_node(node).await.unwrap();

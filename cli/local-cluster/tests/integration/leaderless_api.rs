@@ -35,11 +35,7 @@ impl World {
         let cluster = start(3).await;
         let endpoint = Channel::from_shared(format!("http://{}", cluster.router_address())).unwrap();
         let mut admin = AdminClient::new(endpoint.connect_lazy());
-        let mut spec = v1::KeyspaceSpec {
-            mode: Some(mode.to_string()),
-            groups: Some(1),
-            ..Default::default()
-        };
+        let mut spec = v1::KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(1), ..Default::default() };
         change(&mut spec);
         let (name, spec) = (NAME.into(), Some(spec));
         let created = admin.create_keyspace(timed(v1::CreateKeyspaceRequest { name, spec }));
@@ -105,20 +101,11 @@ fn get(key: &'static str) -> v1::GetRequest {
 fn get_with(key: &'static str, change: impl FnOnce(&mut v1::ReadOptions)) -> v1::GetRequest {
     let mut options = v1::ReadOptions::default();
     change(&mut options);
-    v1::GetRequest {
-        keyspace: NAME.into(),
-        key: key.into(),
-        options: Some(options),
-    }
+    v1::GetRequest { keyspace: NAME.into(), key: key.into(), options: Some(options) }
 }
 
 fn increment(key: &'static str, by: i64) -> v1::IncrementRequest {
-    v1::IncrementRequest {
-        keyspace: NAME.into(),
-        key: key.into(),
-        by,
-        ..Default::default()
-    }
+    v1::IncrementRequest { keyspace: NAME.into(), key: key.into(), by, ..Default::default() }
 }
 
 fn batch(ops: impl IntoIterator<Item = WriteOp>) -> v1::BatchWriteRequest {
@@ -163,16 +150,8 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
     let first = receipt(ok(kv.put(timed(blind("two", "a"))).await).receipt);
     assert_eq!((first.mode, first.role), (Mode::Leaderless, Role::Peer));
     assert_eq!(first.quorum.unwrap().required, 2);
-    let everywhere = v1::PutRequest {
-        write_quorum: 3,
-        ..blind("two", "b")
-    };
-    assert_eq!(
-        receipt(ok(kv.put(timed(everywhere)).await).receipt)
-            .acknowledged_by
-            .len(),
-        3
-    );
+    let everywhere = v1::PutRequest { write_quorum: 3, ..blind("two", "b") };
+    assert_eq!(receipt(ok(kv.put(timed(everywhere)).await).receipt).acknowledged_by.len(), 3);
     ok(kv.put(timed(blind("one", "c"))).await);
 
     let keys = ["none", "one", "two"];
@@ -183,30 +162,16 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
             let Answer::Get(got) = answer else { panic!("{answer:?}") };
             assert_eq!(&(texts(&got.value), texts(&got.siblings)), expected);
         }
-        let many = v1::BatchGetRequest {
-            keyspace: NAME.into(),
-            keys: keys.map(Bytes::from).into(),
-            options: None,
-        };
+        let many = v1::BatchGetRequest { keyspace: NAME.into(), keys: keys.map(Bytes::from).into(), options: None };
         let items = ok(kv.batch_get(timed(many)).await).items;
         let results: Vec<_> = items.iter().flat_map(|item| &item.result).collect();
         use batch_get_response::item::Result::{Missing, Siblings, Value};
-        let [Missing(_), Value(_), Siblings(siblings)] = results[..] else {
-            panic!("{items:?}")
-        };
+        let [Missing(_), Value(_), Siblings(siblings)] = results[..] else { panic!("{items:?}") };
         assert_eq!(texts(&siblings.values), ["a", "b"]);
         assert!(!items[2].context.is_empty());
     }
-    let scan = v1::ScanRequest {
-        keyspace: NAME.into(),
-        ..Default::default()
-    };
-    let rows = ok(kv.scan(timed(scan.clone())).await)
-        .message()
-        .await
-        .unwrap()
-        .unwrap()
-        .rows;
+    let scan = v1::ScanRequest { keyspace: NAME.into(), ..Default::default() };
+    let rows = ok(kv.scan(timed(scan.clone())).await).message().await.unwrap().unwrap().rows;
     let found = rows.iter().map(|row| (texts(&row.value), texts(&row.siblings)));
     assert_eq!(found.collect::<Vec<_>>(), expected[1..]);
 
@@ -216,11 +181,7 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
         context: rows[0].context.clone(),
         ..Default::default()
     };
-    pipelined(
-        kv,
-        &[Op::Delete(delete), Op::Put(put("two", "a+b", &rows[1].context))].map(Some),
-    )
-    .await;
+    pipelined(kv, &[Op::Delete(delete), Op::Put(put("two", "a+b", &rows[1].context))].map(Some)).await;
     let rows = ok(kv.scan(timed(scan)).await).message().await.unwrap().unwrap().rows;
     assert_eq!((rows.len(), texts(&rows[0].value)), (1, vec!["a+b"]));
     let all = ok(kv.get(timed(get_with("two", |options| options.read_quorum = 3))).await);
@@ -232,42 +193,19 @@ async fn errors_name_the_modes_and_limits_that_apply() {
     let mut world = World::new(Mode::Leaderless, |_| {}).await;
     let mode = Mode::Leaderless;
     let lacks = |feature| RequestError::NotInMode { feature, mode };
-    assert!(
-        lacks(Feature::Watches)
-            .to_string()
-            .contains("sync, async, raft or paxos")
-    );
+    assert!(lacks(Feature::Watches).to_string().contains("sync, async, raft or paxos"));
     for mut kv in [world.kv.clone(), world.at(world.replicas[0])] {
-        let conditional = WriteOp {
-            condition: Condition::Absent,
-            ..WriteOp::new("k", Mutation::put("v"))
-        };
-        assert_eq!(
-            error(kv.batch_write(batch([conditional])).await),
-            lacks(Feature::Conditions)
-        );
-        let with = |write_quorum| v1::PutRequest {
-            write_quorum,
-            ..blind("k", "v")
-        };
+        let conditional = WriteOp { condition: Condition::Absent, ..WriteOp::new("k", Mutation::put("v")) };
+        assert_eq!(error(kv.batch_write(batch([conditional])).await), lacks(Feature::Conditions));
+        let with = |write_quorum| v1::PutRequest { write_quorum, ..blind("k", "v") };
         for quorum in [1, 4] {
             assert!(error(kv.put(with(quorum)).await).to_string().contains("use 2 to 3"));
         }
-        assert!(
-            error(kv.increment(increment("k", 1)).await)
-                .to_string()
-                .contains("conflicts = counter")
-        );
-        assert_eq!(
-            error(kv.put(timed(put("k", "v", &"damaged".into()))).await).code(),
-            "INVALID"
-        );
+        assert!(error(kv.increment(increment("k", 1)).await).to_string().contains("conflicts = counter"));
+        assert_eq!(error(kv.put(timed(put("k", "v", &"damaged".into()))).await).code(), "INVALID");
         let level = Level::Linearizable;
         let linearizable = get_with("k", |options| options.consistency = Some(level.into()));
-        assert_eq!(
-            error(kv.get(timed(linearizable)).await),
-            RequestError::IllegalLevel { level, mode }
-        );
+        assert_eq!(error(kv.get(timed(linearizable)).await), RequestError::IllegalLevel { level, mode });
         let outcome = v1::GetOutcomeRequest {
             keyspace: NAME.into(),
             key: "k".into(),
@@ -275,10 +213,7 @@ async fn errors_name_the_modes_and_limits_that_apply() {
         };
         assert_eq!(error(kv.get_outcome(outcome).await), lacks(Feature::OutcomeLookups));
     }
-    let watch = v1::WatchRequest {
-        keyspace: NAME.into(),
-        ..Default::default()
-    };
+    let watch = v1::WatchRequest { keyspace: NAME.into(), ..Default::default() };
     assert_eq!(error(world.kv.watch(watch).await), lacks(Feature::Watches));
     let commit = support::writes(vec![support::put(NAME, "k", "v")]);
     let committed = Transactions::at(world.cluster.router_address()).commit(commit).await;
@@ -286,34 +221,20 @@ async fn errors_name_the_modes_and_limits_that_apply() {
     let (group, node) = (world.group.0, world.replicas[1].0);
     let promoted = error(world.admin.promote(v1::PromoteRequest { group, node }).await);
     let forced = error(world.admin.force_start(v1::ForceStartRequest { group, node }).await);
-    assert!(
-        promoted == forced && forced.to_string().contains("has no primary"),
-        "{promoted}"
-    );
+    assert!(promoted == forced && forced.to_string().contains("has no primary"), "{promoted}");
 
     let kv = &mut world.kv;
     assert_eq!(ok(kv.get(timed(get("k"))).await).value, None);
     for _ in 0..fulcrum_types::MAX_SIBLINGS {
-        ok(kv
-            .put(timed(v1::PutRequest {
-                write_quorum: 3,
-                ..blind("full", "v")
-            }))
-            .await);
+        ok(kv.put(timed(v1::PutRequest { write_quorum: 3, ..blind("full", "v") })).await);
     }
-    assert_eq!(
-        error(kv.put(timed(blind("full", "v"))).await),
-        RequestError::TooManySiblings
-    );
+    assert_eq!(error(kv.put(timed(blind("full", "v"))).await), RequestError::TooManySiblings);
     let answers = pipelined(kv, &["full", "k"].map(|key| Some(Op::Put(blind(key, "v"))))).await;
     assert_eq!(error_of(&answers[&0]), RequestError::TooManySiblings);
     assert!(matches!(answers[&1], Answer::Write(_)), "{answers:?}");
 
     let (name, force) = (NAME.into(), false);
-    ok(world
-        .admin
-        .drop_keyspace(timed(v1::DropKeyspaceRequest { name, force }))
-        .await);
+    ok(world.admin.drop_keyspace(timed(v1::DropKeyspaceRequest { name, force })).await);
     assert_eq!(error(world.kv.get(get("k")).await).code(), "UNKNOWN_KEYSPACE");
 }
 
@@ -361,15 +282,10 @@ async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     let mut world = World::new(Mode::Leaderless, |spec| spec.conflicts = Some("counter".into())).await;
-    let [preferred, second, third] = world.replicas[..] else {
-        panic!("{:?}", world.replicas)
-    };
+    let [preferred, second, third] = world.replicas[..] else { panic!("{:?}", world.replicas) };
     ok(world.kv.increment(timed(increment("n", 1))).await);
     world.cluster.network().set_paused(preferred, true);
-    assert_ne!(
-        receipt(ok(world.kv.get(timed(get("n"))).await).receipt).replica,
-        preferred
-    );
+    assert_ne!(receipt(ok(world.kv.get(timed(get("n"))).await).receipt).replica, preferred);
     // The router never repeats an increment, so each of these would fail if it went to the paused node.
     for _ in 0..3 {
         ok(world.kv.increment(timed(increment("n", 1))).await);
@@ -394,26 +310,16 @@ async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_read_goes_to_the_replica_that_has_the_sessions_write() {
-    let mut world = World::new(Mode::Leaderless, |spec| {
-        (spec.write_quorum, spec.read_quorum) = (Some(1), Some(1))
-    })
-    .await;
+    let mut world =
+        World::new(Mode::Leaderless, |spec| (spec.write_quorum, spec.read_quorum) = (Some(1), Some(1))).await;
     let isolated = world.replicas[2];
     world.cluster.silence_node(isolated);
     let mut session = SessionToken::default();
     let written = ok(world.at(isolated).put(timed(blind("k", "v"))).await);
     session.observe_receipt(&receipt(written.receipt));
     // The first read has no token, so the router must not coalesce the second one with it.
-    let reads = [
-        get("k"),
-        get_with("k", |options| options.session = Some((&session).into())),
-    ];
+    let reads = [get("k"), get_with("k", |options| options.session = Some((&session).into()))];
     let answers = pipelined(&mut world.kv, &reads.map(|read| Some(Op::Get(read)))).await;
-    let Answer::Get(got) = answers[&1].clone() else {
-        panic!("{answers:?}")
-    };
-    assert_eq!(
-        (texts(&got.value), receipt(got.receipt.clone()).replica),
-        (vec!["v"], isolated)
-    );
+    let Answer::Get(got) = answers[&1].clone() else { panic!("{answers:?}") };
+    assert_eq!((texts(&got.value), receipt(got.receipt.clone()).replica), (vec!["v"], isolated));
 }

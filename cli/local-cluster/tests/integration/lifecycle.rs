@@ -27,10 +27,7 @@ async fn data_survives_a_node_crash_and_a_cluster_restart() {
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
     let client_one = client(&cluster).await;
-    let spec = KeyspaceSpec {
-        groups: Some(2),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { groups: Some(2), ..KeyspaceSpec::default() };
     client_one.admin().create_keyspace("users", spec).await.unwrap();
     let users = client_one.keyspace("users");
     users.put("before", "1").await.unwrap();
@@ -63,20 +60,13 @@ async fn data_survives_a_node_crash_and_a_cluster_restart() {
 
 #[tokio::test]
 async fn a_temporary_cluster_deletes_its_directory() {
-    let cluster = LocalCluster::start(LocalClusterOptions {
-        nodes: 1,
-        ..LocalClusterOptions::default()
-    })
-    .await
-    .unwrap();
+    let cluster =
+        LocalCluster::start(LocalClusterOptions { nodes: 1, ..LocalClusterOptions::default() }).await.unwrap();
     let data = cluster.data_dir().to_owned();
     assert!(data.exists());
     cluster.stop().await;
     assert!(!data.exists());
-    let none = LocalClusterOptions {
-        nodes: 0,
-        ..LocalClusterOptions::default()
-    };
+    let none = LocalClusterOptions { nodes: 0, ..LocalClusterOptions::default() };
     assert!(LocalCluster::start(none).await.is_err());
 }
 
@@ -87,10 +77,7 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
     let client = client(&cluster).await;
-    let spec = KeyspaceSpec {
-        groups: Some(1),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { groups: Some(1), ..KeyspaceSpec::default() };
     let keyspace = client.admin().create_keyspace("users", spec).await.unwrap();
     let group = keyspace.groups[0];
     let users = client.keyspace("users");
@@ -103,11 +90,7 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
             // In the first round, the promotion can fail because the other replicas are still learners.
             Err(error) if round == 0 => {
                 tokio::time::sleep(Duration::from_secs(2)).await;
-                client
-                    .admin()
-                    .promote(group, None)
-                    .await
-                    .unwrap_or_else(|again| panic!("{error}, then {again}"))
+                client.admin().promote(group, None).await.unwrap_or_else(|again| panic!("{error}, then {again}"))
             }
             Err(error) => panic!("{error}"),
         };
@@ -130,11 +113,7 @@ async fn a_planned_hand_over_reports_no_losses() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
     let client = client(&cluster).await;
-    let spec = KeyspaceSpec {
-        mode: Some("async".to_owned()),
-        groups: Some(1),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { mode: Some("async".to_owned()), groups: Some(1), ..KeyspaceSpec::default() };
     let admin = client.admin();
     let group = admin.create_keyspace("events", spec).await.unwrap().groups[0];
     client.keyspace("events").put("k", "1").await.unwrap();

@@ -21,16 +21,11 @@ async fn common_primary(client: &Client) -> (NodeId, BTreeSet<GroupId>) {
         let in_sync = groups.iter().all(|group| group.in_sync.len() as u64 == NODES);
         let led_by = |node: NodeId| groups.iter().filter(move |group| group.primary == Some(node));
         let modes_of = |node: NodeId| led_by(node).map(|group| group.mode).collect::<BTreeSet<Mode>>();
-        let common = (1..=NODES)
-            .map(NodeId)
-            .find(|node| modes_of(*node).len() == MODES.len());
+        let common = (1..=NODES).map(NodeId).find(|node| modes_of(*node).len() == MODES.len());
         if let Some(node) = common.filter(|_| in_sync) {
             return (node, led_by(node).map(|group| group.id).collect());
         }
-        assert!(
-            began.elapsed() < TIMEOUT,
-            "no node leads groups of all modes: {groups:?}"
-        );
+        assert!(began.elapsed() < TIMEOUT, "no node leads groups of all modes: {groups:?}");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -41,11 +36,7 @@ async fn only_voting_groups_fail_over_without_the_metadata_store() {
     let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
     let client = Client::connect(config).await.unwrap();
     for mode in MODES {
-        let spec = KeyspaceSpec {
-            groups: Some(GROUPS),
-            mode: Some(mode.name().to_owned()),
-            ..KeyspaceSpec::default()
-        };
+        let spec = KeyspaceSpec { groups: Some(GROUPS), mode: Some(mode.name().to_owned()), ..KeyspaceSpec::default() };
         client.admin().create_keyspace(mode.name(), spec).await.unwrap();
     }
     let (victim, led) = common_primary(&client).await;

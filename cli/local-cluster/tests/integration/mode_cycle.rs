@@ -104,18 +104,11 @@ impl Ledger {
             for ((key, receipt), read) in writes.iter().zip(futures::future::join_all(reads).await) {
                 let read = read.unwrap();
                 assert_eq!(read.receipt.achieved, Level::Linearizable);
-                assert!(
-                    read.value.is_some() || receipt.mode == Mode::Async,
-                    "lost {key}: {receipt:?}"
-                );
+                assert!(read.value.is_some() || receipt.mode == Mode::Async, "lost {key}: {receipt:?}");
                 lost.extend(read.value.is_none().then_some(key.as_str()));
             }
         }
-        println!(
-            "{} writes acknowledged, {} lost in async",
-            self.acknowledged.len(),
-            lost.len()
-        );
+        println!("{} writes acknowledged, {} lost in async", self.acknowledged.len(), lost.len());
         lost
     }
 
@@ -217,8 +210,5 @@ async fn a_crash_during_each_change_loses_exactly_the_certified_async_writes() {
     until("complete certificates", are_complete).await;
     let lost = ledger.lost(&world.client).await;
     assert_eq!(lost, ledger.certified(&certificates().await));
-    assert!(
-        !is_full() || !lost.is_empty(),
-        "no failover lost a write, so no certificate was checked"
-    );
+    assert!(!is_full() || !lost.is_empty(), "no failover lost a write, so no certificate was checked");
 }

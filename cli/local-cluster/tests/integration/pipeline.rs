@@ -58,12 +58,8 @@ pub async fn pipelined(kv: &mut Kv, ops: &[Option<Op>]) -> BTreeMap<u64, Answer>
 }
 
 async fn put(kv: &mut Kv, key: String, value: impl Into<Bytes>) -> v1::Receipt {
-    let put = v1::PutRequest {
-        keyspace: "accounts".into(),
-        key: key.into(),
-        value: value.into(),
-        ..Default::default()
-    };
+    let put =
+        v1::PutRequest { keyspace: "accounts".into(), key: key.into(), value: value.into(), ..Default::default() };
     kv.put(put).await.unwrap().into_inner().receipt.unwrap()
 }
 
@@ -74,9 +70,7 @@ fn got(answer: &Answer) -> (Option<&[u8]>, &v1::Receipt) {
 }
 
 pub fn error_of(answer: &Answer) -> RequestError {
-    let Answer::Error(error) = answer else {
-        panic!("{answer:?}")
-    };
+    let Answer::Error(error) = answer else { panic!("{answer:?}") };
     error_from_wire((**error).clone())
 }
 
@@ -84,9 +78,7 @@ pub fn error_of(answer: &Answer) -> RequestError {
 fn count(metrics: &str, name: &str) -> u64 {
     let of_gets = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains("operation=\"get\"");
     let lines = metrics.lines().filter(of_gets);
-    lines
-        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
-        .sum()
+    lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,10 +89,7 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     let mut session = v1::SessionToken::default();
     for key in 0..KEYS {
         let receipt = put(&mut kv, format!("k{key}"), format!("v{key}")).await;
-        let position = v1::LogPosition {
-            epoch: receipt.epoch,
-            index: receipt.index,
-        };
+        let position = v1::LogPosition { epoch: receipt.epoch, index: receipt.index };
         session.groups.insert(receipt.group, position);
         session.map_version = receipt.map_version;
     }
@@ -122,11 +111,7 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     ops.push(Some(get("", None, None)));
     ops.push(Some(get(vec![b'k'; MAX_KEY_BYTES + 1], None, None)));
     ops.push(None);
-    ops.push(Some(Op::Get(v1::GetRequest {
-        keyspace: "nowhere".into(),
-        key: "k".into(),
-        options: None,
-    })));
+    ops.push(Some(Op::Get(v1::GetRequest { keyspace: "nowhere".into(), key: "k".into(), options: None })));
     ops.push(Some(Op::Delete(v1::DeleteRequest {
         keyspace: "accounts".into(),
         key: "another".into(),
@@ -153,19 +138,12 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     for at in [good, good + 1, good + 2] {
         assert!(matches!(error_of(&seen[&at]), RequestError::Invalid { .. }));
     }
-    assert!(matches!(
-        error_of(&seen[&(good + 3)]),
-        RequestError::UnknownKeyspace { .. }
-    ));
+    assert!(matches!(error_of(&seen[&(good + 3)]), RequestError::UnknownKeyspace { .. }));
     assert!(matches!(seen[&(good + 4)], Answer::Write(_)));
 
     let metrics = scrape(world.cluster.router_metrics_address().unwrap()).await;
     let counted = count(&metrics, "fulcrum_router_requests_total");
-    assert_eq!(
-        counted,
-        good + 2,
-        "every get is counted, including the two with invalid keys"
-    );
+    assert_eq!(counted, good + 2, "every get is counted, including the two with invalid keys");
     let group_requests = count(&metrics, "fulcrum_router_request_duration_seconds_count");
     assert!(group_requests < good / 2, "most were coalesced: {group_requests}");
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
@@ -177,16 +155,10 @@ async fn gets_with_large_values_are_sent_separately() {
     let world = World::new().await;
     let mut kv = kv(world.cluster.router_address());
     // All keys are in one group.
-    let options = fulcrum_client::KeyspaceSpec {
-        groups: Some(1),
-        ..Default::default()
-    };
+    let options = fulcrum_client::KeyspaceSpec { groups: Some(1), ..Default::default() };
     world.client.admin().create_keyspace("large", options).await.unwrap();
     let in_large = |op: Op| match op {
-        Op::Get(get) => Op::Get(v1::GetRequest {
-            keyspace: "large".into(),
-            ..get
-        }),
+        Op::Get(get) => Op::Get(v1::GetRequest { keyspace: "large".into(), ..get }),
         other => other,
     };
     for key in 0..TOO_MANY {
@@ -198,9 +170,7 @@ async fn gets_with_large_values_are_sent_separately() {
         };
         kv.put(put).await.unwrap();
     }
-    let ops: Vec<_> = (0..TOO_MANY + 1)
-        .map(|key| Some(in_large(get(format!("k{key}"), None, None))))
-        .collect();
+    let ops: Vec<_> = (0..TOO_MANY + 1).map(|key| Some(in_large(get(format!("k{key}"), None, None)))).collect();
     let seen = pipelined(&mut kv, &ops).await;
     assert_eq!(seen.len(), TOO_MANY + 1);
     for (id, answer) in &seen {
@@ -216,19 +186,12 @@ async fn gets_with_large_values_are_sent_separately() {
 }
 
 fn write(keyspace: &str, key: impl Into<Bytes>, value: impl Into<Bytes>) -> v1::PutRequest {
-    v1::PutRequest {
-        keyspace: keyspace.into(),
-        key: key.into(),
-        value: value.into(),
-        ..Default::default()
-    }
+    v1::PutRequest { keyspace: keyspace.into(), key: key.into(), value: value.into(), ..Default::default() }
 }
 
 /// Returns the outcome of a write and its receipt.
 fn wrote(answer: &Answer) -> (v1::write_outcome::Outcome, &v1::Receipt) {
-    let Answer::Write(wrote) = answer else {
-        panic!("{answer:?}")
-    };
+    let Answer::Write(wrote) = answer else { panic!("{answer:?}") };
     let outcome = wrote.outcome.clone().and_then(|outcome| outcome.outcome);
     (outcome.unwrap(), wrote.receipt.as_ref().unwrap())
 }
@@ -244,9 +207,7 @@ fn version(answer: &Answer) -> u64 {
 fn count_writes(metrics: &str, name: &str) -> u64 {
     let of_writes = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains("operation=\"write\"");
     let lines = metrics.lines().filter(of_writes);
-    lines
-        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
-        .sum()
+    lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -257,15 +218,12 @@ async fn coalesced_writes_have_separate_outcomes() {
     let before = scrape(world.cluster.router_metrics_address().unwrap()).await;
     let only_new = |key: String| {
         Op::Put(v1::PutRequest {
-            condition: Some(v1::Condition {
-                must: Some(v1::condition::Must::Absent(v1::condition::Absent {})),
-            }),
+            condition: Some(v1::Condition { must: Some(v1::condition::Must::Absent(v1::condition::Absent {})) }),
             ..write("accounts", key, "second")
         })
     };
-    let mut ops: Vec<_> = (0..KEYS)
-        .map(|key| Some(Op::Put(write("accounts", format!("k{key}"), format!("v{key}")))))
-        .collect();
+    let mut ops: Vec<_> =
+        (0..KEYS).map(|key| Some(Op::Put(write("accounts", format!("k{key}"), format!("v{key}"))))).collect();
     ops.extend((0..KEYS).map(|key| Some(only_new(format!("k{}", key * 2)))));
     let good = ops.len() as u64;
     ops.push(Some(Op::Put(write("accounts", "", "v"))));
@@ -276,9 +234,7 @@ async fn coalesced_writes_have_separate_outcomes() {
     assert_eq!(seen.len(), ops.len());
     for key in 0..KEYS {
         let (outcome, receipt) = wrote(&seen[&key]);
-        let v1::write_outcome::Outcome::Applied(applied) = outcome else {
-            panic!("k{key}: {outcome:?}")
-        };
+        let v1::write_outcome::Outcome::Applied(applied) = outcome else { panic!("k{key}: {outcome:?}") };
         assert!(!applied.existed);
         assert_eq!((applied.version, receipt.acknowledged_by.len()), (receipt.index, 3));
     }
@@ -292,10 +248,7 @@ async fn coalesced_writes_have_separate_outcomes() {
     for at in [good, good + 1] {
         assert!(matches!(error_of(&seen[&at]), RequestError::Invalid { .. }));
     }
-    assert!(matches!(
-        error_of(&seen[&(good + 2)]),
-        RequestError::UnknownKeyspace { .. }
-    ));
+    assert!(matches!(error_of(&seen[&(good + 2)]), RequestError::UnknownKeyspace { .. }));
 
     let ops: Vec<_> = (0..KEYS).map(|key| Some(get(format!("k{key}"), None, None))).collect();
     for (at, answer) in &pipelined(&mut kv, &ops).await {
@@ -304,11 +257,7 @@ async fn coalesced_writes_have_separate_outcomes() {
     let metrics = scrape(world.cluster.router_metrics_address().unwrap()).await;
     let since = |name| count_writes(&metrics, name) - count_writes(&before, name);
     let counted = since("fulcrum_router_requests_total");
-    assert_eq!(
-        counted,
-        good + 2,
-        "every write is counted, including the two invalid ones"
-    );
+    assert_eq!(counted, good + 2, "every write is counted, including the two invalid ones");
     let group_requests = since("fulcrum_router_request_duration_seconds_count");
     assert!(group_requests < good / 2, "most were coalesced: {group_requests}");
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
@@ -320,9 +269,7 @@ async fn writes_of_one_key_are_applied_in_the_order_of_the_message() {
     let world = World::new().await;
     let mut kv = kv(world.cluster.router_address());
     let key = |at: u64| format!("k{}", at % 7);
-    let ops: Vec<_> = (0..7 * ROUNDS)
-        .map(|at| Some(Op::Put(write("accounts", key(at), at.to_string()))))
-        .collect();
+    let ops: Vec<_> = (0..7 * ROUNDS).map(|at| Some(Op::Put(write("accounts", key(at), at.to_string())))).collect();
     let seen = pipelined(&mut kv, &ops).await;
     for at in 7..7 * ROUNDS {
         assert!(version(&seen[&(at - 7)]) < version(&seen[&at]), "{} of {}", at, key(at));

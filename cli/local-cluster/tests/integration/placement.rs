@@ -19,12 +19,7 @@ async fn start(nodes: u64, zones: u64, rebalance_after: Duration) -> LocalCluste
         placement_check: Duration::from_millis(100),
         ..TimesConfig::default()
     };
-    let options = LocalClusterOptions {
-        nodes,
-        zones,
-        times,
-        ..LocalClusterOptions::default()
-    };
+    let options = LocalClusterOptions { nodes, zones, times, ..LocalClusterOptions::default() };
     let cluster = LocalCluster::start(options).await.unwrap();
     let hasty = PlacementTimeouts {
         rebuild_after: Duration::from_secs(1),
@@ -54,10 +49,7 @@ async fn until(cluster: &LocalCluster, what: &str, wanted: impl Fn(&ClusterState
         if wanted(&cluster_state) {
             return cluster_state;
         }
-        assert!(
-            began.elapsed() < TIMEOUT,
-            "the cluster is not {what} in time: {cluster_state:?}"
-        );
+        assert!(began.elapsed() < TIMEOUT, "the cluster is not {what} in time: {cluster_state:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -106,11 +98,7 @@ async fn lost_voters_are_replaced_without_data_loss() {
 async fn lose_and_drain_nodes(mode: &str) {
     let mut cluster = start(4, 3, Duration::ZERO).await;
     let client = client(&cluster).await;
-    let spec = KeyspaceSpec {
-        mode: Some(mode.to_owned()),
-        groups: Some(8),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { mode: Some(mode.to_owned()), groups: Some(8), ..KeyspaceSpec::default() };
     client.admin().create_keyspace("users", spec).await.unwrap();
     let users = client.keyspace("users");
     for i in 0..KEYS {
@@ -164,11 +152,7 @@ async fn a_new_node_receives_its_share_in_every_mode() {
     let mut cluster = start(3, 0, Duration::from_millis(500)).await;
     let client = client(&cluster).await;
     for mode in MODES {
-        let spec = KeyspaceSpec {
-            mode: Some(mode.to_owned()),
-            groups: Some(1),
-            ..KeyspaceSpec::default()
-        };
+        let spec = KeyspaceSpec { mode: Some(mode.to_owned()), groups: Some(1), ..KeyspaceSpec::default() };
         client.admin().create_keyspace(mode, spec).await.unwrap();
         for i in 0..20 {
             client.keyspace(mode).put(key(i), mode).await.unwrap();
@@ -193,10 +177,7 @@ async fn a_new_node_receives_its_share_in_every_mode() {
 async fn the_status_names_the_hottest_slots() {
     let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let client = client(&cluster).await;
-    let spec = KeyspaceSpec {
-        groups: Some(2),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { groups: Some(2), ..KeyspaceSpec::default() };
     client.admin().create_keyspace("users", spec).await.unwrap();
     let map = cluster.store().load_map().await.unwrap();
     let slot = |key: &str| Some(map.keyspace_by_name("users").unwrap().slot_of(key.as_bytes()));

@@ -14,11 +14,8 @@ const NODES: u64 = 3;
 const KEYS: usize = 20;
 
 async fn start(data: &Path) -> LocalCluster {
-    let options = LocalClusterOptions {
-        nodes: NODES,
-        data_dir: Some(data.to_owned()),
-        ..LocalClusterOptions::default()
-    };
+    let options =
+        LocalClusterOptions { nodes: NODES, data_dir: Some(data.to_owned()), ..LocalClusterOptions::default() };
     LocalCluster::start(options).await.unwrap()
 }
 
@@ -28,10 +25,7 @@ async fn client(cluster: &LocalCluster) -> Client {
 }
 
 async fn create(cluster: &LocalCluster) {
-    let spec = KeyspaceSpec {
-        groups: Some(1),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { groups: Some(1), ..KeyspaceSpec::default() };
     let admin = client(cluster).await.admin();
     admin.create_keyspace("users", spec).await.unwrap();
 }

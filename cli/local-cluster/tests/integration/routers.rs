@@ -32,14 +32,9 @@ fn number(value: Option<&[u8]>) -> usize {
 async fn clients_switch_to_another_router_and_every_transaction_is_applied_once() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let first = cluster.router_address();
-    let admin = Client::connect(Config::new(first.to_string()).deadline(TIMEOUT))
-        .await
-        .unwrap();
+    let admin = Client::connect(Config::new(first.to_string()).deadline(TIMEOUT)).await.unwrap();
     let groups = Some(4);
-    let spec = KeyspaceSpec {
-        groups,
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { groups, ..KeyspaceSpec::default() };
     admin.admin().create_keyspace("k", spec).await.unwrap();
     let second = cluster.add_router().await.unwrap();
     assert_ne!(first, second);
@@ -52,10 +47,7 @@ async fn clients_switch_to_another_router_and_every_transaction_is_applied_once(
             for turn in 0..EACH {
                 let at = (client + turn) % COUNTERS.len();
                 let two = [COUNTERS[at], COUNTERS[(at + 1 + turn % 3) % COUNTERS.len()]];
-                assert!(
-                    add_one(&connected, two).await.unwrap(),
-                    "a transaction without conditions commits"
-                );
+                assert!(add_one(&connected, two).await.unwrap(), "a transaction without conditions commits");
             }
         });
     }
@@ -66,29 +58,17 @@ async fn clients_switch_to_another_router_and_every_transaction_is_applied_once(
         ended.unwrap();
     }
 
-    let seen = admin
-        .transactions()
-        .snapshot(COUNTERS.map(|name| ("k", name)))
-        .await
-        .unwrap();
-    let values = seen
-        .values
-        .iter()
-        .map(|found| number(found.as_ref().map(|found| found.value.as_ref())));
+    let seen = admin.transactions().snapshot(COUNTERS.map(|name| ("k", name))).await.unwrap();
+    let values = seen.values.iter().map(|found| number(found.as_ref().map(|found| found.value.as_ref())));
     let values: BTreeMap<&str, usize> = COUNTERS.into_iter().zip(values).collect();
     assert_eq!(values.values().sum::<usize>(), 2 * CLIENTS * EACH, "{values:?}");
-    tokio::time::timeout(TIMEOUT, nothing_is_pending(&admin))
-        .await
-        .expect("all transactions are resolved in time");
+    tokio::time::timeout(TIMEOUT, nothing_is_pending(&admin)).await.expect("all transactions are resolved in time");
     cluster.stop().await;
 }
 
 async fn nothing_is_pending(client: &Client) {
     loop {
-        let all = ListInDoubt {
-            unresolved: true,
-            ..ListInDoubt::default()
-        };
+        let all = ListInDoubt { unresolved: true, ..ListInDoubt::default() };
         let listed = client.admin().in_doubt(all).await.unwrap();
         if listed.transactions.is_empty() && listed.silent.is_empty() {
             return;

@@ -166,10 +166,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_new_owner() {
     for groups in [3, 1] {
         scene.scale(groups).await;
         for commit in &commits {
-            let by_id = OutcomeRequest {
-                id: commit.id,
-                ..OutcomeRequest::default()
-            };
+            let by_id = OutcomeRequest { id: commit.id, ..OutcomeRequest::default() };
             let found = [transactions.outcome(by_id).await, transactions.settle(commit).await];
             let again = transactions.commit(commit.clone()).await;
             // Groups may forget older transactions. They must then reject the commit, which leaves the rows unchanged.
@@ -178,16 +175,11 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_new_owner() {
                     assert!(matches!(found, TransactionOutcome::Committed(_)), "{found:?}");
                 }
                 let again = again.unwrap().outcome;
-                let CommitOutcome::Committed { versions, .. } = again else {
-                    panic!("{again:?}")
-                };
+                let CommitOutcome::Committed { versions, .. } = again else { panic!("{again:?}") };
                 let version = |key: &Bytes| before.iter().find(|row| row.key == key).unwrap().value.version;
                 let first: Vec<_> = commit.writes.iter().map(|write| version(&write.what.key)).collect();
                 // A repeated commit in several groups may lack the versions.
-                assert!(
-                    versions == first || versions.is_empty() && first.len() > 1,
-                    "{versions:?}, {first:?}"
-                );
+                assert!(versions == first || versions.is_empty() && first.len() > 1, "{versions:?}, {first:?}");
             }
         }
     }
@@ -197,10 +189,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_new_owner() {
 #[tokio::test]
 async fn scans_resume_and_values_expire_after_a_move() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
-    let brief = Mutation::Put {
-        value: Bytes::from_static(b"value"),
-        ttl: Some(Duration::from_secs(3)),
-    };
+    let brief = Mutation::Put { value: Bytes::from_static(b"value"), ttl: Some(Duration::from_secs(3)) };
     let puts = (0..SEVERAL).map(|number| WriteOp::new(format!("brief/{number}"), brief.clone()));
     let written = scene.orders.batch_write(puts.collect::<Vec<_>>()).await.unwrap();
     assert!(written.items.iter().all(Result::is_ok), "{written:?}");
@@ -242,10 +231,7 @@ async fn an_emptied_group_is_removed_and_its_sessions_continue() {
     })
     .await;
     let shown = admin.show_keyspace("brief").await.unwrap();
-    assert_eq!(
-        (shown.options.groups, shown.groups.len(), shown.retired.len()),
-        (3, 3, 0)
-    );
+    assert_eq!((shown.options.groups, shown.groups.len(), shown.retired.len()), (3, 3, 0));
     let brief = scene.client.keyspace("brief").in_session(&session).at(Level::Session);
     for item in brief.batch_get(keys()).await.unwrap().items {
         assert_eq!(item.unwrap().unwrap().value, "before");

@@ -86,14 +86,7 @@ impl Scene {
         orders.batch_write(puts.collect::<Vec<_>>()).await.unwrap();
         let fixed = scan_fixed(&orders).await;
         assert_eq!(fixed.len(), FIXED_ROWS);
-        Self {
-            cluster,
-            client,
-            orders,
-            fixed,
-            mode,
-            config,
-        }
+        Self { cluster, client, orders, fixed, mode, config }
     }
 
     pub async fn map(&self) -> Arc<ClusterMap> {
@@ -117,8 +110,7 @@ impl Scene {
         until("all replicas are in sync", async || {
             let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
             let mut all = groups.iter();
-            all.all(|group| group.ready && group.in_sync.len() == group.replicas.len())
-                .then_some(())
+            all.all(|group| group.ready && group.in_sync.len() == group.replicas.len()).then_some(())
         })
         .await;
     }
@@ -199,11 +191,7 @@ impl Scene {
         ];
         let writers = writers.map(|(name, client, style)| write(client.clone(), name, style, stop.clone()));
         let mut tasks: Vec<_> = writers.into_iter().map(tokio::spawn).collect();
-        tasks.push(tokio::spawn(scan(
-            self.orders.clone(),
-            self.fixed.clone(),
-            stop.clone(),
-        )));
+        tasks.push(tokio::spawn(scan(self.orders.clone(), self.fixed.clone(), stop.clone())));
         if self.mode != Mode::Async {
             tasks.push(tokio::spawn(transfer(self.client.clone(), stop.clone())));
         }
@@ -283,11 +271,7 @@ async fn write(client: Client, name: &str, style: Style, stop: Arc<AtomicBool>) 
     }
     let items = keyspace.batch_get((0..KEYS_PER_WRITER).map(key)).await.unwrap().items;
     let found: Vec<_> = items.into_iter().map(|item| Some(item.unwrap()?.version)).collect();
-    assert_eq!(
-        found,
-        known.map(|(version, exists)| exists.then_some(version)),
-        "{name}"
-    );
+    assert_eq!(found, known.map(|(version, exists)| exists.then_some(version)), "{name}");
 }
 
 fn next_write(key: String, (version, exists): (Version, bool)) -> WriteOp {
@@ -297,12 +281,7 @@ fn next_write(key: String, (version, exists): (Version, bool)) -> WriteOp {
         true if random_u64().is_multiple_of(3) => (Condition::VersionIs(version), Mutation::Delete),
         true => (Condition::VersionIs(version), put),
     };
-    WriteOp {
-        key: key.into(),
-        condition,
-        mutation,
-        context: Default::default(),
-    }
+    WriteOp { key: key.into(), condition, mutation, context: Default::default() }
 }
 
 fn request<'a>(keyspace: &'a Keyspace, op: &WriteOp) -> fulcrum_client::Write<'a> {

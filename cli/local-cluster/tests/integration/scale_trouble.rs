@@ -27,11 +27,7 @@ async fn stall(scene: &Scene, groups: u32) {
 
 fn partition(scene: &Scene, is_partitioned: bool) {
     for node in scene.cluster.nodes() {
-        scene
-            .cluster
-            .node_faults(node)
-            .unwrap()
-            .partition_metadata(is_partitioned);
+        scene.cluster.node_faults(node).unwrap().partition_metadata(is_partitioned);
     }
 }
 
@@ -55,17 +51,11 @@ async fn a_scale_needs_enough_live_nodes_but_not_all_of_them() {
         (nodes.iter().filter(|node| node.leased).count() == 2).then_some(())
     })
     .await;
-    rejected(
-        admin.scale_keyspace(NAME, 2).await,
-        &["needs 3 nodes", "only 2", "start more nodes"],
-    );
+    rejected(admin.scale_keyspace(NAME, 2).await, &["needs 3 nodes", "only 2", "start more nodes"]);
     assert_eq!((scene.map().await.groups().len(), scene.slots().await), (1, before));
 
     scene.cluster.restart_node(spare).await.unwrap();
-    until("the scale is accepted", async || {
-        admin.scale_keyspace(NAME, 2).await.ok()
-    })
-    .await;
+    until("the scale is accepted", async || admin.scale_keyspace(NAME, 2).await.ok()).await;
     scene.scaled(2).await;
     let map = scene.map().await;
     let new = *map.groups().keys().last().unwrap();
@@ -79,15 +69,9 @@ async fn a_second_scale_is_rejected_and_a_cancel_keeps_the_moved_slots() {
     let (admin, before) = (scene.client.admin(), scene.slots().await);
     let load = scene.load().await;
     stall(&scene, 3).await;
-    admin
-        .scale_keyspace(NAME, 3)
-        .await
-        .expect("the same request may be repeated");
+    admin.scale_keyspace(NAME, 3).await.expect("the same request may be repeated");
     rejected(admin.scale_keyspace(NAME, 4).await, &["being scaled to 3", "--cancel"]);
-    let raft = KeyspaceSpec {
-        mode: Some("raft".to_owned()),
-        ..KeyspaceSpec::default()
-    };
+    let raft = KeyspaceSpec { mode: Some("raft".to_owned()), ..KeyspaceSpec::default() };
     rejected(admin.alter_keyspace(NAME, raft).await, &["being scaled to 3"]);
 
     let planned = admin.cancel_scale(NAME).await.unwrap().scaling.unwrap().slots;
@@ -113,11 +97,7 @@ async fn only_sealed_slots_wait_for_the_metadata_store() {
     // a slow machine, it may notice the outage before the seal. All keys then remain readable.
     scene.scale_and_interrupt(2, || scene.cluster.stop_metadata()).await;
     sleep(Duration::from_millis(500)).await;
-    let brief = scene
-        .client
-        .keyspace(NAME)
-        .at(Level::Linearizable)
-        .within(Duration::from_secs(1));
+    let brief = scene.client.keyspace(NAME).at(Level::Linearizable).within(Duration::from_secs(1));
     let mut unread: Vec<&Row> = scene.fixed.iter().collect();
     until("the keys of all other slots are readable", async || {
         let got = join_all(unread.iter().map(|row| brief.get(&row.key).send())).await;
@@ -212,12 +192,7 @@ async fn a_drop_during_a_move_removes_the_old_and_the_new_groups() {
     assert!(admin.list_moves(None).await.unwrap().is_empty());
     for node in scene.cluster.nodes() {
         let address = scene.cluster.node_metrics_address(node).unwrap();
-        let is_idle = async || {
-            scrape(address)
-                .await
-                .contains("\nfulcrum_move_active 0\n")
-                .then_some(())
-        };
+        let is_idle = async || scrape(address).await.contains("\nfulcrum_move_active 0\n").then_some(());
         until("the driver has ended", is_idle).await;
     }
 }

@@ -154,9 +154,7 @@ impl Observer {
                 }
             }
         };
-        timeout(3 * LIMIT, read)
-            .await
-            .expect("the last writes were not reported");
+        timeout(3 * LIMIT, read).await.expect("the last writes were not reported");
     }
 
     /// Reads one page of current values, and closes the stream.
@@ -173,12 +171,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     let (keys, watch) = (writer.keys.clone(), scene.client.keyspace(NAME).watch());
     let mut live = Observer::started(watch.clone()).await;
     let mut resuming = Observer::started(watch.clone().prefix(PREFIX)).await;
-    let mut singles = join_all(
-        keys[..24]
-            .iter()
-            .map(|key| Observer::started(watch.clone().key(key.clone()))),
-    )
-    .await;
+    let mut singles = join_all(keys[..24].iter().map(|key| Observer::started(watch.clone().key(key.clone())))).await;
     let (old, old_singles): (_, Vec<_>) = (live.token(), singles.iter().map(Observer::token).collect());
 
     let scale = async {
@@ -190,12 +183,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     // Only some of the watches of one key run during the scales. The others stay at their first token.
     singles[4..].iter_mut().for_each(Observer::resume);
     let read_singles = join_all(singles[..4].iter_mut().map(|single| single.read_all(1, 25)));
-    tokio::join!(
-        scale,
-        live.read_all(64, usize::MAX),
-        resuming.read_all(64, 97),
-        read_singles
-    );
+    tokio::join!(scale, live.read_all(64, usize::MAX), resuming.read_all(64, 97), read_singles);
     assert_eq!(live.reported, writer.written);
     assert_eq!(resuming.reported, writer.written);
     assert_eq!((live.groups.len(), live.token().groups.len()), (3, 2));
@@ -215,10 +203,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     // After the removal of the emptied group, only the tokens that need it fail.
     let retired = scene.client.admin().show_keyspace(NAME).await.unwrap().retired[0];
     assert!(scene.cluster.store().remove_retired(retired).await.unwrap());
-    let moved = singles
-        .iter()
-        .position(|single| single.groups.contains(&retired))
-        .unwrap();
+    let moved = singles.iter().position(|single| single.groups.contains(&retired)).unwrap();
     let single = watch.clone().key(keys[moved].clone());
     for outdated in [watch.from(old), single.from(old_singles[moved].clone())] {
         let error = until("the router has seen the removal", async || {
@@ -271,10 +256,7 @@ async fn an_initial_load_continues_while_slots_move() {
     };
     writer.during(shrink).await;
     slow.load_one_page().await;
-    assert!(
-        slow.was_uneven,
-        "the slots of one group must have had different progress"
-    );
+    assert!(slow.was_uneven, "the slots of one group must have had different progress");
 
     let read = async {
         while slow.rows < KEYS {

@@ -72,9 +72,7 @@ fn put(key: &'static str, value: &'static str) -> WriteOp {
 #[tokio::test]
 async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
     let cluster = start(3).await;
-    let carts = create(&cluster, "carts", Mode::Leaderless, None)
-        .await
-        .keyspace("carts");
+    let carts = create(&cluster, "carts", Mode::Leaderless, None).await.keyspace("carts");
     carts.put("a", "0").await.unwrap();
     let read = carts.get("a").siblings().await.unwrap();
     for value in ["1", "2"] {
@@ -113,47 +111,26 @@ async fn concurrent_writes_become_siblings_until_a_write_covers_them() {
 #[tokio::test]
 async fn batches_scans_and_pipelines_return_and_replace_siblings() {
     let cluster = start(3).await;
-    let carts = create(&cluster, "carts", Mode::Leaderless, None)
-        .await
-        .keyspace("carts");
+    let carts = create(&cluster, "carts", Mode::Leaderless, None).await.keyspace("carts");
     for value in ["1", "2"] {
-        carts
-            .batch_write([put("a", value), put("b", value)])
-            .blind()
-            .await
-            .unwrap();
+        carts.batch_write([put("a", value), put("b", value)]).blind().await.unwrap();
     }
     carts.put("c", "1").await.unwrap();
     let error = carts.batch_get(["c", "b"]).await.unwrap_err();
-    assert!(
-        matches!(&error, Error::Conflict(conflict) if conflict.key == "b"),
-        "{error}"
-    );
+    assert!(matches!(&error, Error::Conflict(conflict) if conflict.key == "b"), "{error}");
     let items = carts.batch_get(["a", "c", "d"]).siblings().await.unwrap().items;
-    let found: Vec<_> = items
-        .into_iter()
-        .map(|item| texts(&item.unwrap().values).join(" "))
-        .collect();
+    let found: Vec<_> = items.into_iter().map(|item| texts(&item.unwrap().values).join(" ")).collect();
     assert_eq!(found, ["1 2", "1", ""]);
     let rows = carts.scan(Range::all()).limit(3).rows();
-    let rows: Vec<_> = rows
-        .map(|row| row.map(|row| (row.key[0], row.siblings)).unwrap())
-        .collect()
-        .await;
+    let rows: Vec<_> = rows.map(|row| row.map(|row| (row.key[0], row.siblings)).unwrap()).collect().await;
     assert_eq!(rows, [(b'a', 2), (b'a', 2), (b'b', 2), (b'b', 2), (b'c', 1)]);
 
     let batch = [put("a", "3"), put("d", "4"), put("a", "5")];
     let written = open(&cluster, "carts").await.batch_write(batch).await.unwrap();
     assert_eq!(written.items.iter().filter(|item| item.is_ok()).count(), 3);
-    assert_eq!(
-        (values(&carts, "a").await, values(&carts, "d").await),
-        (vec!["5".into()], vec!["4".into()])
-    );
+    assert_eq!((values(&carts, "a").await, values(&carts, "d").await), (vec!["5".into()], vec!["4".into()]));
 
-    for client in [
-        Client::connect(config(&cluster)).await,
-        Client::connect_smart(config(&cluster)).await,
-    ] {
+    for client in [Client::connect(config(&cluster)).await, Client::connect_smart(config(&cluster)).await] {
         let client = client.unwrap();
         let (pipeline, piped) = (client.pipeline(), client.keyspace("carts"));
         // The first put has no context, and the second one has the context of the first.
@@ -162,14 +139,7 @@ async fn batches_scans_and_pipelines_return_and_replace_siblings() {
             assert_eq!(values(&carts, "b").await, [value]);
         }
         carts.put("b", "8").blind().await.unwrap();
-        let got = piped
-            .get("b")
-            .siblings()
-            .submit(&pipeline)
-            .await
-            .unwrap()
-            .await
-            .unwrap();
+        let got = piped.get("b").siblings().submit(&pipeline).await.unwrap().await.unwrap();
         assert_eq!(texts(&got.values), ["7", "8"]);
     }
     cluster.stop().await;
@@ -180,9 +150,7 @@ async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
     let cluster = start(3).await;
     let ordered = create(&cluster, "ordered", Mode::Raft, None).await.keyspace("ordered");
     let sets = create(&cluster, "sets", Mode::Leaderless, None).await.keyspace("sets");
-    let counters = create(&cluster, "counters", Mode::Leaderless, Some("counter"))
-        .await
-        .keyspace("counters");
+    let counters = create(&cluster, "counters", Mode::Leaderless, Some("counter")).await.keyspace("counters");
     for (sets, counters) in [(&ordered, &ordered), (&sets, &counters)] {
         let work = async |item: &str| {
             sets.update("set", |siblings| union(siblings, item)).await.unwrap();
@@ -197,10 +165,7 @@ async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
         counters.delete("n").await.unwrap();
     }
     let error = ordered.increment("set", 1).await.unwrap_err();
-    assert_eq!(
-        error.request_error(),
-        Some(&RequestError::NotIncremented { overflow: false })
-    );
+    assert_eq!(error.request_error(), Some(&RequestError::NotIncremented { overflow: false }));
     cluster.stop().await;
 }
 

@@ -9,13 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 fn committed(result: &Result<Committed, RequestError>) -> bool {
-    matches!(
-        result,
-        Ok(Committed {
-            outcome: CommitOutcome::Committed { .. },
-            ..
-        })
-    )
+    matches!(result, Ok(Committed { outcome: CommitOutcome::Committed { .. }, .. }))
 }
 
 fn aborted(result: Result<Committed, RequestError>) -> AbortCause {
@@ -39,22 +33,14 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     let first = world.transactions.commit(request.clone()).await.unwrap();
     assert_eq!(rounds(&first), 2);
     assert_eq!(first.receipts.len(), groups.len());
-    let CommitOutcome::Committed { versions, .. } = first.outcome.clone() else {
-        panic!("{first:?}")
-    };
+    let CommitOutcome::Committed { versions, .. } = first.outcome.clone() else { panic!("{first:?}") };
     let seen = world.transactions.consistent(&all).await;
     assert_eq!(seen.iter().map(|one| one.version).collect::<Vec<_>>(), versions);
     assert!(seen.iter().all(|one| text(one).as_deref() == Some("1")));
 
     let again = world.transactions.commit(request.clone()).await.unwrap();
-    assert_eq!(
-        again.outcome, first.outcome,
-        "a repeated commit returns the same outcome"
-    );
-    let other = CommitRequest {
-        writes: vec![put("accounts", "a", "2")],
-        ..request
-    };
+    assert_eq!(again.outcome, first.outcome, "a repeated commit returns the same outcome");
+    let other = CommitRequest { writes: vec![put("accounts", "a", "2")], ..request };
     let refused = world.transactions.commit(other).await.unwrap_err();
     assert_eq!(refused, RequestError::TransactionIdReused { id });
     world.settled().await;
@@ -62,15 +48,9 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     // The wrong key may belong to any group.
     let wrong = (0..16).map(|n| Some(key("stock", &format!("wrong{n}"))));
     for first_written in [Some(key("accounts", "a")), None].into_iter().chain(wrong) {
-        let asked = OutcomeRequest {
-            id,
-            first_written,
-            settle: true,
-        };
+        let asked = OutcomeRequest { id, first_written, settle: true };
         let reported = world.transactions.outcome(asked).await.unwrap();
-        let TransactionOutcome::Committed(parts) = reported.outcome else {
-            panic!("{reported:?}")
-        };
+        let TransactionOutcome::Committed(parts) = reported.outcome else { panic!("{reported:?}") };
         assert_eq!(parts.len(), groups.len());
     }
 
@@ -96,21 +76,14 @@ async fn conditions_and_reads_are_validated() {
         condition("stock", "none", Condition::Exists),
     ];
     let failed = transactions.commit(request.clone()).await.unwrap();
-    let expected = CommitOutcome::ConditionFailed {
-        key: key("stock", "none"),
-        current: None,
-    };
+    let expected = CommitOutcome::ConditionFailed { key: key("stock", "none"), current: None };
     assert_eq!(failed.outcome, expected);
     assert_eq!(
         transactions.commit(request).await.unwrap().outcome,
         expected,
         "the outcome of a failed condition is final"
     );
-    let asked = |first_written| OutcomeRequest {
-        id: attempt(),
-        first_written,
-        settle: false,
-    };
+    let asked = |first_written| OutcomeRequest { id: attempt(), first_written, settle: false };
     let never = transactions.outcome(asked(Some(key("stock", "x")))).await.unwrap();
     assert_eq!(never.outcome, TransactionOutcome::NotSeen);
 
@@ -121,15 +94,9 @@ async fn conditions_and_reads_are_validated() {
     let mut early = writes(vec![put("stock", "x", "4")]);
     early.reads.clone_from(&late.reads);
     assert!(committed(&transactions.commit(early).await));
-    assert!(matches!(
-        aborted(transactions.commit(late).await),
-        AbortCause::ReadInvalidated { .. }
-    ));
+    assert!(matches!(aborted(transactions.commit(late).await), AbortCause::ReadInvalidated { .. }));
     let now = transactions.consistent(&keys).await;
-    assert_eq!(
-        now.iter().map(text).collect::<Vec<_>>(),
-        [Some("1".into()), Some("4".into())]
-    );
+    assert_eq!(now.iter().map(text).collect::<Vec<_>>(), [Some("1".into()), Some("4".into())]);
 
     // A commit without writes checks that its reads form a consistent snapshot.
     let only_reads = |seen: &[Observed]| CommitRequest {
@@ -148,10 +115,7 @@ async fn conditions_and_reads_are_validated() {
     let mut second = writes(vec![put("accounts", "absent", "2")]);
     second.reads.clone_from(&first.reads);
     assert!(committed(&transactions.commit(first).await));
-    assert!(matches!(
-        aborted(transactions.commit(second).await),
-        AbortCause::ReadInvalidated { .. }
-    ));
+    assert!(matches!(aborted(transactions.commit(second).await), AbortCause::ReadInvalidated { .. }));
     world.settled().await;
 }
 
@@ -161,31 +125,17 @@ async fn invalid_transactions_are_rejected_and_leave_no_locks() {
     let transactions = &world.transactions;
     let refused = async |request| transactions.commit(request).await.unwrap_err();
     let cache = refused(writes(vec![put("accounts", "a", "1"), put("cache", "a", "1")])).await;
-    let no_transactions = RequestError::NoTransactions {
-        keyspace: "cache".into(),
-        mode: Mode::Async,
-    };
+    let no_transactions = RequestError::NoTransactions { keyspace: "cache".into(), mode: Mode::Async };
     assert_eq!(cache, no_transactions);
-    let read_cache = TransactionRead {
-        id: attempt(),
-        keys: vec![key("cache", "a")],
-        ..TransactionRead::default()
-    };
+    let read_cache = TransactionRead { id: attempt(), keys: vec![key("cache", "a")], ..TransactionRead::default() };
     assert_eq!(transactions.read(read_cache).await.unwrap_err(), no_transactions);
     let unknown = refused(writes(vec![put("none", "a", "1")])).await;
-    assert_eq!(
-        unknown,
-        RequestError::UnknownKeyspace {
-            keyspace: "none".into()
-        }
-    );
+    assert_eq!(unknown, RequestError::UnknownKeyspace { keyspace: "none".into() });
     let twice = refused(writes(vec![put("accounts", "a", "1"), put("accounts", "a", "2")])).await;
     assert!(twice.to_string().contains("written twice"), "{twice}");
     let empty = refused(writes(vec![])).await;
     assert!(empty.to_string().contains("empty"), "{empty}");
-    let many = (0..=MAX_TRANSACTION_KEYS)
-        .map(|n| put("accounts", &format!("k{n}"), "1"))
-        .collect();
+    let many = (0..=MAX_TRANSACTION_KEYS).map(|n| put("accounts", &format!("k{n}"), "1")).collect();
     let many = refused(writes(many)).await;
     assert!(many.to_string().contains("at most 1024"), "{many}");
     let large = "x".repeat(MAX_VALUE_BYTES);
@@ -195,24 +145,13 @@ async fn invalid_transactions_are_rejected_and_leave_no_locks() {
 
     let moved = |request: CommitRequest, by: i64| {
         let begun_at_ms = request.id.begun_at_ms.saturating_add_signed(by);
-        let id = TransactionId {
-            begun_at_ms,
-            ..request.id
-        };
-        CommitRequest {
-            id,
-            priority: Priority(id),
-            ..request
-        }
+        let id = TransactionId { begun_at_ms, ..request.id };
+        CommitRequest { id, priority: Priority(id), ..request }
     };
     let max_age = i64::try_from(MAX_TRANSACTION_AGE.as_millis()).unwrap();
     for writes in [
         writes(vec![put("accounts", "a", "1")]),
-        writes(vec![
-            put("accounts", "a", "1"),
-            put("accounts", "b", "1"),
-            put("stock", "x", "1"),
-        ]),
+        writes(vec![put("accounts", "a", "1"), put("accounts", "b", "1"), put("stock", "x", "1")]),
     ] {
         let old = refused(moved(writes.clone(), -2 * max_age)).await;
         assert_eq!(old, RequestError::OutcomeExpired);
@@ -226,14 +165,9 @@ async fn invalid_transactions_are_rejected_and_leave_no_locks() {
     };
     assert_eq!(transactions.outcome(unborn).await.unwrap_err().code(), "INVALID");
     let group = GroupId(999);
-    assert_eq!(
-        transactions.resolve(attempt(), group).await.unwrap_err().code(),
-        "INVALID"
-    );
+    assert_eq!(transactions.resolve(attempt(), group).await.unwrap_err().code(), "INVALID");
     world.settled().await;
-    let seen = transactions
-        .consistent(&[key("accounts", "a"), key("stock", "x")])
-        .await;
+    let seen = transactions.consistent(&[key("accounts", "a"), key("stock", "x")]).await;
     assert!(seen.iter().all(|one| one.value.is_none()), "{seen:?}");
 }
 
@@ -248,10 +182,7 @@ async fn commit_despite_timeouts(world: &World, attempt: impl Fn() -> CommitRequ
         }
         let cause = aborted(result);
         assert!(
-            matches!(
-                cause,
-                AbortCause::Abandoned | AbortCause::OutOfTime | AbortCause::NotPrepared { .. }
-            ),
+            matches!(cause, AbortCause::Abandoned | AbortCause::OutOfTime | AbortCause::NotPrepared { .. }),
             "{cause:?}"
         );
         causes.push(cause);
@@ -274,11 +205,7 @@ async fn a_transaction_of_the_maximum_size_succeeds() {
     let keys: Vec<_> = names.iter().map(|name| key("accounts", name)).collect();
     let seen = world.transactions.consistent(&keys[..7]).await;
     assert!(seen.iter().all(|one| text(one).is_some_and(|text| text == value)));
-    let read = TransactionRead {
-        id: attempt(),
-        keys,
-        ..TransactionRead::default()
-    };
+    let read = TransactionRead { id: attempt(), keys, ..TransactionRead::default() };
     let refused = world.transactions.read(read).await.unwrap_err();
     assert!(refused.to_string().contains("read fewer keys"), "{refused}");
     world.settled().await;
@@ -293,10 +220,7 @@ async fn an_id_identifies_at_most_one_transaction() {
         let name = format!("once/{round}");
         let of = |value: &str| vec![put("accounts", &name, value), put("stock", &name, value)];
         let one = writes(of("one"));
-        let other = CommitRequest {
-            writes: of("other"),
-            ..one.clone()
-        };
+        let other = CommitRequest { writes: of("other"), ..one.clone() };
         let all = [one.clone(), other.clone(), one.clone(), other];
         let calls = all.into_iter().map(|request| world.transactions.commit(request));
         let results = futures::future::join_all(calls).await;
@@ -306,17 +230,12 @@ async fn an_id_identifies_at_most_one_transaction() {
             assert_eq!(committed(&results[first]), committed(&results[again]), "{results:?}");
         }
         for result in &results {
-            let is_known = matches!(
-                result,
-                Ok(_) | Err(RequestError::Aborted { .. } | RequestError::TransactionIdReused { .. })
-            );
+            let is_known =
+                matches!(result, Ok(_) | Err(RequestError::Aborted { .. } | RequestError::TransactionIdReused { .. }));
             assert!(is_known, "{result:?}");
         }
         world.settled().await;
-        let seen = world
-            .transactions
-            .consistent(&[key("accounts", &name), key("stock", &name)])
-            .await;
+        let seen = world.transactions.consistent(&[key("accounts", &name), key("stock", &name)]).await;
         let expected = match both {
             [true, _] => Some("one".to_owned()),
             [_, true] => Some("other".to_owned()),
@@ -330,11 +249,7 @@ async fn an_id_identifies_at_most_one_transaction() {
 async fn a_settled_transaction_can_no_longer_commit() {
     let world = World::new().await;
     let request = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
-    let unverified = OutcomeRequest {
-        id: request.id,
-        first_written: Some(key("stock", "x")),
-        settle: true,
-    };
+    let unverified = OutcomeRequest { id: request.id, first_written: Some(key("stock", "x")), settle: true };
     let reported = world.transactions.outcome(unverified).await.unwrap();
     assert_eq!(
         reported.outcome,
@@ -344,16 +259,7 @@ async fn a_settled_transaction_can_no_longer_commit() {
     let reported = world.transactions.settle(&request).await.unwrap();
     assert_eq!(reported.outcome, TransactionOutcome::Aborted(AbortCause::Client));
     let late = world.transactions.commit(request.clone()).await.unwrap_err();
-    assert!(
-        matches!(
-            late,
-            RequestError::Aborted {
-                cause: AbortCause::Client,
-                ..
-            }
-        ),
-        "{late}"
-    );
+    assert!(matches!(late, RequestError::Aborted { cause: AbortCause::Client, .. }), "{late}");
     assert_eq!(late.action(), ErrorAction::FixRequest);
     world.settled().await;
 
@@ -362,10 +268,7 @@ async fn a_settled_transaction_can_no_longer_commit() {
     let other = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
     let reported = world.transactions.resolve(other.id, home).await.unwrap();
     assert_eq!(reported.outcome, TransactionOutcome::Aborted(AbortCause::Operator));
-    assert!(matches!(
-        aborted(world.transactions.commit(other).await),
-        AbortCause::Operator
-    ));
+    assert!(matches!(aborted(world.transactions.commit(other).await), AbortCause::Operator));
     let third = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
     assert!(committed(&world.transactions.commit(third.clone()).await));
     let reported = world.transactions.resolve(third.id, home).await.unwrap();
@@ -399,11 +302,7 @@ async fn a_disconnected_client_leaves_no_locks() {
     for (name, request) in gone {
         let keys = [key("accounts", &name), key("stock", &name)];
         let seen = world.transactions.consistent(&keys).await;
-        assert_eq!(
-            seen[0].value.is_some(),
-            seen[1].value.is_some(),
-            "{name} was applied only partly"
-        );
+        assert_eq!(seen[0].value.is_some(), seen[1].value.is_some(), "{name} was applied only partly");
         // The repeated commit must succeed, because a broken connection does not abort a transaction.
         there += usize::from(seen[0].value.is_some());
         let again = world.transactions.commit(request).await;
@@ -424,16 +323,10 @@ async fn a_commit_after_its_deadline_has_no_effect() {
     message.metadata_mut().insert("grpc-timeout", "0n".parse().unwrap());
     let status = world.transactions.rpc.clone().commit(message).await.unwrap_err();
     let error = error_from_status(&status);
-    assert!(
-        matches!(error, RequestError::DeadlineExceeded | RequestError::Unknown { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, RequestError::DeadlineExceeded | RequestError::Unknown { .. }), "{error}");
     world.settled().await;
     let reported = world.transactions.settle(&request);
-    assert_eq!(
-        reported.await.unwrap().outcome,
-        TransactionOutcome::Aborted(AbortCause::Client)
-    );
+    assert_eq!(reported.await.unwrap().outcome, TransactionOutcome::Aborted(AbortCause::Client));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -461,15 +354,9 @@ async fn metrics_count_transactions() {
     ] {
         assert!(metrics.contains(line), "missing metric {line} in:\n{metrics}");
     }
-    for family in metrics
-        .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE fulcrum_coordinator_"))
-    {
+    for family in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE fulcrum_coordinator_")) {
         let name = family.split(' ').next().unwrap();
-        assert!(
-            metrics.contains(&format!("# HELP fulcrum_coordinator_{name} ")),
-            "metric {name} has no help text"
-        );
+        assert!(metrics.contains(&format!("# HELP fulcrum_coordinator_{name} ")), "metric {name} has no help text");
     }
     let wanted = [
         "fulcrum_shard_node_transactions_committed_total{keyspace=\"accounts\"}",

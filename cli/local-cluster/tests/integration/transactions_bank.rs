@@ -29,10 +29,7 @@ fn set(at: &NamedKey, balance: u64) -> InKeyspace<KeyWrite> {
     let value = Bytes::from(balance.to_string());
     InKeyspace {
         keyspace: at.keyspace.clone(),
-        what: KeyWrite {
-            key: at.what.clone(),
-            mutation: Mutation::Put { value, ttl: None },
-        },
+        what: KeyWrite { key: at.what.clone(), mutation: Mutation::Put { value, ttl: None } },
     }
 }
 
@@ -61,11 +58,7 @@ impl Bank {
         let mut id = first;
         loop {
             let keys = [from.clone(), to.clone()];
-            let read = TransactionRead {
-                id,
-                keys: keys.to_vec(),
-                ..TransactionRead::default()
-            };
+            let read = TransactionRead { id, keys: keys.to_vec(), ..TransactionRead::default() };
             let result = match self.transactions.read(read).await {
                 Ok(values) => {
                     let request = Self::plan(id, first, &keys, &values.observed);
@@ -182,10 +175,7 @@ async fn the_total_stays_the_same_during_transfers_and_a_crash() {
         bank.counts.aborted.load(Ordering::Relaxed),
         bank.counts.unknown.load(Ordering::Relaxed),
     );
-    assert!(
-        before > 0 && moved > before && audits > 0,
-        "too few transfers or audits"
-    );
+    assert!(before > 0 && moved > before && audits > 0, "too few transfers or audits");
     world.settled().await;
     assert_eq!(bank.total().await, Ok(ACCOUNTS * EACH));
 }

@@ -95,10 +95,7 @@ impl ClusterView {
         let store = world.cluster.store().clone();
         let table = Arc::new(RoutingTable::new(store.load_map().await.unwrap()));
         let following = tokio::spawn(follow(store, table.clone(), None, |_| {}));
-        let cluster_view = Self {
-            table,
-            _following: AbortOnDropHandle::new(following),
-        };
+        let cluster_view = Self { table, _following: AbortOnDropHandle::new(following) };
         // Tests need to know the primaries to choose which node to crash.
         while !cluster_view.knows_all_primaries() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -155,11 +152,7 @@ fn write_all(keys: &[NamedKey]) -> CommitRequest {
 async fn is_atomic(world: &World, keys: &[NamedKey], request: &CommitRequest, what: &str) -> bool {
     let seen = world.transactions.consistent(keys).await;
     let there = seen.iter().filter(|one| one.value.is_some()).count();
-    assert!(
-        there == 0 || there == keys.len(),
-        "{what}: only {there} of {} keys were written",
-        keys.len()
-    );
+    assert!(there == 0 || there == keys.len(), "{what}: only {there} of {} keys were written", keys.len());
     let reported = world.transactions.settle(request).await.unwrap();
     match reported.outcome {
         TransactionOutcome::Committed(_) => assert_eq!(there, keys.len(), "{what}: reported as committed"),
@@ -169,10 +162,9 @@ async fn is_atomic(world: &World, keys: &[NamedKey], request: &CommitRequest, wh
     // The client retries the commit through another coordinator and must receive the same outcome.
     let again = world.transactions.commit(request.clone()).await;
     match again {
-        Ok(Committed {
-            outcome: CommitOutcome::Committed { .. },
-            ..
-        }) => assert_eq!(there, keys.len(), "{what}: reported as committed"),
+        Ok(Committed { outcome: CommitOutcome::Committed { .. }, .. }) => {
+            assert_eq!(there, keys.len(), "{what}: reported as committed")
+        }
         Err(RequestError::Aborted { .. }) => assert_eq!(there, 0, "{what}: reported as aborted"),
         other => panic!("{what}: {other:?}"),
     }
@@ -231,23 +223,14 @@ async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
     let (mut committed, mut aborted) = (0, 0);
     for (what, keys, request, died) in &deaths {
         let there = is_atomic(&world, keys, request, what).await;
-        assert!(
-            *died || there,
-            "{what}: the coordinator did not crash, but the transaction is not committed"
-        );
+        assert!(*died || there, "{what}: the coordinator did not crash, but the transaction is not committed");
         committed += usize::from(*died && there);
         aborted += usize::from(!there);
     }
     // A commit takes two prepares, the commit at the home group, two resolves and a forget. The crash points must cover
     // steps both before and after the decision.
-    assert!(
-        committed >= 5 && aborted >= 5,
-        "committed {committed}, aborted {aborted}"
-    );
-    assert!(
-        deaths.iter().any(|(_, _, _, died)| !died),
-        "some coordinators must finish their commit"
-    );
+    assert!(committed >= 5 && aborted >= 5, "committed {committed}, aborted {aborted}");
+    assert!(deaths.iter().any(|(_, _, _, died)| !died), "some coordinators must finish their commit");
     world.settled().await;
 }
 
@@ -284,10 +267,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
         gate.open.send_replace(true);
         let result = commit.await.unwrap();
         assert!(
-            matches!(
-                result,
-                Ok(_) | Err(RequestError::Aborted { .. } | RequestError::Unknown { .. })
-            ),
+            matches!(result, Ok(_) | Err(RequestError::Aborted { .. } | RequestError::Unknown { .. })),
             "{name}: {result:?}"
         );
         world.settled().await;
@@ -309,10 +289,9 @@ async fn transactions_stay_atomic_if_a_coordinator_and_a_primary_crash() {
     let cluster_view = ClusterView::of(&world).await;
     // All participants except the home group are prepared. In the first case, the commit is never sent to the home
     // group. In the second, the home group records it, but the response is lost.
-    for (name, after, last, victim) in [
-        ("home, undecided", 2, LastCall::Unsent, 0),
-        ("participant, decided", 2, LastCall::Unheard, 1),
-    ] {
+    for (name, after, last, victim) in
+        [("home, undecided", 2, LastCall::Unsent, 0), ("participant, decided", 2, LastCall::Unheard, 1)]
+    {
         let keys = of_three_groups(&world, &map, name);
         let request = write_all(&keys);
         assert!(die(&cluster_view, &request, after, last).await, "{name}");
@@ -354,11 +333,7 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
     for (name, knows) in [("known", true), ("unknown", false)] {
         let keys = of_three_groups(&world, &map, name);
         let request = write_all(&keys);
-        let asked = |settle| OutcomeRequest {
-            id: request.id,
-            first_written: knows.then(|| keys[0].clone()),
-            settle,
-        };
+        let asked = |settle| OutcomeRequest { id: request.id, first_written: knows.then(|| keys[0].clone()), settle };
         let (gate, commit) = held_before_the_decision(&cluster_view, &request).await;
         let reported = world.transactions.outcome(asked(false)).await.unwrap();
         // So far, only the participants other than the home group know the transaction. A query with `first_written`
@@ -369,22 +344,14 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
         };
         assert_eq!(reported.outcome, expected, "{name}");
         let reported = world.transactions.outcome(asked(true)).await.unwrap();
-        assert_eq!(
-            reported.outcome,
-            TransactionOutcome::Aborted(AbortCause::Client),
-            "{name}"
-        );
+        assert_eq!(reported.outcome, TransactionOutcome::Aborted(AbortCause::Client), "{name}");
         gate.open.send_replace(true);
         let refused = commit.await.unwrap().unwrap_err();
         assert_eq!(refused.action(), ErrorAction::FixRequest, "{refused}");
         world.settled().await;
         assert!(!is_atomic(&world, &keys, &request, name).await);
     }
-    let unheard = OutcomeRequest {
-        id: attempt(),
-        first_written: None,
-        settle: true,
-    };
+    let unheard = OutcomeRequest { id: attempt(), first_written: None, settle: true };
     assert_eq!(world.transactions.outcome(unheard).await.unwrap_err().code(), "INVALID");
 }
 
@@ -423,10 +390,7 @@ async fn a_lock_does_not_delay_other_writes_of_the_same_message() {
     let keyspace = world.client.keyspace(&keys[1].keyspace);
     let group = world.group_of(&map, &keys[1]);
     let others = (0..).map(|number| key(&keys[1].keyspace, &format!("free/{number}")));
-    let others: Vec<NamedKey> = others
-        .filter(|other| world.group_of(&map, other) == group)
-        .take(20)
-        .collect();
+    let others: Vec<NamedKey> = others.filter(|other| world.group_of(&map, other) == group).take(20).collect();
 
     let pipeline = world.client.pipeline();
     let mut free = Vec::new();
@@ -462,23 +426,12 @@ async fn an_operator_can_abort_a_transaction_in_doubt() {
     let request = write_all(&keys);
     let (gate, commit) = held_before_the_decision(&cluster_view, &request).await;
     let list = world.transactions.list(ListInDoubt::default()).await.unwrap();
-    assert_eq!(
-        list.transactions.len(),
-        2,
-        "only the participants list the transaction: {list:?}"
-    );
-    let of_stock = ListInDoubt {
-        keyspace: Some("stock".into()),
-        limit: 1,
-        ..ListInDoubt::default()
-    };
+    assert_eq!(list.transactions.len(), 2, "only the participants list the transaction: {list:?}");
+    let of_stock = ListInDoubt { keyspace: Some("stock".into()), limit: 1, ..ListInDoubt::default() };
     let one = world.transactions.list(of_stock).await.unwrap();
     assert_eq!(one.transactions.len(), 1, "{one:?}");
     let (_, info) = &list.transactions[0];
-    assert_eq!(
-        (info.id, info.pending, info.participants.len()),
-        (request.id, Pending::InDoubt, 3)
-    );
+    assert_eq!((info.id, info.pending, info.participants.len()), (request.id, Pending::InDoubt, 3));
     // Reads must return the old values without waiting.
     let seen = world.transactions.observe(attempt(), &keys).await;
     assert!(seen.iter().all(|one| one.value.is_none()), "{seen:?}");
@@ -486,10 +439,7 @@ async fn an_operator_can_abort_a_transaction_in_doubt() {
     assert_eq!(reported.outcome, TransactionOutcome::Aborted(AbortCause::Operator));
     gate.open.send_replace(true);
     let refused = commit.await.unwrap().unwrap_err();
-    let expected = RequestError::Aborted {
-        id: request.id,
-        cause: AbortCause::Operator,
-    };
+    let expected = RequestError::Aborted { id: request.id, cause: AbortCause::Operator };
     assert_eq!(refused, expected, "a late commit fails");
     world.settled().await;
     assert!(!is_atomic(&world, &keys, &request, "aborted by an operator").await);

@@ -13,20 +13,14 @@ async fn cluster(mode: &str, groups: u32) -> (LocalCluster, Client) {
     let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
     let client = Client::connect(config).await.unwrap();
-    let spec = KeyspaceSpec {
-        mode: Some(mode.parse().unwrap()),
-        groups: Some(groups),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { mode: Some(mode.parse().unwrap()), groups: Some(groups), ..KeyspaceSpec::default() };
     client.admin().create_keyspace("k", spec).await.unwrap();
     (cluster, client)
 }
 
 async fn next(events: &mut WatchEvents) -> WatchEvent {
     let next = tokio::time::timeout(WITHIN, events.try_next()).await;
-    next.expect("an event arrives in time")
-        .unwrap()
-        .expect("the watch does not end")
+    next.expect("an event arrives in time").unwrap().expect("the watch does not end")
 }
 
 /// Waits for the first progress event, which shows that the watch has started.
@@ -75,10 +69,7 @@ async fn a_watch_reports_only_the_selected_keys() {
     assert_eq!(reported(&mut all).await, "b = 1");
     keys.delete("a/1").await.unwrap();
     assert_eq!(reported(&mut all).await, "a/1 deleted");
-    keys.put("a/2", "soon")
-        .expires_in(Duration::from_millis(300))
-        .await
-        .unwrap();
+    keys.put("a/2", "soon").expires_in(Duration::from_millis(300)).await.unwrap();
     assert_eq!(reported(&mut all).await, "a/2 = soon");
     tokio::time::sleep(Duration::from_millis(500)).await;
     // The expiry needs a new log entry to advance the group's replicated time. This key is in the same group as `a/2`.
@@ -134,10 +125,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
             key: format!("key{n:04}").into(),
             condition: Condition::None,
             context: Default::default(),
-            mutation: fulcrum_client::Mutation::Put {
-                value: "0".into(),
-                ttl: None,
-            },
+            mutation: fulcrum_client::Mutation::Put { value: "0".into(), ttl: None },
         });
         keys.batch_write(ops).await.unwrap();
     }
@@ -195,10 +183,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
     }
     let deadline = tokio::time::Instant::now() + WITHIN;
     while state != expected {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "the watched state did not reach the scanned state"
-        );
+        assert!(tokio::time::Instant::now() < deadline, "the watched state did not reach the scanned state");
         let mut play_on = |event: WatchEvent| match event {
             WatchEvent::Change { change, .. } => match change.kind {
                 ChangeKind::Put(value) => {
@@ -264,10 +249,7 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
             key: format!("{batch:03}/{n:03}").into(),
             condition: Condition::None,
             context: Default::default(),
-            mutation: fulcrum_client::Mutation::Put {
-                value: value.clone().into(),
-                ttl: None,
-            },
+            mutation: fulcrum_client::Mutation::Put { value: value.clone().into(), ttl: None },
         });
         keys.batch_write(ops).await.unwrap();
     }
@@ -279,10 +261,7 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
             }
         }
         let in_order = |pair: &[String]| pair[0] < pair[1];
-        assert!(
-            seen.windows(2).all(in_order),
-            "every change is reported once and in order"
-        );
+        assert!(seen.windows(2).all(in_order), "every change is reported once and in order");
     }
     client.admin().drop_keyspace("k").await.unwrap();
     let ended = async {
@@ -318,12 +297,7 @@ async fn present_values_are_not_repeated_as_changes_of_transactions() {
         }
     });
     for round in 0..60 {
-        let mut events = client
-            .keyspace("k")
-            .watch()
-            .key(names[round % 3])
-            .with_current()
-            .events();
+        let mut events = client.keyspace("k").watch().key(names[round % 3]).with_current().events();
         let mut present = None;
         let changed = loop {
             match next(&mut events).await {
@@ -332,16 +306,12 @@ async fn present_values_are_not_repeated_as_changes_of_transactions() {
                     ChangeKind::Put(value) => break value.version,
                     other => panic!("{other:?}"),
                 },
-                WatchEvent::Progress(_) => assert!(
-                    !writer.is_finished(),
-                    "the writer ended before the watch reported a change"
-                ),
+                WatchEvent::Progress(_) => {
+                    assert!(!writer.is_finished(), "the writer ended before the watch reported a change")
+                }
             }
         };
-        assert!(
-            present < Some(changed),
-            "round {round}: version {changed:?} is reported twice"
-        );
+        assert!(present < Some(changed), "round {round}: version {changed:?} is reported twice");
     }
     writer.abort();
 }

@@ -97,9 +97,7 @@ async fn unauthenticated_callers_get_the_same_error_everywhere() {
     let revoked = world.token("gone", &["*:admin"]).await;
     let admin = world.client(&world.root).await.admin();
     admin.revoke_token("gone").await.unwrap();
-    let expired = world
-        .expiring("late", &["*:admin"], Some(Duration::from_millis(1)))
-        .await;
+    let expired = world.expiring("late", &["*:admin"], Some(Duration::from_millis(1))).await;
     let id = good.split('_').nth(1).unwrap();
     let wrong = Secret::random().unwrap();
     let shown = [
@@ -129,14 +127,8 @@ async fn unauthenticated_callers_get_the_same_error_everywhere() {
         }
     }
     for at in [world.router(), world.node()] {
-        let connected = Channel::from_shared(format!("http://{at}"))
-            .unwrap()
-            .connect()
-            .await
-            .unwrap();
-        let asked = HealthCheckRequest {
-            service: "fulcrum.v1.Kv".into(),
-        };
+        let connected = Channel::from_shared(format!("http://{at}")).unwrap().connect().await.unwrap();
+        let asked = HealthCheckRequest { service: "fulcrum.v1.Kv".into() };
         HealthClient::new(connected).check(asked).await.unwrap();
     }
     let got = world.calls(world.router(), &good).kv.get(get("a")).await.unwrap();
@@ -160,12 +152,7 @@ async fn client_service_errors(world: &World, header: Option<&str>) -> Vec<Statu
     said.push(kv.watch(watch("a")).await.unwrap_err());
     let mut transactions = v1::transactions_client::TransactionsClient::new(at_router.clone());
     said.push(transactions.commit(commit(attempt(), &[], &["a"])).await.unwrap_err());
-    said.push(
-        transactions
-            .list_in_doubt(v1::ListInDoubtRequest::default())
-            .await
-            .unwrap_err(),
-    );
+    said.push(transactions.list_in_doubt(v1::ListInDoubtRequest::default()).await.unwrap_err());
     let mut admin = v1::admin_client::AdminClient::new(at_router);
     said.push(admin.status(v1::StatusRequest::default()).await.unwrap_err());
     said.push(admin.watch_map(v1::WatchMapRequest {}).await.unwrap_err());
@@ -180,17 +167,8 @@ async fn internal_service_errors(world: &World, header: Option<&str>) -> Vec<Sta
     let mut peer = PeerClient::new(at_node);
     let status = shard.node_status(internal::NodeStatusRequest {}).await.unwrap_err();
     let exchange = shard.exchange(tokio_stream::iter([])).await.unwrap_err();
-    let force = shard
-        .force_start(internal::ForceStartRequest {
-            group: 1,
-            dead: Vec::new(),
-        })
-        .await
-        .unwrap_err();
-    let link = peer
-        .link(tokio_stream::iter([internal::PeerBatch::default()]))
-        .await
-        .unwrap_err();
+    let force = shard.force_start(internal::ForceStartRequest { group: 1, dead: Vec::new() }).await.unwrap_err();
+    let link = peer.link(tokio_stream::iter([internal::PeerBatch::default()])).await.unwrap_err();
     vec![status, exchange, force, link]
 }
 
@@ -225,38 +203,17 @@ fn said<T>(result: Result<Response<T>, Status>) -> Option<String> {
 async fn reads_and_writes(calls: &TokenClients, read: Option<&str>, write: Option<&str>, conditional: Option<&str>) {
     let mut kv = calls.kv.clone();
     assert_eq!(said(kv.get(get("a")).await).as_deref(), read);
-    let many = v1::BatchGetRequest {
-        keyspace: "a".into(),
-        keys: vec!["k".into()],
-        options: None,
-    };
+    let many = v1::BatchGetRequest { keyspace: "a".into(), keys: vec!["k".into()], options: None };
     assert_eq!(said(kv.batch_get(many).await).as_deref(), read);
     assert_eq!(said(kv.put(put("a")).await).as_deref(), write);
-    let delete = v1::DeleteRequest {
-        keyspace: "a".into(),
-        key: "k".into(),
-        ..v1::DeleteRequest::default()
-    };
+    let delete = v1::DeleteRequest { keyspace: "a".into(), key: "k".into(), ..v1::DeleteRequest::default() };
     assert_eq!(said(kv.delete(delete).await).as_deref(), write);
     assert_eq!(said(kv.batch_write(batch("a", None)).await).as_deref(), write);
-    let when = v1::PutRequest {
-        condition: Some(condition()),
-        ..put("a")
-    };
-    assert_eq!(
-        said(kv.put(when).await).as_deref(),
-        conditional,
-        "a condition requires the right to read"
-    );
-    assert_eq!(
-        said(kv.batch_write(batch("a", Some(condition()))).await).as_deref(),
-        conditional
-    );
-    let increment = v1::IncrementRequest {
-        keyspace: "a".into(),
-        key: "counter".into(),
-        ..v1::IncrementRequest::default()
-    };
+    let when = v1::PutRequest { condition: Some(condition()), ..put("a") };
+    assert_eq!(said(kv.put(when).await).as_deref(), conditional, "a condition requires the right to read");
+    assert_eq!(said(kv.batch_write(batch("a", Some(condition()))).await).as_deref(), conditional);
+    let increment =
+        v1::IncrementRequest { keyspace: "a".into(), key: "counter".into(), ..v1::IncrementRequest::default() };
     assert_eq!(said(kv.increment(increment).await).as_deref(), conditional);
     let mut increments = batch("a", None);
     increments.writes[0].mutation = Some(v1::write::Mutation::Increment(v1::write::Increment { by: 1 }));
@@ -277,10 +234,7 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     assert_eq!(pipelined(calls, Op::Put(put("a"))).await.as_deref(), write);
     let keys = v1::TransactionReadRequest {
         id: Some(attempt().into()),
-        keys: vec![v1::KeyRef {
-            keyspace: "a".into(),
-            key: "k".into(),
-        }],
+        keys: vec![v1::KeyRef { keyspace: "a".into(), key: "k".into() }],
         ..v1::TransactionReadRequest::default()
     };
     assert_eq!(needs(transactions.read(keys).await).as_deref(), read);
@@ -299,39 +253,19 @@ async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
         let mut kv = calls.kv.clone();
         assert_eq!(needs(kv.get(get(keyspace)).await).unwrap(), format!("{keyspace}:read"));
         assert_eq!(needs(kv.put(put(keyspace)).await).unwrap(), format!("{keyspace}:write"));
-        assert_eq!(
-            needs(kv.scan(scan(keyspace)).await).unwrap(),
-            format!("{keyspace}:read")
-        );
-        assert_eq!(
-            needs(kv.watch(watch(keyspace)).await).unwrap(),
-            format!("{keyspace}:read")
-        );
+        assert_eq!(needs(kv.scan(scan(keyspace)).await).unwrap(), format!("{keyspace}:read"));
+        assert_eq!(needs(kv.watch(watch(keyspace)).await).unwrap(), format!("{keyspace}:read"));
         let put = pipelined(&calls, Op::Put(put(keyspace))).await;
         assert_eq!(put.unwrap(), format!("{keyspace}:write"));
         let mut transactions = calls.transactions.clone();
         let over_both = commit(attempt(), &["a"], &["a", keyspace]);
-        assert_eq!(
-            needs(transactions.commit(over_both).await).unwrap(),
-            format!("{keyspace}:write")
-        );
+        assert_eq!(needs(transactions.commit(over_both).await).unwrap(), format!("{keyspace}:write"));
         let reads_other = commit(attempt(), &[keyspace], &["a"]);
-        assert_eq!(
-            needs(transactions.commit(reads_other).await).unwrap(),
-            format!("{keyspace}:read")
-        );
+        assert_eq!(needs(transactions.commit(reads_other).await).unwrap(), format!("{keyspace}:read"));
         let name = v1::GetKeyspaceRequest { name: keyspace.into() };
-        assert_eq!(
-            needs(calls.admin.clone().get_keyspace(name).await).unwrap(),
-            format!("{keyspace}:read")
-        );
-        let only = v1::StatusRequest {
-            keyspace: keyspace.into(),
-        };
-        assert_eq!(
-            needs(calls.admin.clone().status(only).await).unwrap(),
-            format!("{keyspace}:read")
-        );
+        assert_eq!(needs(calls.admin.clone().get_keyspace(name).await).unwrap(), format!("{keyspace}:read"));
+        let only = v1::StatusRequest { keyspace: keyspace.into() };
+        assert_eq!(needs(calls.admin.clone().status(only).await).unwrap(), format!("{keyspace}:read"));
     }
     let untouched = world.client(&world.root).await.keyspace("b").get("k").await.unwrap();
     assert_eq!(untouched.value.unwrap().value, "v");
@@ -344,29 +278,14 @@ async fn lists_contain_only_readable_keyspaces() {
     let world = World::new().await;
     let mut reader = world.calls(world.router(), &world.token("reader", &["a:read"]).await);
     let mut writer = world.calls(world.router(), &world.token("writer", &["b:write"]).await);
-    let listed = reader
-        .admin
-        .list_keyspaces(v1::ListKeyspacesRequest {})
-        .await
-        .unwrap()
-        .into_inner();
+    let listed = reader.admin.list_keyspaces(v1::ListKeyspacesRequest {}).await.unwrap().into_inner();
     let names: Vec<_> = listed.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect();
     assert_eq!(names, ["a"]);
-    let status = reader
-        .admin
-        .status(v1::StatusRequest::default())
-        .await
-        .unwrap()
-        .into_inner();
+    let status = reader.admin.status(v1::StatusRequest::default()).await.unwrap().into_inner();
     assert!(status.groups.iter().all(|group| group.keyspace == "a") && status.groups.len() == 2);
     assert_eq!(status.nodes.len(), 3);
     for (calls, sees) in [(&mut reader, "a"), (&mut writer, "b")] {
-        let mut maps = calls
-            .admin
-            .watch_map(v1::WatchMapRequest {})
-            .await
-            .unwrap()
-            .into_inner();
+        let mut maps = calls.admin.watch_map(v1::WatchMapRequest {}).await.unwrap().into_inner();
         let map = maps.message().await.unwrap().unwrap();
         let names: Vec<_> = map.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect();
         assert_eq!((names, map.groups.len()), (vec![sees], 2));
@@ -376,15 +295,8 @@ async fn lists_contain_only_readable_keyspaces() {
     assert_eq!(needs(denied).unwrap(), "any keyspace:read");
     // The list of in-doubt transactions omits keyspaces that the token cannot read. A request that names a keyspace
     // requires the right to read it.
-    reader
-        .transactions
-        .list_in_doubt(v1::ListInDoubtRequest::default())
-        .await
-        .unwrap();
-    let of_b = v1::ListInDoubtRequest {
-        keyspace: "b".into(),
-        ..v1::ListInDoubtRequest::default()
-    };
+    reader.transactions.list_in_doubt(v1::ListInDoubtRequest::default()).await.unwrap();
+    let of_b = v1::ListInDoubtRequest { keyspace: "b".into(), ..v1::ListInDoubtRequest::default() };
     assert_eq!(needs(reader.transactions.list_in_doubt(of_b).await).unwrap(), "b:read");
 }
 
@@ -393,84 +305,34 @@ async fn operator_commands_require_admin_and_are_audited() {
     let world = World::new().await;
     let data = world.token("data", &["*:read", "*:write"]).await;
     let mut calls = world.calls(world.router(), &data);
-    let group = *world
-        .cluster
-        .store()
-        .load_map()
-        .await
-        .unwrap()
-        .groups()
-        .keys()
-        .next()
-        .unwrap();
+    let group = *world.cluster.store().load_map().await.unwrap().groups().keys().next().unwrap();
     let name = || "new".to_owned();
-    let create = v1::CreateKeyspaceRequest {
-        name: name(),
-        spec: None,
-    };
+    let create = v1::CreateKeyspaceRequest { name: name(), spec: None };
     assert_eq!(needs(calls.admin.create_keyspace(create).await).unwrap(), "new:admin");
-    let alter = v1::AlterKeyspaceRequest {
-        name: "a".into(),
-        spec: None,
-    };
+    let alter = v1::AlterKeyspaceRequest { name: "a".into(), spec: None };
     assert_eq!(needs(calls.admin.alter_keyspace(alter).await).unwrap(), "a:admin");
-    let scale = v1::ScaleKeyspaceRequest {
-        name: "a".into(),
-        groups: 2,
-        cancel: false,
-    };
+    let scale = v1::ScaleKeyspaceRequest { name: "a".into(), groups: 2, cancel: false };
     assert_eq!(needs(calls.admin.scale_keyspace(scale).await).unwrap(), "a:admin");
-    let drop = v1::DropKeyspaceRequest {
-        name: "a".into(),
-        force: false,
-    };
+    let drop = v1::DropKeyspaceRequest { name: "a".into(), force: false };
     assert_eq!(needs(calls.admin.drop_keyspace(drop.clone()).await).unwrap(), "a:admin");
-    let promote = v1::PromoteRequest {
-        group: group.0,
-        node: 0,
-    };
-    assert_eq!(
-        needs(calls.admin.promote(promote).await).unwrap(),
-        format!("group {group}:admin")
-    );
+    let promote = v1::PromoteRequest { group: group.0, node: 0 };
+    assert_eq!(needs(calls.admin.promote(promote).await).unwrap(), format!("group {group}:admin"));
     let nowhere = v1::PromoteRequest { group: 999, node: 0 };
     assert_eq!(needs(calls.admin.promote(nowhere).await).unwrap(), "group g999:admin");
-    let force = v1::ForceStartRequest {
-        group: group.0,
-        node: 1,
-    };
-    assert_eq!(
-        needs(calls.admin.force_start(force).await).unwrap(),
-        format!("group {group}:admin")
-    );
-    let close = v1::CloseLossesRequest {
-        group: group.0,
-        loss_ids: vec![1],
-    };
-    assert_eq!(
-        needs(calls.admin.close_losses(close).await).unwrap(),
-        format!("group {group}:admin")
-    );
+    let force = v1::ForceStartRequest { group: group.0, node: 1 };
+    assert_eq!(needs(calls.admin.force_start(force).await).unwrap(), format!("group {group}:admin"));
+    let close = v1::CloseLossesRequest { group: group.0, loss_ids: vec![1] };
+    assert_eq!(needs(calls.admin.close_losses(close).await).unwrap(), format!("group {group}:admin"));
     let drain = v1::DrainNodeRequest { node: 1, abort: true };
     assert_eq!(needs(calls.admin.drain_node(drain).await).unwrap(), "*:admin");
     let remove = v1::RemoveNodeRequest { node: 1 };
     assert_eq!(needs(calls.admin.remove_node(remove).await).unwrap(), "*:admin");
-    let settings = v1::PlacementRequest {
-        rebuilds: Some(1),
-        ..v1::PlacementRequest::default()
-    };
+    let settings = v1::PlacementRequest { rebuilds: Some(1), ..v1::PlacementRequest::default() };
     assert_eq!(needs(calls.admin.placement(settings).await).unwrap(), "*:admin");
     let repair = v1::RepairMetadataRequest { force: false };
     assert_eq!(needs(calls.admin.repair_metadata(repair).await).unwrap(), "*:admin");
-    assert_eq!(
-        needs(calls.admin.placement(v1::PlacementRequest::default()).await),
-        None
-    );
-    let resolve = v1::ResolveRequest {
-        id: Some(attempt().into()),
-        home_group: group.0,
-        commit: false,
-    };
+    assert_eq!(needs(calls.admin.placement(v1::PlacementRequest::default()).await), None);
+    let resolve = v1::ResolveRequest { id: Some(attempt().into()), home_group: group.0, commit: false };
     assert_eq!(needs(calls.transactions.resolve(resolve).await).unwrap(), "*:admin");
     let begin = v1::BeginCutRequest::default();
     assert_eq!(needs(calls.backup.begin(begin).await).unwrap(), "*:admin");
@@ -480,46 +342,25 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert_eq!(needs(calls.backup.keep(keep).await).unwrap(), "*:admin");
     let end = v1::EndCutRequest::default();
     assert_eq!(needs(calls.backup.end(end).await).unwrap(), "*:admin");
-    let make = v1::CreateTokenRequest {
-        name: name(),
-        ..v1::CreateTokenRequest::default()
-    };
+    let make = v1::CreateTokenRequest { name: name(), ..v1::CreateTokenRequest::default() };
     assert_eq!(needs(calls.admin.create_token(make).await).unwrap(), "*:admin");
-    assert_eq!(
-        needs(calls.admin.list_tokens(v1::ListTokensRequest {}).await).unwrap(),
-        "*:admin"
-    );
+    assert_eq!(needs(calls.admin.list_tokens(v1::ListTokensRequest {}).await).unwrap(), "*:admin");
     let revoke = v1::RevokeTokenRequest { token: "data".into() };
     assert_eq!(needs(calls.admin.revoke_token(revoke).await).unwrap(), "*:admin");
-    let rights = v1::SetTokenRightsRequest {
-        token: "data".into(),
-        rights: Vec::new(),
-    };
+    let rights = v1::SetTokenRightsRequest { token: "data".into(), rights: Vec::new() };
     assert_eq!(needs(calls.admin.set_token_rights(rights).await).unwrap(), "*:admin");
 
     // An admin of one keyspace may run the commands that affect only that keyspace.
     let mut of_a = world.calls(world.router(), &world.token("of-a", &["a:admin"]).await);
     assert_eq!(needs(of_a.admin.drop_keyspace(drop).await), None);
-    let drop = v1::DropKeyspaceRequest {
-        name: "b".into(),
-        force: false,
-    };
+    let drop = v1::DropKeyspaceRequest { name: "b".into(), force: false };
     assert_eq!(needs(of_a.admin.drop_keyspace(drop).await).unwrap(), "b:admin");
 
-    let lines: Vec<Value> = world
-        .audit()
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
+    let lines: Vec<Value> = world.audit().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     for verb in fulcrum_common::auth::Verb::ALL {
-        let refused = lines
-            .iter()
-            .find(|line| line["verb"] == verb.name() && line["phase"] == "refused");
+        let refused = lines.iter().find(|line| line["verb"] == verb.name() && line["phase"] == "refused");
         let refused = refused.unwrap_or_else(|| panic!("the rejected command {} is not in the audit log", verb.name()));
-        assert_eq!(
-            (&refused["name"], &refused["outcome"]),
-            (&"data".into(), &"PERMISSION_DENIED".into())
-        );
+        assert_eq!((&refused["name"], &refused["outcome"]), (&"data".into(), &"PERMISSION_DENIED".into()));
         assert_eq!(refused["token"], data.split('_').nth(1).unwrap());
         assert!(refused["peer"].as_str().unwrap().starts_with("127.0.0.1:"));
     }
@@ -536,43 +377,22 @@ async fn the_client_library_sends_its_token_with_every_request() {
     let world = World::new().await;
     let address = world.router().to_string();
     let stranger = Client::connect(Config::new(&address)).await.err().unwrap();
-    assert_eq!(
-        stranger.request_error(),
-        Some(&RequestError::Unauthenticated),
-        "{stranger}"
-    );
+    assert_eq!(stranger.request_error(), Some(&RequestError::Unauthenticated), "{stranger}");
     let stranger = Client::connect_smart(Config::new(&address)).await.err().unwrap();
-    assert_eq!(
-        stranger.request_error(),
-        Some(&RequestError::Unauthenticated),
-        "{stranger}"
-    );
+    assert_eq!(stranger.request_error(), Some(&RequestError::Unauthenticated), "{stranger}");
 
     let path = world.folder.path().join("token");
     std::fs::write(&path, world.token("app", &["a:read", "a:write"]).await).unwrap();
     let config = Config::new(&address).token(Token::from_file(&path).unwrap());
-    for client in [
-        Client::connect(config.clone()).await.unwrap(),
-        Client::connect_smart(config.clone()).await.unwrap(),
-    ] {
+    for client in [Client::connect(config.clone()).await.unwrap(), Client::connect_smart(config.clone()).await.unwrap()]
+    {
         let (a, b) = (client.keyspace("a"), client.keyspace("b"));
         a.put("x", "1").await.unwrap();
         assert_eq!(a.get("x").await.unwrap().value.unwrap().value, "1");
         let pipeline = client.pipeline();
-        assert!(
-            a.put("x", "2")
-                .submit(&pipeline)
-                .await
-                .unwrap()
-                .await
-                .unwrap()
-                .applied()
-        );
+        assert!(a.put("x", "2").submit(&pipeline).await.unwrap().await.unwrap().applied());
         let denied = b.put("x", "1").submit(&pipeline).await.unwrap().await.unwrap_err();
-        let needs = RequestError::Denied {
-            scope: "b".into(),
-            right: Right::Write,
-        };
+        let needs = RequestError::Denied { scope: "b".into(), right: Right::Write };
         assert_eq!(denied.request_error(), Some(&needs));
         assert_eq!(b.put("x", "1").await.unwrap_err().request_error(), Some(&needs));
         let moved = client.transaction(async |t| {
@@ -586,28 +406,12 @@ async fn the_client_library_sends_its_token_with_every_request() {
     // The token file changes while the client and its pipeline are running.
     let client = Client::connect(config).await.unwrap();
     let (a, pipeline) = (client.keyspace("a"), client.pipeline());
-    assert!(
-        a.put("x", "3")
-            .submit(&pipeline)
-            .await
-            .unwrap()
-            .await
-            .unwrap()
-            .applied()
-    );
+    assert!(a.put("x", "3").submit(&pipeline).await.unwrap().await.unwrap().applied());
     std::fs::write(&path, world.token("next", &["a:read", "a:write"]).await).unwrap();
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let admin = world.client(&world.root).await.admin();
     admin.revoke_token("app").await.unwrap();
-    assert!(
-        a.put("x", "4")
-            .submit(&pipeline)
-            .await
-            .unwrap()
-            .await
-            .unwrap()
-            .applied()
-    );
+    assert!(a.put("x", "4").submit(&pipeline).await.unwrap().await.unwrap().applied());
     admin.revoke_token("next").await.unwrap();
     let refused = a.put("x", "5").submit(&pipeline).await.unwrap().await.unwrap_err();
     assert!(
@@ -622,21 +426,12 @@ async fn secrets_are_not_stored() {
     let app = world.token("app", &["a:write"]).await;
     world.client(&app).await.keyspace("a").put("k", "v").await.unwrap();
     let spec = KeyspaceSpec::default();
-    world
-        .client(&app)
-        .await
-        .admin()
-        .create_keyspace("c", spec)
-        .await
-        .unwrap_err();
+    world.client(&app).await.admin().create_keyspace("c", spec).await.unwrap_err();
     let listed = world.client(&world.root).await.admin().list_tokens().await.unwrap();
     assert_eq!(listed.len(), 1);
     let digits = app.rsplit('_').next().unwrap().to_owned();
     assert!(!format!("{listed:?}").contains(&digits));
-    let (root, data) = (
-        world.root.rsplit('_').next().unwrap().to_owned(),
-        world.folder.path().to_owned(),
-    );
+    let (root, data) = (world.root.rsplit('_').next().unwrap().to_owned(), world.folder.path().to_owned());
     let mut looked_at = 0;
     let mut folders = vec![data];
     while let Some(folder) = folders.pop() {

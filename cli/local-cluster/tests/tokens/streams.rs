@@ -45,9 +45,7 @@ async fn running(calls: &TokenClients) -> (mpsc::Sender<PipelineRequest>, Vec<to
 async fn ended(streams: Vec<tokio::task::JoinHandle<Status>>) -> Vec<Code> {
     let mut codes = Vec::new();
     for stream in streams {
-        let status = tokio::time::timeout(ENDS_WITHIN, stream)
-            .await
-            .expect("the stream is still open");
+        let status = tokio::time::timeout(ENDS_WITHIN, stream).await.expect("the stream is still open");
         codes.push(status.unwrap().code());
     }
     codes
@@ -81,10 +79,7 @@ async fn streams_end_with_their_token_at_every_service() {
     // Changed rights also end the streams. The client can open them again.
     let calls = world.calls(world.router(), &world.token("second", &["a:read"]).await);
     let (_send, streams) = running(&calls).await;
-    admin
-        .set_token_rights("second", &["a:write".parse().unwrap()])
-        .await
-        .unwrap();
+    admin.set_token_rights("second", &["a:write".parse().unwrap()]).await.unwrap();
     assert!(ended(streams).await.iter().all(|code| *code == Code::Unknown));
     assert_eq!(needs(calls.kv.clone().put(put("a")).await), None);
     assert_eq!(needs(calls.kv.clone().get(get("a")).await).unwrap(), "a:read");

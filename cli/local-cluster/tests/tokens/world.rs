@@ -79,23 +79,13 @@ impl World {
                 root_token_file: Some(root_token_file),
                 internal_secret_file: Some(internal_secret_file),
             },
-            audit: AuditConfig {
-                file: Some(folder.path().join("audit")),
-                ..AuditConfig::default()
-            },
+            audit: AuditConfig { file: Some(folder.path().join("audit")), ..AuditConfig::default() },
             metrics: MetricsPorts::Any,
             data_dir: Some(folder.path().join("data")),
             ..LocalClusterOptions::default()
         };
-        let world = Self {
-            cluster: LocalCluster::start(options).await.unwrap(),
-            folder,
-            root,
-        };
-        let spec = KeyspaceSpec {
-            groups: Some(2),
-            ..KeyspaceSpec::default()
-        };
+        let world = Self { cluster: LocalCluster::start(options).await.unwrap(), folder, root };
+        let spec = KeyspaceSpec { groups: Some(2), ..KeyspaceSpec::default() };
         let root = world.client(&world.root).await;
         for keyspace in ["a", "b"] {
             root.admin().create_keyspace(keyspace, spec.clone()).await.unwrap();
@@ -145,27 +135,16 @@ impl World {
 }
 
 pub fn get(keyspace: &str) -> v1::GetRequest {
-    v1::GetRequest {
-        keyspace: keyspace.into(),
-        key: "k".into(),
-        options: None,
-    }
+    v1::GetRequest { keyspace: keyspace.into(), key: "k".into(), options: None }
 }
 
 pub fn put(keyspace: &str) -> v1::PutRequest {
-    v1::PutRequest {
-        keyspace: keyspace.into(),
-        key: "k".into(),
-        value: "v".into(),
-        ..v1::PutRequest::default()
-    }
+    v1::PutRequest { keyspace: keyspace.into(), key: "k".into(), value: "v".into(), ..v1::PutRequest::default() }
 }
 
 /// The condition that the key exists.
 pub fn condition() -> v1::Condition {
-    v1::Condition {
-        must: Some(v1::condition::Must::Exists(v1::condition::Exists {})),
-    }
+    v1::Condition { must: Some(v1::condition::Must::Exists(v1::condition::Exists {})) }
 }
 
 pub fn write(condition: Option<v1::Condition>) -> v1::Write {
@@ -184,10 +163,8 @@ pub fn commit(id: TransactionId, reads: &[&str], writes: &[&str]) -> v1::CommitR
         key: "other".into(),
         ..Default::default()
     };
-    let write = |keyspace: &&str| v1::commit_request::KeyWrite {
-        keyspace: (*keyspace).into(),
-        write: Some(write(None)),
-    };
+    let write =
+        |keyspace: &&str| v1::commit_request::KeyWrite { keyspace: (*keyspace).into(), write: Some(write(None)) };
     v1::CommitRequest {
         id: Some(id.into()),
         first_attempt: Some(id.into()),
@@ -198,17 +175,11 @@ pub fn commit(id: TransactionId, reads: &[&str], writes: &[&str]) -> v1::CommitR
 }
 
 pub fn scan(keyspace: &str) -> v1::ScanRequest {
-    v1::ScanRequest {
-        keyspace: keyspace.into(),
-        ..v1::ScanRequest::default()
-    }
+    v1::ScanRequest { keyspace: keyspace.into(), ..v1::ScanRequest::default() }
 }
 
 pub fn watch(keyspace: &str) -> v1::WatchRequest {
-    v1::WatchRequest {
-        keyspace: keyspace.into(),
-        ..v1::WatchRequest::default()
-    }
+    v1::WatchRequest { keyspace: keyspace.into(), ..v1::WatchRequest::default() }
 }
 
 pub fn batch(keyspace: &str, condition: Option<v1::Condition>) -> v1::BatchWriteRequest {

@@ -50,10 +50,7 @@ impl Differences {
 
     pub(super) fn in_words(&self) -> String {
         if self.agree(false) {
-            return format!(
-                "compared {} with the backup: no differences",
-                number_of(self.same, "key")
-            );
+            return format!("compared {} with the backup: no differences", number_of(self.same, "key"));
         }
         format!(
             "compared with the backup: {} identical, {} missing, {} changed, {} not in the backup",
@@ -89,11 +86,7 @@ impl Differences {
             return;
         }
         self.changed += 1;
-        let what = if expiry {
-            "has another value"
-        } else {
-            "expires at another time"
-        };
+        let what = if expiry { "has another value" } else { "expires at another time" };
         self.name(&record.key, what);
     }
 }
@@ -196,10 +189,7 @@ impl GroupRecords {
 
 impl MergedRecords {
     fn open(files: Vec<Vec<(PathBuf, u64, u32)>>) -> Result<Self, String> {
-        let mut merged = MergedRecords {
-            groups: Vec::new(),
-            heads: BTreeMap::new(),
-        };
+        let mut merged = MergedRecords { groups: Vec::new(), heads: BTreeMap::new() };
         for (number, files) in files.into_iter().enumerate() {
             merged.groups.push(GroupRecords {
                 files: files.into_iter(),
@@ -218,10 +208,7 @@ impl MergedRecords {
         let Some(head) = &group.head else { return Ok(()) };
         match self.heads.insert(head.key.clone(), number) {
             None => Ok(()),
-            Some(_) => Err(format!(
-                "two groups of the backup contain the key '{}'",
-                head.key.escape_ascii()
-            )),
+            Some(_) => Err(format!("two groups of the backup contain the key '{}'", head.key.escape_ascii())),
         }
     }
 
@@ -267,12 +254,7 @@ mod tests {
                 writer.add(&record).unwrap();
             }
             let written = writer.finish().unwrap();
-            files.push(
-                (1..)
-                    .zip(written)
-                    .map(|(number, file)| (folder.join(file.name), group, number))
-                    .collect(),
-            );
+            files.push((1..).zip(written).map(|(number, file)| (folder.join(file.name), group, number)).collect());
         }
         let mut merged = MergedRecords::open(files).unwrap();
         for number in 0..KEYS {

@@ -231,11 +231,7 @@ async fn keep(cut: Cut) {
         if let Err(error) = cut.keep().await {
             // One failed renewal is not fatal, because the next one can still arrive in time. If none does, reading the
             // cut fails.
-            note(&format!(
-                "cannot renew {} on all nodes, retrying in {} s: {error}",
-                cut.name(),
-                KEEP_EVERY.as_secs()
-            ));
+            note(&format!("cannot renew {} on all nodes, retrying in {} s: {error}", cut.name(), KEEP_EVERY.as_secs()));
         }
     }
 }
@@ -255,9 +251,7 @@ impl Drop for CutGuard {
                 None => client.end_cut(name).await,
             };
             if let Err(error) = ended {
-                note(&format!(
-                    "cannot release {name} ({error}); the nodes release it within 60 s"
-                ));
+                note(&format!("cannot release {name} ({error}); the nodes release it within 60 s"));
             }
         });
     }
@@ -364,9 +358,8 @@ impl CutCopier<'_> {
         let (cut, mut groups) = (self.cut, Vec::new());
         for group in cut.groups.iter().filter(|group| group.keyspace == keyspace.id) {
             let pages = cut.pages(group.group, bytes::Bytes::new());
-            let rows = stream::try_unfold(pages, |mut pages| async move {
-                Ok(pages.next().await?.map(|rows| (rows, pages)))
-            });
+            let rows =
+                stream::try_unfold(pages, |mut pages| async move { Ok(pages.next().await?.map(|rows| (rows, pages))) });
             let what = format!("cannot read group {} of {}", group.group, cut.name());
             groups.push(self.save(*group, &what, rows).await?);
         }
@@ -402,12 +395,7 @@ impl CutCopier<'_> {
         read?;
         let what = format!("cannot write to {}", self.folder.display());
         let written = written.map_err(|error| CliError::file(&what, error))?;
-        let GroupOutput {
-            keys,
-            bytes,
-            highest_version,
-            files,
-        } = written.map_err(|error| of_file(&what, &error))?;
+        let GroupOutput { keys, bytes, highest_version, files } = written.map_err(|error| of_file(&what, &error))?;
         self.done += 1;
         self.progress.read_so_far(self.done);
         Ok(GroupEntry {
@@ -464,12 +452,7 @@ fn write(mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Re
     }
     let (keys, bytes) = (writer.keys, writer.bytes);
     let files = writer.finish()?;
-    Ok(GroupOutput {
-        keys,
-        bytes,
-        highest_version,
-        files,
-    })
+    Ok(GroupOutput { keys, bytes, highest_version, files })
 }
 
 /// Limits the read rate in bytes per second.
@@ -481,11 +464,7 @@ struct ReadThrottle {
 
 impl ReadThrottle {
     fn new(rate: Option<u64>) -> Self {
-        ReadThrottle {
-            rate,
-            began: SystemClock.now().mono,
-            bytes: 0,
-        }
+        ReadThrottle { rate, began: SystemClock.now().mono, bytes: 0 }
     }
 
     async fn wait(&mut self, bytes: u64) {
@@ -506,9 +485,6 @@ mod tests {
         let most = PAUSE_MIN + Duration::from_millis(PAUSE_SPREAD_MS);
         let pauses: std::collections::BTreeSet<Duration> = (0..100).map(|_| pause(random_u64())).collect();
         assert!(pauses.len() > 50, "{pauses:?}");
-        assert!(
-            pauses.iter().all(|pause| (PAUSE_MIN..most).contains(pause)),
-            "{pauses:?}"
-        );
+        assert!(pauses.iter().all(|pause| (PAUSE_MIN..most).contains(pause)), "{pauses:?}");
     }
 }

@@ -52,12 +52,7 @@ fn damaged(folder: &Path, problems: &[Problem]) -> CliError {
     if problems.len() > NAMED {
         why.push_str(&format!("\n  and {} more", problems.len() - NAMED));
     }
-    CliError::new(
-        Exit::Failed,
-        "DAMAGED",
-        format!("{} is damaged or not a backup", folder.display()),
-        why,
-    )
+    CliError::new(Exit::Failed, "DAMAGED", format!("{} is damaged or not a backup", folder.display()), why)
 }
 
 /// Prints a summary of a backup. The JSON output includes the duration `took`. The closure `words` produces the text

@@ -33,10 +33,7 @@ use tokio::sync::mpsc;
 /// Number of records that the restore reads ahead of its writes. It is small because each value can be as large as
 /// `MAX_VALUE_BYTES`.
 const READ_AHEAD: usize = 64;
-const _: () = assert!(
-    READ_AHEAD * MAX_VALUE_BYTES <= 64 * 1024 * 1024,
-    "the records read ahead must fit into 64 MiB"
-);
+const _: () = assert!(READ_AHEAD * MAX_VALUE_BYTES <= 64 * 1024 * 1024, "the records read ahead must fit into 64 MiB");
 /// Number of records per batch.
 const BATCH: usize = 256;
 
@@ -129,13 +126,9 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
     if !context.json() {
         in_words(&restored)?;
     }
-    failures
-        .chain(judge(args, &restored).err())
-        .for_each(|failure| note(&failure.to_string()));
+    failures.chain(judge(args, &restored).err()).for_each(|failure| note(&failure.to_string()));
     let names = chosen.iter().map(|(_, name)| name.as_str());
-    let left: Vec<&str> = names
-        .filter(|name| restored.iter().all(|one| one.name != *name))
-        .collect();
+    let left: Vec<&str> = names.filter(|name| restored.iter().all(|one| one.name != *name)).collect();
     first.why = format!("{}; keyspaces that are not restored: {}", first.why, left.join(", "));
     Err(first)
 }
@@ -156,25 +149,15 @@ fn choose<'a>(manifest: &'a Manifest, args: &BackupRestoreArgs) -> Result<Vec<(&
         let why = "a keyspace can be restored under only one name";
         return Err(CliError::usage(format!("keyspace '{name}' is renamed twice"), why));
     }
-    let wanted = manifest
-        .keyspaces
-        .iter()
-        .filter(|entry| args.keyspace.is_empty() || args.keyspace.contains(&entry.name));
+    let wanted =
+        manifest.keyspaces.iter().filter(|entry| args.keyspace.is_empty() || args.keyspace.contains(&entry.name));
     let renamed = |entry: &&KeyspaceEntry| args.renamed.iter().find(|(old, _)| *old == entry.name);
-    let named = wanted.map(|entry| {
-        (
-            entry,
-            renamed(&entry).map_or(entry.name.clone(), |(_, new)| new.clone()),
-        )
-    });
+    let named = wanted.map(|entry| (entry, renamed(&entry).map_or(entry.name.clone(), |(_, new)| new.clone())));
     let chosen: Vec<(&KeyspaceEntry, String)> = named.collect();
     for (number, (_, name)) in chosen.iter().enumerate() {
         if chosen[..number].iter().any(|(_, before)| before == name) {
             let why = "each keyspace needs a different name; choose one with --as";
-            return Err(CliError::usage(
-                format!("two keyspaces would be restored as '{name}'"),
-                why,
-            ));
+            return Err(CliError::usage(format!("two keyspaces would be restored as '{name}'"), why));
         }
     }
     Ok(chosen)
@@ -197,17 +180,13 @@ async fn make_ready(
         },
         Err(error) if matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })) => {
             let spec = entry.settings.spec(args.groups, args.replication_factor);
-            spec.resolve()
-                .map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?;
+            spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?;
             let created = admin.create_keyspace(name, spec).await;
             created
                 .map(|created| created.options)
                 .map_err(|error| CliError::client(format!("cannot create keyspace '{name}'"), &error))
         }
-        Err(error) => Err(CliError::client(
-            format!("cannot read the options of keyspace '{name}'"),
-            &error,
-        )),
+        Err(error) => Err(CliError::client(format!("cannot read the options of keyspace '{name}'"), &error)),
     }
 }
 
@@ -216,10 +195,7 @@ async fn make_ready(
 fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOptions) -> Option<(String, &'static str)> {
     let (mode, groups, replicas) = (found.mode, found.groups, found.replication_factor);
     if mode.to_string() != entry.settings.mode {
-        let why = format!(
-            "its mode is {mode}, but the mode in the backup is {}",
-            entry.settings.mode
-        );
+        let why = format!("its mode is {mode}, but the mode in the backup is {}", entry.settings.mode);
         return Some((why, "restore under another name with --as"));
     }
     let conflicts = found.conflicts.to_string();
@@ -255,12 +231,7 @@ async fn must_be_empty(keyspace: &Keyspace, name: &str) -> Result<(), CliError> 
         return Ok(());
     }
     let what = format!("keyspace '{name}' has data");
-    let failure = CliError::new(
-        Exit::Failed,
-        "NOT_EMPTY",
-        what,
-        "the restore would overwrite it; no data was written",
-    );
+    let failure = CliError::new(Exit::Failed, "NOT_EMPTY", what, "the restore would overwrite it; no data was written");
     Err(failure.remedy("restore under another name with --as, or overwrite its keys with --over-existing"))
 }
 
@@ -299,13 +270,7 @@ async fn restore(
         true => None,
         false => Some(compare(&args.directory, entry, client, keyspace, expired_ms).await?),
     };
-    Ok(RestoreResult {
-        name: name.to_owned(),
-        written: loaded.written,
-        over,
-        took,
-        differences,
-    })
+    Ok(RestoreResult { name: name.to_owned(), written: loaded.written, over, took, differences })
 }
 
 async fn write(
@@ -326,18 +291,12 @@ async fn write(
             shown.add(written.items.iter().filter(|item| item.is_ok()).count() as u64);
         }
     };
-    let options = LoadOptions {
-        batch: BATCH,
-        parallel: usize::try_from(args.parallel).unwrap_or(1),
-        values,
-    };
+    let options = LoadOptions { batch: BATCH, parallel: usize::try_from(args.parallel).unwrap_or(1), values };
     let loaded = load(keyspace, source, options, observe, |_| true).await;
     if let Some(progress) = Arc::into_inner(progress) {
         progress.finish();
     }
-    let read = reading
-        .await
-        .map_err(|error| CliError::file("cannot read the backup", error))?;
+    let read = reading.await.map_err(|error| CliError::file("cannot read the backup", error))?;
     match read {
         Ok(over) => Ok((loaded, over)),
         Err(why) => {
@@ -351,9 +310,7 @@ async fn write(
 pub(super) fn files(folder: &Path, entry: &KeyspaceEntry) -> Vec<Vec<(PathBuf, u64, u32)>> {
     let of_group = |group: &crate::backup::manifest::GroupEntry| {
         let files = (1..).zip(&group.files);
-        files
-            .map(|(number, file)| (folder.join(&file.name), group.id, number))
-            .collect()
+        files.map(|(number, file)| (folder.join(&file.name), group.id, number)).collect()
     };
     entry.groups.iter().map(of_group).collect()
 }

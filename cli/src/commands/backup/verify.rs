@@ -33,9 +33,7 @@ pub(super) async fn whole(folder: &Path) -> Result<(Manifest, Duration), CliErro
     let (shown, of) = (Arc::clone(&progress), folder.to_owned());
     let checked = tokio::task::spawn_blocking(move || check(&of, manifest, |keys| shown.add(keys))).await;
     let checked = checked.map_err(|error| CliError::file("cannot check the backup", error))?;
-    let took = Arc::into_inner(progress)
-        .map(ProgressDisplay::finish)
-        .unwrap_or_default();
+    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
     match checked {
         Ok(manifest) => Ok((manifest, took)),
         Err(problems) => Err(damaged(folder, &problems)),

@@ -49,10 +49,7 @@ async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
     let info = match admin.show_keyspace(&args.keyspace).await {
         Err(Error::Request(RequestError::UnknownKeyspace { .. })) if !args.skip_load => {
             note(&format!("creating keyspace '{}' ({})", args.keyspace, args.mode));
-            let spec = KeyspaceSpec {
-                mode: Some(args.mode.name().to_owned()),
-                ..KeyspaceSpec::default()
-            };
+            let spec = KeyspaceSpec { mode: Some(args.mode.name().to_owned()), ..KeyspaceSpec::default() };
             admin.create_keyspace(&args.keyspace, spec).await
         }
         other => other,
@@ -67,11 +64,7 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
     let feeding = tokio::spawn(async move {
         let mut rng = Rng::stream(seed, u64::MAX);
         for record in 0..records {
-            let record = KeyValueRecord {
-                key: key_name(record),
-                value: rng.text(size).into(),
-                expires_at_ms: 0,
-            };
+            let record = KeyValueRecord { key: key_name(record), value: rng.text(size).into(), expires_at_ms: 0 };
             if sender.send(NumberedRecord { line: 0, record }).await.is_err() {
                 return;
             }
@@ -84,25 +77,15 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
             shown.add(attempt.records.len() as u64);
         }
     };
-    let options = LoadOptions {
-        batch: 256,
-        parallel: 8,
-        values: LoadedValues::Single,
-    };
+    let options = LoadOptions { batch: 256, parallel: 8, values: LoadedValues::Single };
     let loaded = load(keyspace, source, options, observe, |_| true).await;
     feeding.abort();
-    let took = Arc::into_inner(progress)
-        .map(ProgressDisplay::finish)
-        .unwrap_or_default();
+    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
     if let Some(refused) = loaded.refused.first() {
         return Err(CliError::client("cannot load the records", &refused.error));
     }
     let speed = rate(loaded.written, took);
-    note(&format!(
-        "loaded {} in {} ({speed}/s)",
-        number_of(loaded.written, "record"),
-        span(took)
-    ));
+    note(&format!("loaded {} in {} ({speed}/s)", number_of(loaded.written, "record"), span(took)));
     Ok(())
 }
 
@@ -143,9 +126,5 @@ async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<Benc
     }
     progress.finish();
     let took = SystemClock.now().mono.since(began);
-    Ok(BenchReport {
-        measurements: total,
-        took,
-        choice,
-    })
+    Ok(BenchReport { measurements: total, took, choice })
 }

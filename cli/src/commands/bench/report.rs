@@ -22,9 +22,9 @@ impl BenchReport {
     }
 
     pub(super) fn render(&self, args: &BenchArgs, paint: Paint) -> String {
-        let how = args.pipeline.map_or("one operation at a time".to_owned(), |depth| {
-            format!("{depth} operations in flight per client")
-        });
+        let how = args
+            .pipeline
+            .map_or("one operation at a time".to_owned(), |depth| format!("{depth} operations in flight per client"));
         let mut text = format!(
             "{}: {}, {how}, {} distribution over {}, values of {} bytes, reads {}\n\n",
             paint.bold(&format!("YCSB {}", args.workload)),
@@ -32,9 +32,7 @@ impl BenchReport {
             self.choice.name(),
             number_of(args.records, "record"),
             args.value_size,
-            args.read
-                .level
-                .map_or("at the default level".to_owned(), |level| level.to_string()),
+            args.read.level.map_or("at the default level".to_owned(), |level| level.to_string()),
         );
         text.push_str(&self.table(paint));
         let total = rate(self.answered(), self.took);
@@ -62,21 +60,13 @@ impl BenchReport {
     }
 
     fn table(&self, paint: Paint) -> String {
-        let mut columns = vec![
-            ("operation", Align::Left),
-            ("answered", Align::Right),
-            ("op/s", Align::Right),
-        ];
+        let mut columns = vec![("operation", Align::Left), ("answered", Align::Right), ("op/s", Align::Right)];
         columns.extend(QUANTILES.map(|(name, _)| (name, Align::Right)));
         columns.extend([("max", Align::Right), ("failed", Align::Right)]);
         let mut table = Table::new(&columns);
         for (step, latencies) in &self.measurements.latencies {
             let failed = self.measurements.errors.iter().filter(|((of, _), _)| of == step);
-            let mut cells = vec![
-                step.name().to_owned(),
-                count(latencies.count()),
-                rate(latencies.count(), self.took),
-            ];
+            let mut cells = vec![step.name().to_owned(), count(latencies.count()), rate(latencies.count(), self.took)];
             cells.extend(QUANTILES.map(|(_, quantile)| latency(latencies.at(quantile))));
             cells.push(latency(latencies.max()));
             cells.push(count(failed.map(|(_, number)| number).sum()));
@@ -123,10 +113,8 @@ impl BenchReport {
 
 fn quantiles(latencies: &Latency) -> Value {
     let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let mut object: serde_json::Map<String, Value> = QUANTILES
-        .iter()
-        .map(|(name, quantile)| ((*name).to_owned(), us(latencies.at(*quantile)).into()))
-        .collect();
+    let mut object: serde_json::Map<String, Value> =
+        QUANTILES.iter().map(|(name, quantile)| ((*name).to_owned(), us(latencies.at(*quantile)).into())).collect();
     object.insert("max".to_owned(), us(latencies.max()).into());
     object.insert("count".to_owned(), latencies.count().into());
     Value::Object(object)

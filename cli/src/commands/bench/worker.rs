@@ -124,14 +124,7 @@ pub(super) struct BenchWorker {
 
 impl BenchWorker {
     pub(super) fn new(plan: Arc<BenchPlan>, keyspace: Keyspace, pipeline: Option<Pipeline>, rng: Rng) -> Self {
-        BenchWorker {
-            chooser: plan.chooser.clone(),
-            plan,
-            keyspace,
-            pipeline,
-            rng,
-            measurements: Measurements::new(),
-        }
+        BenchWorker { chooser: plan.chooser.clone(), plan, keyspace, pipeline, rng, measurements: Measurements::new() }
     }
 
     pub(super) async fn run(mut self) -> Measurements {

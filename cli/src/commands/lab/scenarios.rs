@@ -58,10 +58,7 @@ fn select(args: &LabRunArgs) -> Result<Vec<&'static Scenario>, CliError> {
 
 async fn start_and_play(context: &Context, selected: &[&Scenario], nodes: u64) -> CommandResult {
     let mut signals = StopSignals::listen()?;
-    let options = LabOptions {
-        nodes,
-        ..LabOptions::default()
-    };
+    let options = LabOptions { nodes, ..LabOptions::default() };
     let lab = Lab::start(options).await.map_err(cannot_start)?;
     lab.set_load(CLIENTS);
     let played = tokio::select! {
@@ -126,10 +123,7 @@ fn progress(paint: Paint, report: &Report) -> String {
 /// Formats text with a label in the margin.
 fn line(label: &str, text: &str) -> String {
     let padding = (MARGIN - 2).saturating_sub(crate::render::width(label));
-    format!(
-        "{}\n",
-        wrap(&format!("{:padding$}{label}  {text}", ""), COLUMNS, MARGIN)
-    )
+    format!("{}\n", wrap(&format!("{:padding$}{label}  {text}", ""), COLUMNS, MARGIN))
 }
 
 fn label(paint: Paint, verdict: Verdict) -> String {
@@ -141,17 +135,11 @@ fn label(paint: Paint, verdict: Verdict) -> String {
 }
 
 fn verdict(report: &Report) -> Verdict {
-    report
-        .outcome
-        .as_ref()
-        .map_or(Verdict::NotShown, |outcome| outcome.verdict)
+    report.outcome.as_ref().map_or(Verdict::NotShown, |outcome| outcome.verdict)
 }
 
 fn summary(paint: Paint, reports: &[Report]) -> String {
-    let shown = reports
-        .iter()
-        .filter(|report| verdict(report) == Verdict::Shown)
-        .count();
+    let shown = reports.iter().filter(|report| verdict(report) == Verdict::Shown).count();
     let mut text = format!("\n{shown} of {} scenarios showed their effect.\n", reports.len());
     for report in reports.iter().filter(|report| verdict(report) != Verdict::Shown) {
         text += &line(&label(paint, verdict(report)), report.id);
@@ -174,11 +162,7 @@ mod tests {
     use fulcrum_lab::scenarios::{Outcome, StepReport};
 
     fn report(scenario: &Scenario, verdict: Verdict) -> Report {
-        let step = |text: &&'static str| StepReport {
-            text,
-            at_ms: 123_456,
-            notes: vec![scenario.text.to_owned()],
-        };
+        let step = |text: &&'static str| StepReport { text, at_ms: 123_456, notes: vec![scenario.text.to_owned()] };
         let text = scenario.expected.to_owned();
         Report {
             id: scenario.id,

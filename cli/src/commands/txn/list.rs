@@ -8,11 +8,8 @@ use fulcrum_client::{GroupId, InDoubt, ListInDoubt, PendingTransaction, Transact
 use serde_json::{Value, json};
 
 pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult {
-    let which = ListInDoubt {
-        keyspace: args.keyspace.clone(),
-        limit: args.limit,
-        unresolved: args.state != TxnState::InDoubt,
-    };
+    let which =
+        ListInDoubt { keyspace: args.keyspace.clone(), limit: args.limit, unresolved: args.state != TxnState::InDoubt };
     let listed = context.client().await?.admin().in_doubt(which).await;
     let mut listed = listed.map_err(|error| CliError::client("cannot list transactions", &error))?;
     listed.transactions.retain(|(_, info)| is_wanted(info, args.state));

@@ -28,9 +28,7 @@ fn outcome_in_words(outcome: &TransactionOutcome) -> (&'static str, String) {
             let parts: Vec<String> = parts.iter().map(part_in_words).collect();
             (
                 "committed",
-                format!("the transaction is committed: {}", parts.join(", "))
-                    .trim_end_matches([':', ' '])
-                    .to_owned(),
+                format!("the transaction is committed: {}", parts.join(", ")).trim_end_matches([':', ' ']).to_owned(),
             )
         }
         TransactionOutcome::Aborted(cause) => ("aborted", format!("the transaction is aborted: {cause}")),
@@ -38,14 +36,12 @@ fn outcome_in_words(outcome: &TransactionOutcome) -> (&'static str, String) {
             "undecided",
             "the transaction is prepared but not decided; run `fulcrum txn resolve` to abort it".to_owned(),
         ),
-        TransactionOutcome::NotSeen => (
-            "not_seen",
-            "no record in its home group; the transaction may still be in flight".to_owned(),
-        ),
-        TransactionOutcome::Expired => (
-            "expired",
-            "the outcome is no longer stored; read the keys that the transaction wrote".to_owned(),
-        ),
+        TransactionOutcome::NotSeen => {
+            ("not_seen", "no record in its home group; the transaction may still be in flight".to_owned())
+        }
+        TransactionOutcome::Expired => {
+            ("expired", "the outcome is no longer stored; read the keys that the transaction wrote".to_owned())
+        }
     }
 }
 

@@ -69,10 +69,7 @@ enum HomeGroup {
 /// Finds the home group by looking for the transaction in the groups' lists of in-doubt transactions.
 async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, CliError> {
     let what = format!("cannot resolve transaction {id}");
-    let which = ListInDoubt {
-        limit: LISTED_MAX,
-        ..ListInDoubt::default()
-    };
+    let which = ListInDoubt { limit: LISTED_MAX, ..ListInDoubt::default() };
     let listed = client.admin().in_doubt(which).await;
     let listed = listed.map_err(|error| CliError::client(&what, &error))?;
     if let Some((_, info)) = listed.transactions.iter().find(|(_, info)| info.id == id) {
@@ -93,10 +90,7 @@ async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, C
 /// specified the wrong group, and resolving there would report an abort even for a committed transaction.
 async fn decided(client: &Client, id: TransactionId) -> Option<TransactionOutcome> {
     let outcome = client.transaction_outcome(id).within(LOOK_UP_WITHIN).await.ok()?;
-    let is_decided = matches!(
-        outcome,
-        TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_)
-    );
+    let is_decided = matches!(outcome, TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_));
     is_decided.then_some(outcome)
 }
 

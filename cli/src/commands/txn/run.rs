@@ -36,11 +36,7 @@ pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
     let done = transactions.run(async |t| perform(&t, &commands).await).await;
     let done = done.map_err(|error| CliError::client("cannot run the transaction", &error))?;
     session.save()?;
-    let exit = if done.committed() {
-        Exit::Ok
-    } else {
-        Exit::ConditionFailed
-    };
+    let exit = if done.committed() { Exit::Ok } else { Exit::ConditionFailed };
     match context.json() {
         true => context.print_json(&as_json(&commands, &done, values))?,
         false => show(context, &commands, &done, values)?,
@@ -61,10 +57,7 @@ fn source(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
     let read = input.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source);
     read.map_err(|error| CliError::file(&what, error))?;
     if source.len() as u64 > MAX_SCRIPT_BYTES {
-        return Err(CliError::usage(
-            what,
-            format!("the script is larger than {MAX_SCRIPT_BYTES} bytes"),
-        ));
+        return Err(CliError::usage(what, format!("the script is larger than {MAX_SCRIPT_BYTES} bytes")));
     }
     Ok(source)
 }
@@ -139,11 +132,7 @@ fn show(
         attempts => format!("at attempt {attempts}"),
     };
     let writes = number_of(done.versions.len() as u64, "write");
-    note(&format!(
-        "committed {attempts}: {writes} in {}, transaction {}",
-        latency(done.took.committing),
-        done.id
-    ));
+    note(&format!("committed {attempts}: {writes} in {}, transaction {}", latency(done.took.committing), done.id));
     for receipt in &done.receipts {
         // Only the receipt of a write lists acknowledging replicas.
         match receipt.acknowledged_by.is_empty() {
@@ -157,10 +146,7 @@ fn show(
 fn failed_condition(failed: &ConditionFailed) -> String {
     let key = format!("'{}' in '{}'", visible(&failed.key), failed.keyspace);
     match failed.current {
-        Some(version) => format!(
-            "a condition does not hold: {key} has version {}; nothing was changed",
-            version.0
-        ),
+        Some(version) => format!("a condition does not hold: {key} has version {}; nothing was changed", version.0),
         None => format!("a condition does not hold: {key} has no value; nothing was changed"),
     }
 }

@@ -37,33 +37,19 @@ impl Accounts {
         create_and_wait(admin, specs).await?;
         let accounts = Self::choose(cluster).await?;
         let opening = accounts.all.iter().fold(admin.commit(), |opening, account| {
-            opening
-                .if_absent(account.keyspace, &account.key)
-                .put(account.keyspace, &account.key, EACH.to_string())
+            opening.if_absent(account.keyspace, &account.key).put(account.keyspace, &account.key, EACH.to_string())
         });
-        let opened = opening
-            .await
-            .map_err(|error| CliError::client("cannot open the accounts", &error))?;
+        let opened = opening.await.map_err(|error| CliError::client("cannot open the accounts", &error))?;
         match opened.committed() {
             true => Ok(accounts),
-            false => Err(CliError::file(
-                "cannot open the accounts",
-                "some accounts exist already",
-            )),
+            false => Err(CliError::file("cannot open the accounts", "some accounts exist already")),
         }
     }
 
     async fn choose(cluster: &LocalCluster) -> Result<Self, CliError> {
         let what = "cannot choose the accounts";
-        let map = cluster
-            .store()
-            .load_map()
-            .await
-            .map_err(|error| CliError::file(what, error))?;
-        let mut accounts = Accounts {
-            all: Vec::new(),
-            groups: BTreeMap::new(),
-        };
+        let map = cluster.store().load_map().await.map_err(|error| CliError::file(what, error))?;
+        let mut accounts = Accounts { all: Vec::new(), groups: BTreeMap::new() };
         for keyspace in KEYSPACES {
             let id = map.keyspace_by_name(keyspace).map(|keyspace| keyspace.id);
             let id =
@@ -74,10 +60,7 @@ impl Accounts {
                 let there = accounts.groups.entry(group).or_default();
                 if *there < OF_A_GROUP {
                     *there += 1;
-                    let place = TransactionKey {
-                        keyspace: id,
-                        key: key.clone(),
-                    };
+                    let place = TransactionKey { keyspace: id, key: key.clone() };
                     accounts.all.push(Account { keyspace, key, place });
                 }
             }
@@ -107,10 +90,7 @@ impl Accounts {
 
     /// Returns the accounts with their opening balances, in the form that the checker needs.
     pub(super) fn opening(&self) -> Vec<Opened> {
-        let opened = |account: &Account| Opened {
-            key: account.place.clone(),
-            opening: EACH as i64,
-        };
+        let opened = |account: &Account| Opened { key: account.place.clone(), opening: EACH as i64 };
         self.all.iter().map(opened).collect()
     }
 }

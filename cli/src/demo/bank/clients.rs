@@ -91,12 +91,7 @@ impl BankReport {
 
 impl BankContext {
     pub(super) fn new(accounts: Arc<Accounts>, seed: u64, until: u64) -> Self {
-        Self {
-            accounts,
-            seed,
-            until,
-            committed: AtomicU64::new(0),
-        }
+        Self { accounts, seed, until, committed: AtomicU64::new(0) }
     }
 
     fn log_of(number: u64) -> BankLog {
@@ -249,10 +244,7 @@ async fn snapshot(accounts: &Accounts, client: &Client) -> Result<Balances, Erro
 }
 
 async fn validated(accounts: &Accounts, client: &Client, bank_report: &mut BankReport) -> Result<Balances, Error> {
-    let all: Vec<_> = accounts
-        .iter()
-        .map(|account| (account.keyspace, &account.key))
-        .collect();
+    let all: Vec<_> = accounts.iter().map(|account| (account.keyspace, &account.key)).collect();
     let (first, second) = all.split_at(all.len() / 2);
     let done = client
         .transactions()

@@ -73,19 +73,14 @@ impl BankFaultController<'_> {
         let (node, led) = self.drop_primary().await?;
         self.wait_until(COORDINATOR_AT).await;
         let mut phases = CommitPhases::default();
-        phases
-            .scrape(self.cluster.added_router_metrics_address(self.router))
-            .await;
+        phases.scrape(self.cluster.added_router_metrics_address(self.router)).await;
         self.cluster.crash_router(self.router).await;
-        let text = format!(
-            "{} the coordinator and its router are killed during commits",
-            self.story.paint.red("crash:")
-        );
+        let text =
+            format!("{} the coordinator and its router are killed during commits", self.story.paint.red("crash:"));
         self.report(&text)?;
         self.wait_until(NODE_BACK_AT).await;
         let text = format!("{node} restarts with the data that it had synced");
-        self.progress
-            .hidden(|| self.story.detail(Some(self.seconds()), &text))?;
+        self.progress.hidden(|| self.story.detail(Some(self.seconds()), &text))?;
         self.cluster
             .restart_node(node)
             .await
@@ -93,16 +88,9 @@ impl BankFaultController<'_> {
         while now() < self.context.until {
             self.tick().await;
         }
-        let in_doubt = watching
-            .await
-            .map_err(|error| CliError::file("cannot monitor in-doubt transactions", error))?;
+        let in_doubt = watching.await.map_err(|error| CliError::file("cannot monitor in-doubt transactions", error))?;
         phases.scrape(self.cluster.router_metrics_address()).await;
-        Ok(BankIncidents {
-            node,
-            led,
-            in_doubt,
-            phases,
-        })
+        Ok(BankIncidents { node, led, in_doubt, phases })
     }
 
     async fn drop_primary(&mut self) -> Result<(NodeId, usize), CliError> {
@@ -177,10 +165,7 @@ pub(super) async fn until_nothing_is_pending(client: &Client) -> Result<SettledB
     let began = now();
     let admin = client.admin();
     loop {
-        let all = ListInDoubt {
-            unresolved: true,
-            ..ListInDoubt::default()
-        };
+        let all = ListInDoubt { unresolved: true, ..ListInDoubt::default() };
         let listed = admin.in_doubt(all).await;
         let listed = listed.map_err(|error| CliError::client("cannot list the transactions in doubt", &error))?;
         let pending = transactions(&listed) + listed.silent.len();

@@ -52,10 +52,7 @@ pub(super) async fn run(
     seed: u64,
 ) -> Result<BankResults, CliError> {
     let accounts = Arc::new(Accounts::open(cluster, admin).await?);
-    let router = cluster
-        .add_router()
-        .await
-        .map_err(|error| CliError::start("cannot start a second router", &error))?;
+    let router = cluster.add_router().await.map_err(|error| CliError::start("cannot start a second router", &error))?;
     let text = format!(
         "{} accounts in {} groups, total balance {}; added a second router with a coordinator",
         accounts.len(),
@@ -64,11 +61,7 @@ pub(super) async fn run(
     );
     story.detail(None, &text)?;
     let began = now();
-    let context = Arc::new(BankContext::new(
-        accounts.clone(),
-        seed,
-        began + super::incident::nanos(LOAD),
-    ));
+    let context = Arc::new(BankContext::new(accounts.clone(), seed, began + super::incident::nanos(LOAD)));
     let mut working = JoinSet::new();
     for number in 0..TRANSFERS + STATEMENTS {
         let client = connect_both(cluster, router).await?;
@@ -79,15 +72,8 @@ pub(super) async fn run(
         };
     }
     let progress = ProgressDisplay::start("  bank", None);
-    let controller = BankFaultController {
-        cluster,
-        admin,
-        context: &context,
-        story,
-        progress: &progress,
-        began,
-        router,
-    };
+    let controller =
+        BankFaultController { cluster, admin, context: &context, story, progress: &progress, began, router };
     let incidents = controller.run().await?;
     let mut bank_report = BankReport::default();
     while let Some(ended) = working.join_next().await {
@@ -100,10 +86,7 @@ pub(super) async fn run(
     bank_report.join(clients::last_statement(&context, admin).await?);
     match quiet.pending {
         0 => {
-            let text = format!(
-                "all transactions finished within {} of the last transfer",
-                span(quiet.took)
-            );
+            let text = format!("all transactions finished within {} of the last transfer", span(quiet.took));
             story.detail(None, &text)?;
         }
         pending => {
@@ -111,28 +94,15 @@ pub(super) async fn run(
             story.event(None, &story.paint.red(&text))?;
         }
     }
-    let totals = (
-        bank_report.totals.len(),
-        bank_report
-            .totals
-            .iter()
-            .filter(|total| **total != accounts.total())
-            .count(),
-    );
+    let totals =
+        (bank_report.totals.len(), bank_report.totals.iter().filter(|total| **total != accounts.total()).count());
     let ledger = Ledger::merge(accounts.opening(), std::mem::take(&mut bank_report.logs));
     let judging = tokio::task::spawn_blocking(move || {
         let report = check(&ledger);
-        let shown = report
-            .violations
-            .iter()
-            .take(3)
-            .map(|one| ledger.describe(one))
-            .collect();
+        let shown = report.violations.iter().take(3).map(|one| ledger.describe(one)).collect();
         (report, shown)
     });
-    let (report, shown) = judging
-        .await
-        .map_err(|error| CliError::file("the checker of the bank failed", error))?;
+    let (report, shown) = judging.await.map_err(|error| CliError::file("the checker of the bank failed", error))?;
     Ok(BankResults {
         accounts: accounts.len(),
         groups: accounts.groups(),
@@ -151,10 +121,6 @@ pub(super) async fn run(
 /// Connects a client to the router that the bank demo added. The client falls back to the cluster's first router when
 /// the added router stops.
 async fn connect_both(cluster: &LocalCluster, router: SocketAddr) -> Result<Client, CliError> {
-    let config = Config::new(router.to_string())
-        .or(cluster.router_address().to_string())
-        .deadline(TIMEOUT);
-    Client::connect(config)
-        .await
-        .map_err(|error| CliError::client("cannot connect", &error))
+    let config = Config::new(router.to_string()).or(cluster.router_address().to_string()).deadline(TIMEOUT);
+    Client::connect(config).await.map_err(|error| CliError::client("cannot connect", &error))
 }

@@ -54,10 +54,8 @@ impl BankResults {
     }
 
     pub(in crate::demo) fn table(&self, paint: Paint) -> String {
-        let mut table = Table::new(&[
-            ("bank: a primary and the coordinator are killed", Align::Left),
-            ("result", Align::Right),
-        ]);
+        let mut table =
+            Table::new(&[("bank: a primary and the coordinator are killed", Align::Left), ("result", Align::Right)]);
         let [transfers, ..] = self.latencies();
         let wrong = match self.wrong_totals {
             0 => "0".to_owned(),
@@ -65,10 +63,7 @@ impl BankResults {
         };
         for (name, value) in [
             ("total balance of all accounts", count(self.total)),
-            (
-                "snapshots of all accounts during the transfers",
-                count(self.totals as u64),
-            ),
+            ("snapshots of all accounts during the transfers", count(self.totals as u64)),
             ("snapshots with a wrong total", wrong),
             ("committed transfers", count(transfers.count)),
             ("median latency of a transfer", latency(transfers.p50)),
@@ -144,10 +139,7 @@ impl BankResults {
                 in_doubt: super::faults::InDoubtStatistics::default(),
                 phases: super::metrics::CommitPhases::default(),
             },
-            quiet: SettledBank {
-                pending: 0,
-                took: Duration::from_millis(7),
-            },
+            quiet: SettledBank { pending: 0, took: Duration::from_millis(7) },
         }
     }
 }
@@ -181,10 +173,7 @@ mod tests {
     #[test]
     fn results_are_available_as_text_and_json() {
         let json = bank().as_json();
-        assert_eq!(
-            (&json["transfer_us"]["p50"], &json["retries"]["conflict"]),
-            (&json!(2_000), &json!(2))
-        );
+        assert_eq!((&json["transfer_us"]["p50"], &json["retries"]["conflict"]), (&json!(2_000), &json!(2)));
         assert_eq!(json["in_doubt"]["quiet_after_ms"], 7);
         let shown = bank().table(Paint::plain());
         assert!(shown.contains("2.00 ms") && shown.contains("1,000"), "{shown}");

@@ -25,16 +25,7 @@ pub struct DevProcess {
 impl DevProcess {
     pub fn start(data_dir: &Path) -> Self {
         let mut child = Command::new(FULCRUM)
-            .args([
-                "dev",
-                "--listen",
-                "127.0.0.1:0",
-                "--metrics-listen",
-                "127.0.0.1:0",
-                "-o",
-                "json",
-                "--data-dir",
-            ])
+            .args(["dev", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "-o", "json", "--data-dir"])
             .arg(data_dir)
             .stdout(Stdio::piped())
             .spawn()
@@ -49,11 +40,7 @@ impl DevProcess {
         let line = line.recv_timeout(START_WITHIN).expect("the cluster starts in time");
         let reported: Value = serde_json::from_str(&line).unwrap();
         let router = reported["router"].as_str().unwrap().to_owned();
-        DevProcess {
-            child,
-            router,
-            reported,
-        }
+        DevProcess { child, router, reported }
     }
 
     pub fn run(&self, arguments: &[&str]) -> Output {

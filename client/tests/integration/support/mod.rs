@@ -100,11 +100,7 @@ impl FakeServer {
     pub fn new(node: u64) -> Self {
         let empty = ClusterMap::new(ClusterId::new("fake").unwrap());
         let wire = map::view_to_wire(&RoutingView::new(Arc::new(empty)));
-        Self {
-            state: Arc::default(),
-            node,
-            map: Arc::new(watch::Sender::new(wire)),
-        }
+        Self { state: Arc::default(), node, map: Arc::new(watch::Sender::new(wire)) }
     }
 
     /// Starts the server and returns its address.
@@ -137,10 +133,7 @@ impl FakeServer {
         let mut options = KeyspaceOptions::of(self.mode(), u32::try_from(nodes.len()).unwrap());
         options.groups = 1;
         map.add_keyspace("k", options).unwrap();
-        let primary = Primary {
-            node: NodeId(primary),
-            epoch: Epoch(version),
-        };
+        let primary = Primary { node: NodeId(primary), epoch: Epoch(version) };
         let map = Arc::new(map.with_version(MapVersion(version)));
         let view = RoutingView::with_primaries(map, [(GroupId(1), primary)]);
         self.map.send_replace(map::view_to_wire(&view));
@@ -191,11 +184,8 @@ impl FakeServer {
             expires_at_ms: 0,
             written_at_ms: 0,
         });
-        let mut response = v1::GetResponse {
-            value,
-            receipt: Some(self.receipt(state.index)),
-            ..v1::GetResponse::default()
-        };
+        let mut response =
+            v1::GetResponse { value, receipt: Some(self.receipt(state.index)), ..v1::GetResponse::default() };
         if state.is_leaderless {
             response.context = format!("read {}", state.sessions.len()).into();
             response.receipt = Some(self.leaderless_receipt());
@@ -225,10 +215,7 @@ impl FakeServer {
 
     fn write(&self, request: &v1::PutRequest, apply: bool) -> v1::WriteResponse {
         let mut state = self.state.lock().unwrap();
-        assert!(
-            request.idempotency.is_some() || state.is_leaderless,
-            "an ordered write lacks its idempotency key"
-        );
+        assert!(request.idempotency.is_some() || state.is_leaderless, "an ordered write lacks its idempotency key");
         let key = request.idempotency.unwrap_or_default();
         state.writes.push(key);
         let index = match state.applied.get(&(key.client, key.sequence)) {
@@ -249,14 +236,9 @@ impl FakeServer {
                 receipt: Some(self.leaderless_receipt()),
             };
         }
-        let applied = v1::write_outcome::Applied {
-            version: index,
-            existed: false,
-        };
+        let applied = v1::write_outcome::Applied { version: index, existed: false };
         v1::WriteResponse {
-            outcome: Some(v1::WriteOutcome {
-                outcome: Some(v1::write_outcome::Outcome::Applied(applied)),
-            }),
+            outcome: Some(v1::WriteOutcome { outcome: Some(v1::write_outcome::Outcome::Applied(applied)) }),
             receipt: Some(self.receipt(index)),
         }
     }
@@ -303,10 +285,7 @@ impl Kv for FakeServer {
             state.opened += 1;
             state.opened
         });
-        Ok(Response::new(v1::OpenSessionResponse {
-            client: opened,
-            issued_at_ms: 1_000,
-        }))
+        Ok(Response::new(v1::OpenSessionResponse { client: opened, issued_at_ms: 1_000 }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
@@ -348,25 +327,13 @@ impl Kv for FakeServer {
         let reaction = self.next_reaction();
         let state = self.state.lock().unwrap();
         let behind = |key: &[u8]| request.resume_token.is_empty() || key > request.resume_token.as_ref();
-        let wanted = state
-            .values
-            .iter()
-            .filter(|(key, _)| key.starts_with(&request.prefix) && behind(key));
-        let limit = if request.limit == 0 {
-            usize::MAX
-        } else {
-            request.limit as usize
-        };
+        let wanted = state.values.iter().filter(|(key, _)| key.starts_with(&request.prefix) && behind(key));
+        let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
         let rows: Vec<_> = wanted.take(limit).collect();
         let last = rows.len().saturating_sub(1);
         let mut pages: Vec<Result<v1::ScanPage, Status>> = Vec::new();
         for (at, (key, value)) in rows.into_iter().enumerate() {
-            let value = v1::Value {
-                value: value.clone().into(),
-                version: 1,
-                expires_at_ms: 0,
-                written_at_ms: 0,
-            };
+            let value = v1::Value { value: value.clone().into(), version: 1, expires_at_ms: 0, written_at_ms: 0 };
             let token = if at == last { Vec::new() } else { key.clone() };
             pages.push(Ok(v1::ScanPage {
                 rows: vec![v1::scan_page::Row {
@@ -438,10 +405,7 @@ impl Kv for FakeServer {
         let key = request.into_inner().idempotency.unwrap();
         let index = self.with(|state| state.applied.get(&(key.client, key.sequence)).copied());
         let outcome = index.map(|version| v1::WriteOutcome {
-            outcome: Some(v1::write_outcome::Outcome::Applied(v1::write_outcome::Applied {
-                version,
-                existed: false,
-            })),
+            outcome: Some(v1::write_outcome::Outcome::Applied(v1::write_outcome::Applied { version, existed: false })),
         });
         let state = if outcome.is_some() { S::Known } else { S::NotSeen };
         Ok(Response::new(v1::GetOutcomeResponse {
@@ -472,10 +436,7 @@ impl FakeServer {
             Reaction::Lose | Reaction::Vanish => return Err(lost()),
             Reaction::Hang => return Ok(None),
         };
-        Ok(Some(v1::PipelineAnswer {
-            id: op.id,
-            answer: Some(answer),
-        }))
+        Ok(Some(v1::PipelineAnswer { id: op.id, answer: Some(answer) }))
     }
 }
 

@@ -41,38 +41,25 @@ pub struct FakeTransactions {
 impl FakeTransactions {
     /// Writes a value, as another client would.
     pub fn set(&mut self, keyspace: &str, key: &str, value: &str) {
-        let key = InKeyspace {
-            keyspace: keyspace.to_owned(),
-            what: key.to_owned().into(),
-        };
+        let key = InKeyspace { keyspace: keyspace.to_owned(), what: key.to_owned().into() };
         self.version += 1;
         self.store(key, Some(value.to_owned().into()));
     }
 
     pub fn get(&self, keyspace: &str, key: &str) -> Option<String> {
-        let key = InKeyspace {
-            keyspace: keyspace.to_owned(),
-            what: key.to_owned().into(),
-        };
+        let key = InKeyspace { keyspace: keyspace.to_owned(), what: key.to_owned().into() };
         let found = self.values.get(&key)?.value.as_ref()?;
         Some(String::from_utf8(found.value.to_vec()).unwrap())
     }
 
     fn store(&mut self, key: NamedKey, value: Option<bytes::Bytes>) {
         let version = Version(self.version);
-        let value = value.map(|value| Versioned {
-            value,
-            version,
-            expires_at_ms: 0,
-        });
+        let value = value.map(|value| Versioned { value, version, expires_at_ms: 0 });
         self.values.insert(key, Observed { version, value });
     }
 
     fn observed(&self, keyspace: &str, key: &bytes::Bytes) -> Observed {
-        let key = InKeyspace {
-            keyspace: keyspace.to_owned(),
-            what: key.clone(),
-        };
+        let key = InKeyspace { keyspace: keyspace.to_owned(), what: key.clone() };
         self.values.get(&key).cloned().unwrap_or_default()
     }
 
@@ -89,19 +76,13 @@ impl FakeTransactions {
         for (at, read) in (0..).zip(&request.reads) {
             let now = self.observed(&read.keyspace, &read.what.key);
             if (now.version, now.value.is_some()) != (read.what.version, read.what.exists) {
-                return Err(AbortCause::ReadInvalidated {
-                    group: GroupId(1),
-                    read: at,
-                });
+                return Err(AbortCause::ReadInvalidated { group: GroupId(1), read: at });
             }
         }
         for InKeyspace { keyspace, what } in &request.conditions {
             let now = self.observed(keyspace, &what.key).value;
             if !holds(&what.condition, now.as_ref()) {
-                let key = InKeyspace {
-                    keyspace: keyspace.clone(),
-                    what: what.key.clone(),
-                };
+                let key = InKeyspace { keyspace: keyspace.clone(), what: what.key.clone() };
                 let current = now.map(|value| value.version);
                 return Ok(CommitOutcome::ConditionFailed { key, current });
             }
@@ -110,10 +91,7 @@ impl FakeTransactions {
             self.version += 1;
         }
         for InKeyspace { keyspace, what } in &request.writes {
-            let key = InKeyspace {
-                keyspace: keyspace.clone(),
-                what: what.key.clone(),
-            };
+            let key = InKeyspace { keyspace: keyspace.clone(), what: what.key.clone() };
             self.store(key, what.mutation.value().cloned());
         }
         Ok(CommitOutcome::Committed {
@@ -167,10 +145,7 @@ impl Transactions for FakeServer {
         let read = TransactionRead::try_from(request.into_inner()).unwrap();
         let values = self.with(|state| {
             let transactions = &mut state.transactions;
-            let observed = read
-                .keys
-                .iter()
-                .map(|key| transactions.observed(&key.keyspace, &key.what));
+            let observed = read.keys.iter().map(|key| transactions.observed(&key.keyspace, &key.what));
             let observed = observed.collect();
             transactions.reads.push(read);
             let receipts = vec![self.receipt(transactions.version).try_into().unwrap()];
@@ -187,12 +162,7 @@ impl Transactions for FakeServer {
             state.transactions.commits.push(request.clone());
             let decided = reaction.applies().then(|| state.transactions.commit(&request));
             let receipt = self.receipt(state.transactions.version).try_into().unwrap();
-            decided.map(|decided| {
-                decided.map(|outcome| Committed {
-                    outcome,
-                    receipts: vec![receipt],
-                })
-            })
+            decided.map(|decided| decided.map(|outcome| Committed { outcome, receipts: vec![receipt] }))
         });
         match decided {
             None => conclude(reaction, Response::new(v1::CommitResponse::default())).await,
@@ -213,9 +183,7 @@ impl Transactions for FakeServer {
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let fake = self.clone();
         self.with(|state| state.transactions.streams += 1);
-        let calls = request
-            .into_inner()
-            .map_ok(|batch| stream::iter(batch.items().map(|call| Ok(call.unwrap()))));
+        let calls = request.into_inner().map_ok(|batch| stream::iter(batch.items().map(|call| Ok(call.unwrap()))));
         let answers = calls
             .try_flatten()
             .map_ok(move |call| fake.clone().called(call))
@@ -258,10 +226,7 @@ impl Transactions for FakeServer {
         let outcome = self.with(|state| {
             let decided = &mut state.transactions.decided;
             decided.entry(id).or_insert(Err(AbortCause::Operator));
-            state.transactions.outcome(&OutcomeRequest {
-                id,
-                ..OutcomeRequest::default()
-            })
+            state.transactions.outcome(&OutcomeRequest { id, ..OutcomeRequest::default() })
         });
         let receipt = self.receipt(1).try_into().unwrap();
         conclude(reaction, Response::new(OutcomeResponse { outcome, receipt }.into())).await
@@ -285,9 +250,6 @@ impl FakeServer {
             Err(error) => Answer::Error(Box::new(status::error_to_wire(&status::error_from_status(&error)))),
             Ok(answer) => answer,
         };
-        Ok(v1::TransactionAnswer {
-            id: call.id,
-            answer: Some(answer),
-        })
+        Ok(v1::TransactionAnswer { id: call.id, answer: Some(answer) })
     }
 }

@@ -65,21 +65,13 @@ impl BankLog {
     /// An empty log.
     #[must_use]
     pub const fn new(client: ClientId) -> Self {
-        BankLog {
-            client,
-            operations: Vec::new(),
-        }
+        BankLog { client, operations: Vec::new() }
     }
 
     /// Records the start of a transfer. Several attempts with different ids can be recorded as one transfer if all but
     /// the last are known to have failed.
     pub fn begin(&mut self, now: u64, from: usize, to: usize, amount: u64) -> TransferTicket {
-        let call = Call::Transfer {
-            from,
-            to,
-            amount,
-            outcome: TransactionOutcome::Unknown,
-        };
+        let call = Call::Transfer { from, to, amount, outcome: TransactionOutcome::Unknown };
         self.push(now, None, call);
         TransferTicket(self.operations.len() - 1)
     }
@@ -99,12 +91,7 @@ impl BankLog {
     }
 
     fn push(&mut self, invoked: u64, returned: Option<u64>, call: Call) {
-        self.operations.push(BankOperation {
-            client: self.client,
-            invoked,
-            returned,
-            call,
-        });
+        self.operations.push(BankOperation { client: self.client, invoked, returned, call });
     }
 }
 
@@ -130,10 +117,7 @@ impl Ledger {
             Call::Transfer { from, to, .. } => from.max(to) < accounts.len(),
             Call::Statement { .. } => true,
         };
-        assert!(
-            operations.iter().all(is_known),
-            "a transfer refers to an unknown account"
-        );
+        assert!(operations.iter().all(is_known), "a transfer refers to an unknown account");
         operations.sort_by_key(|o| (o.invoked, o.returned.unwrap_or(u64::MAX), o.client));
         Ledger { accounts, operations }
     }
@@ -180,12 +164,7 @@ impl fmt::Display for BankOperation {
             None => f.write_str("?] ")?,
         }
         match &self.call {
-            Call::Transfer {
-                from,
-                to,
-                amount,
-                outcome,
-            } => {
+            Call::Transfer { from, to, amount, outcome } => {
                 write!(f, "transfer {amount} from {from} to {to} -> ")?;
                 f.write_str(match outcome {
                     TransactionOutcome::Committed => "committed",

@@ -128,18 +128,11 @@ impl<'a> Judge<'a> {
         }
         let seen = balances.iter().flatten().map(|balance| i128::from(*balance));
         let difference: Vec<i128> = seen.zip(&self.settled).map(|(seen, settled)| seen - settled).collect();
-        let (places, moves): (Vec<usize>, Vec<Move>) = self
-            .open
-            .range(..=(end, usize::MAX))
-            .map(|((_, place), one)| (*place, *one))
-            .unzip();
+        let (places, moves): (Vec<usize>, Vec<Move>) =
+            self.open.range(..=(end, usize::MAX)).map(|((_, place), one)| (*place, *one)).unzip();
         self.report.open_at_most = self.report.open_at_most.max(moves.len());
         // If many statements were undecided, the full budget would probably be wasted on the next one too.
-        let budget = if self.report.undecided.len() < UNDECIDED_MAX {
-            BUDGET
-        } else {
-            SMALL_BUDGET
-        };
+        let budget = if self.report.undecided.len() < UNDECIDED_MAX { BUDGET } else { SMALL_BUDGET };
         match choose(&difference, &moves, budget) {
             Choice::Made(chosen) => self.learn(end, &difference, &places, &moves, &chosen),
             Choice::Impossible => self.unexplained(place, &difference, &moves),
@@ -181,12 +174,7 @@ impl<'a> Judge<'a> {
     /// applied by `end`, the time at which the statement ended.
     fn learn(&mut self, end: u64, difference: &[i128], places: &[usize], moves: &[Move], chosen: &[usize]) {
         for &n in chosen {
-            let others: Vec<Move> = moves
-                .iter()
-                .enumerate()
-                .filter(|(m, _)| *m != n)
-                .map(|(_, one)| *one)
-                .collect();
+            let others: Vec<Move> = moves.iter().enumerate().filter(|(m, _)| *m != n).map(|(_, one)| *one).collect();
             if choose(difference, &others, SMALL_BUDGET) != Choice::Impossible {
                 continue;
             }
@@ -203,9 +191,7 @@ impl<'a> Judge<'a> {
             return;
         }
         let off = difference.iter().enumerate().filter(|(_, off)| **off != 0);
-        let mut named: Vec<String> = off
-            .map(|(a, off)| format!("{} by {off:+}", self.ledger.name(a)))
-            .collect();
+        let mut named: Vec<String> = off.map(|(a, off)| format!("{} by {off:+}", self.ledger.name(a))).collect();
         let accounts = named.len();
         named.truncate(NAMED);
         if accounts > NAMED {
@@ -224,11 +210,7 @@ impl<'a> Judge<'a> {
                 self.violation(property, vec![place, culprit], why);
             }
             None if total != 0 => self.violation("wrong total", vec![place], format!("statement #{place}: {facts}")),
-            None => self.violation(
-                "unexplained balances",
-                vec![place],
-                format!("statement #{place}: {facts}"),
-            ),
+            None => self.violation("unexplained balances", vec![place], format!("statement #{place}: {facts}")),
         }
     }
 
@@ -241,11 +223,7 @@ impl<'a> Judge<'a> {
     ) -> Option<(&'static str, usize, &'static str)> {
         let operations = self.ledger.operations();
         let end = operations[place].returned;
-        let newest_first = operations
-            .iter()
-            .enumerate()
-            .rev()
-            .filter(|(_, o)| Some(o.invoked) <= end);
+        let newest_first = operations.iter().enumerate().rev().filter(|(_, o)| Some(o.invoked) <= end);
         let transfers = newest_first.filter_map(|(place, o)| transfer(o).map(|(one, outcome)| (place, one, outcome)));
         let suspects = transfers.filter(|(_, one, _)| one.from != one.to).take(SUSPECTS);
         for (suspect, one, outcome) in suspects {
@@ -297,12 +275,7 @@ const fn possible_errors(is_open: bool, outcome: TransactionOutcome) -> &'static
 
 fn transfer(operation: &BankOperation) -> Option<(Move, TransactionOutcome)> {
     match operation.call {
-        Call::Transfer {
-            from,
-            to,
-            amount,
-            outcome,
-        } => {
+        Call::Transfer { from, to, amount, outcome } => {
             let amount = i128::from(amount);
             Some((Move { from, to, amount }, outcome))
         }

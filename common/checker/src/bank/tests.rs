@@ -10,10 +10,7 @@ use std::collections::BTreeSet;
 
 fn accounts(count: u64) -> Vec<Account> {
     let account = |n| Account {
-        key: TransactionKey {
-            keyspace: KeyspaceId(1 + n % 2),
-            key: Bytes::from(format!("account{n}")),
-        },
+        key: TransactionKey { keyspace: KeyspaceId(1 + n % 2), key: Bytes::from(format!("account{n}")) },
         opening: 100,
     };
     (0..count).map(account).collect()
@@ -24,12 +21,7 @@ fn transfer_of(times: (u64, u64), from: usize, to: usize, amount: u64) -> BankOp
         client: ClientId(1),
         invoked: times.0,
         returned: Some(times.1),
-        call: Call::Transfer {
-            from,
-            to,
-            amount,
-            outcome: TransactionOutcome::Committed,
-        },
+        call: Call::Transfer { from, to, amount, outcome: TransactionOutcome::Committed },
     }
 }
 
@@ -38,9 +30,7 @@ fn statement(times: (u64, u64), balances: &[i64]) -> BankOperation {
         client: ClientId(2),
         invoked: times.0,
         returned: Some(times.1),
-        call: Call::Statement {
-            balances: balances.iter().copied().map(Some).collect(),
-        },
+        call: Call::Statement { balances: balances.iter().copied().map(Some).collect() },
     }
 }
 
@@ -84,11 +74,7 @@ fn judge(operations: &[BankOperation]) -> (Ledger, Report) {
 /// check accepts the ledger.
 fn broken(operations: &[BankOperation]) -> Vec<&'static str> {
     let report = judge(operations).1;
-    assert!(
-        report.violations.is_empty() || !has_an_order(operations),
-        "{:?}",
-        report.violations
-    );
+    assert!(report.violations.is_empty() || !has_an_order(operations), "{:?}", report.violations);
     report.violations.iter().map(|v| v.property).collect()
 }
 
@@ -105,49 +91,28 @@ const LATER: (u64, u64) = (20, 30);
 fn a_lost_transfer_is_found() {
     let (ledger, report) = judge(&[thirty(), statement(LATER, &BEFORE)]);
     let text = ledger.describe(&report.violations[0]);
-    assert!(
-        text.contains("lost transfer: statement #1 looks as if transfer #0 was lost"),
-        "{text}"
-    );
+    assert!(text.contains("lost transfer: statement #1 looks as if transfer #0 was lost"), "{text}");
     assert!(text.contains("k1/account0 by +30, k2/account1 by -30"), "{text}");
     assert!(
         text.contains("\n  #0 c1 [0..10] transfer 30 from 0 to 1 -> committed (k1/account0 to k2/account1)"),
         "{text}"
     );
     assert_eq!(broken(&[thirty(), statement(LATER, &AFTER)]), [""; 0]);
-    assert_eq!(
-        broken(&[thirty(), statement((10, 30), &BEFORE)]),
-        [""; 0],
-        "the operations overlap"
-    );
+    assert_eq!(broken(&[thirty(), statement((10, 30), &BEFORE)]), [""; 0], "the operations overlap");
     assert_eq!(broken(&[thirty().unknown(), statement(LATER, &BEFORE)]), [""; 0]);
 }
 
 #[test]
 fn a_repeated_transfer_is_found() {
-    assert_eq!(
-        broken(&[thirty(), statement(LATER, &[40, 160, 100])]),
-        ["repeated transfer"]
-    );
-    assert_eq!(
-        broken(&[thirty().unknown(), statement(LATER, &[40, 160, 100])]),
-        ["repeated transfer"]
-    );
-    assert_eq!(
-        broken(&[thirty(), thirty(), statement(LATER, &[40, 160, 100])]),
-        [""; 0]
-    );
+    assert_eq!(broken(&[thirty(), statement(LATER, &[40, 160, 100])]), ["repeated transfer"]);
+    assert_eq!(broken(&[thirty().unknown(), statement(LATER, &[40, 160, 100])]), ["repeated transfer"]);
+    assert_eq!(broken(&[thirty(), thirty(), statement(LATER, &[40, 160, 100])]), [""; 0]);
 }
 
 #[test]
 fn a_partial_transfer_is_found() {
     for half in [[70, 100, 100], [100, 130, 100]] {
-        for transfer in [
-            thirty(),
-            thirty().unknown(),
-            thirty().failed(),
-            transfer_of((0, 25), 0, 1, 30),
-        ] {
+        for transfer in [thirty(), thirty().unknown(), thirty().failed(), transfer_of((0, 25), 0, 1, 30)] {
             assert_eq!(broken(&[transfer, statement(LATER, &half)]), ["partial transfer"]);
         }
     }
@@ -156,10 +121,7 @@ fn a_partial_transfer_is_found() {
 
 #[test]
 fn a_failed_transfer_that_was_applied_is_found() {
-    assert_eq!(
-        broken(&[thirty().failed(), statement(LATER, &AFTER)]),
-        ["failed transfer applied"]
-    );
+    assert_eq!(broken(&[thirty().failed(), statement(LATER, &AFTER)]), ["failed transfer applied"]);
     assert_eq!(broken(&[thirty().failed(), statement(LATER, &BEFORE)]), [""; 0]);
 }
 
@@ -171,18 +133,13 @@ fn a_wrong_total_is_found() {
 
 #[test]
 fn unexplained_balances_are_found_even_if_the_total_is_correct() {
-    assert_eq!(
-        broken(&[thirty(), statement(LATER, &[71, 130, 99])]),
-        ["unexplained balances"]
-    );
+    assert_eq!(broken(&[thirty(), statement(LATER, &[71, 130, 99])]), ["unexplained balances"]);
 }
 
 #[test]
 fn a_missing_account_is_found() {
     let mut gone = statement(LATER, &AFTER);
-    gone.call = Call::Statement {
-        balances: vec![Some(70), None, Some(100)],
-    };
+    gone.call = Call::Statement { balances: vec![Some(70), None, Some(100)] };
     assert_eq!(broken(&[thirty(), gone]), ["missing account"]);
     assert_eq!(broken(&[thirty(), statement(LATER, &[70, 130])]), ["missing account"]);
 }
@@ -195,11 +152,7 @@ fn an_observed_transfer_with_an_unknown_outcome_must_stay_visible() {
     assert_eq!(then(statement((40, 50), &AFTER)), [""; 0]);
     assert_eq!(then(statement((30, 50), &BEFORE)), [""; 0], "the statements overlap");
     assert_eq!(judge(&seen).1.observed_unknown, 1);
-    let late = [
-        thirty().unknown(),
-        statement((20, 30), &BEFORE),
-        statement((40, 50), &AFTER),
-    ];
+    let late = [thirty().unknown(), statement((20, 30), &BEFORE), statement((40, 50), &AFTER)];
     assert_eq!(broken(&late), [""; 0], "it may take effect late");
 }
 
@@ -207,34 +160,19 @@ fn an_observed_transfer_with_an_unknown_outcome_must_stay_visible() {
 fn a_transfer_is_not_proved_if_another_one_also_explains_the_balances() {
     let either = [thirty().unknown(), thirty().unknown(), statement((20, 30), &AFTER)];
     assert_eq!(judge(&either).1.observed_unknown, 0);
-    let around = [
-        transfer_of((0, 9), 1, 2, 5).unknown(),
-        transfer_of((0, 9), 2, 1, 5).unknown(),
-    ];
-    assert_eq!(
-        broken(&[around.as_slice(), &[statement(LATER, &BEFORE)]].concat()),
-        [""; 0]
-    );
+    let around = [transfer_of((0, 9), 1, 2, 5).unknown(), transfer_of((0, 9), 2, 1, 5).unknown()];
+    assert_eq!(broken(&[around.as_slice(), &[statement(LATER, &BEFORE)]].concat()), [""; 0]);
 }
 
 #[test]
 fn a_statement_that_shows_a_later_transfer_is_found() {
-    assert_eq!(
-        broken(&[transfer_of((40, 50), 0, 1, 30), statement(LATER, &AFTER)]),
-        ["unexplained balances"]
-    );
-    assert_eq!(
-        broken(&[transfer_of((30, 50), 0, 1, 30), statement(LATER, &AFTER)]),
-        [""; 0]
-    );
+    assert_eq!(broken(&[transfer_of((40, 50), 0, 1, 30), statement(LATER, &AFTER)]), ["unexplained balances"]);
+    assert_eq!(broken(&[transfer_of((30, 50), 0, 1, 30), statement(LATER, &AFTER)]), [""; 0]);
 }
 
 #[test]
 fn a_transfer_within_one_account_changes_nothing() {
-    assert_eq!(
-        broken(&[transfer_of((0, 10), 1, 1, 30), statement(LATER, &BEFORE)]),
-        [""; 0]
-    );
+    assert_eq!(broken(&[transfer_of((0, 10), 1, 1, 30), statement(LATER, &BEFORE)]), [""; 0]);
 }
 
 #[test]
@@ -245,13 +183,7 @@ fn extreme_balances_do_not_overflow() {
 
 #[test]
 fn a_search_without_budget_is_undecided() {
-    let moves: Vec<Move> = (0..60)
-        .map(|n| Move {
-            from: n % 3,
-            to: (n + 1) % 3,
-            amount: 2,
-        })
-        .collect();
+    let moves: Vec<Move> = (0..60).map(|n| Move { from: n % 3, to: (n + 1) % 3, amount: 2 }).collect();
     assert_eq!(choose(&[1, -1, 0], &moves, 1_000), Choice::Impossible);
     assert_eq!(choose(&[2, -2, 0], &moves, 0), Choice::Undecided);
     assert!(matches!(choose(&[2, -2, 0], &moves, 1_000), Choice::Made(_)));
@@ -299,12 +231,7 @@ fn has_an_order_by(operations: &[BankOperation], precedes: Precedes) -> bool {
     }
     let happens = |o: &&BankOperation| transfer(o).is_none_or(|(_, outcome)| outcome != TransactionOutcome::Failed);
     let operations: Vec<&BankOperation> = operations.iter().filter(happens).collect();
-    extend(
-        &operations,
-        &[100, 100, 100],
-        &mut vec![false; operations.len()],
-        precedes,
-    )
+    extend(&operations, &[100, 100, 100], &mut vec![false; operations.len()], precedes)
 }
 
 /// Creates random transfers and statements (reads of all balances). Each takes effect between its start and its end. If
@@ -363,10 +290,7 @@ fn with_one_statement_the_result_matches_the_definition_except_for_the_order_of_
         names.extend(found.iter().map(|v| v.property));
     }
     assert!(wrong > 2_000, "{wrong} ledgers were incorrect");
-    assert!(
-        names.contains("lost transfer") && names.contains("failed transfer applied"),
-        "{names:?}"
-    );
+    assert!(names.contains("lost transfer") && names.contains("failed transfer applied"), "{names:?}");
 }
 
 #[test]
@@ -380,10 +304,7 @@ fn with_several_statements_no_violation_is_false_and_few_are_missed() {
             missed += usize::from(passes);
         }
     }
-    assert!(
-        wrong > 2_500 && missed * 100 < wrong,
-        "{missed} of {wrong} incorrect ledgers were not detected"
-    );
+    assert!(wrong > 2_500 && missed * 100 < wrong, "{missed} of {wrong} incorrect ledgers were not detected");
 }
 
 /// Creates 50,000 operations on 100 accounts. `amounts` is the maximum amount of a transfer. Every tenth operation is a
@@ -424,10 +345,7 @@ fn timed(operations: Vec<BankOperation>) -> Report {
     let report = check(&ledger);
     let took = start.elapsed();
     let decided = report.statements - report.undecided.len();
-    println!(
-        "{decided} of {} statements, at most {} open: {took:?}",
-        report.statements, report.open_at_most
-    );
+    println!("{decided} of {} statements, at most {} open: {took:?}", report.statements, report.open_at_most);
     assert!(took < std::time::Duration::from_secs(10), "the check took {took:?}");
     report
 }
@@ -435,24 +353,14 @@ fn timed(operations: Vec<BankOperation>) -> Report {
 #[test]
 fn fifty_thousand_transfers_are_checked_within_10_s() {
     let report = timed(large(1_000_000));
-    assert_eq!(
-        (report.violations.len(), report.undecided.len()),
-        (0, 0),
-        "{:?}",
-        report.undecided
-    );
+    assert_eq!((report.violations.len(), report.undecided.len()), (0, 0), "{:?}", report.undecided);
     assert!(report.observed_unknown > 80, "{}", report.observed_unknown);
 }
 
 #[test]
 fn similar_amounts_do_not_slow_down_the_check() {
     let report = timed(large(5));
-    assert_eq!(
-        (report.violations.len(), report.undecided.len()),
-        (0, 0),
-        "{:?}",
-        report.undecided
-    );
+    assert_eq!((report.violations.len(), report.undecided.len()), (0, 0), "{:?}", report.undecided);
 }
 
 #[test]
@@ -460,11 +368,7 @@ fn one_lost_transfer_among_fifty_thousand_is_found() {
     let lost = transfer_of((1_000_000, 1_000_100), 3, 4, 77);
     let report = timed([large(1_000_000), vec![lost]].concat());
     assert_eq!(report.violations[0].property, "lost transfer");
-    assert_eq!(
-        (report.violations.len() + report.more) / 1_000,
-        4,
-        "every later statement is a violation"
-    );
+    assert_eq!((report.violations.len() + report.more) / 1_000, 4, "every later statement is a violation");
 }
 
 #[test]

@@ -33,10 +33,7 @@ pub(super) struct SharedVersion(pub(super) usize, pub(super) usize, pub(super) I
 /// Prepares the operations at the history indices `places` for the search. Skips operations that the linearizability
 /// check does not cover.
 pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<Prepared, SharedVersion> {
-    let mut ops: Vec<Op> = places
-        .iter()
-        .filter_map(|&place| op(place, &operations[place]))
-        .collect();
+    let mut ops: Vec<Op> = places.iter().filter_map(|&place| op(place, &operations[place])).collect();
     let evidence = Evidence::of(&ops);
     ops.retain(|o| o.deadline.is_some() || evidence.can_matter(&o.action));
     attribute_versions(&mut ops, &evidence);
@@ -53,27 +50,16 @@ fn op(place: usize, operation: &Operation) -> Option<Op> {
         Call::Delete => (None, None),
         Call::CompareAndSet { condition, value } => (Some(condition), value),
     };
-    let written = |version| Action::Write {
-        condition,
-        value,
-        version,
-        rank: None,
-    };
+    let written = |version| Action::Write { condition, value, version, rank: None };
     let action = match (&operation.call, operation.outcome) {
         (Call::Get(_), Outcome::Read(seen)) => {
             if operation.read_level() != Some(Level::Linearizable) {
                 return None;
             }
-            Action::Observe {
-                seen: Some(seen),
-                refused: None,
-            }
+            Action::Observe { seen: Some(seen), refused: None }
         }
         (Call::Get(_), _) | (_, Outcome::Failed | Outcome::Read(_)) => return None,
-        (_, Outcome::Mismatch { seen }) => Action::Observe {
-            seen,
-            refused: condition,
-        },
+        (_, Outcome::Mismatch { seen }) => Action::Observe { seen, refused: condition },
         (_, Outcome::Written { version }) => written(version),
         (_, Outcome::Unknown) => written(None),
     };
@@ -224,11 +210,7 @@ fn rank(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
 fn merge_unseen_values(ops: &mut [Op], evidence: &Evidence) {
     let mut unseen = None;
     for op in ops.iter_mut().filter(|o| o.deadline.is_none()) {
-        if let Action::Write {
-            value: Some(value),
-            rank: None,
-            ..
-        } = &mut op.action
+        if let Action::Write { value: Some(value), rank: None, .. } = &mut op.action
             && !evidence.values.contains(value)
         {
             *value = *unseen.get_or_insert(*value);

@@ -23,10 +23,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Action {
     /// Observes the register and changes nothing: a read, or a compare-and-set whose condition did not hold.
-    Observe {
-        seen: Option<Seen>,
-        refused: Option<Condition>,
-    },
+    Observe { seen: Option<Seen>, refused: Option<Condition> },
     /// Changes the register.
     Write {
         condition: Option<Condition>,
@@ -52,12 +49,7 @@ impl State {
     pub(super) fn step(self, action: &Action, ranked: &[Index]) -> Transition {
         match *action {
             Action::Observe { seen, refused } => self.observe(seen, refused, ranked),
-            Action::Write {
-                condition,
-                value,
-                version,
-                rank,
-            } => {
+            Action::Write { condition, value, version, rank } => {
                 if rank.is_some_and(|rank| rank != self.rank) {
                     return Transition::Illegal;
                 }
@@ -123,10 +115,6 @@ impl State {
             return (known == version).then_some(self);
         }
         let in_order = version > self.floor && ranked.get(self.rank as usize).is_none_or(|next| version < *next);
-        in_order.then_some(State {
-            version: Some(version),
-            floor: version,
-            ..self
-        })
+        in_order.then_some(State { version: Some(version), floor: version, ..self })
     }
 }

@@ -59,12 +59,7 @@ pub(super) struct Stuck {
 
 /// Searches for a valid order of the operations. Gives up after trying `budget` configurations (partial orderings).
 pub(super) fn search(prepared: &Prepared, budget: u64) -> Ending {
-    let mut searcher = Searcher {
-        prepared,
-        open: Vec::new(),
-        hopeless: None,
-        budget,
-    };
+    let mut searcher = Searcher { prepared, open: Vec::new(), hopeless: None, budget };
     let mut configurations = vec![Configuration::default()];
     for event in events(&prepared.ops) {
         let op = match event {
@@ -165,11 +160,7 @@ impl Searcher<'_> {
         let passed = configurations.iter().map(|c| c.state.rank).min().unwrap_or(0);
         let ops = &self.prepared.ops;
         self.open.retain(|&op| match ops[op as usize] {
-            Op {
-                deadline: None,
-                action: Action::Write { rank: Some(rank), .. },
-                ..
-            } => rank >= passed,
+            Op { deadline: None, action: Action::Write { rank: Some(rank), .. }, .. } => rank >= passed,
             _ => op != ended,
         });
     }
@@ -208,10 +199,9 @@ impl Searcher<'_> {
         let too_late = |version| version <= state.floor && state.version != Some(version);
         let mut open = self.open.iter().copied();
         open.find(|&op| match self.op(op).action {
-            Action::Observe {
-                seen: Some(Seen::Present { version: Some(v), .. }),
-                ..
-            } => too_late(v) && !configuration.done.contains(&op),
+            Action::Observe { seen: Some(Seen::Present { version: Some(v), .. }), .. } => {
+                too_late(v) && !configuration.done.contains(&op)
+            }
             _ => false,
         })
     }
@@ -267,10 +257,7 @@ impl Searcher<'_> {
     fn moved(&self, from: &Configuration, op: u32, state: State) -> Configuration {
         let mut next = Configuration { state, ..from.clone() };
         match self.op(op) {
-            Op {
-                action: Action::Write { rank: Some(_), .. },
-                ..
-            } => {}
+            Op { action: Action::Write { rank: Some(_), .. }, .. } => {}
             Op { deadline: None, .. } => insert(&mut next.spent, op),
             _ => insert(&mut next.done, op),
         }

@@ -16,11 +16,7 @@ fn is_linearizable(operations: impl IntoIterator<Item = Operation>) -> bool {
 
 #[test]
 fn a_stale_read_is_found_and_explained() {
-    let history = history([
-        put((0, 10), 1, 5),
-        put((20, 30), 2, 6).by(2),
-        get((40, 50), present(1, 5)).by(3),
-    ]);
+    let history = history([put((0, 10), 1, 5), put((20, 30), 2, 6).by(2), get((40, 50), present(1, 5)).by(3)]);
     let report = check(&history);
     let violation = &report.violations[0];
     assert_eq!(violation.operations[0], 2, "the stale read comes first");
@@ -41,16 +37,11 @@ fn a_lost_update_is_found() {
 
 #[test]
 fn two_successes_of_create_if_absent_are_found() {
-    let both_create = [
-        cas((0, 10), Condition::Absent, 1, written(5)),
-        cas((0, 10), Condition::Absent, 2, written(6)).by(2),
-    ];
+    let both_create =
+        [cas((0, 10), Condition::Absent, 1, written(5)), cas((0, 10), Condition::Absent, 2, written(6)).by(2)];
     assert!(!is_linearizable(both_create.clone()));
     let removed_between = delete((0, 10), 0).by(3);
-    let removed_between = Operation {
-        outcome: Outcome::Written { version: None },
-        ..removed_between
-    };
+    let removed_between = Operation { outcome: Outcome::Written { version: None }, ..removed_between };
     assert!(is_linearizable(both_create.into_iter().chain([removed_between])));
 }
 
@@ -76,10 +67,7 @@ fn two_writes_of_one_version_are_found() {
 #[test]
 fn versions_that_contradict_real_time_are_found() {
     assert!(!is_linearizable([put((0, 10), 1, 6), put((20, 30), 2, 5)]));
-    assert!(
-        is_linearizable([put((0, 20), 1, 6), put((20, 30), 2, 5)]),
-        "operations that meet at one instant overlap"
-    );
+    assert!(is_linearizable([put((0, 20), 1, 6), put((20, 30), 2, 5)]), "operations that meet at one instant overlap");
 }
 
 #[test]
@@ -107,24 +95,14 @@ fn an_unknown_write_can_take_effect_late_but_only_once() {
     assert!(is_linearizable(surfaces.clone()));
     let again = [put((70, 80), 3, 10), get((90, 95), present(1, 9))];
     assert!(!is_linearizable(surfaces.iter().cloned().chain(again)));
-    let too_early = Operation {
-        invoked: 65,
-        ..put_unknown(0, 1)
-    };
+    let too_early = Operation { invoked: 65, ..put_unknown(0, 1) };
     let [_, second, third, fourth] = surfaces;
-    assert!(
-        !is_linearizable([too_early, second, third, fourth]),
-        "the value was read before it was written"
-    );
+    assert!(!is_linearizable([too_early, second, third, fourth]), "the value was read before it was written");
 }
 
 #[test]
 fn an_unknown_write_has_only_one_version() {
-    let two_versions = [
-        put_unknown(0, 1),
-        get((30, 40), present(1, 5)),
-        get((50, 60), present(1, 6)),
-    ];
+    let two_versions = [put_unknown(0, 1), get((30, 40), present(1, 5)), get((50, 60), present(1, 6))];
     assert!(!is_linearizable(two_versions));
 }
 
@@ -133,20 +111,11 @@ fn an_unknown_delete_explains_a_missing_value_only_once() {
     let unknown_delete = op((0, 0), Call::Delete, Outcome::Unknown).by(9);
     let vanishes = [put((10, 20), 1, 5), get((30, 40), Seen::Absent)];
     assert!(!is_linearizable(vanishes.clone()));
-    assert!(is_linearizable(
-        vanishes.clone().into_iter().chain([unknown_delete.clone()])
-    ));
+    assert!(is_linearizable(vanishes.clone().into_iter().chain([unknown_delete.clone()])));
     let twice = [put((50, 60), 2, 8), get((70, 80), Seen::Absent)];
-    let once_only = vanishes
-        .clone()
-        .into_iter()
-        .chain(twice.clone())
-        .chain([unknown_delete.clone()]);
+    let once_only = vanishes.clone().into_iter().chain(twice.clone()).chain([unknown_delete.clone()]);
     assert!(!is_linearizable(once_only));
-    let two = vanishes
-        .into_iter()
-        .chain(twice)
-        .chain([unknown_delete.clone(), unknown_delete]);
+    let two = vanishes.into_iter().chain(twice).chain([unknown_delete.clone(), unknown_delete]);
     assert!(is_linearizable(two));
 }
 
@@ -156,11 +125,7 @@ fn a_failed_condition_must_match_the_state_of_the_key() {
     let wrote = put((0, 10), 1, 5);
     assert!(!is_linearizable([wrote.clone(), refused(None)]), "the condition held");
     assert!(is_linearizable([wrote.clone(), put((0, 10), 2, 6), refused(None)]));
-    assert!(!is_linearizable([
-        wrote,
-        put((0, 10), 2, 6),
-        refused(Some(Seen::Absent))
-    ]));
+    assert!(!is_linearizable([wrote, put((0, 10), 2, 6), refused(Some(Seen::Absent))]));
 }
 
 #[test]
@@ -171,24 +136,15 @@ fn weaker_reads_are_not_checked() {
 
 #[test]
 fn keys_are_checked_separately() {
-    assert!(is_linearizable([
-        put((0, 10), 1, 6).on("a"),
-        put((20, 30), 2, 5).on("b")
-    ]));
+    assert!(is_linearizable([put((0, 10), 1, 6).on("a"), put((20, 30), 2, 5).on("b")]));
 }
 
 #[test]
 fn a_search_that_exceeds_its_budget_is_undecided() {
-    let without_versions = |i: u64| Operation {
-        outcome: Outcome::Written { version: None },
-        ..put((0, 100), i, 0).by(i)
-    };
+    let without_versions =
+        |i: u64| Operation { outcome: Outcome::Written { version: None }, ..put((0, 100), i, 0).by(i) };
     let writes = (1..=24).map(without_versions);
-    let reads = [op(
-        (200, 210),
-        Call::Get(Level::Linearizable),
-        Outcome::Read(Seen::Absent),
-    )];
+    let reads = [op((200, 210), Call::Get(Level::Linearizable), Outcome::Read(Seen::Absent))];
     let report = check_within(&history(writes.chain(reads)), 1_000);
     assert!(matches!(report.verdict(), Verdict::Undecided { .. }));
 }
@@ -229,10 +185,7 @@ impl Atomic {
             0..=2 => Call::Get(Level::Linearizable),
             3 | 4 => Call::Put(value),
             5 => Call::Delete,
-            _ => Call::CompareAndSet {
-                condition: self.condition(),
-                value: Some(value),
-            },
+            _ => Call::CompareAndSet { condition: self.condition(), value: Some(value) },
         };
         if self.rng.one_in(12) && call.writes().is_some() {
             return op((begin, end), call, Outcome::Failed).by(i);
@@ -291,19 +244,12 @@ impl Atomic {
         let version = 1 + self.rng.below(10);
         let other = match self.rng.one_in(4) {
             true => Seen::Absent,
-            false => Seen::Present {
-                value: ValueId(value),
-                version: self.versions.then_some(Index(version)),
-            },
+            false => Seen::Present { value: ValueId(value), version: self.versions.then_some(Index(version)) },
         };
         let outcome = &mut operations[at].outcome;
         match outcome {
             Outcome::Read(seen) => *seen = other,
-            Outcome::Mismatch { .. } => {
-                *outcome = Outcome::Written {
-                    version: Some(Index(version)),
-                }
-            }
+            Outcome::Mismatch { .. } => *outcome = Outcome::Written { version: Some(Index(version)) },
             Outcome::Written { version: v } if v.is_some() => *v = Some(Index(version)),
             Outcome::Written { .. } | Outcome::Unknown => *outcome = Outcome::Failed,
             Outcome::Failed => {}
@@ -351,10 +297,7 @@ fn the_checker_agrees_with_the_definition() {
         let found = is_linearizable(mutated.iter().cloned());
         assert_eq!(found, expected, "{}", text(&mutated));
     }
-    assert!(
-        (4_000..18_000).contains(&violations),
-        "{violations} histories were incorrect"
-    );
+    assert!((4_000..18_000).contains(&violations), "{violations} histories were incorrect");
 }
 
 /// The checker must reach a verdict when all clients use one key and many writes have an unknown outcome.
@@ -362,14 +305,8 @@ fn the_checker_agrees_with_the_definition() {
 fn busy_keys_with_many_unknown_outcomes_are_decided() {
     let mut undecided = Vec::new();
     for seed in 0..40 {
-        let mut register = Atomic {
-            rng: Rng(seed),
-            state: None,
-            version: 0,
-            unique: true,
-            versions: true,
-            unanswered: 2,
-        };
+        let mut register =
+            Atomic { rng: Rng(seed), state: None, version: 0, unique: true, versions: true, unanswered: 2 };
         let operations = register.history(300, 600);
         let report = check_within(&history(operations), 100_000);
         assert!(report.violations.is_empty(), "seed {seed}: {:?}", report.violations);
@@ -381,14 +318,8 @@ fn busy_keys_with_many_unknown_outcomes_are_decided() {
 #[test]
 fn long_histories_with_many_open_writes_are_decided() {
     for seed in 0..20 {
-        let mut register = Atomic {
-            rng: Rng(seed),
-            state: None,
-            version: 0,
-            unique: true,
-            versions: true,
-            unanswered: 20,
-        };
+        let mut register =
+            Atomic { rng: Rng(seed), state: None, version: 0, unique: true, versions: true, unanswered: 20 };
         let operations = register.history(400, 2_000);
         let report = check(&history(operations));
         assert_eq!(report.verdict(), Verdict::Linearizable, "seed {seed}");

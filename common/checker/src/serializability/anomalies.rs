@@ -18,11 +18,7 @@ fn judge(transactions: &[Transaction]) -> (TransactionHistory, Report) {
     let expected = brute_force::is_strictly_serializable(transactions);
     let passes = report.verdict() == Verdict::Serializable;
     assert_eq!(passes, report.counts.is_empty());
-    assert_eq!(
-        passes, expected,
-        "the result differs from the brute-force check: {:?}",
-        report.violations
-    );
+    assert_eq!(passes, expected, "the result differs from the brute-force check: {:?}", report.violations);
     (history, report)
 }
 
@@ -32,13 +28,7 @@ fn assert_found(anomaly: Anomaly, transactions: &[Transaction]) -> String {
     let found: Vec<&str> = report.violations.iter().map(|v| v.property).collect();
     assert!(found.contains(&anomaly.name()), "found {found:?}");
     let of_it = |v: &&Violation| v.property == anomaly.name();
-    history.describe(
-        report
-            .violations
-            .iter()
-            .find(of_it)
-            .expect("the anomaly was found above"),
-    )
+    history.describe(report.violations.iter().find(of_it).expect("the anomaly was found above"))
 }
 
 #[track_caller]
@@ -52,34 +42,22 @@ fn assert_passes(transactions: &[Transaction]) {
 fn a_dirty_write_is_found() {
     let crossed = [during("x+1 y+1"), during("x+2 y+2"), during("x=1,2 y=2,1")];
     let text = assert_found(Anomaly::DirtyWrite, &crossed);
-    assert!(
-        text.contains("#0 appended 1 to k1/x, then #1 appended 2 (ww)"),
-        "{text}"
-    );
-    assert!(
-        text.contains("#1 appended 2 to k1/y, then #0 appended 1 (ww)"),
-        "{text}"
-    );
+    assert!(text.contains("#0 appended 1 to k1/x, then #1 appended 2 (ww)"), "{text}");
+    assert!(text.contains("#1 appended 2 to k1/y, then #0 appended 1 (ww)"), "{text}");
     assert!(text.contains("\n  #0 c1 [0..100] append 1 to k1/x"), "{text}");
     assert_passes(&[during("x+1 y+1"), during("x+2 y+2"), during("x=1,2 y=1,2")]);
 }
 
 #[test]
 fn interleaved_appends_are_a_dirty_write() {
-    assert_found(
-        Anomaly::DirtyWrite,
-        &[during("x+1 x+2"), during("x+3"), during("x=1,3,2")],
-    );
+    assert_found(Anomaly::DirtyWrite, &[during("x+1 x+2"), during("x+3"), during("x=1,3,2")]);
     assert_passes(&[during("x+1 x+2"), during("x+3"), during("x=1,2,3")]);
 }
 
 #[test]
 fn a_read_of_a_failed_transaction_is_found() {
     let text = assert_found(Anomaly::AbortedRead, &[during("x+1").failed(), during("x=1")]);
-    assert!(
-        text.contains("#1 read 1, appended by the failed transaction #0"),
-        "{text}"
-    );
+    assert!(text.contains("#1 read 1, appended by the failed transaction #0"), "{text}");
     assert_passes(&[during("x+1").failed(), during("x=")]);
     assert_passes(&[during("x+1"), during("x=1 y=7").failed()]);
 }
@@ -87,38 +65,23 @@ fn a_read_of_a_failed_transaction_is_found() {
 #[test]
 fn an_intermediate_read_is_found() {
     assert_found(Anomaly::IntermediateRead, &[during("x+1 x+2"), during("x=1")]);
-    assert_found(
-        Anomaly::IntermediateRead,
-        &[during("x+1 x+2"), during("x=1"), during("x=1,2")],
-    );
+    assert_found(Anomaly::IntermediateRead, &[during("x+1 x+2"), during("x=1"), during("x=1,2")]);
     assert_passes(&[during("x+1 x=1 x+2"), during("x=1,2"), during("x=")]);
 }
 
 #[test]
 fn circular_information_flow_is_found() {
-    let text = assert_found(
-        Anomaly::CircularInformationFlow,
-        &[during("x+1 y=2"), during("y+2 x=1")],
-    );
+    let text = assert_found(Anomaly::CircularInformationFlow, &[during("x+1 y=2"), during("y+2 x=1")]);
     assert!(text.contains("#1 read k1/x up to 1, appended by #0 (wr)"), "{text}");
-    assert_found(
-        Anomaly::CircularInformationFlow,
-        &[during("x+1 y+1"), during("x+2 y=1"), during("x=2,1")],
-    );
+    assert_found(Anomaly::CircularInformationFlow, &[during("x+1 y+1"), during("x+2 y=1"), during("x=2,1")]);
     assert_passes(&[during("x+1 y=2"), during("y+2 x="), during("x=1")]);
 }
 
 #[test]
 fn a_lost_update_is_found() {
-    let text = assert_found(
-        Anomaly::LostUpdate,
-        &[during("x= x+1"), during("x= x+2"), during("x=1,2")],
-    );
+    let text = assert_found(Anomaly::LostUpdate, &[during("x= x+1"), during("x= x+2"), during("x=1,2")]);
     assert!(text.contains("read k1/x as empty, but #0 appended 1 (rw)"), "{text}");
-    assert_found(
-        Anomaly::LostUpdate,
-        &[during("x= x+1"), during("x= x+2"), during("x=2")],
-    );
+    assert_found(Anomaly::LostUpdate, &[during("x= x+1"), during("x= x+2"), during("x=2")]);
     assert_passes(&[during("x= x+1"), during("x=1 x+2"), during("x=1,2")]);
     assert_passes(&[during("x= x+1"), during("x= x+2").unknown(), during("x=1")]);
 }
@@ -147,14 +110,8 @@ fn read_skew_is_found() {
 #[test]
 fn write_skew_is_found() {
     let text = assert_found(Anomaly::WriteSkew, &[during("x= y+1"), during("y= x+1")]);
-    assert!(
-        text.contains("but #1 appended 1, which no read has seen (rw)"),
-        "{text}"
-    );
-    assert_found(
-        Anomaly::WriteSkew,
-        &[during("x= y+1"), during("y= x+1"), during("x=1 y=1")],
-    );
+    assert!(text.contains("but #1 appended 1, which no read has seen (rw)"), "{text}");
+    assert_found(Anomaly::WriteSkew, &[during("x= y+1"), during("y= x+1"), during("x=1 y=1")]);
     assert_passes(&[during("x= y+1"), during("y=1 x+1")]);
 }
 
@@ -199,10 +156,7 @@ fn a_stale_read_is_found() {
 
 #[test]
 fn a_read_from_the_future_is_found() {
-    assert_found(
-        Anomaly::RealTime,
-        &[transaction((0, 10), "x=1"), transaction((20, 30), "x+1")],
-    );
+    assert_found(Anomaly::RealTime, &[transaction((0, 10), "x=1"), transaction((20, 30), "x+1")]);
     assert_passes(&[transaction((0, 20), "x=1"), transaction((20, 30), "x+1")]);
     assert_passes(&[transaction((0, 10), "x=1"), transaction((5, 5), "x+1").unknown()]);
     let unknown_from_the_future = [transaction((0, 10), "x=1"), transaction((20, 0), "x+1").unknown()];
@@ -226,10 +180,7 @@ fn a_real_time_violation_across_several_transactions_is_found() {
 
 #[test]
 fn a_lost_append_is_found() {
-    let text = assert_found(
-        Anomaly::LostAppend,
-        &[transaction((0, 10), "x+1"), transaction((20, 30), "x=")],
-    );
+    let text = assert_found(Anomaly::LostAppend, &[transaction((0, 10), "x+1"), transaction((20, 30), "x=")]);
     assert!(text.contains("but #0 appended 1, which no read has seen"), "{text}");
     assert_found(Anomaly::LostAppend, &[during("x+1 x+2"), during("x=2")]);
     assert_passes(&[transaction((0, 10), "x+1").unknown(), transaction((20, 30), "x=")]);
@@ -239,11 +190,7 @@ fn a_lost_append_is_found() {
 
 #[test]
 fn each_lost_append_is_reported() {
-    let lost = [
-        transaction((0, 10), "x+1"),
-        transaction((0, 10), "y+1"),
-        transaction((20, 30), "x= y="),
-    ];
+    let lost = [transaction((0, 10), "x+1"), transaction((0, 10), "y+1"), transaction((20, 30), "x= y=")];
     assert_eq!(judge(&lost).1.violations.len(), 2);
 }
 
@@ -260,22 +207,14 @@ fn incompatible_orders_are_found() {
 
 #[test]
 fn incompatible_orders_of_unknown_transactions_are_not_aborted_reads() {
-    let split = [
-        during("x+1").unknown(),
-        during("x+2").unknown(),
-        during("x=1"),
-        during("x=2"),
-    ];
+    let split = [during("x+1").unknown(), during("x+2").unknown(), during("x=1"), during("x=2")];
     assert_eq!(judge(&split).1.counts, [(Anomaly::IncompatibleOrders, 1)].into());
 }
 
 #[test]
 fn a_duplicate_append_is_found() {
     assert_found(Anomaly::DuplicateAppend, &[during("x+1"), during("x=1,1")]);
-    assert_found(
-        Anomaly::DuplicateAppend,
-        &[during("x+1"), during("x+2"), during("x=1,2,1"), during("x=1,2")],
-    );
+    assert_found(Anomaly::DuplicateAppend, &[during("x+1"), during("x+2"), during("x=1,2,1"), during("x=1,2")]);
     assert_passes(&[during("x+1"), during("x+2"), during("x=1,2"), during("x=1")]);
 }
 
@@ -306,14 +245,7 @@ fn an_unknown_transaction_counts_if_another_one_has_read_from_it() {
 
 #[test]
 fn the_reads_of_an_observed_unknown_transaction_are_checked() {
-    let chain = |first: Transaction| {
-        [
-            first,
-            during("x=1 y+1").unknown(),
-            during("y=1 z+1").unknown(),
-            during("z=1"),
-        ]
-    };
+    let chain = |first: Transaction| [first, during("x=1 y+1").unknown(), during("y=1 z+1").unknown(), during("z=1")];
     assert_passes(&chain(during("x+1").unknown()));
     assert_found(Anomaly::AbortedRead, &chain(during("x+1").failed()));
     let (_, report) = judge(&chain(during("x+1").unknown()));
@@ -322,25 +254,16 @@ fn the_reads_of_an_observed_unknown_transaction_are_checked() {
 
 #[test]
 fn anomalies_on_different_keys_are_all_reported() {
-    let (_, report) = judge(&[
-        during("z+1").failed(),
-        during("x= y+1"),
-        during("y= x+1"),
-        during("z=1"),
-    ]);
+    let (_, report) = judge(&[during("z+1").failed(), during("x= y+1"), during("y= x+1"), during("z=1")]);
     let expected = [(Anomaly::AbortedRead, 1), (Anomaly::WriteSkew, 1)];
     assert_eq!(report.counts, expected.into());
 }
 
 #[test]
 fn a_key_with_a_repeated_element_of_the_workload_is_undecided() {
-    let history = [during("x+1"), during("x+1").failed(), during("x=1")]
-        .into_iter()
-        .collect();
+    let history = [during("x+1"), during("x+1").failed(), during("x=1")].into_iter().collect();
     assert!(matches!(check(&history).verdict(), Verdict::Undecided { .. }));
-    let elsewhere = [during("x+1 y+2"), during("x+1"), during("x=1 y=3")]
-        .into_iter()
-        .collect();
+    let elsewhere = [during("x+1 y+2"), during("x+1"), during("x=1 y=3")].into_iter().collect();
     assert!(matches!(check(&elsewhere).verdict(), Verdict::Violation(_)));
 }
 

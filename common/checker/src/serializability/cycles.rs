@@ -45,12 +45,7 @@ pub(super) fn find(graph: &Graph, transactions: &[Transaction]) -> Found {
     let mut found = Found::default();
     let mut tangled = vec![false; graph.nodes()];
     let flow = Tangles::of(graph, Kind::FLOW);
-    search.in_tangles(
-        &Tangles::of(graph, Kind::WRITES),
-        Kind::WRITES,
-        &mut tangled,
-        &mut found,
-    );
+    search.in_tangles(&Tangles::of(graph, Kind::WRITES), Kind::WRITES, &mut tangled, &mut found);
     search.in_tangles(&flow, Kind::FLOW, &mut tangled, &mut found);
     let all = Tangles::of(graph, Kind::ALL);
     search.in_tangles(&all, Kind::ALL, &mut tangled, &mut found);
@@ -72,12 +67,7 @@ struct CycleSearch<'a> {
 
 impl<'a> CycleSearch<'a> {
     fn new(graph: &'a Graph) -> Self {
-        CycleSearch {
-            graph,
-            reached: vec![(0, 0, false); 2 * graph.nodes()],
-            number: 0,
-            budget: BUDGET,
-        }
+        CycleSearch { graph, reached: vec![(0, 0, false); 2 * graph.nodes()], number: 0, budget: BUDGET }
     }
 
     /// Reports one cycle for each component. Skips a component if it overlaps one that was already reported.
@@ -94,10 +84,7 @@ impl<'a> CycleSearch<'a> {
             let plain = self.with_one_rw(tangles, &rw);
             let plain = plain.or_else(|| self.with_rw_apart(tangles, &rw));
             let edges = plain.or_else(|| self.short(tangles, members, kinds));
-            found.cycles.extend(edges.map(|edges| Cycle {
-                anomaly: name(&edges),
-                edges: joined(&edges),
-            }));
+            found.cycles.extend(edges.map(|edges| Cycle { anomaly: name(&edges), edges: joined(&edges) }));
         }
     }
 
@@ -231,11 +218,7 @@ fn simple(way: Vec<Edge>) -> Vec<Edge> {
 
 /// Classifies a cycle of dependencies.
 pub(super) fn name(edges: &[Edge]) -> Anomaly {
-    let rw: Vec<bool> = edges
-        .iter()
-        .filter(|e| e.kind != Kind::Unseen)
-        .map(|e| e.kind == Kind::Rw)
-        .collect();
+    let rw: Vec<bool> = edges.iter().filter(|e| e.kind != Kind::Unseen).map(|e| e.kind == Kind::Rw).collect();
     let count = rw.iter().filter(|is_rw| **is_rw).count();
     let behind_each_other = (0..rw.len()).any(|n| rw[n] && rw[(n + 1) % rw.len()]);
     // Classify a cycle on a single key without wr edges as a lost update, even if it has several rw edges. Appends that
@@ -303,10 +286,7 @@ fn against_real_time(
         for edge in &edges {
             shown[edge.to] = true;
         }
-        found.cycles.push(Cycle {
-            anomaly: Anomaly::RealTime,
-            edges: joined(&edges),
-        });
+        found.cycles.push(Cycle { anomaly: Anomaly::RealTime, edges: joined(&edges) });
     }
 }
 
@@ -315,10 +295,7 @@ fn against_real_time(
 fn latest_begins(graph: &Graph, transactions: &[Transaction], tangles: &Tangles) -> Vec<u64> {
     let mut latest = vec![0; tangles.count];
     for (component, members) in tangles.members().iter().enumerate().rev() {
-        let begins = members
-            .iter()
-            .filter_map(|&node| transactions.get(node))
-            .map(|t| t.invoked);
+        let begins = members.iter().filter_map(|&node| transactions.get(node)).map(|t| t.invoked);
         let newest = begins.max().unwrap_or(0).max(latest[component]);
         latest[component] = newest;
         for at in members.iter().flat_map(|&node| graph.out(node)) {
@@ -340,11 +317,7 @@ impl CycleSearch<'_> {
             if is_goal(node) {
                 let mut way = self.way_back((place, false), (node, false));
                 way.reverse();
-                let turn = |e: Edge| Edge {
-                    from: e.to,
-                    to: e.from,
-                    ..e
-                };
+                let turn = |e: Edge| Edge { from: e.to, to: e.from, ..e };
                 return Some(way.into_iter().map(turn).collect());
             }
             for at in self.graph.out(node) {

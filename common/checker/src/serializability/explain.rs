@@ -21,11 +21,7 @@ pub(super) fn explain(cycle: &Cycle, views: &Views<'_>, orders: &[Order<'_>]) ->
         }
     }
     let around: Vec<String> = places.iter().chain(places.first()).map(|p| format!("#{p}")).collect();
-    (
-        anomaly,
-        places,
-        format!("{}: {}", around.join(" -> "), lines.join("; ")),
-    )
+    (anomaly, places, format!("{}: {}", around.join(" -> "), lines.join("; ")))
 }
 
 fn line(edge: &Edge, views: &Views<'_>, order: &Order<'_>) -> String {
@@ -33,13 +29,7 @@ fn line(edge: &Edge, views: &Views<'_>, order: &Order<'_>) -> String {
     let key = views.keys[edge.key];
     let newest = version.checked_sub(1).map(|at| order.elements[at]);
     let up_to = newest.map_or("as empty".to_owned(), |e: Element| format!("up to {e}"));
-    let unseen = || {
-        order
-            .unobserved
-            .iter()
-            .find(|(writer, _)| *writer == to)
-            .map(|(_, e)| *e)
-    };
+    let unseen = || order.unobserved.iter().find(|(writer, _)| *writer == to).map(|(_, e)| *e);
     let next = order.elements.get(version).copied().or_else(unseen);
     let next = next.map_or("more".to_owned(), |e| e.to_string());
     let seen = match version < order.elements.len() {

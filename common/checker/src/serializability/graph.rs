@@ -77,11 +77,7 @@ impl Graph {
         for node in 0..nodes {
             starts[node + 1] += starts[node];
         }
-        Graph {
-            transactions,
-            edges,
-            starts,
-        }
+        Graph { transactions, edges, starts }
     }
 
     pub(super) fn nodes(&self) -> usize {
@@ -101,11 +97,7 @@ impl Graph {
     }
 
     pub(super) fn reversed(&self) -> Graph {
-        let turn = |edge: &Edge| Edge {
-            from: edge.to,
-            to: edge.from,
-            ..*edge
-        };
+        let turn = |edge: &Edge| Edge { from: edge.to, to: edge.from, ..*edge };
         Graph::from_edges(self.transactions, self.nodes(), self.edges.iter().map(turn).collect())
     }
 }
@@ -113,13 +105,7 @@ impl Graph {
 fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
     let last = order.elements.len();
     let mut add = |from, to, kind, version| {
-        edges.push(Edge {
-            from,
-            to,
-            kind,
-            key,
-            version,
-        });
+        edges.push(Edge { from, to, kind, key, version });
     };
     for version in 1..last {
         add(order.writers[version - 1], order.writers[version], Kind::Ww, version);
@@ -166,10 +152,7 @@ impl Tangles {
     pub(super) fn of(graph: &Graph, kinds: u8) -> Self {
         const UNSEEN: usize = usize::MAX;
         let nodes = graph.nodes();
-        let mut found = Tangles {
-            of: vec![UNSEEN; nodes],
-            count: 0,
-        };
+        let mut found = Tangles { of: vec![UNSEEN; nodes], count: 0 };
         let (mut index, mut low) = (vec![UNSEEN; nodes], vec![0; nodes]);
         let (mut stack, mut path) = (Vec::new(), Vec::new());
         let mut next = 0;

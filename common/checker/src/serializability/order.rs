@@ -82,12 +82,7 @@ impl<'a> KeyJudge<'a, '_> {
         let writers: Vec<usize> = elements.iter().map(|e| self.views.writers[&(self.key, *e)]).collect();
         self.intermediate_reads(uses, &elements, &writers, &reads);
         let unobserved = self.judge_appends(uses, &elements);
-        Order {
-            elements,
-            writers,
-            reads,
-            unobserved,
-        }
+        Order { elements, writers, reads, unobserved }
     }
 
     /// Returns the lists that were read, and removes impossible elements from them. An element is impossible if it was

@@ -26,13 +26,8 @@ enum Isolation {
     Careless,
 }
 
-const STORES: [Isolation; 5] = [
-    Isolation::Serial,
-    Isolation::Unisolated,
-    Isolation::Snapshot,
-    Isolation::Stale,
-    Isolation::Careless,
-];
+const STORES: [Isolation; 5] =
+    [Isolation::Serial, Isolation::Unisolated, Isolation::Snapshot, Isolation::Stale, Isolation::Careless];
 
 struct Workload {
     rng: Rng,
@@ -47,10 +42,7 @@ type Lists = BTreeMap<u64, Vec<Element>>;
 
 impl Workload {
     fn key(n: u64) -> TransactionKey {
-        TransactionKey {
-            keyspace: KeyspaceId(1 + n % 2),
-            key: Bytes::from(format!("key{n}")),
-        }
+        TransactionKey { keyspace: KeyspaceId(1 + n % 2), key: Bytes::from(format!("key{n}")) }
     }
 
     /// Runs `count` transactions that start within `span`.
@@ -74,13 +66,7 @@ impl Workload {
                 _ => TransactionOutcome::Committed,
             };
             let returned = (outcome != TransactionOutcome::Unknown).then_some(begin + 25 + self.rng.below(20));
-            let transaction = Transaction {
-                client: ClientId(n),
-                steps: Vec::new(),
-                invoked: begin,
-                returned,
-                outcome,
-            };
+            let transaction = Transaction { client: ClientId(n), steps: Vec::new(), invoked: begin, returned, outcome };
             let happens = outcome == TransactionOutcome::Committed
                 || outcome == TransactionOutcome::Unknown && self.rng.below(2) == 0
                 || self.store == Isolation::Careless && self.rng.one_in(8);
@@ -91,28 +77,18 @@ impl Workload {
         let mut element = 0;
         for (now, _, place) in instants {
             let (transaction, steps, happens, _) = &mut planned[place];
-            let take = if self.store == Isolation::Unisolated {
-                1
-            } else {
-                usize::MAX
-            };
+            let take = if self.store == Isolation::Unisolated { 1 } else { usize::MAX };
             let mut state = states.last().expect("never empty").1.clone();
             let mut view = self.view(&states, transaction.invoked);
             for (key, appends) in steps.by_ref().take(take) {
                 if !appends {
                     let seen = view.get(&key).cloned().unwrap_or_default();
-                    transaction.steps.push(Step::Read {
-                        key: Self::key(key),
-                        seen,
-                    });
+                    transaction.steps.push(Step::Read { key: Self::key(key), seen });
                     continue;
                 }
                 element += 1;
                 let element = Element(element);
-                transaction.steps.push(Step::Append {
-                    key: Self::key(key),
-                    element,
-                });
+                transaction.steps.push(Step::Append { key: Self::key(key), element });
                 view.entry(key).or_default().push(element);
                 let forgotten = self.store == Isolation::Careless && self.rng.one_in(8);
                 if *happens && !forgotten {
@@ -149,13 +125,7 @@ impl Workload {
 
 fn small(seed: u64, store: Isolation) -> (Vec<Transaction>, Rng) {
     let mut rng = Rng(seed);
-    let mut workload = Workload {
-        keys: 1 + rng.below(3),
-        steps: 2 + rng.below(4),
-        unknown: 5,
-        store,
-        rng,
-    };
+    let mut workload = Workload { keys: 1 + rng.below(3), steps: 2 + rng.below(4), unknown: 5, store, rng };
     let count = 2 + workload.rng.below(6);
     let span = [1, 30, 80][usize::try_from(workload.rng.below(3)).expect("small")];
     (workload.run(count, span), workload.rng)
@@ -190,12 +160,7 @@ fn histories_of_a_serial_store_pass() {
     for seed in 0..10_000 {
         let history: TransactionHistory = small(seed, Isolation::Serial).0.into_iter().collect();
         let report = check(&history);
-        assert_eq!(
-            report.verdict(),
-            Verdict::Serializable,
-            "seed {seed}: {}",
-            described(&history, &report)
-        );
+        assert_eq!(report.verdict(), Verdict::Serializable, "seed {seed}: {}", described(&history, &report));
     }
 }
 
@@ -214,12 +179,7 @@ fn the_checker_agrees_with_the_definition() {
         let report = check(&history);
         let passes = report.verdict() == Verdict::Serializable;
         assert_eq!(passes, report.counts.is_empty(), "seed {seed} ({store:?})");
-        assert_eq!(
-            passes,
-            expected,
-            "seed {seed} ({store:?}): {}",
-            described(&history, &report)
-        );
+        assert_eq!(passes, expected, "seed {seed} ({store:?}): {}", described(&history, &report));
         wrong += usize::from(!expected);
         for violation in &report.violations {
             *found.entry(violation.property).or_default() += 1;
@@ -299,20 +259,13 @@ fn assert_is_cycle(cycle: &Cycle, graph: &Graph, transactions: &[Transaction]) {
         _ => assert_eq!(last.to, first.from, "{cycle:?}"),
     }
     let from: BTreeSet<usize> = cycle.edges.iter().map(|e| e.from).collect();
-    assert_eq!(
-        from.len(),
-        cycle.edges.len(),
-        "the cycle visits a transaction twice: {cycle:?}"
-    );
+    assert_eq!(from.len(), cycle.edges.len(), "the cycle visits a transaction twice: {cycle:?}");
     for edge in &cycle.edges {
         let through_hub = edge.kind == Kind::Rw && edge.to < graph.transactions;
         let direct = graph.edges.contains(edge);
         let half =
             |e: &&Edge| e.from == edge.from && e.kind == Kind::Rw && e.key == edge.key && e.to >= graph.transactions;
-        assert!(
-            direct || through_hub && graph.edges.iter().any(|e| half(&e)),
-            "{edge:?} in {cycle:?}"
-        );
+        assert!(direct || through_hub && graph.edges.iter().any(|e| half(&e)), "{edge:?} in {cycle:?}");
     }
 }
 
@@ -340,16 +293,10 @@ fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
             let list = state.entry(number).or_default();
             let touched = steps.iter().any(|s: &Step| *s.key() == key);
             match rng.one_in(2) && !touched {
-                true => steps.push(Step::Read {
-                    key,
-                    seen: list.clone(),
-                }),
+                true => steps.push(Step::Read { key, seen: list.clone() }),
                 false => {
                     element += 1;
-                    steps.push(Step::Append {
-                        key,
-                        element: Element(element),
-                    });
+                    steps.push(Step::Append { key, element: Element(element) });
                     if happens {
                         list.push(Element(element));
                     }
@@ -393,14 +340,10 @@ fn fifty_thousand_transactions_are_checked_within_5_s() {
 #[test]
 fn one_wrong_response_among_fifty_thousand_transactions_is_found() {
     let mut transactions = large(50_000, 500, 30);
-    let newest = transactions
-        .iter_mut()
-        .skip(25_000)
-        .flat_map(|t| &mut t.steps)
-        .find_map(|step| match step {
-            Step::Read { seen, .. } if seen.len() > 30 => Some(seen),
-            _ => None,
-        });
+    let newest = transactions.iter_mut().skip(25_000).flat_map(|t| &mut t.steps).find_map(|step| match step {
+        Step::Read { seen, .. } if seen.len() > 30 => Some(seen),
+        _ => None,
+    });
     newest.expect("there are long lists").truncate(3);
     let report = timed(transactions);
     assert!(!report.violations.is_empty());
@@ -410,13 +353,10 @@ fn one_wrong_response_among_fifty_thousand_transactions_is_found() {
 fn a_history_with_one_large_component_is_checked_within_5_s() {
     let mut transactions = large(50_000, 500, 30);
     // Shorten every hundredth read. This creates thousands of connected cycles.
-    let reads = transactions
-        .iter_mut()
-        .flat_map(|t| &mut t.steps)
-        .filter_map(|step| match step {
-            Step::Read { seen, .. } if seen.len() > 4 => Some(seen),
-            _ => None,
-        });
+    let reads = transactions.iter_mut().flat_map(|t| &mut t.steps).filter_map(|step| match step {
+        Step::Read { seen, .. } if seen.len() > 4 => Some(seen),
+        _ => None,
+    });
     for seen in reads.step_by(100) {
         seen.truncate(seen.len() / 2);
     }

@@ -111,9 +111,7 @@ impl<'a> Views<'a> {
                 continue;
             }
             for touch in touches {
-                let early = touch
-                    .read
-                    .and_then(|list| touch.appended.iter().find(|e| list.contains(e)));
+                let early = touch.read.and_then(|list| touch.appended.iter().find(|e| list.contains(e)));
                 if let Some(element) = early {
                     let why = format!("#{place} read {element} before it appended this element itself");
                     touch.inconsistency.get_or_insert(why);
@@ -133,12 +131,7 @@ fn touches<'a>(steps: &'a [Step], mut number: impl FnMut(&'a TransactionKey) -> 
         let key = number(step.key());
         let at = touches.iter().position(|t| t.key == key).unwrap_or(touches.len());
         if at == touches.len() {
-            touches.push(Touch {
-                key,
-                appended: Vec::new(),
-                read: None,
-                inconsistency: None,
-            });
+            touches.push(Touch { key, appended: Vec::new(), read: None, inconsistency: None });
         }
         let touch = &mut touches[at];
         match step {

@@ -48,10 +48,7 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
         std::fs::write(folder.join("authority.pem"), certificate.pem()).unwrap();
-        Self {
-            issuer: Issuer::new(params, key),
-            folder: folder.to_owned(),
-        }
+        Self { issuer: Issuer::new(params, key), folder: folder.to_owned() }
     }
 
     /// The authority's own certificate.

@@ -11,11 +11,7 @@ const HERE: &[&str] = &["localhost", "127.0.0.1"];
 
 /// Starts an etcd that serves TLS with `certificate` and requires client certificates.
 async fn encrypted(authority: &Authority, certificate: Signed) -> Option<Etcd> {
-    let setup = Setup {
-        certificate: Some(certificate),
-        clients_authority: Some(authority.file()),
-        ..Setup::default()
-    };
+    let setup = Setup { certificate: Some(certificate), clients_authority: Some(authority.file()), ..Setup::default() };
     Etcd::start_as(setup).await
 }
 
@@ -39,10 +35,7 @@ async fn is_refused(config: EtcdConfig, words: &[&str]) {
     for word in words {
         assert!(reason.contains(word), "the reason lacks '{word}': {reason}");
     }
-    let lease = store
-        .keep_alive(fulcrum_common::metadata::LeaseId(7))
-        .await
-        .unwrap_err();
+    let lease = store.keep_alive(fulcrum_common::metadata::LeaseId(7)).await.unwrap_err();
     assert!(!matches!(lease, MetadataError::NoSuchLease { .. }), "{lease}");
     assert!(store.txn(vec![], vec![Op::put("/a", "2")]).await.is_err());
 }
@@ -89,16 +82,9 @@ async fn errors_of_invalid_certificates_name_the_setting_to_change() {
     for wrong in [&stranger, &namesake] {
         is_refused(reached(&etcd, &wrong.file(), Some(&own)), &["etcd.ca_file"]).await;
     }
-    is_refused(
-        reached(&etcd, &authority.file(), Some(&foreign)),
-        &["etcd.certificate_file"],
-    )
-    .await;
+    is_refused(reached(&etcd, &authority.file(), Some(&foreign)), &["etcd.certificate_file"]).await;
     is_refused(reached(&etcd, &authority.file(), None), &["etcd.certificate_file"]).await;
-    let plain = EtcdConfig {
-        endpoints: vec![etcd.endpoint().replace("https", "http")],
-        ..EtcdConfig::default()
-    };
+    let plain = EtcdConfig { endpoints: vec![etcd.endpoint().replace("https", "http")], ..EtcdConfig::default() };
     is_refused(plain, &[]).await;
     let right = EtcdMetadata::new(reached(&etcd, &authority.file(), Some(&own))).unwrap();
     assert_eq!(right.get("/a").await, Ok(None));
@@ -127,10 +113,7 @@ async fn the_name_in_etcds_certificate_can_be_configured() {
     let own = authority.sign("node", &["node"], Holds::Now);
     let config = reached(&etcd, &authority.file(), Some(&own));
     is_refused(config.clone(), &["etcd.server_name"]).await;
-    let named = EtcdConfig {
-        server_name: Some("etcd.example".to_owned()),
-        ..config
-    };
+    let named = EtcdConfig { server_name: Some("etcd.example".to_owned()), ..config };
     put(&EtcdMetadata::new(named).unwrap(), "/a", "1").await;
 }
 
@@ -176,23 +159,14 @@ fn invalid_certificate_files_are_reported_with_their_setting() {
             assert!(message.contains(word), "the message lacks '{word}': {message}");
         }
     };
-    refused(
-        &|c| c.ca_file = Some("/no/such.pem".into()),
-        &["etcd.ca_file", "/no/such.pem"],
-    );
+    refused(&|c| c.ca_file = Some("/no/such.pem".into()), &["etcd.ca_file", "/no/such.pem"]);
     refused(&|c| c.ca_file = Some(garbage.clone()), &["etcd.ca_file", "garbage.pem"]);
-    refused(
-        &|c| c.key_file = Some(garbage.clone()),
-        &["etcd.key_file", "garbage.pem"],
-    );
+    refused(&|c| c.key_file = Some(garbage.clone()), &["etcd.key_file", "garbage.pem"]);
     refused(&|c| c.key_file = Some(other.key.clone()), &["etcd.certificate_file"]);
     let use_expired = |c: &mut EtcdConfig| {
         c.certificate_file = Some(expired.certificate.clone());
         c.key_file = Some(expired.key.clone());
     };
-    refused(
-        &use_expired,
-        &["etcd.certificate_file", "expired.pem", "has expired: renew it"],
-    );
+    refused(&use_expired, &["etcd.certificate_file", "expired.pem", "has expired: renew it"]);
     refused(&|c| c.server_name = Some("not a name".into()), &["server name"]);
 }

@@ -77,13 +77,7 @@ async fn compact_as(user: &str, password: &str, etcd: &Etcd, revision: Revision)
 #[tokio::test]
 async fn stores_with_different_prefixes_are_isolated() {
     let Some(etcd) = Etcd::start().await else { return };
-    let prefixed = |prefix: &str| {
-        EtcdMetadata::new(EtcdConfig {
-            prefix: prefix.to_owned(),
-            ..etcd.config()
-        })
-        .unwrap()
-    };
+    let prefixed = |prefix: &str| EtcdMetadata::new(EtcdConfig { prefix: prefix.to_owned(), ..etcd.config() }).unwrap();
     let (one, other) = (prefixed("one"), prefixed("other"));
     let mut seen = one.watch("/", Revision(1)).await.unwrap();
     put(&other, "/a", "theirs").await;

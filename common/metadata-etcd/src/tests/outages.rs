@@ -141,11 +141,7 @@ async fn calls_watches_and_leases_work_again_after_an_outage() {
     let Some(mut etcd) = Etcd::start().await else { return };
     let store = etcd.metadata();
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
-    let held = Op::Put {
-        key: "/n".to_owned(),
-        value: "x".into(),
-        lease: Some(lease),
-    };
+    let held = Op::Put { key: "/n".to_owned(), value: "x".into(), lease: Some(lease) };
     store.txn(vec![], vec![held]).await.unwrap();
     let before = put(&store, "/a", "1").await;
     let mut changes = store.watch("/", before.next()).await.unwrap();

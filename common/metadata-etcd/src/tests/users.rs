@@ -9,10 +9,7 @@ use std::time::Duration;
 /// Starts an etcd with a user `root`. `arguments` configure its tokens.
 async fn guarded(arguments: &[&str]) -> Option<Etcd> {
     let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-    let setup = Setup {
-        arguments,
-        ..Setup::default()
-    };
+    let setup = Setup { arguments, ..Setup::default() };
     let etcd = Etcd::start_as(setup).await?;
     let mut client = plain_client(&etcd).await;
     client.user_add("root", "right", None).await.unwrap();

@@ -15,12 +15,7 @@ fn measure(world: &mut World, group: u64, bytes: u64, requests: u64) {
 }
 
 fn replicas(world: &World) -> Vec<usize> {
-    world
-        .cluster_state
-        .nodes
-        .keys()
-        .map(|n| world.replicas_of(n.0))
-        .collect()
+    world.cluster_state.nodes.keys().map(|n| world.replicas_of(n.0)).collect()
 }
 
 #[test]
@@ -61,9 +56,7 @@ fn large_or_busy_groups_end_on_different_nodes() {
         let mut world = World::new(3, 0, 9, 1);
         let node_of = |world: &World, group: u64| world.cluster_state.groups[&GroupId(group)].placed[0];
         let heavy: Vec<u64> = (1..=9).filter(|group| node_of(&world, *group) == NodeId(1)).collect();
-        heavy
-            .iter()
-            .for_each(|group| measure(&mut world, *group, bytes, requests));
+        heavy.iter().for_each(|group| measure(&mut world, *group, bytes, requests));
         world.run_for(300);
         let mut nodes: Vec<u64> = heavy.iter().map(|group| node_of(&world, *group).0).collect();
         nodes.sort_unstable();
@@ -114,10 +107,7 @@ fn primaries_follow_a_lasting_load_but_not_a_burst() {
     assert_eq!(world.run_for(100), []);
     load(&mut world, 20_000);
     world.run_for(200);
-    assert_eq!(
-        led_by_first(&world).iter().filter(|group| busy.contains(group)).count(),
-        1
-    );
+    assert_eq!(led_by_first(&world).iter().filter(|group| busy.contains(group)).count(), 1);
 }
 
 #[test]
@@ -201,14 +191,7 @@ fn random_clusters_converge_and_then_stay_still() {
             let effects: Vec<_> = (0..20).flat_map(|_| world.tick(|| rng.below(10) == 0)).collect();
             assert!(period < 45 || effects.is_empty(), "seed {seed}: {effects:?}");
         }
-        assert!(
-            world.is_whole() && assess(&world.cluster_state).narrow.is_empty(),
-            "seed {seed}"
-        );
-        assert!(
-            world.relocations as u64 <= 4 * groups,
-            "seed {seed}: {}",
-            world.relocations
-        );
+        assert!(world.is_whole() && assess(&world.cluster_state).narrow.is_empty(), "seed {seed}");
+        assert!(world.relocations as u64 <= 4 * groups, "seed {seed}: {}", world.relocations);
     }
 }

@@ -49,16 +49,9 @@ pub fn settings() -> PlacementTimeouts {
 impl World {
     pub fn new(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
         let zone = |i: u64| (zones > 0).then(|| format!("z{}", i % zones));
-        let mut cluster_state = ClusterState {
-            settings: settings(),
-            ..ClusterState::default()
-        };
+        let mut cluster_state = ClusterState { settings: settings(), ..ClusterState::default() };
         for i in 1..=nodes {
-            let entry = NodeEntry {
-                zone: zone(i),
-                alive: true,
-                draining: false,
-            };
+            let entry = NodeEntry { zone: zone(i), alive: true, draining: false };
             cluster_state.nodes.insert(NodeId(i), entry);
         }
         let mut loads: BTreeMap<NodeId, Load> = cluster_state.loads();
@@ -73,13 +66,7 @@ impl World {
                 replicas: replicas.clone(),
                 ..GroupConfiguration::default()
             };
-            let entry = GroupEntry {
-                wanted,
-                placed: replicas,
-                configuration,
-                moving: false,
-                write_quorum: None,
-            };
+            let entry = GroupEntry { wanted, placed: replicas, configuration, moving: false, write_quorum: None };
             cluster_state.groups.insert(id, entry);
         }
         Self {
@@ -128,11 +115,7 @@ impl World {
     /// Adds a live node and returns its number.
     pub fn add_node(&mut self, zone: Option<String>) -> u64 {
         let number = self.cluster_state.nodes.len() as u64 + 1;
-        let entry = NodeEntry {
-            zone,
-            alive: true,
-            draining: false,
-        };
+        let entry = NodeEntry { zone, alive: true, draining: false };
         self.cluster_state.nodes.insert(NodeId(number), entry);
         number
     }
@@ -148,8 +131,7 @@ impl World {
         self.replicate();
         self.count_even();
         let mut effects = Vec::new();
-        self.placement
-            .step(self.now(), &self.cluster_state.clone(), &mut effects);
+        self.placement.step(self.now(), &self.cluster_state.clone(), &mut effects);
         let one_hand_over = effects.iter().filter(|e| matches!(e, Effect::HandOver { .. })).count() <= 1;
         assert!(one_hand_over, "{effects:?}");
         self.rebuilt += self.placement.rebuilt().len();
@@ -178,13 +160,8 @@ impl World {
 
     /// Simulates what the groups do without placement: failovers, and evicting and admitting replicas.
     fn replicate(&mut self) {
-        let alive: BTreeSet<NodeId> = self
-            .cluster_state
-            .nodes
-            .iter()
-            .filter(|(_, n)| n.alive)
-            .map(|(id, _)| *id)
-            .collect();
+        let alive: BTreeSet<NodeId> =
+            self.cluster_state.nodes.iter().filter(|(_, n)| n.alive).map(|(id, _)| *id).collect();
         for (id, group) in &mut self.cluster_state.groups {
             let c = &mut group.configuration;
             let before = c.clone();
@@ -226,8 +203,7 @@ impl World {
             } else {
                 let primary = c.primary;
                 let listed = c.replicas.clone();
-                c.in_sync
-                    .retain(|m| Some(m.node) == primary || (alive.contains(&m.node) && listed.contains(&m.node)));
+                c.in_sync.retain(|m| Some(m.node) == primary || (alive.contains(&m.node) && listed.contains(&m.node)));
                 for node in c.replicas.iter().filter(|n| alive.contains(n)) {
                     let joined = c.in_sync.iter().any(|m| m.node == *node);
                     let learnt = self.learning.entry((*id, *node)).or_insert(0);
@@ -246,14 +222,7 @@ impl World {
 
     /// Asserts that `effect` violates none of the placement invariants.
     fn check(&self, effect: &Effect) {
-        let Effect::Place {
-            group,
-            expected,
-            placed,
-            replicas,
-            ..
-        } = effect
-        else {
+        let Effect::Place { group, expected, placed, replicas, .. } = effect else {
             return;
         };
         let entry = &self.cluster_state.groups[group];
@@ -283,10 +252,7 @@ impl World {
             let makes_room = c.replicas.len() == entry.wanted + 2
                 && removed.iter().all(|n| is_dead(n) && !c.is_in_sync(**n))
                 && alive > 0;
-            assert!(
-                enough || makes_room,
-                "{effect:?} leaves {left:?} of {c:?}, {alive} of them alive"
-            );
+            assert!(enough || makes_room, "{effect:?} leaves {left:?} of {c:?}, {alive} of them alive");
             assert!(removed.iter().all(|n| Some(**n) != c.primary), "{effect:?}");
         }
         let may_evict = |node: &NodeId| {
@@ -318,10 +284,7 @@ impl World {
                     let c = &g.configuration;
                     c.replicas.contains(node) && !c.is_in_sync(*node)
                 });
-                assert!(
-                    !busy && receivers.insert(*node),
-                    "{node} receives two replicas at a time: {effects:?}"
-                );
+                assert!(!busy && receivers.insert(*node), "{node} receives two replicas at a time: {effects:?}");
             }
         }
         let running = fulcrum_placement::assess(&self.cluster_state).rebuilds.len();
@@ -334,13 +297,7 @@ impl World {
 
     fn run(&mut self, effect: &Effect) {
         match effect {
-            Effect::Place {
-                group,
-                placed,
-                replicas,
-                reason,
-                ..
-            } => {
+            Effect::Place { group, placed, replicas, reason, .. } => {
                 let entry = self.cluster_state.groups.get_mut(group).unwrap();
                 entry.placed.clone_from(placed);
                 let c = &mut entry.configuration;
@@ -372,11 +329,7 @@ impl World {
     }
 
     pub fn replicas_of(&self, node: u64) -> usize {
-        self.cluster_state
-            .groups
-            .values()
-            .filter(|g| g.involves(NodeId(node)))
-            .count()
+        self.cluster_state.groups.values().filter(|g| g.involves(NodeId(node))).count()
     }
 
     /// Whether every group has exactly the required number of live replicas.

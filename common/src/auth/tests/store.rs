@@ -23,11 +23,7 @@ struct Restorable {
 
 impl Restorable {
     fn new(inner: EmbeddedMetadata) -> Self {
-        Self {
-            inner: Arc::new(RwLock::new(inner)),
-            restored: Arc::default(),
-            at_next_watch: Arc::default(),
-        }
+        Self { inner: Arc::new(RwLock::new(inner)), restored: Arc::default(), at_next_watch: Arc::default() }
     }
 
     fn now(&self) -> EmbeddedMetadata {
@@ -126,9 +122,7 @@ impl World {
 
     fn unreadable(&self) -> String {
         let families = self.metrics.registry().gather();
-        let family = families
-            .iter()
-            .find(|family| family.name() == "fulcrum_auth_tokens_unreadable");
+        let family = families.iter().find(|family| family.name() == "fulcrum_auth_tokens_unreadable");
         let gauge = family.expect("the metric is missing").get_metric()[0].get_gauge();
         gauge.get_value().to_string()
     }
@@ -139,18 +133,11 @@ async fn a_token_that_was_revoked_after_a_restore_is_rejected() {
     let world = World::new(true);
     let (metadata, store) = world.followed().await;
     let snapshot = memory();
-    open(snapshot.clone())
-        .await
-        .create_token(APP, world.record(), 0)
-        .await
-        .unwrap();
+    open(snapshot.clone()).await.create_token(APP, world.record(), 0).await.unwrap();
     let before = store.tokens().await.unwrap().revision;
     metadata.restore(snapshot);
     let (_, left) = store.revoke_token("app").await.unwrap();
-    assert!(
-        left.revision < before,
-        "the revocation must have a lower revision than the known tokens"
-    );
+    assert!(left.revision < before, "the revocation must have a lower revision than the known tokens");
     world.until(false).await;
 }
 
@@ -226,10 +213,7 @@ async fn known_tokens_stay_valid_while_the_store_has_unreadable_ones() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.unreadable(), "1");
     world.until(true).await;
-    store
-        .revoke_token("app")
-        .await
-        .expect_err("unreadable tokens must not be changed");
+    store.revoke_token("app").await.expect_err("unreadable tokens must not be changed");
 
     metadata.txn(vec![], vec![Op::put(key, readable)]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -241,24 +225,15 @@ async fn known_tokens_stay_valid_while_the_store_has_unreadable_ones() {
 #[tokio::test(start_paused = true)]
 async fn a_listing_requested_before_a_revocation_does_not_restore_the_token() {
     let world = World::new(true);
-    let mut table = TokenTable {
-        revision: Revision(5),
-        ..TokenTable::default()
-    };
+    let mut table = TokenTable { revision: Revision(5), ..TokenTable::default() };
     table.tokens.insert(APP, world.record());
     let before = tokio::time::Instant::now();
     tokio::time::advance(Duration::from_millis(1)).await;
-    let revoked = TokenTable {
-        revision: Revision(6),
-        ..TokenTable::default()
-    };
+    let revoked = TokenTable { revision: Revision(6), ..TokenTable::default() };
     world.guard.learn(&revoked);
     world.guard.hear(&table, Some(before));
     world.guard.hear(&table, None);
-    assert!(
-        world.reported(Some(&world.bearer())).await.is_some(),
-        "older tables must not restore the token"
-    );
+    assert!(world.reported(Some(&world.bearer())).await.is_some(), "older tables must not restore the token");
 
     tokio::time::advance(Duration::from_millis(1)).await;
     world.guard.hear(&table, Some(tokio::time::Instant::now()));

@@ -77,10 +77,7 @@ impl Peers {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE);
         let client = MetadataPeerClient::with_interceptor(self.dialer.lazy(&endpoint), self.secret.clone());
-        Some(Peer {
-            address: address.to_owned(),
-            client: client.max_decoding_message_size(MAX_RESPONSE_BYTES),
-        })
+        Some(Peer { address: address.to_owned(), client: client.max_decoding_message_size(MAX_RESPONSE_BYTES) })
     }
 }
 

@@ -126,10 +126,7 @@ impl Relay {
                 false
             }
             (_, None) => {
-                tracing::warn!(
-                    error,
-                    "cannot reach the metadata store, and found no shard-node that can; retrying"
-                );
+                tracing::warn!(error, "cannot reach the metadata store, and found no shard-node that can; retrying");
                 self.route.send_replace(Route::Lost);
                 true
             }
@@ -164,24 +161,15 @@ impl Peer {
     }
 
     async fn watch(mut self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
-        let request = RelayWatchRequest {
-            prefix: prefix.to_owned(),
-            from: from.0,
-        };
+        let request = RelayWatchRequest { prefix: prefix.to_owned(), from: from.0 };
         let Ok(Ok(changes)) = timeout(CALL_TIMEOUT, self.client.relay_watch(request)).await else {
             let reason = format!("the relay {} cannot open a watch", self.address);
             return Err(MetadataError::Unavailable(reason));
         };
         let events = changes.into_inner().map(|change| match change {
-            Ok(MetadataEntry {
-                key,
-                value: None,
-                revision,
-                ..
-            }) => Ok(WatchEvent::Delete {
-                key,
-                revision: Revision(revision),
-            }),
+            Ok(MetadataEntry { key, value: None, revision, .. }) => {
+                Ok(WatchEvent::Delete { key, revision: Revision(revision) })
+            }
             Ok(entry) => Ok(WatchEvent::Put(key_value(entry))),
             Err(status) => Err(WatchError::Unavailable(status.message().to_owned())),
         });
@@ -206,17 +194,12 @@ fn txn_to_wire(compare: Vec<Compare>, ops: Vec<Op>) -> Txn {
         revision: revision.0,
         lease: lease.map(|lease| lease.0),
     };
-    let compare = compare
-        .into_iter()
-        .map(|one| entry(one.key, None, one.mod_revision, None));
+    let compare = compare.into_iter().map(|one| entry(one.key, None, one.mod_revision, None));
     let ops = ops.into_iter().map(|op| match op {
         Op::Put { key, value, lease } => entry(key, Some(value), Revision::ABSENT, lease),
         Op::Delete { key } => entry(key, None, Revision::ABSENT, None),
     });
-    Txn {
-        compare: compare.collect(),
-        ops: ops.collect(),
-    }
+    Txn { compare: compare.collect(), ops: ops.collect() }
 }
 
 #[async_trait]

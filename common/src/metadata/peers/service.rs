@@ -42,11 +42,7 @@ impl MetadataPeerService {
     /// Creates the service for a node's metadata. `closing` ends the relayed watches when the node stops.
     #[must_use]
     pub fn new(metadata: GuardedMetadata, closing: CancellationToken) -> Self {
-        Self {
-            metadata,
-            closing,
-            leases: Mutex::default(),
-        }
+        Self { metadata, closing, leases: Mutex::default() }
     }
 
     fn leases(&self) -> MutexGuard<'_, VecDeque<LeaseId>> {
@@ -85,10 +81,9 @@ impl MetadataPeerService {
         let relay = self.metadata.relay();
         match keys.into_iter().find(|key| !key.starts_with(&relay.root)) {
             None => Ok(&*relay.direct),
-            Some(_) => Err(MetadataError::Invalid(format!(
-                "this node relays only calls for keys under {}",
-                relay.root
-            ))),
+            Some(_) => {
+                Err(MetadataError::Invalid(format!("this node relays only calls for keys under {}", relay.root)))
+            }
         }
     }
 
@@ -108,9 +103,7 @@ impl MetadataPeerService {
             Call::Txn(Txn { compare, ops }) => {
                 let store = self.store_for(compare.iter().chain(&ops).map(|one| &one.key))?;
                 ops.iter().try_for_each(|op| self.check_writable(&op.key))?;
-                let compare = compare
-                    .into_iter()
-                    .map(|one| Compare::new(one.key, Revision(one.revision)));
+                let compare = compare.into_iter().map(|one| Compare::new(one.key, Revision(one.revision)));
                 let outcome = store.txn(compare.collect(), ops.into_iter().map(op).collect()).await?;
                 let (TxnOutcome::Succeeded { revision } | TxnOutcome::Failed { revision }) = outcome;
                 response.revision = revision.0;
@@ -185,10 +178,7 @@ impl MetadataPeer for MetadataPeerService {
             Err(MetadataError::Invalid(reason)) => Error::Invalid(reason),
             Err(MetadataError::NoSuchLease { lease }) => Error::NoSuchLease(lease.0),
         };
-        Ok(Response::new(RelayResponse {
-            error: Some(error),
-            ..RelayResponse::default()
-        }))
+        Ok(Response::new(RelayResponse { error: Some(error), ..RelayResponse::default() }))
     }
 
     async fn relay_watch(
@@ -201,11 +191,9 @@ impl MetadataPeer for MetadataPeerService {
         let changes = changes.take_until(self.closing.clone().cancelled_owned());
         let entries = changes.map(|change| match change {
             Ok(WatchEvent::Put(found)) => Ok(entry(found)),
-            Ok(WatchEvent::Delete { key, revision }) => Ok(MetadataEntry {
-                key,
-                revision: revision.0,
-                ..MetadataEntry::default()
-            }),
+            Ok(WatchEvent::Delete { key, revision }) => {
+                Ok(MetadataEntry { key, revision: revision.0, ..MetadataEntry::default() })
+            }
             Err(error) => Err(unavailable(error)),
         });
         Ok(Response::new(entries.boxed()))

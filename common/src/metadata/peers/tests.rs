@@ -111,10 +111,7 @@ impl Process {
     /// Starts a shard-node, or a router if `node` is `None`. It does not contact other processes yet.
     async fn start(store: &EmbeddedMetadata, node: Option<(u64, &Machine)>, is_cut: bool) -> Self {
         let is_cut = Arc::new(AtomicBool::new(is_cut));
-        let link = Arc::new(Link {
-            store: store.clone(),
-            is_cut: is_cut.clone(),
-        });
+        let link = Arc::new(Link { store: store.clone(), is_cut: is_cut.clone() });
         let guarded = match node {
             Some((node, machine)) => GuardedMetadata::of_node(link, &cluster(), NodeId(node), machine.disk.path()),
             None => GuardedMetadata::new(link, &cluster()),
@@ -140,21 +137,11 @@ impl Process {
             }
         };
         let tasks = [tokio::spawn(async { server.await.unwrap() }), tokio::spawn(follow)];
-        Self {
-            guarded,
-            store,
-            is_cut,
-            address,
-            keyspaces,
-            tasks: tasks.map(AbortOnDropHandle::new).into(),
-        }
+        Self { guarded, store, is_cut, address, keyspaces, tasks: tasks.map(AbortOnDropHandle::new).into() }
     }
 
     fn follow_peers(&mut self, seeds: &[&Process]) {
-        let peers = Peers {
-            seeds: seeds.iter().map(|seed| seed.address.clone()).collect(),
-            ..Peers::default()
-        };
+        let peers = Peers { seeds: seeds.iter().map(|seed| seed.address.clone()).collect(), ..Peers::default() };
         let task = tokio::spawn(self.guarded.clone().follow_peers(peers, |_| {}));
         self.tasks.push(AbortOnDropHandle::new(task));
     }
@@ -244,15 +231,8 @@ async fn a_node_without_a_connection_reads_and_changes_the_metadata_through_a_pe
     assert!(matches!(create().await, Ok(TxnOutcome::Failed { .. })));
     let put = store.get(key).await.unwrap().unwrap();
     assert_eq!(changes.next().await, Some(Ok(crate::metadata::WatchEvent::Put(put))));
-    for key in [
-        "other/map",
-        "test/tokens",
-        "test/rollback/changes/tokens",
-        "test/repairs",
-    ] {
-        let put = relay
-            .txn(Vec::new(), vec![Op::put(format!("/fulcrum/{key}"), "")])
-            .await;
+    for key in ["other/map", "test/tokens", "test/rollback/changes/tokens", "test/repairs"] {
+        let put = relay.txn(Vec::new(), vec![Op::put(format!("/fulcrum/{key}"), "")]).await;
         assert!(matches!(put, Err(MetadataError::Invalid(_))), "{key}: {put:?}");
     }
     let lease = store.grant_lease(LONG).await.unwrap();
@@ -384,11 +364,7 @@ async fn a_node_rejects_a_copy_from_a_restored_store_or_from_another_cluster() {
     node.cut();
 
     let restored = open(restored.path());
-    for (store, is_taken) in [
-        (restored, false),
-        (new_store(other.path(), "b").await, false),
-        (store, true),
-    ] {
+    for (store, is_taken) in [(restored, false), (new_store(other.path(), "b").await, false), (store, true)] {
         let router = Process::start(&store, None, false).await;
         // The revisions of all three stores pass that of the node's copy.
         for number in 0..20 {

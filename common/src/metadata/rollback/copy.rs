@@ -16,10 +16,7 @@ pub(super) struct StoreCopy {
 impl StoreCopy {
     pub(super) fn of(keys: &Keys, listing: &Listing) -> Self {
         let lasting = listing.entries.iter().filter(|entry| Self::includes(keys, entry));
-        Self {
-            revision: listing.revision,
-            entries: lasting.map(|entry| (entry.key.clone(), entry.clone())).collect(),
-        }
+        Self { revision: listing.revision, entries: lasting.map(|entry| (entry.key.clone(), entry.clone())).collect() }
     }
 
     fn includes(keys: &Keys, entry: &KeyValue) -> bool {
@@ -103,10 +100,7 @@ impl StoreCopy {
     }
 
     pub(super) fn listing(&self) -> Listing {
-        Listing {
-            revision: self.revision,
-            entries: self.entries().cloned().collect(),
-        }
+        Listing { revision: self.revision, entries: self.entries().cloned().collect() }
     }
 
     /// Returns this copy without the values that a copy of revision `since` has already.
@@ -121,9 +115,7 @@ impl StoreCopy {
     /// Reverses [`Self::without_values_before`] with the values of `known`. Returns `None` if `known` lacks a value.
     pub(super) fn with_values_before(mut self, since: Revision, known: &Self) -> Option<Self> {
         for entry in self.entries.values_mut().filter(|entry| entry.mod_revision < since) {
-            let same = known
-                .get(&entry.key)
-                .filter(|own| own.mod_revision == entry.mod_revision)?;
+            let same = known.get(&entry.key).filter(|own| own.mod_revision == entry.mod_revision)?;
             entry.value = same.value.clone();
         }
         Some(self)
@@ -144,9 +136,7 @@ impl StoreCopy {
     pub(super) fn with_prefix(&self, prefix: &str) -> impl Iterator<Item = &KeyValue> {
         let from_prefix = self.entries.range(prefix.to_owned()..);
         let prefix = prefix.to_owned();
-        from_prefix
-            .take_while(move |(key, _)| key.starts_with(&prefix))
-            .map(|(_, entry)| entry)
+        from_prefix.take_while(move |(key, _)| key.starts_with(&prefix)).map(|(_, entry)| entry)
     }
 
     pub(super) fn holds(&self, compare: &Compare) -> bool {

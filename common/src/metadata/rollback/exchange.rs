@@ -39,21 +39,13 @@ impl Stamp {
 
 impl From<Stamp> for CopyStamp {
     fn from(stamp: Stamp) -> Self {
-        Self {
-            repairs: stamp.repairs,
-            revision: stamp.revision.0,
-            sum: stamp.sum,
-        }
+        Self { repairs: stamp.repairs, revision: stamp.revision.0, sum: stamp.sum }
     }
 }
 
 impl From<CopyStamp> for Stamp {
     fn from(wire: CopyStamp) -> Self {
-        Self {
-            repairs: wire.repairs,
-            revision: Revision(wire.revision),
-            sum: wire.sum,
-        }
+        Self { repairs: wire.repairs, revision: Revision(wire.revision), sum: wire.sum }
     }
 }
 
@@ -137,15 +129,8 @@ impl GuardedMetadata {
         let memory = lock(&self.shared.memory);
         // A repair gives all keys new revisions, which can be lower.
         let is_comparable = memory.copy.version(&self.shared.keys).0 == known.repairs;
-        let since = if is_comparable {
-            known.revision
-        } else {
-            Revision::ABSENT
-        };
-        MetadataCopy {
-            since: since.0,
-            encoded: memory.copy.without_values_before(since).encode().into(),
-        }
+        let since = if is_comparable { known.revision } else { Revision::ABSENT };
+        MetadataCopy { since: since.0, encoded: memory.copy.without_values_before(since).encode().into() }
     }
 
     /// Replaces this process's copy by that of another process, if that copy is a later state of the same store.

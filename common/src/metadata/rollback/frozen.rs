@@ -52,13 +52,7 @@ impl Rollback {
 
     /// Creates a rollback that has no mark in the store yet. Only this process knows about it.
     pub(super) fn unmarked(reason: String, copy: StoreCopy) -> Self {
-        Self {
-            reason,
-            is_other_cluster: false,
-            mark: None,
-            copy,
-            is_stale: AtomicBool::new(false),
-        }
+        Self { reason, is_other_cluster: false, mark: None, copy, is_stale: AtomicBool::new(false) }
     }
 
     pub(super) fn other_cluster(keys: &Keys, copy: StoreCopy) -> Self {
@@ -120,10 +114,7 @@ impl Rollback {
     }
 
     pub(super) async fn list(&self, store: &dyn Metadata, keys: &Keys, prefix: &str) -> Result<Listing, MetadataError> {
-        let lasting = self
-            .copy
-            .with_prefix(prefix)
-            .filter(|entry| !keys.is_internal(&entry.key));
+        let lasting = self.copy.with_prefix(prefix).filter(|entry| !keys.is_internal(&entry.key));
         let mut entries: BTreeMap<String, KeyValue> = lasting.map(|entry| (entry.key.clone(), entry.clone())).collect();
         let mut revision = self.copy.revision;
         if let Some((mark, _)) = &self.mark {
@@ -135,10 +126,7 @@ impl Rollback {
             let changes = store.list(&keys.changes()).await?;
             revision = mark.shown(changes.revision);
             let changes = changes.entries.iter().filter_map(|entry| mark.change(keys, entry));
-            let wanted = alive
-                .into_iter()
-                .chain(changes)
-                .filter(|entry| entry.key.starts_with(prefix));
+            let wanted = alive.into_iter().chain(changes).filter(|entry| entry.key.starts_with(prefix));
             entries.extend(wanted.map(|entry| (entry.key.clone(), entry)));
         }
         let entries = entries.into_values().collect();
@@ -180,9 +168,7 @@ impl Rollback {
         }
         let ops: Option<Vec<Op>> = ops.into_iter().map(|op| to_store(keys, op)).collect();
         match store.txn(stored, ops.ok_or_else(|| self.refuse())?).await? {
-            TxnOutcome::Succeeded { revision } => Ok(TxnOutcome::Succeeded {
-                revision: mark.shown(revision),
-            }),
+            TxnOutcome::Succeeded { revision } => Ok(TxnOutcome::Succeeded { revision: mark.shown(revision) }),
             TxnOutcome::Failed { revision } => {
                 if is_change && store.get(&keys.repairing()).await?.is_some() {
                     let reason = "the metadata store is being repaired; retry after the repair";
@@ -233,10 +219,7 @@ impl Rollback {
             return Ok(());
         };
         let decode = |found| configuration_from(found).map_err(|error| MetadataError::Invalid(error.to_string()));
-        let written = KeyValue {
-            value: value.clone(),
-            ..found.clone()
-        };
+        let written = KeyValue { value: value.clone(), ..found.clone() };
         let (configuration, next) = (decode(&found)?, decode(&written)?);
         if configuration.is_voting() && next.is_voting() && !next.leaving_votes {
             return Ok(());
@@ -247,9 +230,7 @@ impl Rollback {
             members.extend(&configuration.replicas);
         }
         let reports = store.list(&keys.reports()).await?;
-        let missing = members
-            .iter()
-            .filter(|node| !mark.has_report(keys, &reports, &node.0.to_string()));
+        let missing = members.iter().filter(|node| !mark.has_report(keys, &reports, &node.0.to_string()));
         let missing: Vec<String> = missing.map(ToString::to_string).collect();
         if missing.is_empty() {
             return Ok(());
@@ -304,11 +285,7 @@ fn to_store(keys: &Keys, op: Op) -> Option<Op> {
         return Some(op);
     }
     match op {
-        Op::Put { key, value, lease } => Some(Op::Put {
-            key: keys.change(&key)?,
-            value,
-            lease,
-        }),
+        Op::Put { key, value, lease } => Some(Op::Put { key: keys.change(&key)?, value, lease }),
         Op::Delete { .. } => None,
     }
 }

@@ -103,11 +103,7 @@ impl GuardedMetadata {
     #[must_use]
     pub fn of_node(store: Arc<dyn Metadata>, cluster: &ClusterId, node: NodeId, data_dir: &Path) -> Self {
         let memory = match file::read(data_dir) {
-            Ok(Some((witness, copy))) => Memory {
-                copy,
-                witness,
-                ..Memory::default()
-            },
+            Ok(Some((witness, copy))) => Memory { copy, witness, ..Memory::default() },
             Ok(None) => Memory::default(),
             Err(error) => {
                 let path = data_dir.display();
@@ -146,9 +142,7 @@ impl GuardedMetadata {
             unsaved: Notify::new(),
             copy_changed: watch::Sender::new(()),
         };
-        Self {
-            shared: Arc::new(shared),
-        }
+        Self { shared: Arc::new(shared) }
     }
 }
 
@@ -370,9 +364,7 @@ impl GuardState {
         let end = async move {
             tokio::time::sleep(LOOK_EVERY).await;
             rollback.expire();
-            Err(WatchError::Unavailable(
-                "the rollback is not yet recorded in the metadata store".into(),
-            ))
+            Err(WatchError::Unavailable("the rollback is not yet recorded in the metadata store".into()))
         };
         stream::once(end).boxed()
     }
@@ -427,9 +419,7 @@ impl GuardState {
             return Ok(());
         }
         rollback.expire();
-        Err(MetadataError::Unavailable(
-            "the metadata store was just repaired, or is being repaired; retry".to_owned(),
-        ))
+        Err(MetadataError::Unavailable("the metadata store was just repaired, or is being repaired; retry".to_owned()))
     }
 
     /// Applies a watch event to this process's copy. Returns the event for the caller, or `None` if the key is internal

@@ -27,10 +27,7 @@ impl Keeper {
         let task = async move {
             tokio::join!(keep_copy(&state), keep_witness(&state));
         };
-        Some(Self {
-            shared: shared.clone(),
-            _task: AbortOnDropHandle::new(tokio::spawn(task)),
-        })
+        Some(Self { shared: shared.clone(), _task: AbortOnDropHandle::new(tokio::spawn(task)) })
     }
 }
 

@@ -97,9 +97,7 @@ struct Keys {
 
 impl Keys {
     fn of(cluster: &ClusterId) -> Self {
-        Self {
-            root: format!("/fulcrum/{cluster}/"),
-        }
+        Self { root: format!("/fulcrum/{cluster}/") }
     }
 
     fn cluster(&self) -> &str {
@@ -177,9 +175,7 @@ impl Keys {
     /// during a rollback.
     fn change(&self, key: &str) -> Option<String> {
         let key = key.strip_prefix(&self.root)?;
-        let can_change = ["groups/", "directories/", "disks/"]
-            .iter()
-            .any(|kind| key.starts_with(kind));
+        let can_change = ["groups/", "directories/", "disks/"].iter().any(|kind| key.starts_with(kind));
         can_change.then(|| format!("{}{key}", self.changes()))
     }
 
@@ -226,10 +222,7 @@ pub(super) async fn retire_witness(
     prefix: &str,
     node: NodeId,
 ) -> Result<Option<Op>, MetadataError> {
-    let key = Keys {
-        root: prefix.to_owned(),
-    }
-    .witness(node);
+    let key = Keys { root: prefix.to_owned() }.witness(node);
     let found = metadata.get(&key).await?;
     Ok(found.map(|found| Op::put(key, format!("{}{REMOVED}", count(Some(&found))))))
 }

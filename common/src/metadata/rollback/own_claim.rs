@@ -29,11 +29,7 @@ impl OwnClaim {
     }
 
     fn learn(&mut self, value: Bytes, at: Revision) {
-        self.seen = Some(Seen {
-            value,
-            first: at,
-            now: at,
-        });
+        self.seen = Some(Seen { value, first: at, now: at });
     }
 
     /// If `found` is this node's data directory claim, replaces its revision with the one at which the node first saw

@@ -75,11 +75,7 @@ async fn write_back(store: &dyn Metadata, keys: &Keys, saved: &Saved, lease: Lea
     let compare = |key: String, mod_revision| Compare { key, mod_revision };
     let marked = compare(keys.mark(), saved.at);
     let free = compare(keys.repairing(), Revision::ABSENT);
-    let stop_changes = Op::Put {
-        key: keys.repairing(),
-        value: "{}".into(),
-        lease: Some(lease),
-    };
+    let stop_changes = Op::Put { key: keys.repairing(), value: "{}".into(), lease: Some(lease) };
     let TxnOutcome::Succeeded { revision } = store.txn(vec![marked.clone(), free], vec![stop_changes]).await? else {
         return Err(interrupted());
     };
@@ -94,20 +90,12 @@ async fn write_back(store: &dyn Metadata, keys: &Keys, saved: &Saved, lease: Lea
         apply(store, &unchanged, ops).await?;
     }
     let repairs = count(find(&listing, &keys.repairs())).max(count(current.get(&keys.repairs())));
-    let finish = vec![
-        Op::Delete { key: keys.mark() },
-        Op::put(keys.repairs(), (repairs + 1).to_string()),
-    ];
+    let finish = vec![Op::Delete { key: keys.mark() }, Op::put(keys.repairs(), (repairs + 1).to_string())];
     apply(store, &unchanged, finish).await?;
     if let Err(error) = remove_leftovers(store, keys).await {
         tracing::warn!(%error, "the metadata store is repaired, but the repair's temporary keys could not be removed; they are harmless");
     }
-    Ok(Repair {
-        was_needed: true,
-        revision: saved.copy.revision.0,
-        written,
-        removed,
-    })
+    Ok(Repair { was_needed: true, revision: saved.copy.revision.0, written, removed })
 }
 
 /// Returns the nodes that a repair must still wait for. These are all nodes with a witness counter that have not
@@ -180,12 +168,7 @@ fn batches(ops: Vec<Op>) -> Vec<Vec<Op>> {
     let mut batches: Vec<Vec<Op>> = Vec::new();
     let mut bytes = 0;
     for op in ops {
-        let len = key_of(&op).len()
-            + if let Op::Put { value, .. } = &op {
-                value.len()
-            } else {
-                0
-            };
+        let len = key_of(&op).len() + if let Op::Put { value, .. } = &op { value.len() } else { 0 };
         match batches.last_mut() {
             Some(last) if last.len() < OPS_IN_A_TRANSACTION && bytes + len <= BYTES_IN_A_TRANSACTION => {
                 bytes += len;

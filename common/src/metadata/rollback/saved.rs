@@ -100,11 +100,7 @@ pub(super) fn find_saved(keys: &Keys, listing: &Listing) -> Result<Option<Saved>
         return Err(cannot("parts of the saved copy are missing"));
     }
     let copy = StoreCopy::decode(&parts.concat()).ok_or_else(|| cannot("the saved copy cannot be decoded"))?;
-    Ok(Some(Saved {
-        mark,
-        at: found.mod_revision,
-        copy,
-    }))
+    Ok(Some(Saved { mark, at: found.mod_revision, copy }))
 }
 
 /// Saves a copy in the store and marks the store as rolled back. Has no effect if another process has changed the mark.
@@ -131,10 +127,7 @@ pub(super) async fn save(
         shown: copy.newest().max(seen).0,
         reason: reason.to_owned(),
     };
-    let mut unchanged = vec![Compare::new(
-        keys.mark(),
-        replaced.map_or(Revision::ABSENT, |saved| saved.at),
-    )];
+    let mut unchanged = vec![Compare::new(keys.mark(), replaced.map_or(Revision::ABSENT, |saved| saved.at))];
     for (at, part) in parts.enumerate() {
         let key = format!("{prefix}{at:06}");
         let put = Op::put(key.clone(), Bytes::copy_from_slice(part));

@@ -46,17 +46,11 @@ impl Node {
         let store = ClusterStore::open(Arc::new(guarded), cluster()).await.unwrap();
         let mut changes = store.watch();
         let follows = tokio::spawn(async move { while let Some(ClusterEvent::Map(_) | _) = changes.next().await {} });
-        Self {
-            store,
-            _follows: AbortOnDropHandle::new(follows),
-        }
+        Self { store, _follows: AbortOnDropHandle::new(follows) }
     }
 
     async fn create(&self, keyspace: &str) -> Result<(), StoreError> {
-        let options = KeyspaceOptions {
-            groups: 1,
-            ..KeyspaceOptions::of(Mode::Sync, 1)
-        };
+        let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Sync, 1) };
         self.store.create_keyspace(keyspace, options).await.map(drop)
     }
 
@@ -135,10 +129,7 @@ async fn restored(data_dir: &Path) -> (TempDir, EmbeddedMetadata) {
     let info = NodeInfo::new("127.0.0.1:1");
     let map = node.store.load_map().await.unwrap();
     assert!(map.nodes().is_empty());
-    node.store
-        .register_node(NODE, info, Duration::from_secs(60))
-        .await
-        .unwrap();
+    node.store.register_node(NODE, info, Duration::from_secs(60)).await.unwrap();
     node.create("old").await.unwrap();
     kept(&metadata, data_dir).await;
     let snapshot = snapshot(directory.path());
@@ -165,17 +156,9 @@ async fn a_restored_store_is_not_trusted_until_it_is_repaired() {
     let late = map.keyspace_by_name("late").unwrap().id;
     let group = map.groups_of(late).next().unwrap();
     let before = node.store.configuration(group).await.unwrap().unwrap();
-    let proposal = GroupConfiguration {
-        epoch: Epoch(7),
-        ..before.clone()
-    };
-    let swapped = node
-        .store
-        .compare_and_swap(group, before.version, proposal.clone())
-        .await;
-    let Ok(CasResult::Won(after)) = swapped else {
-        panic!("{swapped:?}")
-    };
+    let proposal = GroupConfiguration { epoch: Epoch(7), ..before.clone() };
+    let swapped = node.store.compare_and_swap(group, before.version, proposal.clone()).await;
+    let Ok(CasResult::Won(after)) = swapped else { panic!("{swapped:?}") };
     assert!(after.version > before.version);
     let swapped = node.store.compare_and_swap(group, before.version, proposal).await;
     assert_eq!(swapped, Ok(CasResult::Lost(after.clone())));
@@ -190,10 +173,7 @@ async fn a_restored_store_is_not_trusted_until_it_is_repaired() {
     assert!(map.keyspace_by_name("late").is_some());
     assert!(map.version() > known, "nodes ignore a map that is not newer");
     let repaired = router.configuration(group).await.unwrap().unwrap();
-    assert!(
-        repaired.version > after.version && repaired.epoch == Epoch(7),
-        "{repaired:?}"
-    );
+    assert!(repaired.version > after.version && repaired.epoch == Epoch(7), "{repaired:?}");
     assert!(!router.repair(false).await.unwrap().was_needed);
     let groups = |map: &ClusterMap| -> BTreeSet<GroupId> { map.groups().keys().copied().collect() };
     let before = groups(&map);
@@ -235,20 +215,11 @@ async fn a_repair_waits_for_every_node_that_may_know_more() {
     // Add a witness counter for node 2 to the node's copy. Node 2 is down, so it cannot report its own copy.
     let keys = Keys::of(&cluster());
     let (witness, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
-    let entry = KeyValue {
-        key: keys.witness(NodeId(2)),
-        value: "1".into(),
-        mod_revision: Revision(1),
-        lease: None,
-    };
+    let entry = KeyValue { key: keys.witness(NodeId(2)), value: "1".into(), mod_revision: Revision(1), lease: None };
     copy.revision = copy.revision.next();
-    assert!(!copy.apply(
-        &keys,
-        &crate::metadata::WatchEvent::Put(KeyValue {
-            mod_revision: copy.revision.next(),
-            ..entry
-        })
-    ));
+    assert!(
+        !copy.apply(&keys, &crate::metadata::WatchEvent::Put(KeyValue { mod_revision: copy.revision.next(), ..entry }))
+    );
     file::write(data_dir.path(), witness, &copy).unwrap();
 
     let node = Node::start(&metadata, NODE, data_dir.path()).await;
@@ -279,35 +250,23 @@ async fn the_store_of_another_cluster_is_not_changed() {
     let other = found("two").await.unwrap();
     let guarded = GuardedMetadata::of_node(Arc::new(other.clone()), &cluster(), NODE, data_dir.path());
     let instance = guarded.get(&keys.cluster_instance()).await.unwrap().unwrap();
-    assert_eq!(
-        &instance.value[..],
-        b"two",
-        "the caller must see that it is another cluster"
-    );
+    assert_eq!(&instance.value[..], b"two", "the caller must see that it is another cluster");
     assert_eq!(other.list("/").await.unwrap().entries.len(), 1);
 }
 
 /// Restores one snapshot twice and creates a keyspace each time. The groups must get different ids.
 #[tokio::test]
 async fn a_restored_store_assigns_other_ids() {
-    let (directory, first, second) = (
-        tempfile::tempdir().unwrap(),
-        tempfile::tempdir().unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
-    ClusterStore::open(Arc::new(open(directory.path())), cluster())
-        .await
-        .unwrap();
+    let (directory, first, second) =
+        (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    ClusterStore::open(Arc::new(open(directory.path())), cluster()).await.unwrap();
     let mut ids = BTreeSet::new();
     for data_dir in [&first, &second] {
         let snapshot = snapshot(directory.path());
         // Each data directory is new, so no node detects a rollback.
         let node = Node::start(&open(snapshot.path()), NodeId(2), data_dir.path()).await;
         let info = NodeInfo::new("127.0.0.1:1");
-        node.store
-            .register_node(NODE, info, Duration::from_secs(60))
-            .await
-            .unwrap();
+        node.store.register_node(NODE, info, Duration::from_secs(60)).await.unwrap();
         node.create("a").await.unwrap();
         ids.extend(node.store.load_map().await.unwrap().groups().keys().copied());
     }
@@ -346,10 +305,7 @@ async fn a_second_restore_keeps_the_failovers_of_the_first() {
     assert_eq!(node.group("late").await.1, before);
     assert!(node.store.repair(false).await.unwrap().was_needed);
     let repaired = node.group("late").await.1;
-    assert!(
-        repaired.epoch == Epoch(8) && repaired.version > before.version,
-        "{repaired:?}"
-    );
+    assert!(repaired.epoch == Epoch(8) && repaired.version > before.version, "{repaired:?}");
 }
 
 #[tokio::test]
@@ -369,11 +325,7 @@ async fn a_rejected_or_interrupted_repair_does_not_block_failovers() {
     // Simulate a crashed repair by writing the leased key that a running repair holds.
     let keys = Keys::of(&cluster());
     let lease = metadata.grant_lease(Duration::from_secs(60)).await.unwrap();
-    let repairing = Op::Put {
-        key: keys.repairing(),
-        value: "{}".into(),
-        lease: Some(lease),
-    };
+    let repairing = Op::Put { key: keys.repairing(), value: "{}".into(), lease: Some(lease) };
     metadata.txn(Vec::new(), vec![repairing]).await.unwrap();
     let refused = node.take_over("late", 3, &[1]).await.unwrap_err();
     assert!(refused.to_string().contains("being repaired"), "{refused}");
@@ -384,11 +336,8 @@ async fn a_rejected_or_interrupted_repair_does_not_block_failovers() {
 
 #[tokio::test]
 async fn a_node_with_an_old_copy_cannot_take_over_before_the_other_members_report() {
-    let (old, new, directory) = (
-        tempfile::tempdir().unwrap(),
-        tempfile::tempdir().unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+    let (old, new, directory) =
+        (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let metadata = open(directory.path());
     let first = Node::start(&metadata, NODE, old.path()).await;
     let second = Node::start(&metadata, NodeId(2), new.path()).await;
@@ -417,12 +366,7 @@ async fn a_node_with_an_old_copy_cannot_take_over_before_the_other_members_repor
     // The second node has saved its newer metadata copy in the store, which changed the rollback mark. The first node
     // must notice the new mark and eventually return the newest configuration.
     for _ in 0..500 {
-        if first
-            .store
-            .configuration(group)
-            .await
-            .is_ok_and(|found| found.as_ref() == Some(&newest))
-        {
+        if first.store.configuration(group).await.is_ok_and(|found| found.as_ref() == Some(&newest)) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -516,11 +460,7 @@ async fn a_removed_node_need_not_report_and_may_return() {
     let witness = metadata.get(&keys.witness(NodeId(3))).await.unwrap().unwrap();
     assert!(witness.value.ends_with(REMOVED.as_bytes()), "{witness:?}");
     let node = Node::start(&metadata, NodeId(3), other.path()).await;
-    assert_eq!(
-        node.store.rollback(),
-        None,
-        "the removal of a node must not count as a rollback"
-    );
+    assert_eq!(node.store.rollback(), None, "the removal of a node must not count as a rollback");
 }
 
 #[tokio::test]
@@ -535,10 +475,7 @@ async fn another_cluster_in_the_store_is_not_reported_as_a_rollback() {
     found("two").await.unwrap();
     guarded.list("/fulcrum/test/").await.unwrap();
     let shown = guarded.rollback().unwrap();
-    assert!(
-        shown.contains("another cluster named test; check `etcd.endpoints`"),
-        "{shown}"
-    );
+    assert!(shown.contains("another cluster named test; check `etcd.endpoints`"), "{shown}");
     assert_eq!(guarded.repair(true).await, Err(MetadataError::RolledBack(shown)));
 }
 

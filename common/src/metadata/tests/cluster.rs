@@ -29,20 +29,14 @@ pub(super) async fn cluster(metadata: impl Metadata, nodes: u64) -> ClusterStore
 }
 
 pub(super) fn small() -> KeyspaceOptions {
-    KeyspaceOptions {
-        groups: 2,
-        ..KeyspaceOptions::of(Mode::Sync, 3)
-    }
+    KeyspaceOptions { groups: 2, ..KeyspaceOptions::of(Mode::Sync, 3) }
 }
 
 #[tokio::test]
 async fn a_new_keyspace_and_its_configurations_appear_together() {
     let (metadata, _) = memory();
     let store = cluster(metadata, 5).await;
-    let (id, map) = store
-        .create_keyspace("users", KeyspaceOptions::default())
-        .await
-        .unwrap();
+    let (id, map) = store.create_keyspace("users", KeyspaceOptions::default()).await.unwrap();
     assert_eq!(store.load_map().await.unwrap(), map);
     assert_eq!(map.keyspace_by_name("users").unwrap().id, id);
     let configurations = store.configurations().await.unwrap();
@@ -50,10 +44,7 @@ async fn a_new_keyspace_and_its_configurations_appear_together() {
     for (group, config) in configurations {
         // The versions must be equal, because one transaction wrote both the map and the configurations.
         assert_eq!(config.version.0, map.version().0);
-        assert_eq!(
-            (config.epoch, config.primary, config.in_sync.len()),
-            (Epoch::ZERO, None, 0)
-        );
+        assert_eq!((config.epoch, config.primary, config.in_sync.len()), (Epoch::ZERO, None, 0));
         // The replica at position `(group id - 1) % 3` of a new group campaigns first. That replica must be the
         // preferred primary, which is the group's first replica in the map.
         let first = config.replicas[(group.0 - 1) as usize % 3];
@@ -75,10 +66,7 @@ async fn ids_of_dropped_keyspaces_are_not_reused() {
     let map = store.drop_keyspace("a").await.unwrap();
     assert!(map.keyspaces().is_empty() && map.groups().is_empty());
     assert!(store.configurations().await.unwrap().is_empty());
-    assert!(matches!(
-        store.drop_keyspace("a").await,
-        Err(StoreError::Map(MapError::NoSuchKeyspace(_)))
-    ));
+    assert!(matches!(store.drop_keyspace("a").await, Err(StoreError::Map(MapError::NoSuchKeyspace(_)))));
     let (second, map) = store.create_keyspace("a", small()).await.unwrap();
     assert!(second > first && map.groups_of(second).all(|group| !groups.contains(&group)));
 }
@@ -87,10 +75,7 @@ async fn ids_of_dropped_keyspaces_are_not_reused() {
 async fn the_largest_keyspace_fits_one_transaction() {
     let (metadata, _) = memory();
     let store = cluster(metadata, 3).await;
-    let largest = KeyspaceOptions {
-        groups: crate::keyspace::MAX_GROUPS,
-        ..small()
-    };
+    let largest = KeyspaceOptions { groups: crate::keyspace::MAX_GROUPS, ..small() };
     let (id, map) = store.create_keyspace("large", largest).await.unwrap();
     assert_eq!(map.groups_of(id).count(), 127);
     store.drop_keyspace("large").await.unwrap();
@@ -101,10 +86,7 @@ async fn an_error_about_too_few_nodes_names_both_numbers() {
     let (metadata, _) = memory();
     let store = cluster(metadata, 2).await;
     let message = store.create_keyspace("a", small()).await.unwrap_err().to_string();
-    assert!(
-        message.contains("replication_factor = 3") && message.contains('2'),
-        "{message}"
-    );
+    assert!(message.contains("replication_factor = 3") && message.contains('2'), "{message}");
 }
 
 #[tokio::test]
@@ -131,33 +113,21 @@ async fn a_lost_compare_and_swap_returns_the_current_configuration() {
     store.create_keyspace("a", small()).await.unwrap();
     let group = GroupId(1);
     let first = store.configuration(group).await.unwrap().unwrap();
-    let CasResult::Won(won) = store
-        .compare_and_swap(group, first.version, taken_over(1, &first))
-        .await
-        .unwrap()
-    else {
+    let CasResult::Won(won) = store.compare_and_swap(group, first.version, taken_over(1, &first)).await.unwrap() else {
         panic!("the compare-and-swap must succeed")
     };
     assert!(won.version > first.version);
     assert_eq!(store.configuration(group).await.unwrap(), Some(won.clone()));
-    let lost = store
-        .compare_and_swap(group, first.version, taken_over(2, &first))
-        .await
-        .unwrap();
+    let lost = store.compare_and_swap(group, first.version, taken_over(2, &first)).await.unwrap();
     assert_eq!(lost, CasResult::Lost(won.clone()));
     // A swap that expects version zero must fail, both for an existing group and for a dropped one.
     assert_eq!(
-        store
-            .compare_and_swap(group, ConfigVersion::ZERO, taken_over(2, &first))
-            .await,
+        store.compare_and_swap(group, ConfigVersion::ZERO, taken_over(2, &first)).await,
         Ok(CasResult::Lost(won.clone()))
     );
     store.drop_keyspace("a").await.unwrap();
     for expected in [won.version, ConfigVersion::ZERO] {
-        assert_eq!(
-            store.compare_and_swap(group, expected, taken_over(2, &won)).await,
-            Ok(CasResult::Dropped)
-        );
+        assert_eq!(store.compare_and_swap(group, expected, taken_over(2, &won)).await, Ok(CasResult::Dropped));
     }
     assert_eq!(store.configuration(group).await, Ok(None));
 }
@@ -199,9 +169,7 @@ async fn a_node_that_is_removed_while_it_registers_is_added_again() {
 async fn clusters_in_one_store_do_not_see_each_other() {
     let (metadata, _) = memory();
     let one = cluster(metadata.clone(), 3).await;
-    let other = ClusterStore::open(Arc::new(metadata), ClusterId::new("test2").unwrap())
-        .await
-        .unwrap();
+    let other = ClusterStore::open(Arc::new(metadata), ClusterId::new("test2").unwrap()).await.unwrap();
     one.create_keyspace("a", small()).await.unwrap();
     assert!(other.load_map().await.unwrap().nodes().is_empty());
     assert!(other.configurations().await.unwrap().is_empty());
@@ -223,10 +191,7 @@ async fn a_watch_reports_the_current_state_and_then_every_change() {
         first = Some(config);
     }
     let first = first.unwrap();
-    let CasResult::Won(won) = store
-        .compare_and_swap(GroupId(2), first.version, taken_over(2, &first))
-        .await
-        .unwrap()
+    let CasResult::Won(won) = store.compare_and_swap(GroupId(2), first.version, taken_over(2, &first)).await.unwrap()
     else {
         panic!("the compare-and-swap must succeed")
     };
@@ -256,13 +221,7 @@ struct Flaky {
 impl Flaky {
     fn new(inner: EmbeddedMetadata) -> Self {
         let broken = Arc::new(tokio::sync::watch::Sender::new(None));
-        Self {
-            inner,
-            listed: Arc::default(),
-            broken,
-            next_txn: Arc::default(),
-            removes_node: Arc::default(),
-        }
+        Self { inner, listed: Arc::default(), broken, next_txn: Arc::default(), removes_node: Arc::default() }
     }
 }
 
@@ -300,10 +259,7 @@ impl Metadata for Flaky {
         let end = async move {
             // Wait for the next injected error. Errors that were injected before this watch started are ignored.
             let reported = broken.changed().await.map(|()| broken.borrow().clone());
-            reported
-                .ok()
-                .flatten()
-                .unwrap_or(WatchError::Unavailable("closed".into()))
+            reported.ok().flatten().unwrap_or(WatchError::Unavailable("closed".into()))
         };
         Ok(futures::stream::select(changes, futures::stream::once(end).map(Err)).boxed())
     }
@@ -328,22 +284,12 @@ async fn a_watch_survives_interruptions_and_compactions_without_duplicates() {
     next(&mut events).await;
     next(&mut events).await;
     let mut current = store.configuration(GroupId(1)).await.unwrap().unwrap();
-    let errors = [
-        WatchError::Unavailable("gone".into()),
-        WatchError::Compacted { compacted: Revision(1) },
-    ];
+    let errors = [WatchError::Unavailable("gone".into()), WatchError::Compacted { compacted: Revision(1) }];
     for (by, error) in (1..=6).zip(errors.into_iter().cycle()) {
         flaky.broken.send_replace(Some(error));
-        let swapped = store
-            .compare_and_swap(GroupId(1), current.version, taken_over(by, &current))
-            .await;
-        let Ok(CasResult::Won(won)) = swapped else {
-            panic!("{swapped:?}")
-        };
-        assert_eq!(
-            next(&mut events).await,
-            ClusterEvent::Configuration(GroupId(1), won.clone())
-        );
+        let swapped = store.compare_and_swap(GroupId(1), current.version, taken_over(by, &current)).await;
+        let Ok(CasResult::Won(won)) = swapped else { panic!("{swapped:?}") };
+        assert_eq!(next(&mut events).await, ClusterEvent::Configuration(GroupId(1), won.clone()));
         current = won;
     }
 }
@@ -358,22 +304,13 @@ async fn an_unknown_outcome_is_not_a_rejection() {
     let proposal = taken_over(1, &first);
 
     *flaky.next_txn.lock().unwrap() = Some((false, MetadataError::Unavailable("no leader".into())));
-    let error = store
-        .compare_and_swap(group, first.version, proposal.clone())
-        .await
-        .unwrap_err();
+    let error = store.compare_and_swap(group, first.version, proposal.clone()).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
 
     *flaky.next_txn.lock().unwrap() = Some((true, MetadataError::Unknown("timed out".into())));
-    let error = store
-        .compare_and_swap(group, first.version, proposal)
-        .await
-        .unwrap_err();
+    let error = store.compare_and_swap(group, first.version, proposal).await.unwrap_err();
     assert!(matches!(error, StoreError::Unknown(_)), "{error}");
-    assert_eq!(
-        store.configuration(group).await.unwrap().unwrap().primary,
-        Some(NodeId(1))
-    );
+    assert_eq!(store.configuration(group).await.unwrap().unwrap().primary, Some(NodeId(1)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -384,10 +321,7 @@ async fn a_watch_skips_unreadable_values_and_a_direct_read_fails() {
     put(&metadata, "/fulcrum/test/groups/1/configuration", r#"{"format":9}"#).await;
     let mut events = store.watch();
     assert!(matches!(next(&mut events).await, ClusterEvent::Map(_)));
-    assert!(matches!(
-        next(&mut events).await,
-        ClusterEvent::Configuration(GroupId(2), _)
-    ));
+    assert!(matches!(next(&mut events).await, ClusterEvent::Configuration(GroupId(2), _)));
     let error = store.configuration(GroupId(1)).await.unwrap_err();
     assert!(matches!(error, StoreError::NewerFormat { found: 9, .. }), "{error}");
     put(&metadata, "/fulcrum/test/map", "garbage").await;

@@ -92,10 +92,7 @@ async fn a_damaged_file_is_rejected_and_kept() {
     let error = EmbeddedMetadata::open(dir.path(), None, clock).err().unwrap();
     assert!(matches!(error, StartError::Corrupt { .. }), "{error}");
     let message = error.to_string();
-    assert!(
-        message.contains(store_file::NAME) && message.contains("backup"),
-        "{message}"
-    );
+    assert!(message.contains(store_file::NAME) && message.contains("backup"), "{message}");
     assert_eq!(fs::read(file(dir.path())).unwrap(), content);
 }
 
@@ -105,17 +102,7 @@ fn a_newer_format_is_rejected() {
     checked_file::replace(dir.path(), store_file::NAME, b"9 test\nunknown").unwrap();
     let clock = Arc::new(ManualClock::default());
     let error = EmbeddedMetadata::open(dir.path(), None, clock).err().unwrap();
-    assert!(
-        matches!(
-            error,
-            StartError::NewerFormat {
-                found: 9,
-                supported: 1,
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(matches!(error, StartError::NewerFormat { found: 9, supported: 1, .. }), "{error}");
 }
 
 #[tokio::test]
@@ -127,13 +114,8 @@ async fn a_directory_accepts_only_one_process_and_one_cluster() {
     let again = EmbeddedMetadata::open(dir.path(), None, clock.clone()).err().unwrap();
     assert!(matches!(again, StartError::DirectoryLocked { .. }), "{again}");
     drop(store);
-    let other = EmbeddedMetadata::open(dir.path(), Some(&cluster_id()), clock.clone())
-        .err()
-        .unwrap();
-    assert!(
-        other.to_string().contains(id.as_str()) && other.to_string().contains("'test'"),
-        "{other}"
-    );
+    let other = EmbeddedMetadata::open(dir.path(), Some(&cluster_id()), clock.clone()).err().unwrap();
+    assert!(other.to_string().contains(id.as_str()) && other.to_string().contains("'test'"), "{other}");
     let same = EmbeddedMetadata::open(dir.path(), None, clock).unwrap();
     assert_eq!(*same.cluster_id(), id);
 }

@@ -40,30 +40,20 @@ impl Subject for Embedded {
 /// Runs 45 transactions of 512 changes each, to overflow the store's history of 4096 changes.
 async fn fill(store: &EmbeddedMetadata, prefix: &str) {
     for round in 0..45 {
-        let ops = (0..MAX_TXN_OPS)
-            .map(|i| Op::put(format!("{prefix}{i}"), format!("{round}")))
-            .collect();
+        let ops = (0..MAX_TXN_OPS).map(|i| Op::put(format!("{prefix}{i}"), format!("{round}"))).collect();
         succeeded(store.txn(vec![], ops).await);
     }
 }
 
 async fn in_memory() -> Option<Embedded> {
     let clock = Arc::new(ManualClock::default());
-    Some(Embedded {
-        store: EmbeddedMetadata::in_memory(cluster_id(), clock.clone()),
-        clock,
-        _directory: None,
-    })
+    Some(Embedded { store: EmbeddedMetadata::in_memory(cluster_id(), clock.clone()), clock, _directory: None })
 }
 
 async fn on_disk() -> Option<Embedded> {
     let directory = tempfile::tempdir().unwrap();
     let clock = Arc::new(ManualClock::default());
-    Some(Embedded {
-        store: open(directory.path(), &clock),
-        clock,
-        _directory: Some(directory),
-    })
+    Some(Embedded { store: open(directory.path(), &clock), clock, _directory: Some(directory) })
 }
 
 mod kept_in_memory {

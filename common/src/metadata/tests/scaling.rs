@@ -24,12 +24,7 @@ impl Fixture {
         let (metadata, clock) = memory();
         let store = cluster(metadata.clone(), 3).await;
         let (_, map) = store.create_keyspace("a", small()).await.unwrap();
-        Self {
-            store,
-            metadata,
-            clock,
-            map,
-        }
+        Self { store, metadata, clock, map }
     }
 
     fn keyspace(&self) -> &Keyspace {
@@ -56,11 +51,7 @@ impl Fixture {
         let before = self.store.load_map().await.unwrap();
         let changed = self.store.change_move(&self.map, ID, record.id, record.round, &change);
         self.map = changed.await.unwrap();
-        assert_eq!(
-            self.map,
-            self.store.load_map().await.unwrap(),
-            "the stored form differs"
-        );
+        assert_eq!(self.map, self.store.load_map().await.unwrap(), "the stored form differs");
         self.map != before
     }
 
@@ -74,10 +65,7 @@ impl Fixture {
         MoveChange::Decide(Box::new(Seal {
             round: record.round,
             slots: record.remaining.iter().take(slots).collect(),
-            position: LogPosition {
-                epoch: Epoch(2),
-                index: Index(3),
-            },
+            position: LogPosition { epoch: Epoch(2), index: Index(3) },
             time: ReplicatedTime(4),
             version: Version(5),
         }))
@@ -134,10 +122,7 @@ async fn a_seal_is_decided_only_in_its_own_round() {
     assert_eq!(assignment.destination_slots, f.record().decided.unwrap().slots);
     let last_moves = [first.from, first.to].map(|group| f.keyspace().scaling.last_move(group));
     assert_eq!(last_moves, [first.id; 2]);
-    let again = Seal {
-        round: f.record().round,
-        ..f.record().decided.unwrap()
-    };
+    let again = Seal { round: f.record().round, ..f.record().decided.unwrap() };
     assert!(!f.change(MoveChange::Decide(Box::new(again))).await);
 }
 
@@ -166,10 +151,7 @@ async fn a_cancelled_scale_keeps_decided_slots_and_the_next_scale_evens_them_out
     assert!(f.scale(6).await.unwrap_err().contains("is being cancelled"));
     assert!(f.change(MoveChange::Finish).await);
     assert_eq!((f.keyspace().options.groups, f.slot_counts()[2]), (3, 16));
-    assert_eq!(
-        (f.keyspace().scaling.retired.len(), f.keyspace().assignment()),
-        (3, None)
-    );
+    assert_eq!((f.keyspace().scaling.retired.len(), f.keyspace().assignment()), (3, None));
 
     f.scale(3).await.unwrap();
     f.complete().await;
@@ -203,10 +185,7 @@ async fn conflicting_and_impossible_requests_change_nothing() {
 }
 
 fn to_async() -> KeyspaceSpec {
-    KeyspaceSpec {
-        mode: Some("async".into()),
-        ..KeyspaceSpec::default()
-    }
+    KeyspaceSpec { mode: Some("async".into()), ..KeyspaceSpec::default() }
 }
 
 #[tokio::test]

@@ -22,27 +22,19 @@ fn part(keyspace: u64) -> String {
 async fn with_whole_map() -> (EmbeddedMetadata, ClusterStore) {
     let (metadata, _) = memory();
     put(&metadata, HEAD, WHOLE).await;
-    let store = ClusterStore::open(Arc::new(metadata.clone()), cluster_id())
-        .await
-        .unwrap();
+    let store = ClusterStore::open(Arc::new(metadata.clone()), cluster_id()).await.unwrap();
     (metadata, store)
 }
 
 /// Fills the map with keyspaces that have `each` groups apiece. This is faster than creating them one by one.
 async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64, each: u32) {
     let mut map = ClusterMap::clone(&store.load_map().await.unwrap());
-    let options = KeyspaceOptions {
-        groups: each,
-        ..small()
-    };
+    let options = KeyspaceOptions { groups: each, ..small() };
     for i in 0..keyspaces {
         let (id, first) = (KeyspaceId(i + 1), i * u64::from(each) + 1);
         let groups: Vec<GroupId> = (first..first + u64::from(each)).map(GroupId).collect();
         let slots = groups.iter().copied().cycle().take(1024).collect();
-        let group = ShardGroup {
-            keyspace: id,
-            replicas: vec![NodeId(1), NodeId(2), NodeId(3)],
-        };
+        let group = ShardGroup { keyspace: id, replicas: vec![NodeId(1), NodeId(2), NodeId(3)] };
         let keyspace = Keyspace {
             id,
             name: format!("k{i}"),
@@ -56,10 +48,7 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
         // Encode each keyspace from a temporary map that contains only this keyspace. This is faster, because encoding
         // scans all groups of the map.
         let mut alone = ClusterMap::new(cluster_id());
-        alone.insert_with_groups(
-            keyspace.clone(),
-            groups.into_iter().map(|id| (id, group.clone())).collect(),
-        );
+        alone.insert_with_groups(keyspace.clone(), groups.into_iter().map(|id| (id, group.clone())).collect());
         let part = put_part(&store.map_keys, &alone, &keyspace).unwrap();
         metadata.txn(vec![], vec![part]).await.unwrap();
     }
@@ -85,11 +74,7 @@ async fn a_map_holds_10000_groups_and_rejects_more() {
     fill(&metadata, &store, keyspaces, MAX_GROUPS).await;
     let of = |groups| KeyspaceOptions { groups, ..small() };
     let left = MAX_CLUSTER_GROUPS as u32 % MAX_GROUPS;
-    is_full(
-        store.create_keyspace("more", of(left + 1)).await,
-        "groups",
-        MAX_CLUSTER_GROUPS,
-    );
+    is_full(store.create_keyspace("more", of(left + 1)).await, "groups", MAX_CLUSTER_GROUPS);
     let (_, map) = store.create_keyspace("rest", of(left)).await.unwrap();
     assert_eq!(map.groups().len(), MAX_CLUSTER_GROUPS);
     assert_eq!(store.load_map().await.unwrap(), map);
@@ -122,47 +107,28 @@ async fn a_full_map_rejects_new_nodes_and_accepts_new_addresses() {
     let refused = store.register_node(NodeId(5000), info(1), ttl).await.unwrap_err();
     assert!(refused.to_string().contains("too many nodes"), "{refused}");
     store.register_node(NodeId(7), info(8000), ttl).await.unwrap();
-    assert_eq!(
-        store.load_map().await.unwrap().address(NodeId(7)),
-        Some("127.0.0.1:8000")
-    );
+    assert_eq!(store.load_map().await.unwrap().address(NodeId(7)), Some("127.0.0.1:8000"));
 }
 
 #[tokio::test]
 async fn the_first_change_of_a_map_in_format_1_splits_it() {
     let (metadata, store) = with_whole_map().await;
     let mut events = store.watch();
-    let ClusterEvent::Map(old) = next(&mut events).await else {
-        panic!("the watch must report a map")
-    };
+    let ClusterEvent::Map(old) = next(&mut events).await else { panic!("the watch must report a map") };
     assert_eq!(store.load_map().await.unwrap(), old);
-    assert_eq!(
-        old.keyspace_by_name("a").unwrap().slots.ranges(),
-        [(0, 1000, GroupId(1)), (1000, 24, GroupId(2))]
-    );
-    assert_eq!(
-        (old.replicas(GroupId(2)), old.nodes().len()),
-        (&[NodeId(2), NodeId(1)][..], 2)
-    );
+    assert_eq!(old.keyspace_by_name("a").unwrap().slots.ranges(), [(0, 1000, GroupId(1)), (1000, 24, GroupId(2))]);
+    assert_eq!((old.replicas(GroupId(2)), old.nodes().len()), (&[NodeId(2), NodeId(1)][..], 2));
     assert_eq!(old.keyspace_by_name("b").unwrap().options.mode, Mode::Async);
 
-    let one = KeyspaceOptions {
-        groups: 1,
-        ..KeyspaceOptions::of(Mode::Sync, 1)
-    };
+    let one = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Sync, 1) };
     let (id, map) = store.create_keyspace("c", one).await.unwrap();
-    assert_eq!(
-        (id, map.groups_of(id).collect::<Vec<_>>()),
-        (KeyspaceId(5), vec![GroupId(10)])
-    );
+    assert_eq!((id, map.groups_of(id).collect::<Vec<_>>()), (KeyspaceId(5), vec![GroupId(10)]));
     for name in ["a", "b"] {
         assert_eq!(map.keyspace_by_name(name), old.keyspace_by_name(name));
     }
     // The first event of the watch must be the map converted to format 2 (split into parts). This map has a new version
     // but unchanged content.
-    let ClusterEvent::Map(split) = next(&mut events).await else {
-        panic!("the watch must report a map")
-    };
+    let ClusterEvent::Map(split) = next(&mut events).await else { panic!("the watch must report a map") };
     assert_eq!(split.keyspaces(), old.keyspaces());
     assert_eq!(next(&mut events).await, ClusterEvent::Map(map.clone()));
     assert_eq!(store.load_map().await.unwrap(), map);
@@ -198,11 +164,9 @@ async fn parts_of_an_interrupted_split_have_no_effect() {
 
 #[tokio::test]
 async fn an_unreadable_keyspace_does_not_affect_the_others_and_can_be_dropped() {
-    for (from, to, name) in [
-        ("linearizable", "bounded:1e99ms", "a"),
-        (r#""format":1"#, r#""format":9"#, "a"),
-        ("{", "", "unreadable-1"),
-    ] {
+    for (from, to, name) in
+        [("linearizable", "bounded:1e99ms", "a"), (r#""format":1"#, r#""format":9"#, "a"), ("{", "", "unreadable-1")]
+    {
         let (metadata, _) = memory();
         let store = cluster(metadata.clone(), 3).await;
         store.create_keyspace("a", small()).await.unwrap();

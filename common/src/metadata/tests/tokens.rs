@@ -14,10 +14,8 @@ fn record(name: &str, grants: &[&str], expires_ms: Option<u64>) -> TokenRecord {
 }
 
 async fn open() -> (Arc<dyn Metadata>, ClusterStore) {
-    let metadata: Arc<dyn Metadata> = Arc::new(EmbeddedMetadata::in_memory(
-        cluster_id(),
-        Arc::new(ManualClock::default()),
-    ));
+    let metadata: Arc<dyn Metadata> =
+        Arc::new(EmbeddedMetadata::in_memory(cluster_id(), Arc::new(ManualClock::default())));
     let store = ClusterStore::open(metadata.clone(), cluster_id()).await.unwrap();
     (metadata, store)
 }
@@ -29,11 +27,7 @@ async fn a_token_can_be_created_changed_and_revoked() {
     let app = record("app", &["orders:read", "*:write"], Some(9));
     let made = store.create_token(TokenId(7), app.clone(), 6).await.unwrap();
     assert_eq!(made.tokens[&TokenId(7)], app);
-    assert_eq!(
-        store.tokens().await.unwrap(),
-        made,
-        "the store must contain the returned table"
-    );
+    assert_eq!(store.tokens().await.unwrap(), made, "the store must contain the returned table");
 
     let grants = ["orders:admin".parse().unwrap()];
     let (id, changed) = store.set_token_rights("app", &grants).await.unwrap();
@@ -50,23 +44,12 @@ async fn a_token_can_be_created_changed_and_revoked() {
 #[tokio::test]
 async fn invalid_tokens_are_rejected_and_change_nothing() {
     let (_, store) = open().await;
-    store
-        .create_token(TokenId(1), record("a", &["k:read"], None), 0)
-        .await
-        .unwrap();
+    store.create_token(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
     let refused = async |record| store.create_token(TokenId(2), record, 0).await.unwrap_err().to_string();
     assert!(refused(record("a", &["k:read"], None)).await.contains("named 'a'"));
-    assert!(
-        refused(record("no spaces", &["k:read"], None))
-            .await
-            .contains("not a valid token name")
-    );
+    assert!(refused(record("no spaces", &["k:read"], None)).await.contains("not a valid token name"));
     assert!(refused(record("b", &[], None)).await.contains("rights"));
-    assert!(
-        refused(record("b", &["No Keyspace:read"], None))
-            .await
-            .contains("not a valid keyspace name")
-    );
+    assert!(refused(record("b", &["No Keyspace:read"], None)).await.contains("not a valid keyspace name"));
     assert!(store.set_token_rights("a", &[]).await.is_err());
     let kept = store.tokens().await.unwrap();
     assert_eq!(kept.tokens.len(), 1);
@@ -76,10 +59,7 @@ async fn invalid_tokens_are_rejected_and_change_nothing() {
 #[tokio::test]
 async fn the_name_of_an_expired_token_can_be_reused() {
     let (_, store) = open().await;
-    store
-        .create_token(TokenId(1), record("a", &["k:read"], Some(10)), 0)
-        .await
-        .unwrap();
+    store.create_token(TokenId(1), record("a", &["k:read"], Some(10)), 0).await.unwrap();
     let again = store.create_token(TokenId(2), record("a", &["k:read"], None), 10).await;
     assert_eq!(again.unwrap().tokens.keys().collect::<Vec<_>>(), [&TokenId(2)]);
 }
@@ -95,10 +75,7 @@ async fn a_watch_reports_every_change_of_the_tokens() {
             }
         }
     };
-    let made = store
-        .create_token(TokenId(1), record("a", &["k:read"], None), 0)
-        .await
-        .unwrap();
+    let made = store.create_token(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
     assert_eq!(next().await, made);
     let (_, revoked) = store.revoke_token("a").await.unwrap();
     assert_eq!(next().await, revoked);
@@ -115,19 +92,13 @@ async fn deleting_the_key_of_the_tokens_revokes_all() {
             }
         }
     };
-    let made = store
-        .create_token(TokenId(1), record("a", &["k:read"], None), 0)
-        .await
-        .unwrap();
+    let made = store.create_token(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
     assert_eq!(next().await, made);
     metadata.txn(vec![], vec![delete(&store.tokens_key())]).await.unwrap();
     let reported = tokio::time::timeout(std::time::Duration::from_secs(60), next());
     let reported = reported.await.expect("the watch must report the deletion");
     assert!(reported.tokens.is_empty() && reported.revision > made.revision);
-    let again = store
-        .create_token(TokenId(2), record("a", &["k:read"], None), 0)
-        .await
-        .unwrap();
+    let again = store.create_token(TokenId(2), record("a", &["k:read"], None), 0).await.unwrap();
     assert_eq!(next().await, again);
 }
 
@@ -135,10 +106,7 @@ async fn deleting_the_key_of_the_tokens_revokes_all() {
 async fn the_secret_is_not_in_the_store() {
     let (metadata, store) = open().await;
     let secret = Secret::random().unwrap();
-    let kept = TokenRecord {
-        hash: secret.hash(),
-        ..record("a", &["k:read"], None)
-    };
+    let kept = TokenRecord { hash: secret.hash(), ..record("a", &["k:read"], None) };
     store.create_token(TokenId(1), kept, 0).await.unwrap();
     let text = secret.to_text(&TokenId(1).to_string());
     let digits = text.rsplit('_').next().unwrap();

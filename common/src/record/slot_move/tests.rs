@@ -22,13 +22,7 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
     let (begun, first, time) = (LogPosition::new(2, 300), LogPosition::new(1, 7), ReplicatedTime(99));
     let (from, to, adoption) = (GroupId(4), GroupId(5), Adoption { position: begun, first });
     let (round, version, key) = (6, Version(800), Bytes::from("key"));
-    let seal = Seal {
-        round,
-        slots,
-        position: first,
-        time,
-        version,
-    };
+    let seal = Seal { round, slots, position: first, time, version };
     let page = MovePage {
         read_at: begun,
         settled: version,
@@ -41,17 +35,9 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
     };
     let steps = [
         MoveStep::Begin { owned, moving: slots },
-        MoveStep::Open {
-            owned,
-            moving: slots,
-            begun,
-        },
+        MoveStep::Open { owned, moving: slots, begun },
         MoveStep::Confirm { read_at: begun },
-        MoveStep::Import {
-            page: page.clone(),
-            copy_start: Some("a".into()),
-            after: Index(8),
-        },
+        MoveStep::Import { page: page.clone(), copy_start: Some("a".into()), after: Index(8) },
         MoveStep::Seal { round, slots },
         MoveStep::Unseal { round },
         MoveStep::Adopt { from, seal },
@@ -74,12 +60,7 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
         check(MoveOperation { id: MoveId(2), request }, put_operation, get_operation);
     }
     for state in [
-        MoveState::Source {
-            begun,
-            is_swept: true,
-            owned,
-            seal: Some(seal),
-        },
+        MoveState::Source { begun, is_swept: true, owned, seal: Some(seal) },
         MoveState::Destination {
             begun,
             time,
@@ -94,29 +75,11 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
         MoveState::NotBegun,
     ] {
         let write_latency = Some(Duration::from_micros(1500));
-        check(
-            MoveAnswer {
-                state,
-                write_latency,
-                added: 5,
-                time: Some(time),
-            },
-            put_answer,
-            get_answer,
-        );
+        check(MoveAnswer { state, write_latency, added: 5, time: Some(time) }, put_answer, get_answer);
     }
     for change in [
-        OwnershipChange::Released {
-            slots,
-            to,
-            adoption,
-            was_last: true,
-        },
-        OwnershipChange::Adopted {
-            slots,
-            from,
-            sealed_at: begun,
-        },
+        OwnershipChange::Released { slots, to, adoption, was_last: true },
+        OwnershipChange::Adopted { slots, from, sealed_at: begun },
     ] {
         check(change, put_ownership_change, get_ownership_change);
     }

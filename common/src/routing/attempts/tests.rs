@@ -19,10 +19,7 @@ fn table_in(mode: Mode) -> (RoutingTable, GroupId) {
         let info = NodeInfo::new(format!("127.0.0.1:{node}"));
         map.set_node(NodeId(node), info);
     }
-    let options = KeyspaceOptions {
-        groups: 1,
-        ..KeyspaceOptions::of(mode, 3)
-    };
+    let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(mode, 3) };
     let id = map.add_keyspace("orders", options).unwrap();
     let group = map.groups_of(id).next().unwrap();
     (RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))), group)
@@ -30,10 +27,7 @@ fn table_in(mode: Mode) -> (RoutingTable, GroupId) {
 
 fn led_by(node: u64) -> (Arc<RoutingView>, GroupId) {
     let (table, group) = table();
-    let primary = Primary {
-        node: NodeId(node),
-        epoch: Epoch(1),
-    };
+    let primary = Primary { node: NodeId(node), epoch: Epoch(1) };
     table.set_primary(group, primary);
     (table.view(), group)
 }
@@ -62,9 +56,7 @@ fn a_former_primary_without_the_map_does_not_block_its_group() {
         let mut write = Attempts::new(group, SAFE, 0);
         let mut after =
             |node, error: &RequestError, spent| write.after(&view, NodeId(node), rejected(error.clone()), spent);
-        let hint = |node| RequestError::NotPrimary {
-            hint: Some(NodeId(node)),
-        };
+        let hint = |node| RequestError::NotPrimary { hint: Some(NodeId(node)) };
         assert!(matches!(after(2, &error, EARLY), Next::Pause(_)));
         assert_eq!(after(2, &error, ASK_OTHERS_AFTER), Next::Send(NodeId(1)));
         // If the node is still the primary, the caller learns its error.
@@ -135,10 +127,7 @@ fn an_unreachable_node_is_reported_as_not_applied_unless_an_earlier_attempt_may_
     write.after(&view, NodeId(2), AttemptError::Lost("reset".into()), EARLY);
     write.after(&view, NodeId(1), not_sent(), EARLY);
     let reported = write.out_of_time().to_string();
-    assert!(
-        reported.contains("may have been applied") && !reported.contains("not applied"),
-        "{reported}"
-    );
+    assert!(reported.contains("may have been applied") && !reported.contains("not applied"), "{reported}");
 }
 
 #[test]
@@ -147,26 +136,14 @@ fn an_error_states_only_once_that_the_outcome_is_unknown() {
     let mut write = Attempts::new(group, SAFE, 0);
     write.next(&view);
     write.after(&view, NodeId(1), AttemptError::Lost("reset".into()), EARLY);
-    let unknown = RequestError::Unknown {
-        reason: "the lease expired".into(),
-    };
+    let unknown = RequestError::Unknown { reason: "the lease expired".into() };
     write.after(&view, NodeId(2), rejected(unknown.clone()), EARLY);
     for (reported, reason) in [
-        (
-            write.out_of_time(),
-            "the deadline passed; last error: the lease expired",
-        ),
-        (
-            write.finally(unknown),
-            "an earlier attempt got no response; last error: the lease expired",
-        ),
+        (write.out_of_time(), "the deadline passed; last error: the lease expired"),
+        (write.finally(unknown), "an earlier attempt got no response; last error: the lease expired"),
     ] {
         assert_eq!(reported, RequestError::Unknown { reason: reason.into() });
-        assert_eq!(
-            reported.to_string().matches("may have been applied").count(),
-            1,
-            "{reported}"
-        );
+        assert_eq!(reported.to_string().matches("may have been applied").count(), 1, "{reported}");
     }
 }
 
@@ -178,11 +155,7 @@ fn a_read_tries_a_replica_and_then_the_primary() {
     let mut read = Attempts::new(group, RequestKind::Read(Level::Session), not_primary as u64);
     let Next::Send(first) = read.next(&view) else { panic!() };
     assert_ne!(first, NodeId(2));
-    let behind = RequestError::CannotServe {
-        level: Level::Session,
-        bound: None,
-        hint: None,
-    };
+    let behind = RequestError::CannotServe { level: Level::Session, bound: None, hint: None };
     assert_eq!(read.after(&view, first, rejected(behind), EARLY), Next::Send(NodeId(2)));
 }
 
@@ -213,11 +186,7 @@ fn a_write_is_retried_for_3_s_while_too_few_replicas_are_in_sync() {
 #[test]
 fn a_lost_majority_is_final_only_if_no_other_replica_responds() {
     let (view, group) = led_by(1);
-    let no_majority = || RequestError::NoMajority {
-        group,
-        have: 1,
-        need: 2,
-    };
+    let no_majority = || RequestError::NoMajority { group, have: 1, need: 2 };
     let unreachable = || AttemptError::NotSent("connection refused".into());
     let run = |second: AttemptError, third: AttemptError| {
         let mut write = Attempts::new(group, SAFE, 0);
@@ -241,9 +210,7 @@ fn a_write_that_found_a_lock_is_sent_to_the_same_node_again_without_a_pause() {
     let (view, group) = led_by(2);
     let mut write = Attempts::new(group, SAFE, 0);
     write.next(&view);
-    let locked = RequestError::Locked {
-        by: fulcrum_types::TransactionId::default(),
-    };
+    let locked = RequestError::Locked { by: fulcrum_types::TransactionId::default() };
     for _ in 0..3 {
         let next = write.after(&view, NodeId(2), rejected(locked.clone()), EARLY);
         assert_eq!(next, Next::Send(NodeId(2)));
@@ -259,16 +226,10 @@ fn a_coalesced_request_fails_if_one_operation_fails_and_is_retried_after_other_e
     let lost = coalesced.after(&view, NodeId(2), AttemptError::Lost("reset".into()), EARLY);
     assert!(matches!(lost, Next::Send(_)), "{lost:?}");
     for error in [
-        RequestError::Locked {
-            by: fulcrum_types::TransactionId::default(),
-        },
-        RequestError::WrongGroup {
-            map_version: MapVersion(9),
-        },
+        RequestError::Locked { by: fulcrum_types::TransactionId::default() },
+        RequestError::WrongGroup { map_version: MapVersion(9) },
         RequestError::SlotMoving,
-        RequestError::Invalid {
-            reason: "the request is too large".into(),
-        },
+        RequestError::Invalid { reason: "the request is too large".into() },
     ] {
         let next = coalesced.after(&view, NodeId(2), rejected(error.clone()), EARLY);
         assert_eq!(next, Next::Fail(error));
@@ -285,10 +246,7 @@ fn pauses_for_a_moving_slot_stay_short_for_1_s() {
         let Next::Pause(pause) = write.after(&view, NodeId(1), rejected(RequestError::SlotMoving), spent) else {
             panic!("the write must wait")
         };
-        assert!(
-            pause <= MOVE_PAUSE_MAX || spent >= MOVE_IS_SLOW,
-            "{pause:?} at {spent:?}"
-        );
+        assert!(pause <= MOVE_PAUSE_MAX || spent >= MOVE_IS_SLOW, "{pause:?} at {spent:?}");
         (spent, longest) = (spent + pause, longest.max(pause));
     }
     assert_eq!(longest, PAUSE_MAX);
@@ -298,10 +256,7 @@ fn pauses_for_a_moving_slot_stay_short_for_1_s() {
 #[test]
 fn a_prepare_waits_100_ms_for_a_moving_slot() {
     let (view, group) = led_by(1);
-    let mut prepare = Attempts {
-        is_prepare: true,
-        ..Attempts::new(group, SAFE, 0)
-    };
+    let mut prepare = Attempts { is_prepare: true, ..Attempts::new(group, SAFE, 0) };
     let mut after = |spent| prepare.after(&view, NodeId(1), rejected(RequestError::SlotMoving), spent);
     assert!(matches!(after(MOVE_IS_SLOW), Next::Pause(_)));
     let late = after(MOVE_IS_SLOW + PREPARE_WAITS_FOR_MOVE);
@@ -313,30 +268,16 @@ fn an_invalid_request_fails_without_a_retry() {
     let (view, group) = led_by(1);
     let mut write = Attempts::new(group, SAFE, 0);
     write.next(&view);
-    let invalid = RequestError::Invalid {
-        reason: "key is empty".into(),
-    };
-    assert_eq!(
-        write.after(&view, NodeId(1), rejected(invalid.clone()), EARLY),
-        Next::Fail(invalid)
-    );
+    let invalid = RequestError::Invalid { reason: "key is empty".into() };
+    assert_eq!(write.after(&view, NodeId(1), rejected(invalid.clone()), EARLY), Next::Fail(invalid));
 }
 
 #[test]
 fn an_older_map_or_epoch_never_replaces_a_newer_one() {
     let (table, group) = table();
-    let newer = Primary {
-        node: NodeId(3),
-        epoch: Epoch(5),
-    };
+    let newer = Primary { node: NodeId(3), epoch: Epoch(5) };
     table.set_primary(group, newer);
-    table.set_primary(
-        group,
-        Primary {
-            node: NodeId(1),
-            epoch: Epoch(4),
-        },
-    );
+    table.set_primary(group, Primary { node: NodeId(1), epoch: Epoch(4) });
     assert_eq!(table.view().primary(group), Some(newer));
     let older = ClusterMap::new(ClusterId::new("test").unwrap());
     table.set_map(Arc::new(older));
@@ -347,11 +288,8 @@ fn an_older_map_or_epoch_never_replaces_a_newer_one() {
 fn a_read_of_compacted_log_entries_tries_the_other_replicas() {
     let (view, group) = led_by(1);
     let mut attempts = Attempts::new(group, RequestKind::ReadAtPrimary(Level::Linearizable), 0);
-    let compacted = |kept_after| RequestError::Compacted {
-        group,
-        after: LogPosition::default(),
-        kept_after: Index(kept_after),
-    };
+    let compacted =
+        |kept_after| RequestError::Compacted { group, after: LogPosition::default(), kept_after: Index(kept_after) };
     let rejected = |kept_after| AttemptError::Rejected(compacted(kept_after));
     assert_eq!(attempts.next(&view), Next::Send(NodeId(1)));
     let Next::Send(second) = attempts.after(&view, NodeId(1), rejected(9), EARLY) else {
@@ -362,10 +300,7 @@ fn a_read_of_compacted_log_entries_tries_the_other_replicas() {
         panic!("the request must try another replica")
     };
     assert!(third != second && third != NodeId(1));
-    assert_eq!(
-        attempts.after(&view, third, rejected(7), EARLY),
-        Next::Fail(compacted(7))
-    );
+    assert_eq!(attempts.after(&view, third, rejected(7), EARLY), Next::Fail(compacted(7)));
 }
 
 /// Returns a view with one leaderless group, and its replicas in the order of preference.
@@ -379,11 +314,7 @@ fn leaderless() -> (Arc<RoutingView>, GroupId, [NodeId; 3]) {
 #[test]
 fn all_requests_prefer_the_same_leaderless_replica_and_skip_suspected_ones() {
     let (view, group, [first, second, third]) = leaderless();
-    let kinds = [
-        SAFE,
-        RequestKind::Read(Level::Eventual),
-        RequestKind::ReadAtPrimary(Level::Session),
-    ];
+    let kinds = [SAFE, RequestKind::Read(Level::Eventual), RequestKind::ReadAtPrimary(Level::Session)];
     for (rotation, kind) in (0..).zip(kinds) {
         let chosen = |suspects: &[NodeId]| {
             let mut attempts = Attempts::new(group, kind, rotation);
@@ -420,10 +351,7 @@ fn a_leaderless_write_changes_its_replica_without_a_pause_unless_that_could_appl
     assert_eq!(after(SAFE, rejected(overloaded.clone())), Next::Fail(overloaded));
 }
 
-const NO_QUORUM: RequestError = RequestError::NoQuorum {
-    reachable: 1,
-    required: 2,
-};
+const NO_QUORUM: RequestError = RequestError::NoQuorum { reachable: 1, required: 2 };
 
 #[test]
 fn a_lasting_lack_of_a_quorum_fails_the_request_without_an_attempt_at_suspected_replicas() {
@@ -432,10 +360,7 @@ fn a_lasting_lack_of_a_quorum_fails_the_request_without_an_attempt_at_suspected_
     write.avoid(vec![first]);
     let mut round = |spent| {
         assert_eq!(write.next(&view), Next::Send(second));
-        assert_eq!(
-            write.after(&view, second, rejected(NO_QUORUM), spent),
-            Next::Send(third)
-        );
+        assert_eq!(write.after(&view, second, rejected(NO_QUORUM), spent), Next::Send(third));
         write.after(&view, third, rejected(NO_QUORUM), spent)
     };
     assert!(matches!(round(EARLY), Next::Pause(_)));
@@ -447,8 +372,5 @@ fn the_stored_outcome_of_an_increment_ends_the_doubt_about_earlier_attempts() {
     let (view, group) = led_by(1);
     let error = RequestError::NotIncremented { overflow: true };
     let mut write = Attempts::new(group, SAFE, 0).of_doubt(true);
-    assert_eq!(
-        write.after(&view, NodeId(1), rejected(error.clone()), EARLY),
-        Next::Fail(error)
-    );
+    assert_eq!(write.after(&view, NodeId(1), rejected(error.clone()), EARLY), Next::Fail(error));
 }

@@ -3,17 +3,8 @@
 use super::*;
 
 fn op(id: u64, key: &'static str) -> v1::PipelineOp {
-    let get = v1::GetRequest {
-        keyspace: "orders".into(),
-        key: key.into(),
-        options: None,
-    };
-    v1::PipelineOp {
-        id,
-        op: Some(v1::pipeline_op::Op::Get(get)),
-        deadline_ms: 5,
-        trace: Bytes::new(),
-    }
+    let get = v1::GetRequest { keyspace: "orders".into(), key: key.into(), options: None };
+    v1::PipelineOp { id, op: Some(v1::pipeline_op::Op::Get(get)), deadline_ms: 5, trace: Bytes::new() }
 }
 
 /// An ordinary prost message with the same encoding as a batch, for comparison.
@@ -28,10 +19,7 @@ struct Plain {
 #[test]
 fn a_batch_is_encoded_like_a_message_with_a_repeated_field() {
     let ops = vec![op(1, "a"), op(2, ""), op(3, "c")];
-    let plain = Plain {
-        ops: ops.clone(),
-        other: 0,
-    };
+    let plain = Plain { ops: ops.clone(), other: 0 };
     let batch: PipelineRequest = ops.iter().cloned().collect();
     assert_eq!(batch.encode_to_vec(), plain.encode_to_vec());
     let decoded = PipelineRequest::decode(&plain.encode_to_vec()[..]).unwrap();
@@ -39,21 +27,12 @@ fn a_batch_is_encoded_like_a_message_with_a_repeated_field() {
     assert_eq!(decoded.items().collect::<Result<Vec<_>, _>>(), Ok(ops.clone()));
     let mut twice = batch.clone();
     twice.merge(&batch.encode_to_vec()[..]).unwrap();
-    assert_eq!(
-        twice.items().collect::<Result<Vec<_>, _>>(),
-        Ok([ops.clone(), ops].concat())
-    );
+    assert_eq!(twice.items().collect::<Result<Vec<_>, _>>(), Ok([ops.clone(), ops].concat()));
 }
 
 #[test]
 fn encoded_responses_decode_like_ordinary_ones() {
-    let message = v1::WriteResponse {
-        outcome: None,
-        receipt: Some(v1::Receipt {
-            index: 7,
-            ..Default::default()
-        }),
-    };
+    let message = v1::WriteResponse { outcome: None, receipt: Some(v1::Receipt { index: 7, ..Default::default() }) };
     let mut builder = BatchBuilder::<v1::PipelineAnswer>::default();
     builder.push_encoded(300, PassthroughKind::Write, &message.encode_to_vec().into());
     builder.push_encoded(0, PassthroughKind::Get, &Bytes::new());
@@ -61,16 +40,11 @@ fn encoded_responses_decode_like_ordinary_ones() {
         (300, v1::pipeline_answer::Answer::Write(message)),
         (0, v1::pipeline_answer::Answer::Get(v1::GetResponse::default())),
     ];
-    let expected = expected.map(|(id, answer)| v1::PipelineAnswer {
-        id,
-        answer: Some(answer),
-    });
+    let expected = expected.map(|(id, answer)| v1::PipelineAnswer { id, answer: Some(answer) });
     let batch = builder.take();
     let encoded: Vec<EncodedAnswer> = batch.clone().encoded_answers().map(Result::unwrap).collect();
-    let again: PipelineResponse = encoded
-        .iter()
-        .map(|answer| v1::PipelineAnswer::decode(&answer.encode_to_vec()[..]).unwrap())
-        .collect();
+    let again: PipelineResponse =
+        encoded.iter().map(|answer| v1::PipelineAnswer::decode(&answer.encode_to_vec()[..]).unwrap()).collect();
     assert_eq!(again.items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
     assert_eq!(batch.items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
 }
@@ -78,62 +52,34 @@ fn encoded_responses_decode_like_ordinary_ones() {
 #[test]
 fn a_passthrough_response_is_encoded_like_an_ordinary_message() {
     let message = v1::GetResponse {
-        value: Some(v1::Value {
-            value: vec![7; 300].into(),
-            ..Default::default()
-        }),
+        value: Some(v1::Value { value: vec![7; 300].into(), ..Default::default() }),
         receipt: None,
         siblings: Vec::new(),
         context: Default::default(),
     };
     let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = About {
-        staleness: Some(Duration::from_micros(5)),
-        weaker: true,
-    };
+    let about = About { staleness: Some(Duration::from_micros(5)), weaker: true };
     builder.push_passthrough(300, &message, &about);
     builder.push_passthrough(0, &v1::WriteResponse::default(), &About::default());
-    let expected = [
-        (300, Bytes::from(message.encode_to_vec()), Some(5), true),
-        (0, Bytes::new(), None, false),
-    ];
+    let expected = [(300, Bytes::from(message.encode_to_vec()), Some(5), true), (0, Bytes::new(), None, false)];
     let expected = expected.map(|(id, message, staleness_us, weaker)| internal::Response {
         id,
-        result: Some(internal::response::Result::Passthrough(internal::Passthrough {
-            message,
-            staleness_us,
-            weaker,
-        })),
+        result: Some(internal::response::Result::Passthrough(internal::Passthrough { message, staleness_us, weaker })),
         receipt: None,
     });
-    assert_eq!(
-        builder.take().items().collect::<Result<Vec<_>, _>>(),
-        Ok(expected.to_vec())
-    );
+    assert_eq!(builder.take().items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
 }
 
 #[test]
 fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
-    let receipt = v1::Receipt {
-        index: 7,
-        staleness_us: Some(5),
-        ..Default::default()
-    };
+    let receipt = v1::Receipt { index: 7, staleness_us: Some(5), ..Default::default() };
     let values = [
-        Some(v1::Value {
-            value: vec![7; 300].into(),
-            version: 3,
-            expires_at_ms: 9,
-            written_at_ms: 0,
-        }),
+        Some(v1::Value { value: vec![7; 300].into(), version: 3, expires_at_ms: 9, written_at_ms: 0 }),
         None,
         Some(v1::Value::default()),
     ];
     let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = About {
-        staleness: Some(Duration::from_micros(5)),
-        weaker: true,
-    };
+    let about = About { staleness: Some(Duration::from_micros(5)), weaker: true };
     builder.push_passthrough_many(300, &values, receipt.clone(), &about, Vec::new());
     builder.push_passthrough_many::<v1::Value>(1, &[], receipt.clone(), &About::default(), Vec::new());
     let message = |value| v1::GetResponse {
@@ -162,41 +108,24 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
 
 #[test]
 fn coalesced_writes_return_one_response_each_and_the_positions_of_failed_ones() {
-    let receipt = v1::Receipt {
-        index: 7,
-        ..Default::default()
-    };
-    let applied = v1::write_outcome::Outcome::Applied(v1::write_outcome::Applied {
-        version: 7,
-        existed: true,
-    });
+    let receipt = v1::Receipt { index: 7, ..Default::default() };
+    let applied = v1::write_outcome::Outcome::Applied(v1::write_outcome::Applied { version: 7, existed: true });
     let outcome = v1::WriteOutcome { outcome: Some(applied) };
-    let errors = vec![internal::OperationError {
-        number: 1,
-        error: Some(v1::Error::default()),
-    }];
+    let errors = vec![internal::OperationError { number: 1, error: Some(v1::Error::default()) }];
     let mut builder = BatchBuilder::<internal::Response>::default();
     let outcomes = [Some(outcome.clone()), None];
     builder.push_passthrough_many(300, &outcomes, receipt.clone(), &About::default(), errors.clone());
     let response = builder.take().items().next().unwrap().unwrap();
-    let Some(internal::response::Result::PassthroughMany(many)) = response.result else {
-        panic!("{response:?}")
-    };
+    let Some(internal::response::Result::PassthroughMany(many)) = response.result else { panic!("{response:?}") };
     assert_eq!((response.id, many.messages.len()), (300, 2));
-    let first = v1::WriteResponse {
-        outcome: Some(outcome),
-        receipt: Some(receipt),
-    };
+    let first = v1::WriteResponse { outcome: Some(outcome), receipt: Some(receipt) };
     assert_eq!(v1::WriteResponse::decode(many.messages[0].clone()), Ok(first));
     assert_eq!(many.errors, errors);
 }
 
 #[test]
 fn unknown_fields_are_skipped() {
-    let plain = Plain {
-        ops: vec![op(1, "a")],
-        other: 77,
-    };
+    let plain = Plain { ops: vec![op(1, "a")], other: 77 };
     let decoded = PipelineRequest::decode(&plain.encode_to_vec()[..]).unwrap();
     assert_eq!(decoded.items().collect::<Result<Vec<_>, _>>(), Ok(plain.ops));
 }
@@ -218,10 +147,7 @@ fn a_batch_does_not_exceed_the_maximum_size() {
     let large = |id: u64, bytes: usize| v1::PipelineAnswer {
         id,
         answer: Some(v1::pipeline_answer::Answer::Get(v1::GetResponse {
-            value: Some(v1::Value {
-                value: vec![0; bytes].into(),
-                ..Default::default()
-            }),
+            value: Some(v1::Value { value: vec![0; bytes].into(), ..Default::default() }),
             receipt: None,
             siblings: Vec::new(),
             context: Default::default(),
@@ -242,10 +168,7 @@ fn a_batch_does_not_exceed_the_maximum_size() {
 
 #[test]
 fn random_and_truncated_bytes_cause_no_panic() {
-    let whole = [op(1, "a"), op(2, "b")]
-        .into_iter()
-        .collect::<PipelineRequest>()
-        .encode_to_vec();
+    let whole = [op(1, "a"), op(2, "b")].into_iter().collect::<PipelineRequest>().encode_to_vec();
     for end in 0..whole.len() {
         let truncated = PipelineRequest::decode(&whole[..end]).unwrap();
         let items: Vec<_> = truncated.items().collect();
@@ -255,9 +178,7 @@ fn random_and_truncated_bytes_cause_no_panic() {
     for _ in 0..20_000 {
         let bytes: Vec<u8> = (0..noise % 40)
             .map(|_| {
-                noise = noise
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1_442_695_040_888_963_407);
+                noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                 (noise >> 56) as u8
             })
             .collect();

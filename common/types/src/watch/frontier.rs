@@ -31,11 +31,7 @@ impl WatchFrontier {
     /// Starts at `token`. `slot` is the key's slot if the watch selects one key.
     #[must_use]
     pub fn new(token: WatchToken, slot: Option<Slot>) -> Self {
-        Self {
-            slot: slot.filter(|_| token.groups.len() == 1),
-            token,
-            waiting: BTreeMap::new(),
-        }
+        Self { slot: slot.filter(|_| token.groups.len() == 1), token, waiting: BTreeMap::new() }
     }
 
     /// Records that the watch has reported all changes of `group` before the entry `at`, which changes slot ownership.
@@ -63,9 +59,7 @@ impl WatchFrontier {
     /// Passes an entry for a watch of one key. Returns the group that owns the key afterwards.
     fn follow_slot(&mut self, slot: Slot, group: GroupId, at: LogPosition, change: &OwnershipChange) -> GroupId {
         match change {
-            OwnershipChange::Released {
-                slots, to, adoption, ..
-            } if slots.contains(slot) => {
+            OwnershipChange::Released { slots, to, adoption, .. } if slots.contains(slot) => {
                 self.transfer(*slots, group, *to, adoption.position);
                 self.token.groups.remove(&group);
                 *to
@@ -80,13 +74,7 @@ impl WatchFrontier {
     /// Passes the release at which `source` waits, if the destination is ready. Returns the groups that continue.
     fn pass_batch(&mut self, source: GroupId) -> Option<Vec<GroupId>> {
         let (released_at, change) = self.waiting.get(&source)?.clone();
-        let OwnershipChange::Released {
-            slots,
-            to,
-            adoption,
-            was_last,
-        } = change
-        else {
+        let OwnershipChange::Released { slots, to, adoption, was_last } = change else {
             return None;
         };
         let adopted_at = match self.waiting.get(&to) {
@@ -149,20 +137,13 @@ mod tests {
         OwnershipChange::Released {
             slots: set(&[slot]),
             to,
-            adoption: Adoption {
-                position: at(adopted_at),
-                first: at(10),
-            },
+            adoption: Adoption { position: at(adopted_at), first: at(10) },
             was_last,
         }
     }
 
     fn adopted(slot: u16, from: GroupId) -> OwnershipChange {
-        OwnershipChange::Adopted {
-            slots: set(&[slot]),
-            from,
-            sealed_at: at(1),
-        }
+        OwnershipChange::Adopted { slots: set(&[slot]), from, sealed_at: at(1) }
     }
 
     #[test]

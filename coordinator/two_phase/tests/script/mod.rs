@@ -55,9 +55,7 @@ pub struct Script {
 
 fn number(prefix: char, word: Option<&&str>) -> Result<u64, String> {
     let word = word.ok_or_else(|| format!("missing argument: '{prefix}' followed by a number"))?;
-    let digits = word
-        .strip_prefix(prefix)
-        .ok_or_else(|| format!("'{word}' does not start with '{prefix}'"))?;
+    let digits = word.strip_prefix(prefix).ok_or_else(|| format!("'{word}' does not start with '{prefix}'"))?;
     digits.parse().map_err(|_| format!("'{word}' is not a number"))
 }
 
@@ -86,10 +84,7 @@ fn deadline(words: &[&str]) -> Result<u64, String> {
 #[cfg(feature = "planted-bugs")]
 impl Script {
     pub fn with_bug(bug: fulcrum_two_phase::planted::Bug) -> Self {
-        Self {
-            bug: Some(bug),
-            ..Self::default()
-        }
+        Self { bug: Some(bug), ..Self::default() }
     }
 }
 
@@ -120,20 +115,14 @@ impl golden::Script for Script {
         let mut lines = std::mem::take(&mut world.trace);
         lines.retain(|line| !silently || line.starts_with("BROKEN"));
         let groups = world.groups.values_mut();
-        lines.extend(
-            groups
-                .flat_map(|group| group.history.broken.drain(..))
-                .map(|b| format!("BROKEN: {b}")),
-        );
+        lines.extend(groups.flat_map(|group| group.history.broken.drain(..)).map(|b| format!("BROKEN: {b}")));
         Ok(lines)
     }
 }
 
 impl Script {
     fn world(&mut self) -> Result<&mut World, String> {
-        self.world
-            .as_mut()
-            .ok_or_else(|| "a script must start with `groups`".into())
+        self.world.as_mut().ok_or_else(|| "a script must start with `groups`".into())
     }
 
     /// Returns the id of a transaction. A transaction begins when a script first names it.
@@ -157,22 +146,12 @@ impl Script {
             "commit" => {
                 let plan = self.plan(rest)?;
                 let deadline = self.world()?.deadline(deadline(rest)?);
-                Input::Commit {
-                    request,
-                    plan,
-                    deadline,
-                }
+                Input::Commit { request, plan, deadline }
             }
             "read" => {
                 let id = self.id(rest.get(2))?;
                 let deadline = self.world()?.deadline(deadline(rest)?);
-                Input::Read {
-                    request,
-                    id,
-                    parts: reads(rest)?,
-                    consistent: rest.contains(&"consistent"),
-                    deadline,
-                }
+                Input::Read { request, id, parts: reads(rest)?, consistent: rest.contains(&"consistent"), deadline }
             }
             _ => {
                 let id = self.id(rest.get(2))?;
@@ -207,11 +186,8 @@ impl Script {
         }
         let mut hash = DefaultHasher::new();
         format!("{parts:?}").hash(&mut hash);
-        let planned = parts.into_iter().map(|(group, part)| PlannedPart {
-            participant: place(group),
-            seen: None,
-            part,
-        });
+        let planned =
+            parts.into_iter().map(|(group, part)| PlannedPart { participant: place(group), seen: None, part });
         Ok(Plan {
             id,
             priority: Priority(priority),
@@ -240,20 +216,12 @@ impl Script {
                 let world = self.world()?;
                 let first = world.flights.get(oldest).ok_or("no such call is in flight")?;
                 let same = |flight: &crate::world::Flight| flight.from == first.from && flight.to == first.to;
-                let newest = world
-                    .flights
-                    .iter()
-                    .rposition(same)
-                    .ok_or("no such call is in flight")?;
+                let newest = world.flights.iter().rposition(same).ok_or("no such call is in flight")?;
                 let overtaking = world.flights.remove(newest);
                 world.flights.insert(oldest, overtaking);
             }
             "deliver" | "apply" | "pass" | "again" | "lose" | "loseanswer" | "refuse" => {
-                let error = if verb == "refuse" {
-                    Some(self.request_error(rest)?)
-                } else {
-                    None
-                };
+                let error = if verb == "refuse" { Some(self.request_error(rest)?) } else { None };
                 let answered = matches!(verb, "pass" | "again" | "loseanswer");
                 let at = self.flight(rest, answered)?;
                 let world = self.world()?;
@@ -285,10 +253,7 @@ impl Script {
     }
 
     fn flight(&mut self, words: &[&str], answered: bool) -> Result<usize, String> {
-        let from = words
-            .first()
-            .ok_or("missing argument: the sender of the call")?
-            .to_string();
+        let from = words.first().ok_or("missing argument: the sender of the call")?.to_string();
         let to = number('g', words.get(1))?;
         let fits = |flight: &crate::world::Flight| {
             let source = show::source(flight.from);
@@ -301,24 +266,16 @@ impl Script {
     fn request_error(&mut self, words: &[&str]) -> Result<RequestError, String> {
         let code = words.get(2).ok_or("missing argument: an error code")?;
         Ok(match *code {
-            "LOCKED" => RequestError::Locked {
-                by: self.id(words.get(3))?,
-            },
+            "LOCKED" => RequestError::Locked { by: self.id(words.get(3))? },
             "SLOT_MOVING" => RequestError::SlotMoving,
             "NOT_READY" => RequestError::NotReady,
             "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
             "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas { have: 1, need: 2 },
             "OVERLOADED" => RequestError::Overloaded,
             "OUTCOME_EXPIRED" => RequestError::OutcomeExpired,
-            "UNKNOWN" => RequestError::Unknown {
-                reason: "the in-sync set shrank".into(),
-            },
-            "INVALID" => RequestError::Invalid {
-                reason: "a limit is exceeded".into(),
-            },
-            "WRONG_GROUP" => RequestError::WrongGroup {
-                map_version: MapVersion(2),
-            },
+            "UNKNOWN" => RequestError::Unknown { reason: "the in-sync set shrank".into() },
+            "INVALID" => RequestError::Invalid { reason: "a limit is exceeded".into() },
+            "WRONG_GROUP" => RequestError::WrongGroup { map_version: MapVersion(2) },
             other => return Err(format!("unknown error code '{other}'")),
         })
     }
@@ -363,10 +320,8 @@ impl Script {
                 vec![format!("{:?}", status.ok_or("the coordinator is not running")?)]
             }
             "value" => {
-                let (group, key) = rest
-                    .first()
-                    .and_then(|word| word.split_once('.'))
-                    .ok_or("missing argument: a key such as g1.x")?;
+                let (group, key) =
+                    rest.first().and_then(|word| word.split_once('.')).ok_or("missing argument: a key such as g1.x")?;
                 let group = world.groups.get(&number('g', Some(&group))?).ok_or("unknown group")?;
                 let (version, value) = group.values.get(key.as_bytes()).cloned().unwrap_or_default();
                 let value = value.map_or("none".to_owned(), |value| value.escape_ascii().to_string());
@@ -422,11 +377,7 @@ fn item(word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
         part.writes.push(KeyWrite { key, mutation });
     } else if let Some((key, version)) = what.split_once('@') {
         let version = Version(plain(Some(&version))?);
-        part.reads.push(ReadCheck {
-            key: bytes(key),
-            version,
-            exists: version > Version(0),
-        });
+        part.reads.push(ReadCheck { key: bytes(key), version, exists: version > Version(0) });
     } else {
         return Err(format!("'{word}' is not a write, a condition or an earlier read"));
     }
@@ -440,10 +391,6 @@ fn reads(words: &[&str]) -> Result<Vec<PlannedRead>, String> {
         let keys = parts.entry(number('g', Some(&group))?).or_default();
         keys.push(Bytes::copy_from_slice(key.as_bytes()));
     }
-    let planned = parts.into_iter().map(|(group, keys)| PlannedRead {
-        participant: place(group),
-        seen: None,
-        keys,
-    });
+    let planned = parts.into_iter().map(|(group, keys)| PlannedRead { participant: place(group), seen: None, keys });
     Ok(planned.collect())
 }

@@ -15,14 +15,9 @@ impl Simulation {
 
     pub(super) fn judge(&mut self) {
         let groups = self.world.groups.values_mut();
-        self.broken
-            .extend(groups.flat_map(|group| group.history.broken.drain(..)));
+        self.broken.extend(groups.flat_map(|group| group.history.broken.drain(..)));
         let mut broken = Vec::new();
-        let plans: BTreeMap<_, _> = self
-            .plans
-            .iter()
-            .map(|plan| ((plan.id, plan.fingerprint), plan))
-            .collect();
+        let plans: BTreeMap<_, _> = self.plans.iter().map(|plan| ((plan.id, plan.fingerprint), plan)).collect();
         for plan in plans.values() {
             let applied = self.applied(plan.id, plan.fingerprint);
             let all: BTreeSet<_> = plan.parts.iter().map(|planned| planned.participant.group.0).collect();
@@ -57,9 +52,9 @@ impl Simulation {
             Ok(Reply::ConditionFailed { .. })
             | Err(
                 RequestError::Aborted { .. } | RequestError::TransactionIdReused { .. } | RequestError::Invalid { .. },
-            ) if !applied.is_empty() => Some(format!(
-                "{id} received {result:?}, but was applied in groups {applied:?}"
-            )),
+            ) if !applied.is_empty() => {
+                Some(format!("{id} received {result:?}, but was applied in groups {applied:?}"))
+            }
             _ => None,
         }
     }
@@ -113,8 +108,7 @@ impl Simulation {
         let open = open.filter(|(_, known)| !known.reported && !known.cancelled && is_running(known.core));
         let alive = |core: (char, u32)| self.world.cores.get(&core.0).is_some_and(|c| c.two_phase.is_some());
         let open = open.filter(|(_, known)| alive(known.core));
-        open.map(|(request, _)| format!("{request:?} received no response"))
-            .collect()
+        open.map(|(request, _)| format!("{request:?} received no response")).collect()
     }
 
     fn judge_counters(&self) -> Vec<String> {

@@ -181,9 +181,7 @@ impl Simulation {
                 self.later.push((now + delay, plan.clone()));
             }
         }
-        let (due, later) = std::mem::take(&mut self.later)
-            .into_iter()
-            .partition(|(at, _)| *at <= now);
+        let (due, later) = std::mem::take(&mut self.later).into_iter().partition(|(at, _)| *at <= now);
         self.later = later;
         let due: Vec<(u64, Plan)> = due;
         for (_, plan) in due {
@@ -231,27 +229,15 @@ impl Simulation {
             };
             let seen = group.value(&key);
             let next = number(value_of(&seen).as_ref()) + 1;
-            let mut part = Part {
-                reads: vec![seen.check(key.clone())],
-                ..Part::default()
-            };
-            part.writes
-                .push(KeyWrite::new(key.clone(), Mutation::put(Bytes::from(next.to_string()))));
+            let mut part = Part { reads: vec![seen.check(key.clone())], ..Part::default() };
+            part.writes.push(KeyWrite::new(key.clone(), Mutation::put(Bytes::from(next.to_string()))));
             if self.rng.chance(10) {
                 part.conditions.push(KeyCondition {
                     key: key.clone(),
-                    condition: if self.rng.chance(50) {
-                        Condition::Exists
-                    } else {
-                        Condition::Absent
-                    },
+                    condition: if self.rng.chance(50) { Condition::Exists } else { Condition::Absent },
                 });
             }
-            parts.push(PlannedPart {
-                participant: place(number_of_group),
-                seen: None,
-                part,
-            });
+            parts.push(PlannedPart { participant: place(number_of_group), seen: None, part });
         }
         let mut hash = DefaultHasher::new();
         format!("{parts:?}").hash(&mut hash);
@@ -290,11 +276,8 @@ impl Simulation {
         parts.entry(home).or_default().writes = vec![KeyWrite::new(Bytes::from_static(b"out"), Mutation::Delete)];
         let mut hash = DefaultHasher::new();
         format!("{parts:?}").hash(&mut hash);
-        let planned = parts.into_iter().map(|(group, part)| PlannedPart {
-            participant: place(group),
-            seen: None,
-            part,
-        });
+        let planned =
+            parts.into_iter().map(|(group, part)| PlannedPart { participant: place(group), seen: None, part });
         Some(Plan {
             id,
             priority: Priority(id),
@@ -315,12 +298,7 @@ impl Simulation {
         };
         let request = RequestId(self.requests.len() as u64);
         let input = input(self, request);
-        let known = Request {
-            core: (name, incarnation),
-            asked,
-            cancelled: false,
-            reported: false,
-        };
+        let known = Request { core: (name, incarnation), asked, cancelled: false, reported: false };
         self.requests.insert(request, known);
         self.world.step(name, input);
     }
@@ -381,10 +359,7 @@ impl Simulation {
 
     fn cancel(&mut self) {
         self.listen();
-        let open = self
-            .requests
-            .iter()
-            .filter(|(_, request)| !request.reported && !request.cancelled);
+        let open = self.requests.iter().filter(|(_, request)| !request.reported && !request.cancelled);
         let open: Vec<_> = open.map(|(request, known)| (*request, known.core.0)).collect();
         let Some((request, name)) = open.get(self.rng.index(open.len())).copied() else {
             return;
@@ -442,8 +417,7 @@ impl Simulation {
         self.pass_time(200);
         let open = self.world.unfinished();
         if !open.is_empty() {
-            self.broken
-                .push(format!("transactions unfinished 5 s after healing: {open:?}"));
+            self.broken.push(format!("transactions unfinished 5 s after healing: {open:?}"));
         }
         self.pass_time(20);
         for (name, core) in &self.world.cores {
@@ -461,8 +435,7 @@ impl Simulation {
             self.commit(plan);
             self.pass_time(4);
             if self.figures.committed == before {
-                self.broken
-                    .push(format!("no commit to counter {counter} succeeded after healing"));
+                self.broken.push(format!("no commit to counter {counter} succeeded after healing"));
             }
         }
     }
@@ -505,14 +478,12 @@ impl Simulation {
                 continue;
             };
             if std::mem::replace(&mut known.reported, true) || known.cancelled {
-                self.broken
-                    .push(format!("{request:?} received an unexpected response: {result:?}"));
+                self.broken.push(format!("{request:?} received an unexpected response: {result:?}"));
             }
             if let (Asked::Validity(values), Ok(Reply::Committed { .. })) = (&known.asked, &result)
                 && values.windows(2).any(|two| two.first() != two.last())
             {
-                self.broken
-                    .push(format!("{request:?} validated inconsistent values: {values:?}"));
+                self.broken.push(format!("{request:?} validated inconsistent values: {values:?}"));
             }
             if let (Asked::Values { counter, consistent }, Ok(Reply::Values { parts, .. })) = (&known.asked, &result) {
                 let (counter, consistent) = (*counter, *consistent);
@@ -533,9 +504,7 @@ impl Simulation {
         let values: Vec<_> = seen.iter().map(value_of).collect();
         if consistent {
             if values.windows(2).any(|two| two.first() != two.last()) {
-                self.broken.push(format!(
-                    "the consistent read {request:?} returned inconsistent values: {values:?}"
-                ));
+                self.broken.push(format!("the consistent read {request:?} returned inconsistent values: {values:?}"));
             }
             return;
         }
@@ -543,10 +512,7 @@ impl Simulation {
         let parts = groups.into_iter().zip(&seen).map(|(group, seen)| PlannedPart {
             participant: place(group),
             seen: None,
-            part: Part {
-                reads: vec![seen.check(key(counter))],
-                ..Part::default()
-            },
+            part: Part { reads: vec![seen.check(key(counter))], ..Part::default() },
         });
         let plan = Plan {
             id: self.new_id(),

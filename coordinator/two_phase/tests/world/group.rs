@@ -15,12 +15,7 @@ pub enum Record {
     Prepared(Box<Prepared>),
     Refused(AbortCause),
     Resolved(Fingerprint, Version),
-    Committed {
-        fingerprint: Fingerprint,
-        parts: Vec<CommittedPart>,
-        unresolved: bool,
-        at_ms: u64,
-    },
+    Committed { fingerprint: Fingerprint, parts: Vec<CommittedPart>, unresolved: bool, at_ms: u64 },
     Aborted(AbortCause),
 }
 
@@ -130,11 +125,7 @@ impl Group {
             };
             if !holds {
                 let current = value.is_some().then_some(version);
-                return Err(AbortCause::ConditionFailed {
-                    group,
-                    condition,
-                    current,
-                });
+                return Err(AbortCause::ConditionFailed { group, condition, current });
             }
         }
         Ok(())
@@ -147,9 +138,7 @@ impl Group {
 
     fn write(&mut self, id: TransactionId, fingerprint: Fingerprint, part: &Part, version: Version) {
         if self.history.applied.insert((id, fingerprint), version).is_some() {
-            self.history
-                .broken
-                .push(format!("{} applied {id} twice", self.me.group));
+            self.history.broken.push(format!("{} applied {id} twice", self.me.group));
         }
         for write in &part.writes {
             let value = write.mutation.value().cloned();
@@ -173,10 +162,7 @@ impl Group {
         let id = transact.id;
         let vote = match self.records.get(&id) {
             Some(Record::Committed { fingerprint, parts, .. }) if *fingerprint == transact.fingerprint => {
-                Vote::Decided(Decision::Committed {
-                    fingerprint: *fingerprint,
-                    parts: parts.clone(),
-                })
+                Vote::Decided(Decision::Committed { fingerprint: *fingerprint, parts: parts.clone() })
             }
             Some(Record::Aborted(cause) | Record::Refused(cause)) => Vote::Decided(Decision::Aborted(*cause)),
             Some(_) => return Err(RequestError::TransactionIdReused { id }),
@@ -201,17 +187,10 @@ impl Group {
         self.write(id, transact.fingerprint, &transact.part, version);
         let participant = self.me;
         let parts = vec![CommittedPart { participant, version }];
-        let decision = Decision::Committed {
-            fingerprint: transact.fingerprint,
-            parts: parts.clone(),
-        };
+        let decision = Decision::Committed { fingerprint: transact.fingerprint, parts: parts.clone() };
         self.record_decision(id, &decision);
-        let committed = Record::Committed {
-            fingerprint: transact.fingerprint,
-            parts,
-            unresolved: false,
-            at_ms: now_ms,
-        };
+        let committed =
+            Record::Committed { fingerprint: transact.fingerprint, parts, unresolved: false, at_ms: now_ms };
         self.records.insert(id, committed);
         Vote::Decided(decision)
     }
@@ -229,10 +208,9 @@ impl Group {
             Some(Record::Resolved(fingerprint, _)) if *fingerprint != prepare.fingerprint => return reused,
             Some(Record::Resolved(_, version)) => Vote::Resolved { version: *version },
             Some(Record::Committed { fingerprint, .. }) if *fingerprint != prepare.fingerprint => return reused,
-            Some(Record::Committed { fingerprint, parts, .. }) => Vote::Decided(Decision::Committed {
-                fingerprint: *fingerprint,
-                parts: parts.clone(),
-            }),
+            Some(Record::Committed { fingerprint, parts, .. }) => {
+                Vote::Decided(Decision::Committed { fingerprint: *fingerprint, parts: parts.clone() })
+            }
             None if self.is_past(id, now_ms) => return Err(RequestError::OutcomeExpired),
             None => match (self.conflict(&prepare.part, id), self.judge(&prepare.part)) {
                 (Some((with, oldest)), _) if oldest < prepare.priority => self.mark(id, AbortCause::Conflict { with }),
@@ -275,9 +253,9 @@ impl Group {
         };
         if let Some(held) = foreign {
             return match decide.fingerprint {
-                Some(asked) if asked != held => Ok(TransactionAnswer::Decision(Decision::Aborted(
-                    AbortCause::NotPrepared { group },
-                ))),
+                Some(asked) if asked != held => {
+                    Ok(TransactionAnswer::Decision(Decision::Aborted(AbortCause::NotPrepared { group })))
+                }
                 _ => Err(invalid("another group is the home group")),
             };
         }
@@ -295,18 +273,10 @@ impl Group {
         let mut parts = prepare.votes.clone();
         parts.push(CommittedPart { participant, version });
         parts.sort();
-        let decision = Decision::Committed {
-            fingerprint,
-            parts: parts.clone(),
-        };
+        let decision = Decision::Committed { fingerprint, parts: parts.clone() };
         self.record_decision(id, &decision);
         self.write(id, fingerprint, &prepare.part, version);
-        let committed = Record::Committed {
-            fingerprint,
-            parts,
-            unresolved: true,
-            at_ms: now_ms,
-        };
+        let committed = Record::Committed { fingerprint, parts, unresolved: true, at_ms: now_ms };
         self.records.insert(id, committed);
         decision
     }
@@ -329,8 +299,7 @@ impl Group {
             }
             (Some(Record::Prepared(_)), Verdict::Commit(_)) => {
                 let group = self.me.group;
-                self.records
-                    .insert(id, Record::Refused(AbortCause::NotPrepared { group }));
+                self.records.insert(id, Record::Refused(AbortCause::NotPrepared { group }));
                 Resolved::Now
             }
             (Some(Record::Prepared(held)), Verdict::Abort { of: Some(of), .. }) if held.fingerprint != of => {
@@ -359,10 +328,9 @@ impl Group {
 
     pub fn look_up(&self, id: TransactionId, now_ms: u64) -> Result<TransactionState, RequestError> {
         Ok(match self.records.get(&id) {
-            Some(Record::Committed { fingerprint, parts, .. }) => TransactionState::Decided(Decision::Committed {
-                fingerprint: *fingerprint,
-                parts: parts.clone(),
-            }),
+            Some(Record::Committed { fingerprint, parts, .. }) => {
+                TransactionState::Decided(Decision::Committed { fingerprint: *fingerprint, parts: parts.clone() })
+            }
             Some(Record::Aborted(cause) | Record::Refused(cause)) => {
                 TransactionState::Decided(Decision::Aborted(*cause))
             }
@@ -380,8 +348,7 @@ impl Group {
             Record::Prepared(held) => Some((*id, (**held).clone())),
             _ => None,
         });
-        held.filter(|(_, held)| held.part.writes.iter().any(|write| keys.contains(&&write.key)))
-            .collect()
+        held.filter(|(_, held)| held.part.writes.iter().any(|write| keys.contains(&&write.key))).collect()
     }
 
     pub fn value(&self, key: &Bytes) -> Observed {
@@ -397,20 +364,14 @@ impl Group {
             return Validation::Intents(seen.collect());
         }
         match reads.iter().position(|check| !self.holds(check)) {
-            Some(read) => Validation::Invalidated {
-                read: u32::try_from(read).unwrap_or(u32::MAX),
-            },
+            Some(read) => Validation::Invalidated { read: u32::try_from(read).unwrap_or(u32::MAX) },
             None => Validation::Valid,
         }
     }
 }
 
 pub fn observed(version: Version, value: Option<Bytes>) -> Observed {
-    let value = value.map(|value| Versioned {
-        value,
-        version,
-        expires_at_ms: 0,
-    });
+    let value = value.map(|value| Versioned { value, version, expires_at_ms: 0 });
     Observed { version, value }
 }
 

@@ -77,10 +77,7 @@ impl World {
             groups: (1..=groups).map(|g| (g, Group::new(g, max_age_ms))).collect(),
             flights: Vec::new(),
             // Scripts expect a `Forget` with the next tick.
-            options: Options {
-                forget_every: std::time::Duration::ZERO,
-                ..Options::default()
-            },
+            options: Options { forget_every: std::time::Duration::ZERO, ..Options::default() },
             trace: Vec::new(),
             silent: false,
             reported: Vec::new(),
@@ -144,16 +141,9 @@ impl World {
     }
 
     fn run(&mut self, name: char, incarnation: u32, effect: Effect) {
-        self.trace
-            .extend(if self.silent { None } else { show::effect(name, &effect) });
+        self.trace.extend(if self.silent { None } else { show::effect(name, &effect) });
         match effect {
-            Effect::Call {
-                call,
-                to,
-                operation,
-                deadline,
-                request: _,
-            } => self.flights.push(Flight {
+            Effect::Call { call, to, operation, deadline, request: _ } => self.flights.push(Flight {
                 from: Source::Core(name, incarnation),
                 call,
                 to: to.group.0,
@@ -191,31 +181,14 @@ impl World {
             return;
         }
         let flight = self.flights.remove(at);
-        let unknown = || {
-            Err(RequestError::Unknown {
-                reason: "no response".into(),
-            })
-        };
+        let unknown = || Err(RequestError::Unknown { reason: "no response".into() });
         let answer = flight.answer.clone().unwrap_or_else(unknown);
         match flight.from {
             Source::Core(name, incarnation) => {
-                if self
-                    .cores
-                    .get(&name)
-                    .is_some_and(|core| core.incarnation == incarnation)
-                {
+                if self.cores.get(&name).is_some_and(|core| core.incarnation == incarnation) {
                     let receipt = receipt(flight.to, flight.index);
-                    let result = answer.map(|answer| Answered {
-                        answer: Answer::Transaction(answer),
-                        receipt,
-                    });
-                    self.step(
-                        name,
-                        Input::Answered {
-                            call: flight.call,
-                            result,
-                        },
-                    );
+                    let result = answer.map(|answer| Answered { answer: Answer::Transaction(answer), receipt });
+                    self.step(name, Input::Answered { call: flight.call, result });
                 }
             }
             Source::Group(group, id) => self.group_answered(group, id, &flight, answer),
@@ -286,12 +259,7 @@ impl World {
                     };
                     calls.push((*id, held.home, TransactionOperation::Decide(decide)));
                 }
-                Record::Committed {
-                    fingerprint,
-                    parts,
-                    unresolved: true,
-                    at_ms,
-                } if now >= at_ms + HOME_TIMEOUT => {
+                Record::Committed { fingerprint, parts, unresolved: true, at_ms } if now >= at_ms + HOME_TIMEOUT => {
                     let all = parts.iter().map(|part| part.participant).filter(|p| *p != group.me);
                     let others = group.unresolved.entry(*id).or_insert_with(|| all.collect());
                     for other in others.iter() {
@@ -331,10 +299,7 @@ impl World {
             (TransactionOperation::Decide(decide), Ok(TransactionAnswer::Decision(decision))) => {
                 let verdict = match decision {
                     Decision::Committed { fingerprint, .. } => Verdict::Commit(fingerprint),
-                    Decision::Aborted(cause) => Verdict::Abort {
-                        of: decide.fingerprint,
-                        cause,
-                    },
+                    Decision::Aborted(cause) => Verdict::Abort { of: decide.fingerprint, cause },
                 };
                 group.resolve(&Resolution { id, verdict }, now);
             }
@@ -394,11 +359,7 @@ impl World {
     /// Reads keys in group `number`. If a key has an intent, looks up the decision in the home group of the intent's
     /// transaction.
     fn read(&mut self, number: u64, keys: &[bytes::Bytes]) -> Outcome {
-        let group = self
-            .groups
-            .get(&number)
-            .filter(|group| group.up)
-            .ok_or(RequestError::NotReady)?;
+        let group = self.groups.get(&number).filter(|group| group.up).ok_or(RequestError::NotReady)?;
         let mut observed: Vec<_> = keys.iter().map(|key| group.value(key)).collect();
         let wanted: Vec<_> = keys.iter().collect();
         let intents = group.intents(&wanted);

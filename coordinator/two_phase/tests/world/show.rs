@@ -69,11 +69,7 @@ pub fn operation(operation: &TransactionOperation) -> String {
         }
         TransactionOperation::Prepare(prepare) => format!("prepare {}", id(prepare.id)),
         TransactionOperation::Decide(decide) if decide.home_slot.is_some() => {
-            format!(
-                "decide {} as the slot's owner: abort: {}",
-                id(decide.id),
-                cause(decide.cause)
-            )
+            format!("decide {} as the slot's owner: abort: {}", id(decide.id), cause(decide.cause))
         }
         TransactionOperation::LookUpBySlot { id: one, .. } => format!("look up {} as the slot's owner", id(*one)),
         TransactionOperation::Decide(decide) => format!("decide {}: abort: {}", id(decide.id), cause(decide.cause)),
@@ -150,21 +146,12 @@ fn reply(reply: &Reply) -> String {
         receipts.iter().map(proof).collect::<Vec<_>>().join(" ")
     };
     match reply {
-        Reply::Committed {
-            parts: all, receipts, ..
-        } if all.is_empty() => {
+        Reply::Committed { parts: all, receipts, .. } if all.is_empty() => {
             format!("all reads valid, proved by {}", proofs(receipts))
         }
-        Reply::Committed {
-            parts: all,
-            receipts,
-            rounds,
-            ..
-        } => format!(
-            "committed {} in {rounds} rounds, proved by {}",
-            parts(all),
-            proofs(receipts)
-        ),
+        Reply::Committed { parts: all, receipts, rounds, .. } => {
+            format!("committed {} in {rounds} rounds, proved by {}", parts(all), proofs(receipts))
+        }
         Reply::ConditionFailed { group, condition, .. } => format!("condition {condition} of g{} failed", group.0),
         Reply::Values { parts: all, receipts } => {
             let all = all.iter().map(values).collect::<Vec<_>>().join(", ");
@@ -184,9 +171,9 @@ pub fn kind(effect: &Effect) -> &'static str {
 
 pub fn effect(name: char, effect: &Effect) -> Option<String> {
     Some(match effect {
-        Effect::Call {
-            to, operation: asked, ..
-        } => format!("{name} asks {} to {}", group(to.group.0), operation(asked)),
+        Effect::Call { to, operation: asked, .. } => {
+            format!("{name} asks {} to {}", group(to.group.0), operation(asked))
+        }
         Effect::Reply { request, result } => {
             let reported = result.as_ref().map_or_else(refused, reply);
             format!("{name} answers r{}: {reported}", request.0)

@@ -36,10 +36,7 @@ impl ClusterTracker {
             draining: node.draining,
             primaries: node.primaries,
             replicas: node.replicas,
-            disk: node.disk.map(|disk| Disk {
-                free_bytes: disk.free_bytes,
-                size_bytes: disk.size_bytes,
-            }),
+            disk: node.disk.map(|disk| Disk { free_bytes: disk.free_bytes, size_bytes: disk.size_bytes }),
             disk_healthy: node.disk_healthy,
             commit_waits: node.commit_waits,
             invalid_aborts: node.invalid_aborts,
@@ -51,9 +48,7 @@ impl ClusterTracker {
     /// Omits retired groups, and the groups of keyspaces that are being dropped.
     pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
         let convert = |wire: &wire::Group| {
-            let keyspace = map
-                .keyspace_of(GroupId(wire.id))
-                .filter(|keyspace| !keyspace.dropping && !wire.retired)?;
+            let keyspace = map.keyspace_of(GroupId(wire.id)).filter(|keyspace| !keyspace.dropping && !wire.retired)?;
             Some(group(wire, &keyspace.options))
         };
         let mut groups: Vec<Group> = status.groups.iter().filter_map(convert).collect();
@@ -72,10 +67,8 @@ fn since(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64
 }
 
 fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
-    let quorums = (!options.mode.is_ordered()).then_some(Quorums {
-        write: options.write_quorum,
-        read: options.read_quorum,
-    });
+    let quorums =
+        (!options.mode.is_ordered()).then_some(Quorums { write: options.write_quorum, read: options.read_quorum });
     let silent_from = quorums.map_or(millis(options.timing.lease / 2), |_| PEER_SILENT_MS);
     let replica = |replica: &wire::Replica| Replica {
         node: replica.node,
@@ -120,11 +113,7 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
     }
     // An `async` primary acknowledges writes until its lease ends. All other modes wait for replicas at once.
     let lease = millis(options.timing.lease);
-    let blocks_from = if options.mode.may_lose_writes() {
-        lease
-    } else {
-        lease / 2
-    };
+    let blocks_from = if options.mode.may_lose_writes() { lease } else { lease / 2 };
     let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= blocks_from);
     let silent = silent.map(|replica| replica.node);
     let silent: Vec<u64> = silent.filter(|node| group.in_sync.contains(node)).collect();

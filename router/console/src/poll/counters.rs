@@ -34,10 +34,8 @@ pub(super) struct RequestCounters {
 
 impl Counters {
     pub(super) fn read(families: &[MetricFamily], nodes: &[Node]) -> Self {
-        let mut counters = Self {
-            commit_waits: nodes.iter().map(|node| (node.id, node.commit_waits)).collect(),
-            ..Self::default()
-        };
+        let mut counters =
+            Self { commit_waits: nodes.iter().map(|node| (node.id, node.commit_waits)).collect(), ..Self::default() };
         for family in families {
             // The polls of watches wait for changes, so their duration is not a latency.
             let series = family.get_metric().iter();

@@ -113,10 +113,7 @@ mod tests {
     fn a_failover_keeps_its_first_time_and_gains_its_last_phase() {
         let mut history = History::default();
         history.note_failovers(&[failover(2, 500)], 10_000);
-        let later = v1::Failover {
-            first_acknowledgement_us: Some(9_000),
-            ..failover(2, 1_497)
-        };
+        let later = v1::Failover { first_acknowledgement_us: Some(9_000), ..failover(2, 1_497) };
         history.note_failovers(&[later], 11_000);
         history.note_failovers(&[], 12_000);
         let [found] = &history.failovers(&Recording::healthy().map)[..] else {

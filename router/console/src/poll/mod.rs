@@ -62,10 +62,7 @@ pub(crate) struct Feed {
 impl Feed {
     /// Starts the task that polls. It sleeps until a page subscribes.
     pub(crate) fn start(source: Source) -> Arc<Self> {
-        let feed = Arc::new(Self {
-            snapshots: watch::Sender::new(None),
-            subscribed: Notify::new(),
-        });
+        let feed = Arc::new(Self { snapshots: watch::Sender::new(None), subscribed: Notify::new() });
         tokio::spawn(feed.clone().run(source));
         feed
     }

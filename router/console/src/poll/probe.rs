@@ -18,12 +18,7 @@ pub(super) struct Probe<T> {
 
 impl<T> Default for Probe<T> {
     fn default() -> Self {
-        Self {
-            in_flight: None,
-            started: None,
-            awaited: false,
-            last: None,
-        }
+        Self { in_flight: None, started: None, awaited: false, last: None }
     }
 }
 

@@ -25,10 +25,7 @@ impl SlotTracker {
         let mut traffic: BTreeMap<&str, Vec<Traffic>> = BTreeMap::new();
         for group in &status.groups {
             let reported = group.replicas.iter().filter_map(|replica| replica.traffic.as_ref());
-            traffic
-                .entry(&group.keyspace)
-                .or_default()
-                .extend(reported.map(Traffic::from));
+            traffic.entry(&group.keyspace).or_default().extend(reported.map(Traffic::from));
         }
         for keyspace in keyspaces {
             let name = &keyspace.name;
@@ -63,7 +60,5 @@ fn hot_slots(traffic: &Traffic) -> Vec<HotSlot> {
         bytes: rate.bytes,
         share: rate.requests as f64 / traffic.total.requests.max(1) as f64,
     });
-    slots
-        .filter(|hot| hot.share >= HOT_SHARE && hot.requests >= HOT_REQUESTS)
-        .collect()
+    slots.filter(|hot| hot.share >= HOT_SHARE && hot.requests >= HOT_REQUESTS).collect()
 }

@@ -27,10 +27,7 @@ impl TrafficMeter {
     pub(super) fn measure(&mut self, map: &ClusterMap, now: Instant, counters: Counters) -> Traffic {
         let window = |length: Duration| {
             let readings = self.readings.iter();
-            let start = readings
-                .rev()
-                .find(|(at, _)| now - *at >= length)
-                .or(self.readings.front());
+            let start = readings.rev().find(|(at, _)| now - *at >= length).or(self.readings.front());
             start.map_or((0.0, &counters), |(at, start)| ((now - *at).as_secs_f64(), start))
         };
         let traffic = between(map, [Duration::ZERO, SHORT, LONG].map(window), &counters);
@@ -138,11 +135,7 @@ mod tests {
 
     /// A reading with these totals for the writes of `orders`, and for the commit waits of the nodes 2 and 3.
     fn reading(ok: u64, failed: u64, waits: [u64; 2]) -> Counters {
-        let writes = RequestCounters {
-            ok,
-            failed,
-            ..RequestCounters::default()
-        };
+        let writes = RequestCounters { ok, failed, ..RequestCounters::default() };
         Counters {
             requests: [(("orders".to_owned(), "write".to_owned()), writes)].into(),
             commit_waits: [(2, waits[0]), (3, waits[1])].into(),
@@ -156,10 +149,7 @@ mod tests {
         let mut meter = TrafficMeter::default();
         let mut at = |second, counters| meter.measure(&map, start + Duration::from_secs(second), counters);
         let first = at(0, reading(1000, 1000, [0, 0]));
-        assert_eq!(
-            (first.seconds, first.costs[0].rate, first.costs[0].answered),
-            (0.0, 0.0, None)
-        );
+        assert_eq!((first.seconds, first.costs[0].rate, first.costs[0].answered), (0.0, 0.0, None));
 
         let failing = at(1, reading(1075, 1025, [0, 0]));
         let (ok, writes, failed) = (75.0, 75.0, 25.0);

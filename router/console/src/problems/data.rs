@@ -22,12 +22,7 @@ pub(super) fn losses(view: &View<'_>) -> Vec<Problem> {
     let is_unknown = |one: &Certificate| !one.extent_known && (is_recent(one) || one.waits_for.is_some_and(is_down));
     let mut problems = Vec::new();
     for keyspace in view.keyspaces.iter().filter(|one| one.lost > 0 || one.lost_unknown) {
-        let own = || {
-            view.certificates
-                .iter()
-                .copied()
-                .filter(|one| one.keyspace == keyspace.name)
-        };
+        let own = || view.certificates.iter().copied().filter(|one| one.keyspace == keyspace.name);
         let known: Vec<_> = own().filter(|one| one.acknowledged_lost > 0 && !one.closed).collect();
         let unreported: Vec<_> = own().filter(|one| is_unknown(one)).collect();
         problems.extend(lost(&known).into_iter().chain(unknown(&unreported)));
@@ -38,11 +33,7 @@ pub(super) fn losses(view: &View<'_>) -> Vec<Problem> {
 fn lost(certificates: &[&Certificate]) -> Option<Problem> {
     let newest = certificates.first()?;
     let lost = certificates.iter().map(|one| one.acknowledged_lost).sum();
-    let what = format!(
-        "{} lost {} in a failover.",
-        newest.keyspace,
-        counted(lost, "acknowledged write")
-    );
+    let what = format!("{} lost {} in a failover.", newest.keyspace, counted(lost, "acknowledged write"));
     let effect =
         "Reads no longer return the lost data. The command writes it again, except to keys that have changed since.";
     let problem = Problem::new("acknowledged-writes-lost", Critical, what, effect);
@@ -73,18 +64,11 @@ pub(super) fn in_doubt(view: &View<'_>) -> Option<Problem> {
     let transactions = old().map(|one| &one.id).collect::<BTreeSet<_>>().len();
     let what = match transactions {
         1 => format!("A transaction has been in doubt for {} s.", oldest_ms / 1000),
-        more => format!(
-            "{more} transactions have been in doubt for up to {} s.",
-            oldest_ms / 1000
-        ),
+        more => format!("{more} transactions have been in doubt for up to {} s.", oldest_ms / 1000),
     };
     let keys = counted(old().map(|one| u64::from(one.locked_keys)).sum(), "locked key");
     let effect = format!("Writes to {keys} wait until each group learns whether its transaction committed.");
-    let severity = if oldest_ms > IN_DOUBT_CRITICAL_MS {
-        Critical
-    } else {
-        Warning
-    };
+    let severity = if oldest_ms > IN_DOUBT_CRITICAL_MS { Critical } else { Warning };
     let mut groups = view.groups.clone();
     groups.retain(|group| old().any(|one| one.group == group.id));
     let problem = Problem::new("transaction-in-doubt", severity, what, effect);

@@ -81,10 +81,7 @@ fn no_quorum(_: &View<'_>, groups: &[&Group]) -> Problem {
 }
 
 fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
-    let what = format!(
-        "{} fewer in-sync replicas than the setting min_in_sync requires.",
-        have(groups)
-    );
+    let what = format!("{} fewer in-sync replicas than the setting min_in_sync requires.", have(groups));
     let effect = "Writes fail until another replica is in sync. Reads continue.";
     Problem::new("in-sync-below-minimum", Critical, what, effect)
 }
@@ -125,10 +122,7 @@ pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
         let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
         let groups = matching(view, |group| group.quorums.is_none() && lag(group) > LAG_MS)?;
         let seconds = groups.iter().map(|group| lag(group)).max()? / 1000;
-        let what = format!(
-            "n{node} is {seconds} s behind in {}.",
-            counted(groups.len() as u64, "group")
-        );
+        let what = format!("n{node} is {seconds} s behind in {}.", counted(groups.len() as u64, "group"));
         let effect = "Reads from these replicas can return old values until they have caught up.";
         let problem = Problem::new("replication-lag", Warning, what, effect);
         Some(problem.about_groups(&groups).about_node(node))

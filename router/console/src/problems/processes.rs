@@ -29,12 +29,7 @@ fn down(view: &View<'_>, node: &Node) -> Option<Problem> {
             0 => "No group on this page has a replica there.".to_owned(),
             held => format!("It holds replicas of {}.", counted(held, "group")),
         };
-        Problem::new(
-            "process-down",
-            Critical,
-            format!("n{} does not answer.", node.id),
-            effect,
-        )
+        Problem::new("process-down", Critical, format!("n{} does not answer.", node.id), effect)
     })
 }
 
@@ -50,9 +45,7 @@ fn stalled_disk(node: &Node) -> Option<Problem> {
 pub(super) fn full_disks(view: &View<'_>) -> Option<Problem> {
     let is_lab = !view.snapshot.lab.is_null();
     let free_share = |node: &Node| {
-        let disk = node
-            .disk
-            .filter(|disk| !is_lab || disk.free_bytes < LAB_FREE_BYTES_MIN)?;
+        let disk = node.disk.filter(|disk| !is_lab || disk.free_bytes < LAB_FREE_BYTES_MIN)?;
         Some((node.id, disk.free_bytes as f64 / disk.size_bytes as f64))
     };
     let shares = view.snapshot.nodes.iter().filter_map(free_share);
@@ -60,10 +53,7 @@ pub(super) fn full_disks(view: &View<'_>) -> Option<Problem> {
     let percent = (shares.into_iter().reduce(f64::min)? * 100.0).floor();
     let what = match &nodes[..] {
         [node] => format!("The disk of n{node} has {percent} % left."),
-        more => format!(
-            "The disks of {} have as little as {percent} % left.",
-            names('n', more.to_vec())
-        ),
+        more => format!("The disks of {} have as little as {percent} % left.", names('n', more.to_vec())),
     };
     let problem = Problem::new("disk-almost-full", Warning, what, "A node stops when its disk is full.");
     Some(Problem { nodes, ..problem })
@@ -106,11 +96,7 @@ pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
 
 /// One problem for all nodes without their own connection to a metadata store that answers this router.
 fn disconnected(view: &View<'_>) -> Option<Problem> {
-    let affected = view
-        .snapshot
-        .nodes
-        .iter()
-        .filter(|node| !node.metadata_problem.is_empty());
+    let affected = view.snapshot.nodes.iter().filter(|node| !node.metadata_problem.is_empty());
     let nodes: Vec<u64> = affected.map(|node| node.id).collect();
     (view.snapshot.cluster.metadata && !nodes.is_empty()).then(|| {
         let what = format!("{} cannot reach the metadata store.", names('n', nodes.clone()));
@@ -140,22 +126,10 @@ pub(super) fn router(view: &View<'_>) -> Vec<Problem> {
     };
     let counts = traffic.rejections;
     let effect = "It is at its connection limit, so new clients cannot connect.";
-    problems.extend(rejected(
-        "connections-full",
-        counts.connections,
-        0,
-        "connection",
-        effect,
-    ));
+    problems.extend(rejected("connections-full", counts.connections, 0, "connection", effect));
     let effect = "These clients cannot connect. The router's log has the reasons.";
     let handshakes = counts.handshakes;
-    problems.extend(rejected(
-        "connections-refused",
-        handshakes,
-        HANDSHAKES_MAX,
-        "TLS handshake",
-        effect,
-    ));
+    problems.extend(rejected("connections-refused", handshakes, HANDSHAKES_MAX, "TLS handshake", effect));
     let effect = "Their tokens are invalid or lack a right. The router's log names the clients.";
     let calls = rejected("calls-rejected", counts.calls, CALLS_MAX, "call", effect);
     problems.extend(calls.map(|problem| problem.command("fulcrum token list")));
@@ -167,10 +141,7 @@ fn expiring_certificate(view: &View<'_>) -> Option<Problem> {
     let days = expires.saturating_sub(view.snapshot.time_ms / 1000) / DAY_SECONDS;
     (days < 14).then(|| {
         let severity = if days < 2 { Critical } else { Warning };
-        let what = format!(
-            "The TLS certificate of this router expires within {}.",
-            counted(days + 1, "day")
-        );
+        let what = format!("The TLS certificate of this router expires within {}.", counted(days + 1, "day"));
         let effect = "After that, clients and nodes reject the router's connections.";
         Problem::new("certificate-expires", severity, what, effect).command("openssl x509 -noout -enddate -in FILE")
     })

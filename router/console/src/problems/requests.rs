@@ -38,11 +38,6 @@ fn slow(keyspace: &str, outcomes: &Outcomes) -> Option<Problem> {
     (share > SLOW_MAX).then(|| {
         let percent = share * 100.0;
         let what = format!("{percent:.0} % of the requests to {keyspace} took over 100 ms in the last minute.");
-        Problem::new(
-            "latency-budget-burns",
-            Warning,
-            what,
-            "The latency objective allows at most 1 %.",
-        )
+        Problem::new("latency-budget-burns", Warning, what, "The latency objective allows at most 1 %.")
     })
 }

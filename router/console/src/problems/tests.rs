@@ -128,10 +128,7 @@ fn an_old_loss_stays_a_problem_and_an_unknown_one_while_its_node_is_down() {
     assert!(after(Recording::healthy(), 16, None).is_none());
     assert!(after(Recording::healthy(), 1, Some(0)).is_none());
     let unknown = after(Recording::healthy().without_node(1), 60, None).unwrap();
-    assert_eq!(
-        unknown.effect,
-        "The number of lost writes is unknown until the cluster hears from n1 again."
-    );
+    assert_eq!(unknown.effect, "The number of lost writes is unknown until the cluster hears from n1 again.");
 }
 
 #[test]
@@ -161,18 +158,11 @@ fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
     snapshot.metadata_rollback = "restored".to_owned();
     let node = &mut snapshot.nodes[1];
     (node.disk_healthy, node.invalid_aborts) = (Some(false), 1);
-    node.disk = Some(Disk {
-        free_bytes: 14,
-        size_bytes: 100,
-    });
+    node.disk = Some(Disk { free_bytes: 14, size_bytes: 100 });
     let traffic = &mut snapshot.traffic;
     (traffic.receipts_violated, traffic.tokens_unreadable) = (1, true);
     traffic.tls_expires = Some(Recording::NOW_MS / 1000 + 13 * 86_400);
-    traffic.rejections = Rejections {
-        handshakes: 7,
-        calls: 61,
-        connections: 1,
-    };
+    traffic.rejections = Rejections { handshakes: 7, calls: 61, connections: 1 };
     let outcomes = Outcomes {
         requests: 100,
         errors: [("deadline".to_owned(), 2)].into(),
@@ -193,10 +183,7 @@ fn a_move_is_a_problem_once_it_has_waited_for_5_seconds_without_a_break() {
         let report = Report {
             keyspace: "orders".to_owned(),
             scale: Some(Default::default()),
-            moves: vec![Move {
-                waiting: waiting.to_owned(),
-                ..Move::default()
-            }],
+            moves: vec![Move { waiting: waiting.to_owned(), ..Move::default() }],
             ..Report::default()
         };
         let mut snapshot = recording.snapshot();
@@ -207,10 +194,7 @@ fn a_move_is_a_problem_once_it_has_waited_for_5_seconds_without_a_break() {
         assert_eq!(poll(now_ms, waiting), None);
     }
     let stuck = poll(10_000, "g3 has no primary");
-    assert_eq!(
-        stuck.unwrap(),
-        "The scale of orders makes no progress: g3 has no primary."
-    );
+    assert_eq!(stuck.unwrap(), "The scale of orders makes no progress: g3 has no primary.");
 }
 
 #[test]

@@ -87,10 +87,7 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     let path = "/api/value?keyspace=orders&key=YTI&level=eventual";
     let one = until("the value", async || read(path).await).await;
     assert_eq!(one["value"]["text"], long[..65_536]);
-    assert_eq!(
-        (&one["value"]["length"], &one["receipt"]["asked"]),
-        (&json!(70_000), &json!("eventual"))
-    );
+    assert_eq!((&one["value"]["length"], &one["receipt"]["asked"]), (&json!(70_000), &json!("eventual")));
     let is_measured = |cost: &Value| cost["answered"].is_f64();
     let has_cost = |state: &Value| find(&state["costs"], "level", "eventual").is_some_and(is_measured);
     page.until("the cost of the read", has_cost).await;

@@ -7,12 +7,8 @@ use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-const API: [&str; 4] = [
-    "/api/events",
-    "/api/keys?keyspace=open",
-    "/api/value?keyspace=open&key=aw",
-    "/api/certificates/1",
-];
+const API: [&str; 4] =
+    ["/api/events", "/api/keys?keyspace=open", "/api/value?keyspace=open&key=aw", "/api/certificates/1"];
 
 #[tokio::test]
 async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
@@ -20,20 +16,9 @@ async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
     let console = support::console(&cluster, |_| {}).await;
     let status = async |method: &str, path: &str| {
         let request = format!("{method} {path}");
-        send(&console, &request, &["Host: localhost", "Content-Length: 0"])
-            .await
-            .status
+        send(&console, &request, &["Host: localhost", "Content-Length: 0"]).await.status
     };
-    for path in [
-        "",
-        "nodes/1",
-        "links",
-        "metadata",
-        "load",
-        "heal",
-        "scenarios/lose-a-write",
-        "write",
-    ] {
+    for path in ["", "nodes/1", "links", "metadata", "load", "heal", "scenarios/lose-a-write", "write"] {
         for method in ["GET", "POST"] {
             assert_eq!(status(method, &format!("/lab/{path}")).await, 404, "{method} {path}");
         }

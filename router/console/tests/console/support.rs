@@ -12,10 +12,7 @@ use tokio::net::TcpStream;
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn cluster(nodes: u64) -> LocalCluster {
-    let options = LocalClusterOptions {
-        nodes,
-        ..LocalClusterOptions::default()
-    };
+    let options = LocalClusterOptions { nodes, ..LocalClusterOptions::default() };
     LocalCluster::start(options).await.unwrap()
 }
 
@@ -129,11 +126,7 @@ impl Page {
     async fn apply_next(&mut self) {
         let mut event = String::new();
         while !event.ends_with("\n\n") {
-            assert_ne!(
-                self.events.body.read_line(&mut event).await.unwrap(),
-                0,
-                "the events ended"
-            );
+            assert_ne!(self.events.body.read_line(&mut event).await.unwrap(), 0, "the events ended");
         }
         let (name, data) = event.split_once("\ndata: ").unwrap();
         match (name, data.parse().unwrap()) {

@@ -61,18 +61,12 @@ async fn an_encrypted_console_serves_only_clients_with_a_certificate() {
         // Browsers offer these protocols.
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let connector = TlsConnector::from(Arc::new(config));
-        match connector
-            .connect("127.0.0.1".try_into().unwrap(), connect().await)
-            .await
-        {
+        match connector.connect("127.0.0.1".try_into().unwrap(), connect().await).await {
             Ok(stream) => serves_page(stream).await,
             Err(_) => false,
         }
     };
-    let (chain, key) = (
-        vec![certificate.der().clone()],
-        PrivateKeyDer::Pkcs8(key.serialize_der().into()),
-    );
+    let (chain, key) = (vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()));
     assert!(serves(builder.clone().with_client_auth_cert(chain, key).unwrap()).await);
     assert!(!serves(builder.with_no_client_auth()).await);
     assert!(!serves_page(connect().await).await);

@@ -82,9 +82,7 @@ pub async fn handshake(
         Some(signed) => {
             let chain = CertificateDer::pem_file_iter(&signed.certificate).unwrap();
             let key = PrivateKeyDer::from_pem_file(&signed.key).unwrap();
-            builder
-                .with_client_auth_cert(chain.map(Result::unwrap).collect(), key)
-                .unwrap()
+            builder.with_client_auth_cert(chain.map(Result::unwrap).collect(), key).unwrap()
         }
         None => builder.with_no_client_auth(),
     };
@@ -100,9 +98,7 @@ pub async fn handshake(
         stream.read_exact(&mut first).await?;
         Ok(TlsConnection { stream, pings: 0 })
     };
-    tokio::time::timeout(TIMEOUT, tls_connection)
-        .await
-        .expect("the handshake timed out")
+    tokio::time::timeout(TIMEOUT, tls_connection).await.expect("the handshake timed out")
 }
 
 impl TlsConnection {
@@ -140,10 +136,7 @@ pub async fn is_closed_by_server(address: &str, said: &[u8]) {
     // Ignore read errors: a connection reset also counts as a closed connection.
     let _ = end.expect("the server did not close the connection");
     let is_alert = |answer: &[u8]| answer.len() == 7 && answer[0] == ALERT;
-    assert!(
-        answer.is_empty() || is_alert(&answer),
-        "the server sent more than an alert: {answer:?}"
-    );
+    assert!(answer.is_empty() || is_alert(&answer), "the server sent more than an alert: {answer:?}");
 }
 
 /// Returns the `ClientHello` record of a TLS 1.1 client.

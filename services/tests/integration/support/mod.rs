@@ -87,10 +87,7 @@ impl Service {
     }
 
     pub fn serves(&self) -> Option<Value> {
-        self.said
-            .try_recv()
-            .ok()
-            .map(|line| serde_json::from_str(&line).unwrap())
+        self.said.try_recv().ok().map(|line| serde_json::from_str(&line).unwrap())
     }
 
     /// Waits until the process serves. Returns its address.
@@ -201,11 +198,7 @@ pub struct Encrypted {
 
 /// Returns the command-line flags for these files.
 pub fn tls_flags(authority: &Path, signed: &Signed) -> Vec<String> {
-    let files = [
-        ("--tls-ca", authority),
-        ("--tls-cert", &signed.certificate),
-        ("--tls-key", &signed.key),
-    ];
+    let files = [("--tls-ca", authority), ("--tls-cert", &signed.certificate), ("--tls-key", &signed.key)];
     let flags = files.map(|(flag, file)| [flag.to_owned(), file.display().to_string()]);
     flags.into_iter().flatten().collect()
 }
@@ -272,10 +265,9 @@ impl World {
 
     fn telemetry(&self) -> Vec<(&str, &str)> {
         match &self.traces {
-            Some((endpoint, ratio)) => vec![
-                ("FULCRUM__TELEMETRY__OTLP_ENDPOINT", endpoint),
-                ("FULCRUM__TELEMETRY__TRACE_RATIO", ratio),
-            ],
+            Some((endpoint, ratio)) => {
+                vec![("FULCRUM__TELEMETRY__OTLP_ENDPOINT", endpoint), ("FULCRUM__TELEMETRY__TRACE_RATIO", ratio)]
+            }
             None => Vec::new(),
         }
     }
@@ -287,11 +279,7 @@ impl World {
             arguments[1] = "http://127.0.0.1:1".to_owned();
         }
         let data_dir = data_dir.display().to_string();
-        let zone = if self.zones > 0 {
-            (node - 1) % self.zones + 1
-        } else {
-            node
-        };
+        let zone = if self.zones > 0 { (node - 1) % self.zones + 1 } else { node };
         let (number, zone) = (node.to_string(), format!("zone-{zone}"));
         let own = [
             "--node",
@@ -350,12 +338,7 @@ impl World {
         let mut arguments = self.shared("test");
         let probed = self.router_probed.as_str();
         arguments.extend(["--listen", "127.0.0.1:0", "--metrics-listen", probed].map(str::to_owned));
-        self.router = Some(Service::spawn(
-            ROUTER,
-            &arguments,
-            &self.gate_settings(),
-            self.log("router"),
-        ));
+        self.router = Some(Service::spawn(ROUTER, &arguments, &self.gate_settings(), self.log("router")));
     }
 
     /// Starts another router that ignores `gate_settings`. This router requires no tokens and sends none.
@@ -397,9 +380,7 @@ impl World {
             program.display()
         );
         let mut command = Command::new(program);
-        command
-            .args(["--router", &self.router_address, "-o", "json"])
-            .args(arguments);
+        command.args(["--router", &self.router_address, "-o", "json"]).args(arguments);
         if let Some(encrypted) = &self.encrypted {
             command.args(tls_flags(&encrypted.authority, &encrypted.client));
         }
@@ -425,17 +406,11 @@ impl World {
 
     pub fn all_in_sync(&self) -> bool {
         let group = self.group();
-        group["ready"] == true
-            && group["in_sync"]
-                .as_array()
-                .is_some_and(|in_sync| in_sync.len() == self.nodes.len())
+        group["ready"] == true && group["in_sync"].as_array().is_some_and(|in_sync| in_sync.len() == self.nodes.len())
     }
 
     pub fn logs(&self) -> String {
         let nodes = self.nodes.iter().map(Service::log);
-        nodes
-            .chain(self.router.iter().map(Service::log))
-            .collect::<Vec<_>>()
-            .join("\n--\n")
+        nodes.chain(self.router.iter().map(Service::log)).collect::<Vec<_>>().join("\n--\n")
     }
 }

@@ -53,15 +53,8 @@ impl Divergence {
     /// because the log was compacted.
     #[must_use]
     pub fn acknowledged_lost(&self) -> u64 {
-        let shown = self
-            .entries
-            .iter()
-            .filter(|entry| self.may_be_acknowledged(entry))
-            .count() as u64;
-        let first = self
-            .entries
-            .first()
-            .map_or(Index(u64::MAX), |entry| entry.position.index);
+        let shown = self.entries.iter().filter(|entry| self.may_be_acknowledged(entry)).count() as u64;
+        let first = self.entries.first().map_or(Index(u64::MAX), |entry| entry.position.index);
         let unseen = self.acknowledged_through.min(first.prev()).0;
         shown + unseen.saturating_sub(self.common.index.0)
     }

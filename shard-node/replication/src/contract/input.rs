@@ -36,13 +36,7 @@ impl Proposal {
     /// Creates a proposal that needs `min_in_sync` replicas.
     #[must_use]
     pub fn new(id: ProposalId, command: Bytes) -> Self {
-        Self {
-            id,
-            command,
-            ends_doubt: false,
-            transactional: false,
-            protected: false,
-        }
+        Self { id, command, ends_doubt: false, transactional: false, protected: false }
     }
 }
 

@@ -58,11 +58,7 @@ impl Core {
             false => self.admit(step.now.mono, deadline, asked.max(self.write_quorum())),
         };
         let requests: Vec<_> = requests.into_iter().map(|one| self.changes(step, one)).collect();
-        let contexts = requests
-            .iter()
-            .flatten()
-            .flatten()
-            .filter_map(|one| one.context.as_ref());
+        let contexts = requests.iter().flatten().flatten().filter_map(|one| one.context.as_ref());
         let named: usize = contexts.map(|context| context.requests.len()).sum();
         let only_error = match &requests[..] {
             _ if named > MAX_NAMED_REQUESTS => Some(invalid(&format!(
@@ -75,15 +71,8 @@ impl Core {
             step.effects.push(Effect::Reply { id, result: Err(error) });
             return Ok(());
         }
-        let mut attempt = Attempt {
-            id,
-            deadline,
-            asked,
-            requests,
-            rounds: 0,
-            inquiry: Inquiry::default(),
-            is_cancelled: false,
-        };
+        let mut attempt =
+            Attempt { id, deadline, asked, requests, rounds: 0, inquiry: Inquiry::default(), is_cancelled: false };
         if self.options.conflicts != Conflicts::Siblings && self.inquiry_quorum() > 1 {
             self.prepare_inquiry(step, &mut attempt)?;
         }
@@ -126,10 +115,7 @@ impl Core {
                 return Err(invalid("an increment needs a keyspace with conflicts = counter"));
             }
             let earlier = match is_batch {
-                true => *counts
-                    .entry(op.key.clone())
-                    .and_modify(|count| *count += 1)
-                    .or_default(),
+                true => *counts.entry(op.key.clone()).and_modify(|count| *count += 1).or_default(),
                 false => 0,
             };
             let name = |key| Request::new(key, &op.key, step.store.slot_of(&op.key), earlier);
@@ -161,9 +147,7 @@ impl Core {
             return Err(RequestError::NotReady);
         }
         if context.seen.get(self.last_dot.actor) > self.last_dot.counter {
-            return Err(invalid(
-                "the causal context names writes that do not exist; read the key again",
-            ));
+            return Err(invalid("the causal context names writes that do not exist; read the key again"));
         }
         Ok(Some(context))
     }

@@ -104,9 +104,7 @@ impl Clock {
 
     /// Number of listed writes that `other` does not contain.
     pub(super) fn ahead_of(&self, other: &Self) -> u64 {
-        let lengths = self
-            .without(other, other.retired)
-            .map(|(_, (first, last))| last - first + 1);
+        let lengths = self.without(other, other.retired).map(|(_, (first, last))| last - first + 1);
         lengths.fold(0, u64::saturating_add)
     }
 
@@ -114,9 +112,7 @@ impl Clock {
     pub(super) fn above(&self, floor: &VersionVector) -> u64 {
         let lengths = self.actors.iter().flat_map(|(actor, ranges)| {
             let covered = floor.get(*actor);
-            ranges
-                .iter()
-                .map(move |(first, last)| last.saturating_sub(covered.max(first - 1)))
+            ranges.iter().map(move |(first, last)| last.saturating_sub(covered.max(first - 1)))
         });
         lengths.fold(0, u64::saturating_add)
     }
@@ -160,11 +156,7 @@ impl Clock {
             })?;
             Some((actor, ranges))
         })?;
-        Some(Self {
-            actors: actors.into_iter().collect(),
-            retired,
-            forgotten,
-        })
+        Some(Self { actors: actors.into_iter().collect(), retired, forgotten })
     }
 }
 

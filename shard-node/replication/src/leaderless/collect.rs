@@ -60,14 +60,7 @@ impl Core {
 
     pub(super) fn enter_era(&mut self, era: DataId) {
         let random = mix(self.incarnation, era.0) >> (u64::BITS - RANDOM_BITS);
-        let actor = DataId(
-            era.0
-                | if planted!(self, ReuseActor) {
-                    self.options.node.0
-                } else {
-                    random
-                },
-        );
+        let actor = DataId(era.0 | if planted!(self, ReuseActor) { self.options.node.0 } else { random });
         self.last_dot = Dot { actor, counter: 0 };
         self.state.era = era;
         self.disk.dirty = true;
@@ -89,11 +82,7 @@ impl Core {
     pub(super) fn reuse_actor(&mut self) {
         let base = self.state.clock.base();
         let is_own = |dot: &Dot| dot.actor.0 == era_of(dot.actor).0 | self.options.node.0;
-        let last = base
-            .actors()
-            .filter(is_own)
-            .last()
-            .filter(|dot| dot.actor >= self.state.sealed);
+        let last = base.actors().filter(is_own).last().filter(|dot| dot.actor >= self.state.sealed);
         self.enter_era(last.map_or(self.state.era, |dot| era_of(dot.actor)));
         self.last_dot = last.unwrap_or(self.last_dot);
     }
@@ -128,11 +117,7 @@ impl Core {
             let base = self.state.clock.base();
             floor_ahead = objects.floor.iter().filter(|dot| !base.covers(*dot)).collect();
         }
-        Some(Sender {
-            sealed: header.sealed,
-            floor: &objects.floor,
-            floor_ahead,
-        })
+        Some(Sender { sealed: header.sealed, floor: &objects.floor, floor_ahead })
     }
 
     /// Whether a peer's object may be merged. The replica accepts an unknown write of a sealed actor only from a peer
@@ -142,19 +127,13 @@ impl Core {
         let closed = clock.forgotten..if their_seal < sealed { sealed } else { clock.retired };
         let is_refused = |dot: Dot| closed.contains(&dot.actor) && !clock.lists(dot) && !mine.context.covers(dot);
         let seen = theirs.versions.iter().filter(|version| version.is_seen());
-        !seen
-            .map(|version| version.dot)
-            .chain(dots.iter().map(|(dot, _)| *dot))
-            .any(is_refused)
+        !seen.map(|version| version.dot).chain(dots.iter().map(|(dot, _)| *dot)).any(is_refused)
     }
 
     /// Retires the actors that a covered report has retired. A replica with new data thereby inherits the retirement
     /// from its sources, before a third replica forgets those actors.
     pub(super) fn follow_retirement(&mut self) {
-        let reports = self
-            .others
-            .iter()
-            .filter_map(|node| self.peers.get(node)?.covered.as_ref());
+        let reports = self.others.iter().filter_map(|node| self.peers.get(node)?.covered.as_ref());
         let usable = reports.filter(|report| !self.state.has_unlisted && !self.has_given_up_writes(report));
         let retired = usable.map(|report| report.clock.retired).max().unwrap_or_default();
         if retired > self.state.clock.retired && !self.is_removed() {
@@ -178,9 +157,7 @@ impl Core {
         };
         let lowest = |own: DataId, of: fn(&Report) -> DataId| reports.iter().copied().map(of).fold(own, DataId::min);
         let may_seal = self.state.departed.is_empty();
-        let sealed = lowest(if may_seal { self.state.era } else { DataId::ZERO }, |report| {
-            era_of(report.actor)
-        });
+        let sealed = lowest(if may_seal { self.state.era } else { DataId::ZERO }, |report| era_of(report.actor));
         let retired = match planted!(self, RetireEarly) {
             true => self.state.era,
             // The covered reports can all be from times when their senders had lost their data.
@@ -287,15 +264,11 @@ impl Core {
     pub(super) fn discard_page(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         let limit = 8 * self.chores;
         let (tasks, more_tasks) = step.records(Table::Tasks, (&[], &[]), limit, CHORE_BYTES)?;
-        tasks
-            .iter()
-            .for_each(|(task, _)| step.store.set(Table::Tasks, task, None));
+        tasks.iter().for_each(|(task, _)| step.store.set(Table::Tasks, task, None));
         self.sweep_marks(step, limit)?;
         let has_more = more_tasks.is_some() || matches!(self.mark_sweep, MarkSweep::At(_));
         let (objects, next) = step.records(Table::Objects, (&self.discard_from, &[]), limit, 8 * CHORE_BYTES)?;
-        objects
-            .iter()
-            .for_each(|(key, _)| step.store.set(Table::Objects, key, None));
+        objects.iter().for_each(|(key, _)| step.store.set(Table::Objects, key, None));
         self.state.discarding = next.is_some() || has_more;
         self.discard_from = next.unwrap_or_default();
         (self.disk.dirty, self.last_round) = (true, None);
@@ -331,12 +304,8 @@ impl Core {
             self.disk.dirty = true;
         }
         let (first, _) = step.records(Table::Tasks, (&start, &[UNLISTED]), 1, CHORE_BYTES)?;
-        self.next_task_ms = first
-            .first()
-            .map_or(Ok(u64::MAX), |(task, _)| split_timed(task).map(|(at, _)| at))?;
-        tasks
-            .iter()
-            .try_for_each(|(task, _)| self.tidy(step, &split_timed(task)?.1, until_ms))
+        self.next_task_ms = first.first().map_or(Ok(u64::MAX), |(task, _)| split_timed(task).map(|(at, _)| at))?;
+        tasks.iter().try_for_each(|(task, _)| self.tidy(step, &split_timed(task)?.1, until_ms))
     }
 
     /// Removes records of [`Table::Dots`] that the floor covers, and the garbage that they name.
@@ -361,10 +330,7 @@ impl Core {
         match next.as_deref().and_then(dot_of) {
             None => self.state.swept = done,
             Some(dot) if start.is_empty() => self.state.swept.retire_below(dot.actor),
-            Some(dot) => self.state.swept.observe(Dot {
-                counter: dot.counter.saturating_sub(1),
-                ..dot
-            }),
+            Some(dot) => self.state.swept.observe(Dot { counter: dot.counter.saturating_sub(1), ..dot }),
         }
         self.disk.dirty = true;
         for (name, _) in &records {
@@ -378,10 +344,7 @@ impl Core {
 
     pub(super) fn garbage(&self, object: &Object) -> Garbage {
         let floor = &self.state.floor;
-        let removable = object
-            .versions
-            .iter()
-            .filter_map(|version| self.removable_after(object, version));
+        let removable = object.versions.iter().filter_map(|version| self.removable_after(object, version));
         let dots = removable.chain(self.hiding_dot(object));
         match dots.map(|dot| (!floor.covers(dot), dot)).min() {
             Some((false, _)) => Garbage::Now,
@@ -400,10 +363,9 @@ impl Core {
             Content::Deleted(tombstone) if counter::needs(object, tombstone) => None,
             // A crashed or removed replica can have a later total, which includes the deleted one. The tombstone must
             // stay until that total can no longer arrive.
-            Content::Deleted(_) if self.options.conflicts == Conflicts::Counter => Some(Dot {
-                actor: DataId(version.dot.actor.0 | ((1 << RANDOM_BITS) - 1)),
-                counter: u64::MAX,
-            }),
+            Content::Deleted(_) if self.options.conflicts == Conflicts::Counter => {
+                Some(Dot { actor: DataId(version.dot.actor.0 | ((1 << RANDOM_BITS) - 1)), counter: u64::MAX })
+            }
             Content::Unseen | Content::Deleted(_) => Some(version.dot),
             _ => None,
         }
@@ -435,16 +397,8 @@ impl Core {
         }
         let hiding = self.hiding_dot(object).filter(|dot| self.state.floor.covers(*dot));
         let written = hiding.map(|winner| self.delete_hidden(object, winner));
-        let is_garbage = |v: &&Version| {
-            self.removable_after(object, v)
-                .is_some_and(|dot| self.state.floor.covers(dot))
-        };
-        let garbage: Vec<Dot> = object
-            .versions
-            .iter()
-            .filter(is_garbage)
-            .map(|version| version.dot)
-            .collect();
+        let is_garbage = |v: &&Version| self.removable_after(object, v).is_some_and(|dot| self.state.floor.covers(dot));
+        let garbage: Vec<Dot> = object.versions.iter().filter(is_garbage).map(|version| version.dot).collect();
         object.versions.retain(|version| !garbage.contains(&version.dot));
         let is_done = object.digest() == before && !object.versions.is_empty() && self.garbage(object) == Garbage::None;
         if is_done || loaded.record.is_empty() {
@@ -461,12 +415,8 @@ impl Core {
             return self.delete_all(object, 0);
         }
         let before: Vec<Request> = object.requests().collect();
-        object
-            .versions
-            .retain(|version| version.dot == winner || !version.is_seen());
-        let losers = before
-            .into_iter()
-            .filter(|one| object.requests().all(|kept| kept != *one));
+        object.versions.retain(|version| version.dot == winner || !version.is_seen());
+        let losers = before.into_iter().filter(|one| object.requests().all(|kept| kept != *one));
         let version = Version {
             marks: losers.map(Mark::replaced).collect(),
             ..Version::new(self.next_dot(), 0, Content::Deleted(Tombstone::default()))
@@ -486,10 +436,7 @@ fn era_of(actor: DataId) -> DataId {
 
 /// A dot that a vector covers exactly if it has retired the actors below `era`.
 pub(super) fn last_dot_below(era: DataId) -> Dot {
-    Dot {
-        actor: era.prev(),
-        counter: u64::MAX,
-    }
+    Dot { actor: era.prev(), counter: u64::MAX }
 }
 
 /// The time and the key of a timed task.

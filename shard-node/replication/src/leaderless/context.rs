@@ -36,11 +36,7 @@ impl Context {
         floor: &VersionVector,
         is_hidden: impl Fn(&Version) -> bool,
     ) -> Self {
-        let mut context = Self {
-            group,
-            seen: floor.clone(),
-            ..Self::default()
-        };
+        let mut context = Self { group, seen: floor.clone(), ..Self::default() };
         context.seen.merge(&object.context);
         for version in &object.versions {
             if !version.is_seen() || is_hidden(version) {
@@ -68,10 +64,7 @@ impl Context {
 
     /// An object in which everything that the client has seen is replaced.
     pub(super) fn to_object(&self) -> Object {
-        Object {
-            versions: self.except.iter().copied().map(Version::unseen).collect(),
-            context: self.seen.clone(),
-        }
+        Object { versions: self.except.iter().copied().map(Version::unseen).collect(), context: self.seen.clone() }
     }
 
     /// Encodes the context. The checksum includes the key, so that the context is invalid for other keys.
@@ -106,9 +99,7 @@ impl Context {
                 newest_ms: from.number()?,
                 seen: from.vector()?,
                 except: from.dots()?,
-                requests: from
-                    .list(Request::read)
-                    .filter(|all| all.len() <= MAX_CONTEXT_ENTRIES)?,
+                requests: from.list(Request::read).filter(|all| all.len() <= MAX_CONTEXT_ENTRIES)?,
                 timeline: if from.is_done() { DataId::ZERO } else { from.era()? },
             })
         })?;

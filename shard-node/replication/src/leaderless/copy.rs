@@ -112,16 +112,10 @@ impl Core {
 
     pub(super) fn retry_transfer(&mut self, now: Mono) {
         let page_timeout = self.options.silent_after;
-        let Some(transfer) = self
-            .transfer
-            .take_if(|transfer| now.since(transfer.sent) >= page_timeout)
-        else {
+        let Some(transfer) = self.transfer.take_if(|transfer| now.since(transfer.sent) >= page_timeout) else {
             return;
         };
-        match transfer
-            .copy
-            .filter(|copy| copy.floor.is_some() && copy.attempts < ATTEMPTS)
-        {
+        match transfer.copy.filter(|copy| copy.floor.is_some() && copy.attempts < ATTEMPTS) {
             Some(mut copy) => {
                 copy.attempts += 1;
                 self.fetch_page(now, transfer.from, transfer.id, copy);
@@ -132,11 +126,7 @@ impl Core {
 
     pub(super) fn on_fetch(&mut self, step: &mut Step<'_>, from: NodeId, fetch: &Fetch) -> Result<(), Fault> {
         let (range, max_bytes) = ((&fetch.start[..], &fetch.end[..]), fetch.max_bytes.min(MAX_PAGE_BYTES));
-        let table = if fetch.wants_marks {
-            Table::Marks
-        } else {
-            Table::Objects
-        };
+        let table = if fetch.wants_marks { Table::Marks } else { Table::Objects };
         let (mut records, next) = step.records(table, range, fetch.limit, max_bytes)?;
         let compares = fetch.checksum.is_some() && !fetch.wants_marks && next.is_none();
         let mut is_equal = compares && fetch.checksum == Some(checksum(&records)?);
@@ -170,11 +160,7 @@ impl Core {
         page: &Page,
     ) -> Result<(), Fault> {
         self.peer(from).answered();
-        if self
-            .transfer
-            .as_ref()
-            .is_some_and(|transfer| transfer.is_answered_by(from, page.id))
-        {
+        if self.transfer.as_ref().is_some_and(|transfer| transfer.is_answered_by(from, page.id)) {
             return self.on_copied(step, from, header, page);
         }
         self.on_scrubbed(step, from, header, page)?;
@@ -195,13 +181,7 @@ impl Core {
         };
         if !copy.has_marks {
             self.copy_marks(step, &page.objects.entries, &floor)?;
-            self.continue_copy(
-                now,
-                from,
-                floor,
-                page.next.is_none(),
-                page.next.clone().unwrap_or_default(),
-            );
+            self.continue_copy(now, from, floor, page.next.is_none(), page.next.clone().unwrap_or_default());
             return Ok(());
         }
         let (entries, next) = Self::with_absent_keys(step, (&copy.next, &[]), page)?;
@@ -225,17 +205,7 @@ impl Core {
 
     fn continue_copy(&mut self, now: Mono, from: NodeId, floor: VersionVector, has_marks: bool, next: Bytes) {
         let (id, floor, attempts) = (self.next_id(), Some(floor), 0);
-        self.fetch_page(
-            now,
-            from,
-            id,
-            FullCopy {
-                has_marks,
-                next,
-                floor,
-                attempts,
-            },
-        );
+        self.fetch_page(now, from, id, FullCopy { has_marks, next, floor, attempts });
     }
 
     /// The entries of a page of `range`, and an empty entry for each local key that the page lacks. Also returns the
@@ -249,13 +219,9 @@ impl Core {
         let limit = theirs.len() + PAGE_OBJECTS;
         let (records, next) = step.records(Table::Objects, (start, end), limit, 2 * MAX_PAGE_BYTES)?;
         let is_absent = |key: &Bytes| theirs.binary_search_by(|entry| entry.key.cmp(key)).is_err();
-        let absent = records
-            .into_iter()
-            .filter(|(key, _)| is_absent(key))
-            .map(|(key, _)| Entry::new(key, Bytes::new()));
-        let present = theirs
-            .iter()
-            .filter(|entry| next.as_ref().is_none_or(|next| entry.key < next));
+        let absent =
+            records.into_iter().filter(|(key, _)| is_absent(key)).map(|(key, _)| Entry::new(key, Bytes::new()));
+        let present = theirs.iter().filter(|entry| next.as_ref().is_none_or(|next| entry.key < next));
         let entries = present.cloned().chain(absent).collect();
         Ok((entries, next.or_else(|| page.next.clone())))
     }

@@ -252,11 +252,7 @@ impl Core {
             actors: self.state.clock.actors().len(),
             indexed: self.unreported(),
             waiting: self.waiting(),
-            peers: self
-                .others
-                .iter()
-                .filter_map(|node| self.peer_status(now, *node))
-                .collect(),
+            peers: self.others.iter().filter_map(|node| self.peer_status(now, *node)).collect(),
             totals: self.state.totals,
             counts: self.counts,
         }

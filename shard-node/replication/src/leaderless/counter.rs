@@ -38,11 +38,7 @@ pub(super) fn visible(object: &Object, put: Option<Imported>) -> Option<Imported
         written_at_ms: object.newest_ms(),
         expires_at_ms: 0,
     };
-    Some(Imported {
-        sibling,
-        origin: None,
-        request: None,
-    })
+    Some(Imported { sibling, origin: None, request: None })
 }
 
 /// The versions that count, each with what it adds.
@@ -110,10 +106,7 @@ pub(super) fn cancel(
     }
     let is_list = |version: &Version| matches!(&version.content, Content::Deleted(one) if !one.cancelled.is_empty());
     object.versions.retain(|version| !is_list(version));
-    Some(Tombstone {
-        cancelled: all.into_iter().collect(),
-        ..Tombstone::default()
-    })
+    Some(Tombstone { cancelled: all.into_iter().collect(), ..Tombstone::default() })
 }
 
 fn retired_totals(object: &Object) -> impl Iterator<Item = (&Version, DataId, i128)> {
@@ -150,10 +143,7 @@ pub(super) fn increment(object: &mut Object, dot: Dot, by: i64) -> Content {
         }
         _ => true,
     });
-    Content::Total {
-        total: sum,
-        since: first,
-    }
+    Content::Total { total: sum, since: first }
 }
 
 /// Removes all versions, and returns the tombstone. `retired` comes from the replica's clock. No total of an actor
@@ -172,11 +162,7 @@ pub(super) fn delete(object: &mut Object, retired: DataId, forgotten: DataId) ->
     totals.sort_unstable_by_key(|(dot, _)| std::cmp::Reverse(*dot));
     totals.dedup_by_key(|(dot, _)| dot.actor);
     let cancelled = Vec::new();
-    Tombstone {
-        totals,
-        below,
-        cancelled,
-    }
+    Tombstone { totals, below, cancelled }
 }
 
 /// Removes the totals of the actors below `below` if there are several, and returns their sum.

@@ -57,10 +57,7 @@ impl Request {
     #[must_use]
     pub fn from_key(key: &[u8]) -> Option<Self> {
         let (hash, sequence) = key.split_first_chunk()?;
-        Some(Self {
-            hash: u64::from_be_bytes(*hash),
-            sequence: u64::from_be_bytes(sequence.try_into().ok()?),
-        })
+        Some(Self { hash: u64::from_be_bytes(*hash), sequence: u64::from_be_bytes(sequence.try_into().ok()?) })
     }
 
     fn key(self) -> [u8; 16] {
@@ -90,18 +87,11 @@ pub(super) struct Mark {
 
 impl Mark {
     pub(super) fn applied(request: Request) -> Self {
-        Self {
-            request,
-            is_replaced: false,
-            added: None,
-        }
+        Self { request, is_replaced: false, added: None }
     }
 
     pub(super) fn replaced(request: Request) -> Self {
-        Self {
-            is_replaced: true,
-            ..Self::applied(request)
-        }
+        Self { is_replaced: true, ..Self::applied(request) }
     }
 
     pub(super) fn write_all(out: &mut Vec<u8>, marks: &[Self]) {
@@ -123,11 +113,7 @@ impl Mark {
     }
 
     fn read_state(request: Request, from: &mut Decoder<'_>) -> Option<Self> {
-        Some(Self {
-            request,
-            is_replaced: from.flag()?,
-            added: from.optional(Decoder::number)?.map(u64::cast_signed),
-        })
+        Some(Self { request, is_replaced: from.flag()?, added: from.optional(Decoder::number)?.map(u64::cast_signed) })
     }
 }
 
@@ -218,11 +204,7 @@ impl Core {
     ) -> Result<Option<(Increment, Increment)>, Fault> {
         let (stored_at_ms, mut copies) = (step.now.wall_ms, None);
         for &mark in marks.iter().filter(|_| !planted!(self, ForgetRequests)) {
-            let new = Stored {
-                mark,
-                stored_at_ms,
-                dot,
-            };
+            let new = Stored { mark, stored_at_ms, dot };
             let old = match mark.is_replaced && dot.is_some() {
                 true => None,
                 false => step.stored_mark(mark.request)?,
@@ -384,12 +366,7 @@ impl Core {
             }
             entries.push(entry);
         }
-        let known = Known {
-            id,
-            responder: self.responder(),
-            objects: self.objects(entries),
-            is_complete,
-        };
+        let known = Known { id, responder: self.responder(), objects: self.objects(entries), is_complete };
         self.peer(from).post(Body::Known(known).encode());
         Ok(())
     }

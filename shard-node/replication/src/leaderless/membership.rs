@@ -80,12 +80,7 @@ impl Core {
             return;
         }
         let (now, nodes) = (step.now.mono, membership.nodes());
-        let removed: Vec<_> = self
-            .others
-            .iter()
-            .copied()
-            .filter(|node| !nodes.contains(node))
-            .collect();
+        let removed: Vec<_> = self.others.iter().copied().filter(|node| !nodes.contains(node)).collect();
         removed.iter().for_each(|node| self.peer(*node).forget_reports());
         let (was_removed, was_in_sync) = (self.is_removed(), self.is_in_sync(self.options.node));
         self.state.departed.retain(|node| !nodes.contains(node));
@@ -174,10 +169,7 @@ impl Core {
             self.disk.dirty |= self.state.ready;
             return;
         }
-        let is_due = self
-            .joining
-            .asked
-            .is_none_or(|at| now.since(at) >= self.options.retry_after);
+        let is_due = self.joining.asked.is_none_or(|at| now.since(at) >= self.options.retry_after);
         if is_due && is_stored {
             self.joining.asked = Some(now);
             step.effects.extend(self.admission());
@@ -225,10 +217,7 @@ impl Core {
             is_late || report.is_some_and(|report| report.responder.version >= version)
         };
         if self.state.departed.iter().all(is_done) {
-            self.state
-                .departed
-                .iter()
-                .for_each(|node| drop(self.peers.remove(node)));
+            self.state.departed.iter().for_each(|node| drop(self.peers.remove(node)));
             self.state.departed.clear();
             self.disk.dirty = true;
         }
@@ -263,10 +252,7 @@ impl Core {
     fn knows(&self, node: NodeId, version: ConfigVersion) -> bool {
         match node == self.options.node {
             true => self.disk.persisted >= self.joining.write,
-            false => self
-                .peers
-                .get(&node)
-                .is_some_and(|peer| peer.durable_version >= version),
+            false => self.peers.get(&node).is_some_and(|peer| peer.durable_version >= version),
         }
     }
 
@@ -315,9 +301,7 @@ impl Core {
 
     /// N - W.
     fn may_lack(&self) -> usize {
-        self.options
-            .replication_factor
-            .saturating_sub(self.options.write_quorum)
+        self.options.replication_factor.saturating_sub(self.options.write_quorum)
     }
 
     fn extra_members(&self) -> usize {
@@ -366,8 +350,7 @@ impl Core {
                 true => self.peers.get(&node)?.latest()?,
                 false => report?,
             };
-            self.counts_for_reads(node, report.responder)
-                .then_some(report.probe.sent)
+            self.counts_for_reads(node, report.responder).then_some(report.probe.sent)
         };
         let mut times: Vec<Mono> = self.member_reports().filter_map(counted).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));

@@ -27,9 +27,7 @@ impl Store for MemoryStore {
     }
 
     fn scan(&mut self, table: Table, start: &[u8], end: &[u8], visit: Visitor<'_>) -> Result<(), Fault> {
-        let records = self
-            .table(table)
-            .range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        let records = self.table(table).range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
         for (key, value) in records.take_while(|(key, _)| end.is_empty() || key.as_slice() < end) {
             if !visit(key, Some(value.clone())) {
                 break;

@@ -59,9 +59,7 @@ impl Header {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.number(self.version.0);
         out.optional(self.membership.as_ref(), |out, membership| membership.write(out));
-        [self.era, self.sealed, self.clean, self.forgotten]
-            .into_iter()
-            .for_each(|era| out.era(era));
+        [self.era, self.sealed, self.clean, self.forgotten].into_iter().for_each(|era| out.era(era));
         self.timelines.write(out);
     }
 
@@ -104,12 +102,7 @@ pub(super) struct Entry {
 impl Entry {
     pub(super) fn new(key: Bytes, object: Bytes) -> Self {
         let (dots, marks) = (Vec::new(), Vec::new());
-        Self {
-            key,
-            dots,
-            marks,
-            object,
-        }
+        Self { key, dots, marks, object }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -293,14 +286,8 @@ impl Body {
 
     pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
         Some(match from.number()? {
-            0 => Body::Store {
-                id: from.optional(Decoder::number)?,
-                objects: read_objects(from)?,
-            },
-            1 => Body::Stored {
-                id: from.number()?,
-                responder: read_responder(from)?,
-            },
+            0 => Body::Store { id: from.optional(Decoder::number)?, objects: read_objects(from)? },
+            1 => Body::Stored { id: from.number()?, responder: read_responder(from)? },
             2 => Body::Get {
                 id: from.number()?,
                 wants_base: from.flag()?,
@@ -311,18 +298,11 @@ impl Body {
             5 => Body::Fetched(read_page(from)?),
             6 => Body::Probe(read_probe(from)?),
             7 => Body::Report(read_report(from)?),
-            8 => Body::Pull {
-                id: from.number()?,
-                clock: Clock::read(from)?,
-            },
-            9 => Body::Pulled {
-                id: from.number()?,
-                objects: read_objects(from)?,
-            },
-            10 => Body::Inquire {
-                id: from.number()?,
-                marks: from.list(|from| Some((from.bytes()?, Mark::read(from)?)))?,
-            },
+            8 => Body::Pull { id: from.number()?, clock: Clock::read(from)? },
+            9 => Body::Pulled { id: from.number()?, objects: read_objects(from)? },
+            10 => {
+                Body::Inquire { id: from.number()?, marks: from.list(|from| Some((from.bytes()?, Mark::read(from)?)))? }
+            }
             11 => Body::Known(Known {
                 id: from.number()?,
                 responder: read_responder(from)?,
@@ -341,11 +321,7 @@ fn write_responder(out: &mut Vec<u8>, responder: Responder) {
 }
 
 fn read_responder(from: &mut Decoder<'_>) -> Option<Responder> {
-    Some(Responder {
-        version: ConfigVersion(from.number()?),
-        data: DataId(from.fixed()?),
-        ready: from.flag()?,
-    })
+    Some(Responder { version: ConfigVersion(from.number()?), data: DataId(from.fixed()?), ready: from.flag()? })
 }
 
 fn write_objects(out: &mut Vec<u8>, objects: &Objects) {
@@ -366,9 +342,7 @@ fn read_objects(from: &mut Decoder<'_>) -> Option<Objects> {
         let (key, dots) = (from.bytes()?, from.dots()?.into_iter());
         Some(Entry {
             key,
-            dots: dots
-                .map(|dot| Some((dot, from.list(Mark::read)?)))
-                .collect::<Option<_>>()?,
+            dots: dots.map(|dot| Some((dot, from.list(Mark::read)?))).collect::<Option<_>>()?,
             marks: from.list(Mark::read)?,
             object: from.bytes()?,
         })

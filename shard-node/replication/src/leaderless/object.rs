@@ -86,13 +86,7 @@ pub(super) struct Version {
 
 impl Version {
     pub(super) fn new(dot: Dot, written_at_ms: u64, content: Content) -> Self {
-        Self {
-            dot,
-            written_at_ms,
-            content,
-            request: None,
-            marks: Vec::new(),
-        }
+        Self { dot, written_at_ms, content, request: None, marks: Vec::new() }
     }
 
     pub(super) fn unseen(dot: Dot) -> Self {
@@ -156,11 +150,7 @@ impl Object {
                 written_at_ms: version.written_at_ms,
                 expires_at_ms: value.expires_at_ms,
             };
-            Some(Imported {
-                sibling,
-                origin: Some(version.dot),
-                request: version.request,
-            })
+            Some(Imported { sibling, origin: Some(version.dot), request: version.request })
         };
         match conflicts {
             Conflicts::Siblings => {
@@ -377,14 +367,8 @@ fn read_version(from: &mut Decoder<'_>) -> Option<Version> {
             expires_at_ms: from.number()?,
             origin: from.optional(|from| Some((GroupId(from.number()?), from.dot()?)))?,
         }),
-        2 => Content::Total {
-            total: from.signed()?,
-            since: from.number()?,
-        },
-        3 => Content::RetiredTotal {
-            total: from.signed()?,
-            below: from.era()?,
-        },
+        2 => Content::Total { total: from.signed()?, since: from.number()? },
+        3 => Content::RetiredTotal { total: from.signed()?, below: from.era()? },
         4 => Content::Deleted(Tombstone {
             totals: from.list(|from| Some((from.dot()?, from.signed()?)))?,
             cancelled: from.list(|from| Some((from.dot()?, from.signed()?)))?,
@@ -392,11 +376,5 @@ fn read_version(from: &mut Decoder<'_>) -> Option<Version> {
         }),
         _ => return None,
     };
-    Some(Version {
-        dot,
-        written_at_ms,
-        content,
-        request,
-        marks,
-    })
+    Some(Version { dot, written_at_ms, content, request, marks })
 }

@@ -106,11 +106,7 @@ impl Core {
     }
 
     pub(super) fn responder(&self) -> Responder {
-        Responder {
-            version: self.state.membership.version,
-            data: self.state.data,
-            ready: self.state.ready,
-        }
+        Responder { version: self.state.membership.version, data: self.state.data, ready: self.state.ready }
     }
 
     /// Wraps entries that were read under the current floor.

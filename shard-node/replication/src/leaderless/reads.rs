@@ -136,9 +136,7 @@ impl Core {
     pub(super) fn tick_reads(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         self.reads_after.clear();
         let reads = std::mem::take(&mut self.reads);
-        reads
-            .into_iter()
-            .try_for_each(|(id, read)| self.advance(step, id, read))
+        reads.into_iter().try_for_each(|(id, read)| self.advance(step, id, read))
     }
 
     fn advance(&mut self, step: &mut Step<'_>, mut id: u64, mut read: PendingRead) -> Result<(), Fault> {
@@ -266,10 +264,7 @@ impl Core {
             Level::Session => {
                 read.draft.take_if(|draft| !draft.covers_session);
                 let is_covered = read.draft.is_some() || self.covers_session(read);
-                (
-                    asked.max(self.read_quorum()),
-                    is_covered && (!read.lacks_sibling() || self.is_complete(read)),
-                )
+                (asked.max(self.read_quorum()), is_covered && (!read.lacks_sibling() || self.is_complete(read)))
             }
             Level::Bounded(bound) => {
                 let is_fresh = |at: Option<Mono>| at.is_some_and(|at| self.staleness(now, at) <= bound);
@@ -313,8 +308,7 @@ impl Core {
 
     /// Whether the replicas that have answered have every write that was acknowledged before the read began.
     fn is_complete(&self, read: &PendingRead) -> bool {
-        self.complete_quorum()
-            .is_some_and(|quorum| read.responders.len() + 1 >= quorum)
+        self.complete_quorum().is_some_and(|quorum| read.responders.len() + 1 >= quorum)
     }
 
     fn covers_session(&self, read: &PendingRead) -> bool {
@@ -391,19 +385,10 @@ impl Core {
     }
 
     fn answer_scan(&self, step: &mut Step<'_>, read: &mut PendingRead) -> Result<Option<Answer>, Fault> {
-        let Query::Scan {
-            start,
-            end,
-            limit,
-            max_bytes,
-        } = &mut read.request.query
-        else {
+        let Query::Scan { start, end, limit, max_bytes } = &mut read.request.query else {
             return Ok(None);
         };
-        let (limit, range) = (
-            (*limit as usize).max(1),
-            (&start[..], &read.cut.as_ref().unwrap_or(end)[..]),
-        );
+        let (limit, range) = ((*limit as usize).max(1), (&start[..], &read.cut.as_ref().unwrap_or(end)[..]));
         let (records, next) = step.records(Table::Objects, range, limit + read.skips, *max_bytes as usize)?;
         let (mut rows, next) = (Vec::new(), next.or_else(|| read.cut.clone()));
         for (key, record) in records {
@@ -459,10 +444,7 @@ impl Core {
             let value = version.value().filter(|_| conflicts == Conflicts::Siblings);
             value.is_some_and(|value| value.is_expired(wall_ms) && !value.is_expired(step.passed_ms))
         };
-        Siblings {
-            values: object.values(conflicts, wall_ms),
-            context: self.context_for(object, is_hidden).encode(key),
-        }
+        Siblings { values: object.values(conflicts, wall_ms), context: self.context_for(object, is_hidden).encode(key) }
     }
 
     fn ask_peers(
@@ -482,18 +464,10 @@ impl Core {
                 let answer = self.answer_get(step, read, &objects);
                 let is_small = answer.read_bytes() <= KEPT_DRAFT_BYTES;
                 read.draft = Some(self.draft_of(now, read, answer)).filter(|_| is_small);
-                let keys = objects
-                    .into_iter()
-                    .map(|(key, object)| (key, object.digest()))
-                    .collect();
+                let keys = objects.into_iter().map(|(key, object)| (key, object.digest())).collect();
                 Body::Get { id, wants_base, keys }
             }
-            Query::Scan {
-                start,
-                end,
-                limit,
-                max_bytes,
-            } => Body::Fetch(Fetch {
+            Query::Scan { start, end, limit, max_bytes } => Body::Fetch(Fetch {
                 id,
                 start: start.clone(),
                 end: end.clone(),
@@ -644,9 +618,7 @@ fn digest_of_large_first(step: &mut Step<'_>, range: (&[u8], &[u8]), max_bytes: 
 }
 
 fn too_large() -> RequestError {
-    invalid(&format!(
-        "the values exceed the limit of {GET_BYTES} bytes; read fewer keys per request"
-    ))
+    invalid(&format!("the values exceed the limit of {GET_BYTES} bytes; read fewer keys per request"))
 }
 
 fn no_log() -> RequestError {

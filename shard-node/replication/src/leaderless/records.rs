@@ -66,10 +66,7 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(wall_ms: u64) -> Self {
-        Self {
-            scrubbed_at_ms: wall_ms,
-            ..Self::default()
-        }
+        Self { scrubbed_at_ms: wall_ms, ..Self::default() }
     }
 
     /// The replica holds no write of an actor below this id that the group has given up.
@@ -124,11 +121,7 @@ impl State {
             departed: from.list(|from| from.number().map(NodeId))?,
             removal: ConfigVersion(from.number()?),
             scrubbed_at_ms: from.number()?,
-            totals: Totals {
-                keys: from.number()?,
-                keys_with_siblings: from.number()?,
-                bytes: from.number()?,
-            },
+            totals: Totals { keys: from.number()?, keys_with_siblings: from.number()?, bytes: from.number()? },
         })
     }
 }
@@ -141,10 +134,7 @@ pub(super) fn dot_key(dot: Dot) -> Vec<u8> {
 
 pub(super) fn dot_of(key: &[u8]) -> Option<Dot> {
     let (actor, rest) = key.split_first_chunk()?;
-    Some(Dot {
-        actor: DataId(u64::from_be_bytes(*actor)),
-        counter: u64::from_be_bytes(*rest.first_chunk()?),
-    })
+    Some(Dot { actor: DataId(u64::from_be_bytes(*actor)), counter: u64::from_be_bytes(*rest.first_chunk()?) })
 }
 
 /// The first key of [`Table::Dots`] after all keys that start with `dot`.
@@ -243,11 +233,7 @@ impl Core {
         if let Some(floor) = self.copied_floor(key) {
             object.context.merge(floor);
         }
-        Ok(Loaded {
-            object,
-            record,
-            footprint,
-        })
+        Ok(Loaded { object, record, footprint })
     }
 
     /// Stores a changed object, and schedules the removal of its garbage. Updates `loaded.record`.
@@ -257,11 +243,7 @@ impl Core {
         if planted!(self, CollectEarly) && !object.versions.iter().any(Version::has_data) {
             *object = Object::default();
         }
-        loaded.record = if object.is_empty() {
-            Bytes::new()
-        } else {
-            object.encode()
-        };
+        loaded.record = if object.is_empty() { Bytes::new() } else { object.encode() };
         let record = (!loaded.record.is_empty()).then(|| loaded.record.clone());
         step.store.set(Table::Objects, key, record);
         self.disk.dirty = true;
@@ -302,11 +284,7 @@ impl Core {
         let totals = Totals {
             keys: u64::from(values > 0),
             keys_with_siblings: u64::from(values > 1),
-            bytes: if record.is_empty() {
-                0
-            } else {
-                (key.len() + record.len()) as u64
-            },
+            bytes: if record.is_empty() { 0 } else { (key.len() + record.len()) as u64 },
         };
         let expiry = object.first_expiry();
         Footprint { totals, expiry }
@@ -370,11 +348,7 @@ impl Core {
         if entry.object.is_empty() && sender.floor_ahead.is_empty() && self.cannot_be_deleted(&loaded.object) {
             self.list_entry(step, entry)?;
             self.cancel_copies(step)?;
-            return Ok(Some(Merged {
-                changed: false,
-                sender_differs: true,
-                record: loaded.record,
-            }));
+            return Ok(Some(Merged { changed: false, sender_differs: true, record: loaded.record }));
         }
         let collected = self.collected(step, &loaded.object, &theirs)?;
         let rescued = self.rescue_from_forged_context(&loaded.object, &theirs);
@@ -398,11 +372,7 @@ impl Core {
         }
         self.drop_copies(step, &entry.key, &mut loaded, &collected)?;
         self.cancel_copies(step)?;
-        Ok(Some(Merged {
-            changed,
-            sender_differs: loaded.object.digest() != their_digest,
-            record: loaded.record,
-        }))
+        Ok(Some(Merged { changed, sender_differs: loaded.object.digest() != their_digest, record: loaded.record }))
     }
 
     /// Whether only a write can remove the values of an object, and all replicas have had them. A peer removes a record

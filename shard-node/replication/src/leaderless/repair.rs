@@ -44,8 +44,7 @@ impl Core {
 
     pub(super) fn tick_repair(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         let (now, partners) = (step.now.mono, self.partners());
-        self.peers
-            .retain(|node, peer| partners.contains(node) || peer.has_mail());
+        self.peers.retain(|node, peer| partners.contains(node) || peer.has_mail());
         for node in partners {
             let (options, peer) = (&self.options, self.peers.entry(node).or_default());
             let waited = peer.unanswered_since.map_or(Duration::ZERO, |since| now.since(since));
@@ -66,10 +65,7 @@ impl Core {
 
     /// Probes all peers if that is due.
     pub(super) fn start_round(&mut self, now: Mono) {
-        if self
-            .last_round
-            .is_some_and(|last| now.since(last) < self.round_interval())
-        {
+        if self.last_round.is_some_and(|last| now.since(last) < self.round_interval()) {
             return;
         }
         self.last_round = Some(now);
@@ -130,17 +126,10 @@ impl Core {
         let peer = self.peer(from);
         peer.answered();
         peer.durable_version = peer.durable_version.max(report.responder.version);
-        if peer
-            .latest()
-            .is_some_and(|latest| latest.probe.sent > report.probe.sent)
-        {
+        if peer.latest().is_some_and(|latest| latest.probe.sent > report.probe.sent) {
             return;
         }
-        peer.reading = Some(Reading {
-            wall_ms: report.wall_ms,
-            asked: report.probe.sent,
-            received: step.now.mono,
-        });
+        peer.reading = Some(Reading { wall_ms: report.wall_ms, asked: report.probe.sent, received: step.now.mono });
         if !self.is_removed() && self.has_given_up_writes(&report) {
             if self.is_in_sync(from) {
                 self.discard(step, report.clock.retired);
@@ -174,10 +163,7 @@ impl Core {
             };
             let report = peer.ahead.drain(..=newest).next_back();
             let old = std::mem::replace(&mut peer.covered, report);
-            if old
-                .zip(peer.covered.as_ref())
-                .is_some_and(|(old, new)| old.clock != new.clock)
-            {
+            if old.zip(peer.covered.as_ref()).is_some_and(|(old, new)| old.clock != new.clock) {
                 peer.blocking_since = None;
             }
             has_changed = true;
@@ -198,23 +184,13 @@ impl Core {
         if self.transfer.is_some() {
             return self.retry_transfer(now);
         }
-        let pull_delay = if self.state.ready {
-            self.options.retry_after / 2
-        } else {
-            Duration::ZERO
-        };
+        let pull_delay = if self.state.ready { self.options.retry_after / 2 } else { Duration::ZERO };
         let reachable = self.peers.iter().filter(|(_, peer)| !peer.is_silent);
-        let oldest = reachable
-            .filter_map(|(node, peer)| Some((peer.ahead.front()?.probe.sent, *node)))
-            .min();
+        let oldest = reachable.filter_map(|(node, peer)| Some((peer.ahead.front()?.probe.sent, *node))).min();
         let Some((_, node)) = oldest.filter(|(sent, _)| now.since(*sent) >= pull_delay) else {
             return;
         };
-        let floor = self
-            .peer(node)
-            .latest()
-            .map(|report| report.floor.clone())
-            .unwrap_or_default();
+        let floor = self.peer(node).latest().map(|report| report.floor.clone()).unwrap_or_default();
         if self.state.clock.base().covers_all(&floor) {
             return self.pull(now, node);
         }
@@ -280,11 +256,7 @@ impl Core {
         id: u64,
         objects: &Objects,
     ) -> Result<(), Fault> {
-        if self
-            .transfer
-            .take_if(|transfer| transfer.is_answered_by(from, id))
-            .is_none()
-        {
+        if self.transfer.take_if(|transfer| transfer.is_answered_by(from, id)).is_none() {
             // A large page can miss the timeout in every attempt.
             return match objects.entries.iter().map(Entry::size).sum::<usize>() > LARGE_PAGE_BYTES {
                 true => self.on_store(step, from, header, None, objects),
@@ -325,29 +297,23 @@ fn look_up(
     let dot = |counter| Dot { actor, counter };
     let end = after_dot(dot(last.saturating_add(RUN_LENGTH as u64)));
     let (mut is_damaged, mut next) = (false, first);
-    step.store
-        .scan(Table::Dots, &dot_key(dot(first)), &end, &mut |name, record| {
-            let Some(record) = record.filter(|_| name.len() == DOT_BYTES) else {
-                return true;
-            };
-            let keys = Decoder::whole(&record, |from| from.list(read_indexed));
-            let Some((run_end, keys)) = dot_of(name).zip(keys) else {
-                is_damaged = true;
-                return false;
-            };
-            let run_start = run_end.counter.saturating_add(1).saturating_sub(keys.len() as u64);
-            for (counter, (key, marks)) in (run_start..=run_end.counter)
-                .zip(keys)
-                .filter(|(at, _)| (first..=last).contains(at))
-            {
-                found.push(((dot(counter), marks), key));
-                next += u64::from(counter == next);
-            }
-            next <= last && found.len() < limit
-        })?;
-    if is_damaged {
-        Err(Fault::Damaged(Table::Dots))
-    } else {
-        Ok(())
-    }
+    step.store.scan(Table::Dots, &dot_key(dot(first)), &end, &mut |name, record| {
+        let Some(record) = record.filter(|_| name.len() == DOT_BYTES) else {
+            return true;
+        };
+        let keys = Decoder::whole(&record, |from| from.list(read_indexed));
+        let Some((run_end, keys)) = dot_of(name).zip(keys) else {
+            is_damaged = true;
+            return false;
+        };
+        let run_start = run_end.counter.saturating_add(1).saturating_sub(keys.len() as u64);
+        for (counter, (key, marks)) in
+            (run_start..=run_end.counter).zip(keys).filter(|(at, _)| (first..=last).contains(at))
+        {
+            found.push(((dot(counter), marks), key));
+            next += u64::from(counter == next);
+        }
+        next <= last && found.len() < limit
+    })?;
+    if is_damaged { Err(Fault::Damaged(Table::Dots)) } else { Ok(()) }
 }

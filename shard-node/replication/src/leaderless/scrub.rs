@@ -54,11 +54,7 @@ impl Core {
         };
         if !self.is_reachable(node) || !self.others.contains(&node) {
             scrub.continue_at(None);
-        } else if scrub
-            .asked
-            .as_ref()
-            .is_none_or(|(_, sent, _)| now.since(*sent) >= self.options.silent_after)
-        {
+        } else if scrub.asked.as_ref().is_none_or(|(_, sent, _)| now.since(*sent) >= self.options.silent_after) {
             let page_bytes = self.options.page_bytes;
             let (records, next) = step.records(Table::Objects, (&scrub.start, &[]), self.chores, page_bytes)?;
             let fetch = Fetch {
@@ -127,11 +123,7 @@ impl Core {
         let soon_ms = step.now.wall_ms.saturating_add(EXPIRY_MARGIN_MS);
         let is_expired = |version: &Version| version.value().is_some_and(|value| value.is_expired(soon_ms));
         let (mut is_different, mut is_restored) = (false, false);
-        for version in theirs
-            .versions
-            .into_iter()
-            .filter(|version| version.has_data() && !is_expired(version))
-        {
+        for version in theirs.versions.into_iter().filter(|version| version.has_data() && !is_expired(version)) {
             match mine.version(version.dot) {
                 // Nothing tells which of two values with the same dot is right.
                 Some(own) => is_different |= own.has_data() && *own != version,

@@ -20,17 +20,10 @@ const NO_FLOOR: &VersionVector = &VersionVector::new();
 
 /// A replica that accepts writes alone.
 fn replica(node: u64, conflicts: Conflicts) -> (Core, MemoryStore) {
-    let (mut store, mut options) = (
-        MemoryStore::default(),
-        Options::new(GroupId(1), NodeId(node), conflicts, 3),
-    );
+    let (mut store, mut options) = (MemoryStore::default(), Options::new(GroupId(1), NodeId(node), conflicts, 3));
     options.write_quorum = 1;
     let (data, entropy) = (DataId(node), node);
-    let start = Start {
-        data,
-        entropy,
-        dropped_tail: 0,
-    };
+    let start = Start { data, entropy, dropped_tail: 0 };
     let mut core = Core::open(options, start, Now::default(), &mut store).unwrap();
     core.state.membership.in_sync = vec![Member::new(node, data)];
     core.state.membership.replicas = [NodeId(node)].into();
@@ -58,25 +51,15 @@ fn states(rng: &mut Rng, conflicts: Conflicts) -> Vec<Object> {
         if rng.chance(40) {
             let (object, floor_ahead) = (earlier.encode(), VersionVector::new());
             let (sealed, floor) = (DataId::ZERO, NO_FLOOR);
-            let (sender, entry) = (
-                Sender {
-                    sealed,
-                    floor,
-                    floor_ahead,
-                },
-                Entry::new(KEY, object),
-            );
+            let (sender, entry) = (Sender { sealed, floor, floor_ahead }, Entry::new(KEY, object));
             let step = &mut core.begin_step(now, store, effects);
             core.merge_entry(step, &sender, &entry).unwrap();
         } else {
             let hidden = rng.below(4);
-            let context = Context::of(GroupId(1), earlier, NO_FLOOR, |version| {
-                version.dot.counter % 4 == hidden
-            });
+            let context = Context::of(GroupId(1), earlier, NO_FLOOR, |version| version.dot.counter % 4 == hidden);
             let op = WriteOp::new(KEY, mutation).with_context(context.encode(&KEY));
             let (id, requests, deadline) = (RequestId(0), vec![WriteRequest::new(None, vec![op])], Mono(1));
-            core.step(now, Input::Write { id, requests, deadline }, store, effects)
-                .unwrap();
+            core.step(now, Input::Write { id, requests, deadline }, store, effects).unwrap();
             assert_eq!(*effects, [], "the write was rejected");
         }
         states.push(decode(&record(store)).unwrap());
@@ -104,10 +87,7 @@ fn assert_law(sides: impl Fn(&Object, &Object, &Object) -> (Object, Object)) {
                 concurrent += usize::from(left.versions.len() > 1);
             }
         }
-        assert!(
-            concurrent > 500,
-            "{conflicts}: only {concurrent} results had concurrent versions"
-        );
+        assert!(concurrent > 500, "{conflicts}: only {concurrent} results had concurrent versions");
     }
 }
 
@@ -143,10 +123,7 @@ fn clock_behaves_like_a_set_of_dots() {
         let rng = &mut Rng::new(seed);
         let ((a, in_a), (b, in_b)) = (random(rng), random(rng));
         let dots = |(actor, (first, last))| (first..=last).map(move |counter| Dot { actor, counter });
-        assert_eq!(
-            a.without(&b, DataId::ZERO).flat_map(dots).collect::<BTreeSet<_>>(),
-            &in_a - &in_b
-        );
+        assert_eq!(a.without(&b, DataId::ZERO).flat_map(dots).collect::<BTreeSet<_>>(), &in_a - &in_b);
         assert_eq!(a.includes(&b), in_a.is_superset(&in_b));
         assert!(dots((DataId(1), (1, 30))).all(|dot| a.contains(dot) == in_a.contains(&dot)));
         let gap = dots((DataId(1), (1, 30))).find(|dot| !in_a.contains(dot)).unwrap();
@@ -157,10 +134,7 @@ fn clock_behaves_like_a_set_of_dots() {
 
 #[test]
 fn retirement_replaces_the_entries_of_older_actors() {
-    let dot = |actor, counter| Dot {
-        actor: DataId(actor),
-        counter,
-    };
+    let dot = |actor, counter| Dot { actor: DataId(actor), counter };
     let (mut token, mut floor) = (VersionVector::from_iter([dot(1, 5), dot(7, 2)]), VersionVector::new());
     floor.retire_below(DataId(7));
     assert!(!token.covers_all(&floor));
@@ -174,12 +148,7 @@ fn retirement_replaces_the_entries_of_older_actors() {
 fn the_context_of_an_object_that_merges_have_made_large_is_accepted() {
     let (mut core, mut store) = replica(1, Conflicts::Siblings);
     let with_actors = |count: u64| Object {
-        context: (1..=count)
-            .map(|n| Dot {
-                actor: DataId((1 << 40) + n),
-                counter: 1,
-            })
-            .collect(),
+        context: (1..=count).map(|n| Dot { actor: DataId((1 << 40) + n), counter: 1 }).collect(),
         ..Object::default()
     };
     store.set(Table::Objects, &KEY, Some(with_actors(1000).encode()));
@@ -189,11 +158,7 @@ fn the_context_of_an_object_that_merges_have_made_large_is_accepted() {
         let (id, requests, deadline) = (RequestId(0), vec![WriteRequest::new(None, vec![op])], Mono(1));
         let input = Input::Write { id, requests, deadline };
         core.step(Now::default(), input, &mut store, &mut Vec::new()).unwrap();
-        assert_eq!(
-            decode(&record(&mut store)).unwrap().value_bytes() > 0,
-            is_stored,
-            "{actors}"
-        );
+        assert_eq!(decode(&record(&mut store)).unwrap().value_bytes() > 0, is_stored, "{actors}");
     }
 }
 

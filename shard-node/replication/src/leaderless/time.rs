@@ -18,13 +18,7 @@ pub(super) struct Reading {
 impl Core {
     pub(super) fn begin_step<'a>(&self, own: Now, store: &'a mut dyn Store, effects: &'a mut Vec<Effect>) -> Step<'a> {
         let (wall_ms, passed_ms) = self.times_at(own);
-        Step {
-            now: Now { wall_ms, ..own },
-            own_wall_ms: own.wall_ms,
-            passed_ms,
-            store,
-            effects,
-        }
+        Step { now: Now { wall_ms, ..own }, own_wall_ms: own.wall_ms, passed_ms, store, effects }
     }
 
     /// The group's time in milliseconds since the Unix epoch, if this replica's clocks show `own`.

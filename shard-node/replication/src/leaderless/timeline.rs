@@ -52,28 +52,19 @@ impl Core {
     /// The effect that admits this replica. `None` while it is unknown whether any member has kept its data.
     pub(super) fn admission(&self) -> Option<Effect> {
         let membership = &self.state.membership;
-        let reports: Option<Vec<(NodeId, &Report)>> = self
-            .member_reports()
-            .map(|(node, report)| Some((node, report?)))
-            .collect();
+        let reports: Option<Vec<(NodeId, &Report)>> =
+            self.member_reports().map(|(node, report)| Some((node, report?))).collect();
         let has_lost_data = |(node, report): &(NodeId, &Report)| !self.is_member(*node, report.responder.data);
         let Some(reports) = reports.filter(|all| all.iter().all(has_lost_data) && !membership.in_sync.is_empty())
         else {
             return Some(Effect::Admit);
         };
         // An older report can predate the admission of its sender.
-        if reports
-            .iter()
-            .any(|(_, report)| report.responder.version != membership.version)
-        {
+        if reports.iter().any(|(_, report)| report.responder.version != membership.version) {
             return None;
         }
-        let others = reports
-            .iter()
-            .map(|(node, report)| Member::new(*node, report.responder.data));
-        let mut in_sync: Vec<Member> = others
-            .chain([Member::new(self.options.node, self.state.data)])
-            .collect();
+        let others = reports.iter().map(|(node, report)| Member::new(*node, report.responder.data));
+        let mut in_sync: Vec<Member> = others.chain([Member::new(self.options.node, self.state.data)]).collect();
         in_sync.sort_unstable();
         Some(Effect::BeginTimeline {
             version: membership.version,

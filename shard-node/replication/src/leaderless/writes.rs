@@ -113,10 +113,7 @@ impl Core {
 
     /// The context of a client that has seen all versions of `object` except those that `is_hidden` selects.
     pub(super) fn context_for(&self, object: &Object, is_hidden: impl Fn(&Version) -> bool) -> Context {
-        Context {
-            timeline: self.timeline(),
-            ..Context::of(self.options.group, object, &self.state.floor, is_hidden)
-        }
+        Context { timeline: self.timeline(), ..Context::of(self.options.group, object, &self.state.floor, is_hidden) }
     }
 
     /// Applies one write to the local object. If an earlier attempt was applied, it only replicates the object.
@@ -153,19 +150,15 @@ impl Core {
         let siblings = object.value_count(conflicts) as u32;
         pending.siblings = pending.siblings.max(siblings);
         if change.op.is_increment() {
-            let (version, value) = (
-                fulcrum_types::Version(0),
-                count_of(object, step.now.wall_ms).unwrap_or(0),
-            );
+            let (version, value) = (fulcrum_types::Version(0), count_of(object, step.now.wall_ms).unwrap_or(0));
             return Ok(WriteOutcome::Incremented { version, value });
         }
         let hides_others = conflicts == Conflicts::Siblings && !planted!(self, ContextCoversUnseen);
         let is_own = |v: &Version| dots.contains(&v.dot) || (v.request.is_some() && v.request == change.request);
         let mut context = self.context_for(object, |v| hides_others && v.has_data() && !is_own(v));
         if context.requests.len() < MAX_CONTEXT_ENTRIES {
-            let own = change
-                .request
-                .filter(|own| !context.requests.contains(own) && change.op.mutation.value().is_some());
+            let own =
+                change.request.filter(|own| !context.requests.contains(own) && change.op.mutation.value().is_some());
             context.requests.extend(own);
         }
         let context = context.encode(key);
@@ -208,10 +201,7 @@ impl Core {
         version.marks = replaced.into_iter().map(Mark::replaced).collect();
         // A sibling that never expires stays until another write marks it. Repeating a delete of siblings is harmless.
         let (is_named, is_marked) = match self.options.conflicts {
-            Conflicts::Siblings => (
-                version.has_data(),
-                version.value().is_some_and(|v| v.expires_at_ms != 0),
-            ),
+            Conflicts::Siblings => (version.has_data(), version.value().is_some_and(|v| v.expires_at_ms != 0)),
             Conflicts::LastWriterWins => (true, true),
             Conflicts::Counter => (false, true),
         };
@@ -253,9 +243,7 @@ impl Core {
                 let may_lack_mark = change.request.is_some() && !self.state.clock.base().covers_all(&object.context);
                 let kept = object.winner().filter(|_| may_lack_mark).map(|winner| winner.dot);
                 self.remove_seen(object, context, 0);
-                object
-                    .versions
-                    .retain(|v| !v.is_seen() || v.written_at_ms > written_at_ms || Some(v.dot) == kept);
+                object.versions.retain(|v| !v.is_seen() || v.written_at_ms > written_at_ms || Some(v.dot) == kept);
             }
             Conflicts::Counter => dots.push(match at_arrival {
                 Some(seen) => self.delete_counted(object, seen.clone(), wall_ms),
@@ -269,9 +257,8 @@ impl Core {
             Some(value) => {
                 // The limits count the copies of a retried write once.
                 let others = object.distinct_values().filter_map(Version::value);
-                let (new_count, new_bytes) = others.fold((1, value.len()), |(count, bytes), other| {
-                    (count + 1, bytes + other.bytes.len())
-                });
+                let (new_count, new_bytes) =
+                    others.fold((1, value.len()), |(count, bytes), other| (count + 1, bytes + other.bytes.len()));
                 let writers = 1 + self.others.len() + self.state.departed.len();
                 let max_bytes = MERGED_BYTES / writers.max(self.options.replication_factor).max(3);
                 let (max_count, max_bytes) = match change.op.is_restore() {
@@ -321,9 +308,7 @@ impl Core {
             Some(value) => value.is_expired(passed_ms),
             None => version.is_seen() && self.options.conflicts == Conflicts::Siblings,
         };
-        object
-            .versions
-            .retain(|version| !was_seen(version) && !is_garbage(version));
+        object.versions.retain(|version| !was_seen(version) && !is_garbage(version));
     }
 
     fn increment(&mut self, object: &mut Object, by: i64, wall_ms: u64) -> Result<Vec<Dot>, WriteOutcome> {
@@ -383,10 +368,7 @@ impl Core {
     ) -> Result<(), Fault> {
         let marks_of = |dot| loaded.object.version(dot).map(|version| version.marks.clone());
         let mut entry = Entry::new(key.clone(), loaded.record.clone());
-        entry.dots = dots
-            .iter()
-            .map(|dot| (*dot, marks_of(*dot).unwrap_or_default()))
-            .collect();
+        entry.dots = dots.iter().map(|dot| (*dot, marks_of(*dot).unwrap_or_default())).collect();
         self.replicate_entry(step, entry)
     }
 
@@ -456,22 +438,13 @@ impl Core {
         } else {
             object.versions.retain(|version| !version.is_seen());
         }
-        for Imported {
-            sibling,
-            origin,
-            request,
-        } in values
-        {
+        for Imported { sibling, origin, request } in values {
             let value = Value {
                 bytes: sibling.value,
                 expires_at_ms: sibling.expires_at_ms,
                 origin: origin.map(|dot| (source, dot)),
             };
-            let version = Version::new(
-                self.next_dot(),
-                sibling.written_at_ms.max(earliest_ms),
-                Content::Value(value),
-            );
+            let version = Version::new(self.next_dot(), sibling.written_at_ms.max(earliest_ms), Content::Value(value));
             dots.push(version.dot);
             object.add(Version { request, ..version });
         }
@@ -494,10 +467,7 @@ impl Core {
         if !self.writes.is_open() {
             return;
         }
-        let (entries, pending) = (
-            std::mem::take(&mut self.writes.entries),
-            std::mem::take(&mut self.writes.pending),
-        );
+        let (entries, pending) = (std::mem::take(&mut self.writes.entries), std::mem::take(&mut self.writes.pending));
         let first = self.writes.next_id;
         let encode = |(objects, id)| Body::Store { id: Some(id), objects }.encode();
         let parts: Vec<Bytes> = self.parts(entries).into_iter().zip(first..).map(encode).collect();
@@ -511,14 +481,8 @@ impl Core {
         }
         // A batch that has changed nothing still needs a local write, because that write completes it.
         self.disk.dirty = true;
-        let batch = Batch {
-            parts,
-            write: self.disk.barrier(),
-            stored: Vec::new(),
-            pending,
-            first_sent: now,
-            last_sent: now,
-        };
+        let batch =
+            Batch { parts, write: self.disk.barrier(), stored: Vec::new(), pending, first_sent: now, last_sent: now };
         self.writes.batches.insert(first, batch);
     }
 
@@ -589,10 +553,7 @@ impl Core {
         };
         let members = self.state.membership.in_sync.iter();
         let replicas: Vec<NodeId> = members.filter(has_stored).map(|member| member.node).collect();
-        for write in batch
-            .pending
-            .extract_if(.., |write| write.asked.max(quorum) <= replicas.len())
-        {
+        for write in batch.pending.extract_if(.., |write| write.asked.max(quorum) <= replicas.len()) {
             let reply = Reply {
                 answer: Answer::Written(write.results),
                 achieved: Level::Eventual,

@@ -226,10 +226,7 @@ impl OrderedReplica {
     /// Sets the group's replicated time. A delayed heartbeat would move the time backwards, so only the newest
     /// heartbeat counts.
     fn note_time(&mut self, now: Mono, heartbeat: HeartbeatClocks) {
-        if let Some(time) = heartbeat
-            .time
-            .filter(|_| self.backup.heartbeat_ack <= Some(heartbeat.primary_clock))
-        {
+        if let Some(time) = heartbeat.time.filter(|_| self.backup.heartbeat_ack <= Some(heartbeat.primary_clock)) {
             self.time.set(time, now);
         }
     }
@@ -237,18 +234,10 @@ impl OrderedReplica {
     /// Tells the primary that this log does not contain the position `refused`. The reply suggests the next position to
     /// try in the search for the last common entry.
     fn refuse(&self, now: Now, from: NodeId, refused: LogPosition, effects: &mut Vec<Effect>) {
-        let below = if refused.index <= self.log.last().index {
-            refused.index.prev()
-        } else {
-            refused.index
-        };
+        let below = if refused.index <= self.log.last().index { refused.index.prev() } else { refused.index };
         let try_next = self.log.last_within(below, refused.epoch);
         let heartbeat_ack = self.backup.heartbeat_ack.unwrap_or_default();
-        let body = Body::Mismatch {
-            refused,
-            try_next,
-            heartbeat_ack,
-        };
+        let body = Body::Mismatch { refused, try_next, heartbeat_ack };
         self.envelope(now).send(from, body, effects);
     }
 
@@ -276,11 +265,7 @@ impl OrderedReplica {
         if self.primary.is_some() || !self.is_healthy(now.mono) {
             return;
         }
-        let matched = if planted!(self, AcknowledgeUnmatched) {
-            self.log.last().index
-        } else {
-            self.backup.matched
-        };
+        let matched = if planted!(self, AcknowledgeUnmatched) { self.log.last().index } else { self.backup.matched };
         let body = Body::Acknowledge {
             persisted: matched,
             matched,

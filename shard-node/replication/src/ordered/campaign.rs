@@ -71,12 +71,7 @@ impl Campaign {
     }
 
     fn note_report(&mut self, now: Mono, from: NodeId, header: Header, extent: LogExtent) {
-        let report = PeerReport {
-            data: header.data,
-            version: header.version,
-            extent,
-            received: now,
-        };
+        let report = PeerReport { data: header.data, version: header.version, extent, received: now };
         self.seen.insert(from, report);
     }
 
@@ -210,14 +205,7 @@ impl OrderedReplica {
         (eligible, healthy): (bool, bool),
         effects: &mut Vec<Effect>,
     ) {
-        let body = Body::ProbeReply {
-            extent: LogExtent {
-                asked_by: probe.boot,
-                ..self.extent()
-            },
-            eligible,
-            healthy,
-        };
+        let body = Body::ProbeReply { extent: LogExtent { asked_by: probe.boot, ..self.extent() }, eligible, healthy };
         self.envelope(now).send(to, body, effects);
     }
 
@@ -256,10 +244,7 @@ impl OrderedReplica {
         let seen = self.backup.campaign.seen.iter();
         let recent = seen.filter(|(_, report)| now.since(report.received) <= self.options.grace * 2);
         let probed = recent.map(|(node, report)| ProbedReplica {
-            member: Member {
-                node: *node,
-                data: report.data,
-            },
+            member: Member { node: *node, data: report.data },
             last: report.extent.last,
             waits: report.extent.waits,
         });
@@ -300,10 +285,7 @@ impl OrderedReplica {
         // member after a restart. In `raft` and `paxos`, even a voter needs a forced start if the majority is lost.
         let (settled, needless) = match self.is_voting() {
             true => (true, false),
-            false => (
-                c.epoch == self.hard.epoch,
-                self.is_member() && !self.must_wait(self.log.last()),
-            ),
+            false => (c.epoch == self.hard.epoch, self.is_member() && !self.must_wait(self.log.last())),
         };
         let known = settled && c.epoch > Epoch::ZERO && c.replicas.contains(&self.me.node);
         if !known || self.primary.is_some() || needless || !self.promise_is_over(now.mono) {
@@ -366,10 +348,7 @@ impl OrderedReplica {
             self.log.last() == last && self.backup.matched == last.index && self.disk.persisted() == last.index;
         // If this replica acknowledged a heartbeat sent after `given_up_at`, the primary has cancelled the hand-over.
         // The promise for that heartbeat remains valid.
-        let promised_later = self
-            .backup
-            .heartbeat_ack
-            .is_none_or(|heartbeat_ack| heartbeat_ack > given_up_at);
+        let promised_later = self.backup.heartbeat_ack.is_none_or(|heartbeat_ack| heartbeat_ack > given_up_at);
         // If this replica's wall clock seems wrong, it does not take over. The old primary then keeps leading.
         let may_take_over = self.is_member() && !self.wall_is_suspect(now);
         if !by_primary || !complete || promised_later || !may_take_over {

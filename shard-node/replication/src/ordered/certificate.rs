@@ -68,9 +68,7 @@ impl OrderedReplica {
         }
         let known = epoch == current.epoch.next();
         let led_before = self.hard.led == current.epoch;
-        let kept = current
-            .primary
-            .is_none_or(|p| p == self.me.node && self.is_member() && led_before);
+        let kept = current.primary.is_none_or(|p| p == self.me.node && self.is_member() && led_before);
         let lossless = known && (kept || self.backup.campaign.is_planned());
         if (next.may_have_lost(epoch.prev(), self.options.mode) && !lossless) || self.hard.forced == epoch {
             let change = LogChange::OpenCertificate {
@@ -231,11 +229,7 @@ impl OrderedReplica {
         // The surviving entry's epoch (`conflicting`) can be older than `old_epoch`: a newer primary can hold old
         // entries that this replica never received. In that case, use the current epoch as `new_epoch`. This is valid
         // because the divergence record covers this replica's whole log.
-        let new_epoch = if conflicting > old_epoch {
-            conflicting
-        } else {
-            self.hard.epoch
-        };
+        let new_epoch = if conflicting > old_epoch { conflicting } else { self.hard.epoch };
         let divergence = Divergence {
             old_epoch,
             new_epoch,
@@ -366,9 +360,7 @@ impl OrderedReplica {
     pub(super) fn yield_to_snapshot(&mut self, meta: &SnapshotMeta, effects: &mut Vec<Effect>) {
         let Some(from) = self.first_beyond(meta) else { return };
         let mut starts = meta.epoch_starts.iter().rev();
-        let conflicting = starts
-            .find(|(_, first)| *first <= from)
-            .map_or(meta.position.epoch, |s| s.0);
+        let conflicting = starts.find(|(_, first)| *first <= from).map_or(meta.position.epoch, |s| s.0);
         if from <= self.commit || self.may_have_acknowledged(from, conflicting) {
             self.record_divergence(from, conflicting, effects);
         }
@@ -385,8 +377,7 @@ impl OrderedReplica {
     fn drop_state(&mut self, effects: &mut Vec<Effect>) {
         self.take_new_data_id();
         self.hard.reverted_from = DataId::ZERO;
-        self.log
-            .reset(LogPosition::default(), fulcrum_types::ReplicatedTime::default(), &[]);
+        self.log.reset(LogPosition::default(), fulcrum_types::ReplicatedTime::default(), &[]);
         self.commit = Index::ZERO;
         self.applied = Index::ZERO;
         self.backup.matched = Index::ZERO;

@@ -83,14 +83,7 @@ pub(super) struct Envelope {
 
 impl Envelope {
     pub(super) fn send(self, to: NodeId, body: Body, effects: &mut Vec<Effect>) {
-        effects.push(Effect::Send {
-            to,
-            message: Message {
-                header: self.header,
-                body,
-            },
-            after: self.after,
-        });
+        effects.push(Effect::Send { to, message: Message { header: self.header, body }, after: self.after });
     }
 }
 
@@ -113,28 +106,17 @@ impl OrderedReplica {
             // report that nothing was lost.
             hard.led = Epoch::ZERO;
         }
-        let given_up = Member {
-            node: options.node,
-            data: hard.reverted_from,
-        };
+        let given_up = Member { node: options.node, data: hard.reverted_from };
         // Store the old data id in `reverted_from` even if the restored configuration does not list it. This replica
         // may have joined the in-sync set after the disk was copied. Exception: if the configuration still lists the id
         // in `reverted_from`, keep that id.
         if restored.reverted && !hard.configuration.has_member(given_up) {
             hard.reverted_from = found;
         }
-        let log = Log::new(
-            restored.compacted,
-            restored.compacted_time,
-            &hard.epoch_starts,
-            restored.log,
-        );
+        let log = Log::new(restored.compacted, restored.compacted_time, &hard.epoch_starts, restored.log);
         let applied = restored.applied.max(log.compacted().index).min(log.last().index);
         let commit = hard.commit.min(log.last().index).max(applied);
-        let me = Member {
-            node: options.node,
-            data: restored.data,
-        };
+        let me = Member { node: options.node, data: restored.data };
         let backup = Backup::after_start(&options, &hard, me, now.mono);
         Self {
             me,
@@ -142,10 +124,7 @@ impl OrderedReplica {
             disk: Durability::new(log.last().index),
             commit,
             applied,
-            health: Health {
-                disk: true,
-                apply_moved: now.mono,
-            },
+            health: Health { disk: true, apply_moved: now.mono },
             changes: Changes::default(),
             primary: None,
             backup,
@@ -219,23 +198,13 @@ impl OrderedReplica {
         }
         self.observe_epoch(now, header.epoch, effects);
         match message.body {
-            Body::Append {
-                previous,
-                entries,
-                commit,
-                held,
-                heartbeat,
-            } => {
+            Body::Append { previous, entries, commit, held, heartbeat } => {
                 if self.on_append(now, from, header, (previous, entries, commit, heartbeat), effects) {
                     self.backup.held = self.backup.held.max(held);
                 }
             }
             Body::Acknowledge { .. } => self.on_acknowledge(now, from, header, &message.body, effects),
-            Body::Mismatch {
-                refused,
-                try_next,
-                heartbeat_ack,
-            } => {
+            Body::Mismatch { refused, try_next, heartbeat_ack } => {
                 self.on_mismatch(now, from, header, (refused, try_next, heartbeat_ack), effects);
             }
             Body::Stale { configuration } => self.adopt(now, configuration, effects),
@@ -244,22 +213,11 @@ impl OrderedReplica {
                 self.on_snapshot_progress(now, from, header, transfer, next, effects)
             }
             Body::Probe { extent } => self.on_probe(now, from, header, extent, effects),
-            Body::ProbeReply {
-                extent,
-                eligible,
-                healthy,
-            } => {
-                let reply = Reply {
-                    extent,
-                    eligible,
-                    healthy,
-                };
+            Body::ProbeReply { extent, eligible, healthy } => {
+                let reply = Reply { extent, eligible, healthy };
                 self.on_probe_reply(now, from, header, reply, effects);
             }
-            Body::History {
-                committed,
-                epoch_starts,
-            } => self.on_history(from, committed, &epoch_starts, effects),
+            Body::History { committed, epoch_starts } => self.on_history(from, committed, &epoch_starts, effects),
             Body::TakeOver { last, given_up_at } => self.on_take_over(now, from, last, given_up_at, effects),
             // `receive_election` has already processed the request if this is a voting group.
             Body::RequestVote { .. } => {}
@@ -381,8 +339,7 @@ impl OrderedReplica {
             self.step_down("a newer epoch began", effects);
             self.note_never_led(effects);
             self.hard.epoch = configuration.epoch;
-            self.backup
-                .enter_epoch(configuration.epoch, now.mono + self.options.grace);
+            self.backup.enter_epoch(configuration.epoch, now.mono + self.options.grace);
         }
         if configuration.epoch == Epoch::ZERO {
             self.backup.election_timeout_until = now.mono;
@@ -471,10 +428,7 @@ impl OrderedReplica {
     }
 
     pub(super) fn raise_commit(&mut self, now: Now, to: Index, effects: &mut Vec<Effect>) {
-        assert!(
-            to <= self.log.last().index,
-            "the commit index must not exceed the last log index"
-        );
+        assert!(to <= self.log.last().index, "the commit index must not exceed the last log index");
         if to <= self.commit {
             return;
         }
@@ -510,12 +464,7 @@ impl OrderedReplica {
         let configuration = &self.hard.configuration;
         let others = configuration.in_sync.iter().map(|m| m.node);
         let others = others.filter(|n| !configuration.replicas.contains(n));
-        configuration
-            .replicas
-            .iter()
-            .copied()
-            .chain(others)
-            .filter(|n| *n != self.me.node)
+        configuration.replicas.iter().copied().chain(others).filter(|n| *n != self.me.node)
     }
 
     fn role(&self) -> Role {
@@ -571,11 +520,7 @@ impl Replica for OrderedReplica {
             Input::Configuration { configuration } => self.adopt(now, configuration, effects),
             Input::CasOutcome { attempt, outcome } => self.on_cas_outcome(now, attempt, outcome, effects),
             Input::SnapshotPart { to, transfer, chunk } => self.on_snapshot_part(now, to, transfer, chunk, effects),
-            Input::Alter {
-                min_in_sync,
-                mode_change,
-                wait_after_restart,
-            } => {
+            Input::Alter { min_in_sync, mode_change, wait_after_restart } => {
                 self.options.wait_after_restart = wait_after_restart;
                 self.options.min_in_sync = min_in_sync;
                 self.options.mode_change = mode_change;

@@ -50,21 +50,11 @@ impl OrderedReplica {
         // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would
         // stall meanwhile.
         let may_campaign = |p: &PeerProgress| p.restarted.is_none_or(|at| now.mono.since(at) >= grace);
-        let best = primary
-            .peers
-            .values()
-            .filter(able)
-            .max_by_key(|p| (may_campaign(p), p.persisted))
-            .map(|p| p.node);
+        let best = primary.peers.values().filter(able).max_by_key(|p| (may_campaign(p), p.persisted)).map(|p| p.node);
         let Some(to) = best.filter(|_| primary.ready && primary.hand_over.is_none()) else {
             return;
         };
-        primary.hand_over = Some(HandOver {
-            to,
-            since: now.mono,
-            given_up_at: None,
-            next_word: now.mono,
-        });
+        primary.hand_over = Some(HandOver { to, since: now.mono, given_up_at: None, next_word: now.mono });
         self.advance(now, effects);
     }
 
@@ -80,10 +70,7 @@ impl OrderedReplica {
             return;
         };
         let Some(given_up_at) = hand_over.given_up_at else {
-            let complete = primary
-                .peers
-                .get(&hand_over.to)
-                .is_some_and(|p| p.persisted == last.index);
+            let complete = primary.peers.get(&hand_over.to).is_some_and(|p| p.persisted == last.index);
             if settled && complete && primary.acknowledged >= last.index {
                 hand_over.given_up_at = Some(now.mono);
                 primary.release_promises(now.mono);
@@ -104,8 +91,7 @@ impl OrderedReplica {
         if now.mono >= hand_over.next_word {
             hand_over.next_word = now.mono + heartbeat;
             let to = hand_over.to;
-            self.envelope(now)
-                .send(to, Body::TakeOver { last, given_up_at }, effects);
+            self.envelope(now).send(to, Body::TakeOver { last, given_up_at }, effects);
         }
     }
 }

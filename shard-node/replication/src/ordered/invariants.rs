@@ -58,11 +58,7 @@ fn epochs_are_in_order(core: &OrderedReplica) -> Result<(), String> {
 fn primary_counts_right(core: &OrderedReplica) -> Result<(), String> {
     let Some(primary) = &core.primary else { return Ok(()) };
     let last = core.log.last().index;
-    if let Some(peer) = primary
-        .peers
-        .values()
-        .find(|p| p.persisted > last || p.next > last.next())
-    {
+    if let Some(peer) = primary.peers.values().find(|p| p.persisted > last || p.next > last.next()) {
         return Err(format!(
             "the recorded progress of {} is {}, beyond the end of the log ({last})",
             peer.node, peer.persisted

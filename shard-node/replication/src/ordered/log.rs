@@ -30,11 +30,7 @@ impl Log {
         let mut log = Self {
             compacted,
             compacted_time,
-            starts: starts
-                .iter()
-                .copied()
-                .filter(|(_, first)| *first <= compacted.index)
-                .collect(),
+            starts: starts.iter().copied().filter(|(_, first)| *first <= compacted.index).collect(),
             ..Self::default()
         };
         if compacted.index > Index::ZERO && log.epoch_at(compacted.index) != Some(compacted.epoch) {
@@ -58,11 +54,7 @@ impl Log {
 
     /// Size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: Index) -> usize {
-        let after = self
-            .entries
-            .iter()
-            .rev()
-            .take_while(|entry| entry.position.index > index);
+        let after = self.entries.iter().rev().take_while(|entry| entry.position.index > index);
         after.map(Entry::size).sum()
     }
 
@@ -117,20 +109,9 @@ impl Log {
 
     pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
-        assert_eq!(
-            entry.position.index,
-            last.index.next(),
-            "a new entry must follow the last one without a gap"
-        );
-        assert!(
-            entry.position.epoch >= last.epoch,
-            "a new entry must not have an older epoch than the last one"
-        );
-        if self
-            .starts
-            .last()
-            .is_none_or(|(epoch, _)| *epoch < entry.position.epoch)
-        {
+        assert_eq!(entry.position.index, last.index.next(), "a new entry must follow the last one without a gap");
+        assert!(entry.position.epoch >= last.epoch, "a new entry must not have an older epoch than the last one");
+        if self.starts.last().is_none_or(|(epoch, _)| *epoch < entry.position.epoch) {
             self.starts.push((entry.position.epoch, entry.position.index));
         }
         self.bytes += entry.size();
@@ -140,8 +121,7 @@ impl Log {
     /// Retained entries from `from` on.
     pub(super) fn entries_from(&self, from: Index) -> impl Iterator<Item = &Entry> {
         let skip = from.0.saturating_sub(self.compacted.index.0 + 1);
-        self.entries
-            .range(usize::try_from(skip).unwrap_or(usize::MAX).min(self.entries.len())..)
+        self.entries.range(usize::try_from(skip).unwrap_or(usize::MAX).min(self.entries.len())..)
     }
 
     /// Returns the entries after `previous`, and their total size. The batch has as many entries as fit into `bytes`,
@@ -199,23 +179,14 @@ impl Log {
 
     pub(super) fn check(&self) -> Result<(), String> {
         if self.starts.windows(2).any(|w| w[0].0 >= w[1].0 || w[0].1 >= w[1].1) {
-            return Err(format!(
-                "the table of epoch starts is not in ascending order: {:?}",
-                self.starts
-            ));
+            return Err(format!("the table of epoch starts is not in ascending order: {:?}", self.starts));
         }
         let expected = self.compacted.index.0 + self.entries.len() as u64;
         if self.last().index.0 != expected {
-            return Err(format!(
-                "the log ends at {} but holds entries up to {expected}",
-                self.last()
-            ));
+            return Err(format!("the log ends at {} but holds entries up to {expected}", self.last()));
         }
         if self.epoch_at(self.last().index) != Some(self.last().epoch) {
-            return Err(format!(
-                "the last entry {} is not in the table of epoch starts",
-                self.last()
-            ));
+            return Err(format!("the last entry {} is not in the table of epoch starts", self.last()));
         }
         Ok(())
     }

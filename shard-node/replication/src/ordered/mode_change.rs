@@ -51,10 +51,7 @@ impl OrderedReplica {
         let mut change = self.options.mode_change?;
         if self.is_voting() && change.to == Mode::Async {
             // A request for `async` always follows one for `sync`, which this group has missed.
-            change = ModeChange {
-                number: change.number.saturating_sub(1),
-                to: Mode::Sync,
-            };
+            change = ModeChange { number: change.number.saturating_sub(1), to: Mode::Sync };
         }
         (change.number > self.mode_change_number() && self.mode().can_change_to(change.to)).then_some(change)
     }

@@ -60,20 +60,14 @@ impl Pace {
     }
 
     fn judge(&mut self, now: Mono, usual: Duration, limits: &SlowLimits) {
-        let delay = self
-            .current(now, limits)
-            .map_or(Duration::ZERO, |own| own.saturating_sub(usual));
+        let delay = self.current(now, limits).map_or(Duration::ZERO, |own| own.saturating_sub(usual));
         self.slow_since = (delay > limits.remove_above).then(|| self.slow_since.unwrap_or(now));
         let hold = limits.return_after * (1 << self.relapses.min(MAX_DOUBLINGS));
         match self.held_until {
             Some(until) if now < until && delay > limits.return_below => self.held_until = Some(now + hold),
             Some(until) if now < until => {}
             Some(until) if self.is_slow(now, limits) => {
-                self.relapses = if now.since(until) < hold * 2 {
-                    self.relapses + 1
-                } else {
-                    0
-                };
+                self.relapses = if now.since(until) < hold * 2 { self.relapses + 1 } else { 0 };
                 self.held_until = Some(now + limits.return_after * (1 << self.relapses.min(MAX_DOUBLINGS)));
             }
             None if self.is_slow(now, limits) => self.held_until = Some(now + hold),
@@ -124,10 +118,7 @@ impl OrderedReplica {
         }
         primary.pace.slow_since = None;
         let members = &self.hard.configuration.in_sync;
-        let able = primary
-            .peers
-            .values()
-            .filter(|p| !p.leaving && members.iter().any(|m| p.is(*m)));
+        let able = primary.peers.values().filter(|p| !p.leaving && members.iter().any(|m| p.is(*m)));
         let timed = able.filter_map(|p| Some((p.pace.current(now.mono, &limits)?, p.node)));
         if let Some((_, fastest)) = timed.min() {
             primary.slow_hand_overs = primary.slow_hand_overs.saturating_add(1);

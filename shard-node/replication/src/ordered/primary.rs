@@ -114,18 +114,12 @@ impl OrderedReplica {
     /// Starts to lead the current epoch. The configuration must name this replica, and this incarnation must have
     /// recorded the epoch as led.
     pub(super) fn lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        assert!(
-            self.is_member() || cfg!(feature = "planted-bugs"),
-            "a replica outside the in-sync set must not lead"
-        );
+        assert!(self.is_member() || cfg!(feature = "planted-bugs"), "a replica outside the in-sync set must not lead");
         self.backup.staleness = super::staleness::Staleness::default();
         self.backup.incoming = None;
         self.confirm_log(effects);
         let noop = self.log.last().index.next();
-        let peers = self
-            .peers()
-            .map(|node| (node, PeerProgress::new(node, noop, now.mono)))
-            .collect();
+        let peers = self.peers().map(|node| (node, PeerProgress::new(node, noop, now.mono))).collect();
         self.primary = Some(Primary {
             peers,
             noop,
@@ -159,10 +153,7 @@ impl OrderedReplica {
 
     pub(super) fn next_entry(&self, now: Now, payload: Payload) -> Entry {
         Entry {
-            position: LogPosition {
-                epoch: self.hard.epoch,
-                index: self.log.last().index.next(),
-            },
+            position: LogPosition { epoch: self.hard.epoch, index: self.log.last().index.next() },
             time: self.time_of_entry(now),
             payload,
         }
@@ -191,33 +182,19 @@ impl OrderedReplica {
         let mut admitted = self.admission(now);
         let mut backlog = None;
         let mut entries = Vec::with_capacity(commands.len());
-        for Proposal {
-            id,
-            command,
-            ends_doubt,
-            transactional,
-            protected,
-        } in commands
-        {
+        for Proposal { id, command, ends_doubt, transactional, protected } in commands {
             let is_full = command.len() >= LARGE_COMMAND_BYTES && !ends_doubt && {
                 let backlog = backlog.get_or_insert_with(|| self.unacknowledged_bytes());
                 *backlog += command.len();
                 *backlog > UNACKNOWLEDGED_BYTES_MAX + command.len()
             };
-            let room = admitted.take_one(ends_doubt).and(if is_full {
-                Err(ProposalError::Overloaded)
-            } else {
-                Ok(())
-            });
+            let room = admitted.take_one(ends_doubt).and(if is_full { Err(ProposalError::Overloaded) } else { Ok(()) });
             if let Err(reason) = room {
                 effects.push(Effect::ProposalRejected { id, reason });
                 continue;
             }
             let entry = self.next_entry(now, Payload::Command(command));
-            effects.push(Effect::Proposed {
-                id,
-                position: entry.position,
-            });
+            effects.push(Effect::Proposed { id, position: entry.position });
             if let Some(primary) = self.primary.as_mut().filter(|_| ends_doubt) {
                 primary.ends_doubt.push_back(entry.position.index);
             }
@@ -260,20 +237,13 @@ impl OrderedReplica {
     }
 
     fn unacknowledged_bytes(&self) -> usize {
-        let acknowledged = self
-            .primary
-            .as_ref()
-            .map_or(self.commit, |primary| primary.acknowledged);
+        let acknowledged = self.primary.as_ref().map_or(self.commit, |primary| primary.acknowledged);
         self.log.bytes_after(acknowledged)
     }
 
     /// How many proposals the primary accepts now, and the error with which it rejects the rest (rule 6).
     fn admission(&self, now: Now) -> Admission {
-        let none = |reason| Admission {
-            room: 0,
-            full: reason,
-            short: None,
-        };
+        let none = |reason| Admission { room: 0, full: reason, short: None };
         let Some(primary) = &self.primary else {
             return none(ProposalError::NotPrimary);
         };
@@ -323,11 +293,7 @@ impl OrderedReplica {
     /// Highest index that can be committed. In `async`, an entry must be durable on the primary. In the other modes, it
     /// must be durable on a quorum, as defined by [`reached`](Self::reached).
     fn committable(&self, now: Mono) -> Index {
-        let own = if planted!(self, CommitBeforePersist) {
-            self.log.last().index
-        } else {
-            self.disk.persisted()
-        };
+        let own = if planted!(self, CommitBeforePersist) { self.log.last().index } else { self.disk.persisted() };
         let Some(primary) = &self.primary else {
             return self.commit;
         };
@@ -371,11 +337,7 @@ impl OrderedReplica {
         // entries again.
         let enough = (listed && (is_async || by.len() >= need)) || ignored;
         if enough && leased {
-            effects.push(Effect::Acknowledge {
-                through: commit,
-                by,
-                recheck_before,
-            });
+            effects.push(Effect::Acknowledge { through: commit, by, recheck_before });
             primary.acknowledged = commit;
             primary.withheld = None;
             primary.take_ends_of_doubt(commit);
@@ -388,15 +350,8 @@ impl OrderedReplica {
         }
         let since = *primary.withheld.get_or_insert(now.mono);
         if now.mono.since(since) > self.options.acknowledge_within {
-            let reason = if enough {
-                "the primary lost its lease"
-            } else {
-                "fewer replicas in sync than min_in_sync"
-            };
-            effects.push(Effect::Abandon {
-                through: commit,
-                reason,
-            });
+            let reason = if enough { "the primary lost its lease" } else { "fewer replicas in sync than min_in_sync" };
+            effects.push(Effect::Abandon { through: commit, reason });
             primary.acknowledged = commit;
             primary.withheld = None;
         }

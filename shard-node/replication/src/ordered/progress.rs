@@ -132,8 +132,7 @@ impl PeerProgress {
     /// Whether commits wait for this learner to catch up. Commits wait for at most two heartbeat intervals, and at most
     /// once per `lag_after`.
     pub(super) fn is_awaited(&self, now: Mono, options: &Options) -> bool {
-        self.awaited
-            .is_some_and(|since| now.since(since) < options.heartbeat * 2)
+        self.awaited.is_some_and(|since| now.since(since) < options.heartbeat * 2)
     }
 
     /// Resets the state for a new incarnation of the peer. Durable entries still count if the data id is the same.

@@ -28,11 +28,7 @@ impl OrderedReplica {
                 (leader, vec![leader], self.backup.promise_until - self.options.grace)
             }
         };
-        let state = IdleState {
-            epoch: self.hard.epoch,
-            version: self.hard.configuration.version,
-            index: self.commit,
-        };
+        let state = IdleState { epoch: self.hard.epoch, version: self.hard.configuration.version, index: self.commit };
         Some(Idle {
             state,
             primary,

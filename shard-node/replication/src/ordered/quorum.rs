@@ -47,11 +47,7 @@ impl OrderedReplica {
         if planted!(self, CommitBeforeEviction)
             && let Some(next) = self.changes.proposals().next()
         {
-            next.in_sync
-                .iter()
-                .copied()
-                .filter(|m| m.node != self.me.node)
-                .for_each(f);
+            next.in_sync.iter().copied().filter(|m| m.node != self.me.node).for_each(f);
             return;
         }
         for member in &c.in_sync {

@@ -26,10 +26,7 @@ pub(super) struct WaitingRead {
 
 impl WaitingRead {
     pub(super) fn refused(&self, error: ReadError) -> Effect {
-        Effect::AnswerRead {
-            id: self.id,
-            answer: Answered::Rejected(error),
-        }
+        Effect::AnswerRead { id: self.id, answer: Answered::Rejected(error) }
     }
 }
 
@@ -62,12 +59,7 @@ impl OrderedReplica {
         if primary.reads.len() >= max {
             return Some(Answered::Rejected(ReadError::Overloaded));
         }
-        primary.reads.push_back(WaitingRead {
-            id,
-            arrived: now.mono,
-            at,
-            round: None,
-        });
+        primary.reads.push_back(WaitingRead { id, arrived: now.mono, at, round: None });
         self.tend_reads(now, effects);
         None
     }
@@ -76,11 +68,7 @@ impl OrderedReplica {
         let until = self.serving_lease(now)?;
         Some(ReadPermit {
             at: self.commit,
-            recheck_before: if planted!(self, SkipLeaseRecheck) {
-                None
-            } else {
-                Some(until)
-            },
+            recheck_before: if planted!(self, SkipLeaseRecheck) { None } else { Some(until) },
             fresh_as_of: Some(now),
             drift_ppm: 0,
             basis: StalenessBasis::Lease,
@@ -100,16 +88,10 @@ impl OrderedReplica {
         let Some(primary) = &mut self.primary else { return };
         let ready = primary.ready;
         primary.reads.retain(|read| {
-            let by_round = read
-                .round
-                .filter(|round| confirmed >= *round && ready)
-                .map(|_| read.confirmed());
+            let by_round = read.round.filter(|round| confirmed >= *round && ready).map(|_| read.confirmed());
             let permit = by_round.or_else(|| lease.clone());
             match permit {
-                Some(permit) => effects.push(Effect::AnswerRead {
-                    id: read.id,
-                    answer: Answered::Permit(permit),
-                }),
+                Some(permit) => effects.push(Effect::AnswerRead { id: read.id, answer: Answered::Permit(permit) }),
                 None if now.mono.since(read.arrived) > give_up => {
                     let error = if ready { ReadError::Fenced } else { ReadError::NotReady };
                     effects.push(read.refused(error));
@@ -188,11 +170,7 @@ impl OrderedReplica {
             recheck_before: None,
             fresh_as_of,
             drift_ppm: self.options.drift_ppm,
-            basis: if fresh_as_of.is_some() {
-                StalenessBasis::HeartbeatAck
-            } else {
-                StalenessBasis::None
-            },
+            basis: if fresh_as_of.is_some() { StalenessBasis::HeartbeatAck } else { StalenessBasis::None },
             rounds: 0,
         }
     }
@@ -200,25 +178,14 @@ impl OrderedReplica {
     /// Checks that the committed history contains what a session has seen (rule 8).
     fn check_session(&self, seen: LogPosition) -> Result<(), ReadError> {
         if planted!(self, SessionIndexOnly) {
-            return if seen.index <= self.commit {
-                Ok(())
-            } else {
-                Err(ReadError::Behind)
-            };
+            return if seen.index <= self.commit { Ok(()) } else { Err(ReadError::Behind) };
         }
         if seen.index <= self.commit && self.log.holds(seen) {
             return Ok(());
         }
         // The session's entry is lost if the committed log has an entry of a later epoch at or before `seen.index`.
-        let replaced = self
-            .log
-            .end_of(seen.epoch)
-            .is_some_and(|end| end <= seen.index && end <= self.commit);
-        Err(if replaced {
-            ReadError::HistoryLost
-        } else {
-            ReadError::Behind
-        })
+        let replaced = self.log.end_of(seen.epoch).is_some_and(|end| end <= seen.index && end <= self.commit);
+        Err(if replaced { ReadError::HistoryLost } else { ReadError::Behind })
     }
 }
 

@@ -10,11 +10,8 @@ impl OrderedReplica {
     /// Whether the primary may send heartbeats. A primary must not ask for promises if it is unhealthy or has given up
     /// its lease.
     fn may_send_heartbeats(&self, now: Mono) -> bool {
-        let released = self
-            .primary
-            .as_ref()
-            .and_then(|p| p.hand_over.as_ref())
-            .is_some_and(|h| h.given_up_at.is_some());
+        let released =
+            self.primary.as_ref().and_then(|p| p.hand_over.as_ref()).is_some_and(|h| h.given_up_at.is_some());
         self.is_healthy(now) && (!released || planted!(self, KeepLeaseAtHandOver))
     }
 
@@ -29,9 +26,7 @@ impl OrderedReplica {
     /// entry instead.
     pub(super) fn send_heartbeats(&mut self, now: Now, effects: &mut Vec<Effect>) {
         if self.may_send_heartbeats(now.mono) {
-            self.each_peer(now, effects, |sender, peer, effects| {
-                sender.send_heartbeat(peer, effects)
-            });
+            self.each_peer(now, effects, |sender, peer, effects| sender.send_heartbeat(peer, effects));
         }
     }
 
@@ -101,8 +96,7 @@ impl OrderedReplica {
             }
             peer.heard = now.mono;
             peer.newest_heartbeat_ack =
-                peer.newest_heartbeat_ack
-                    .max(if any_message_counts { now.mono } else { heartbeat_ack });
+                peer.newest_heartbeat_ack.max(if any_message_counts { now.mono } else { heartbeat_ack });
         }
         peer.version = peer.version.max(header.version);
         Some(peer)
@@ -116,16 +110,8 @@ impl OrderedReplica {
         body: &Body,
         effects: &mut Vec<Effect>,
     ) {
-        let Body::Acknowledge {
-            persisted,
-            matched,
-            applied,
-            heartbeat_ack,
-            promises,
-            round,
-            own_clock,
-            leaving,
-        } = *body
+        let Body::Acknowledge { persisted, matched, applied, heartbeat_ack, promises, round, own_clock, leaving } =
+            *body
         else {
             return;
         };
@@ -141,9 +127,7 @@ impl OrderedReplica {
         // If the peer sent this acknowledgement under an older configuration, it proves only that the peer is alive
         // (rule 4).
         if header.version < current {
-            if peer
-                .configuration_sent
-                .is_none_or(|configuration_sent| now.mono.since(configuration_sent) >= heartbeat)
+            if peer.configuration_sent.is_none_or(|configuration_sent| now.mono.since(configuration_sent) >= heartbeat)
             {
                 peer.configuration_sent = Some(now.mono);
                 self.send_configuration(now, from, effects);
@@ -187,11 +171,7 @@ impl OrderedReplica {
         effects: &mut Vec<Effect>,
     ) {
         let holds = self.log.holds(try_next);
-        let common = if holds {
-            try_next
-        } else {
-            self.log.last_within(try_next.index, try_next.epoch)
-        };
+        let common = if holds { try_next } else { self.log.last_within(try_next.index, try_next.epoch) };
         if heartbeat_ack > now.mono {
             return;
         }

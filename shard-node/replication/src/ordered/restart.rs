@@ -40,12 +40,7 @@ pub(super) struct Restart {
 
 impl Restart {
     pub(super) fn new(dropped_tail: u64, unchecked: bool) -> Self {
-        Self {
-            dropped_tail,
-            unchecked,
-            answers: BTreeMap::new(),
-            epoch: Epoch::ZERO,
-        }
+        Self { dropped_tail, unchecked, answers: BTreeMap::new(), epoch: Epoch::ZERO }
     }
 }
 
@@ -93,11 +88,7 @@ impl OrderedReplica {
 
     /// The newest epoch in which this replica may have voted without remembering it.
     pub(super) fn forgettable_epoch(&self) -> Epoch {
-        if self.confirmed {
-            Epoch::ZERO
-        } else {
-            self.restart.epoch
-        }
+        if self.confirmed { Epoch::ZERO } else { self.restart.epoch }
     }
 
     /// Compares the answer of each other member with a candidate's log. Yields nothing once the log is confirmed.
@@ -125,11 +116,7 @@ impl OrderedReplica {
 
     /// Whether a log that ends at `candidate` holds every committed entry that this replica may have forgotten.
     pub(super) fn is_verified(&self, candidate: LogPosition) -> bool {
-        let count = |wanted| {
-            self.comparisons(candidate)
-                .filter(|(_, found)| *found == wanted)
-                .count()
-        };
+        let count = |wanted| self.comparisons(candidate).filter(|(_, found)| *found == wanted).count();
         let members = self.hard.configuration.in_sync.len();
         let commit_quorum = if self.is_voting() { members / 2 + 1 } else { members };
         let suspects = (count(Comparison::TailDropped) + usize::from(self.has_dropped_tail())).max(1);

@@ -76,10 +76,7 @@ impl OrderedReplica {
         theirs: LogExtent,
         effects: &mut Vec<Effect>,
     ) {
-        let sender = Member {
-            node: from,
-            data: header.data,
-        };
+        let sender = Member { node: from, data: header.data };
         let listed = self.hard.configuration.has_member(sender);
         let led = self.hard.configuration.primary == Some(self.me.node);
         let lacks_reported = theirs.leader_commit > self.log.last().index;

@@ -51,14 +51,7 @@ impl Outgoing {
         effects: &mut Vec<Effect>,
     ) -> Self {
         effects.push(Effect::SnapshotWanted { to, transfer });
-        Self {
-            transfer,
-            holds_from: applied,
-            asked: 1,
-            end: None,
-            unheld: VecDeque::new(),
-            last_word: now,
-        }
+        Self { transfer, holds_from: applied, asked: 1, end: None, unheld: VecDeque::new(), last_word: now }
     }
 
     /// Sends the unconfirmed chunks again if the transfer has made no progress for `after`.
@@ -92,10 +85,7 @@ impl Outgoing {
     }
 
     pub(super) fn done(&self, to: NodeId) -> Effect {
-        Effect::SnapshotDone {
-            to,
-            transfer: self.transfer,
-        }
+        Effect::SnapshotDone { to, transfer: self.transfer }
     }
 
     /// Whether the peer already has everything that the snapshot contains.
@@ -167,12 +157,7 @@ impl OrderedReplica {
         }
         if let Some(meta) = &mut chunk.last {
             let end = meta.position.index;
-            meta.epoch_starts = log
-                .starts()
-                .iter()
-                .copied()
-                .filter(|(_, first)| *first <= end)
-                .collect();
+            meta.epoch_starts = log.starts().iter().copied().filter(|(_, first)| *first <= end).collect();
             outgoing.end = Some((chunk.number + 1, end));
         }
         outgoing.unheld.push_back(chunk.clone());
@@ -226,18 +211,9 @@ impl OrderedReplica {
         let source = (from, header.boot);
         // Transfers of an epoch have ascending ids. A delayed chunk 0 must not restart an earlier transfer.
         if chunk.number == 0 && self.backup.incoming.as_ref().is_none_or(|i| i.transfer < transfer) {
-            self.backup.incoming = Some(Incoming {
-                transfer,
-                source,
-                next: 0,
-                is_complete: false,
-            });
+            self.backup.incoming = Some(Incoming { transfer, source, next: 0, is_complete: false });
         }
-        let Some(incoming) = self
-            .backup
-            .incoming
-            .as_ref()
-            .filter(|i| (i.transfer, i.source) == (transfer, source))
+        let Some(incoming) = self.backup.incoming.as_ref().filter(|i| (i.transfer, i.source) == (transfer, source))
         else {
             return;
         };
@@ -288,11 +264,7 @@ impl OrderedReplica {
         self.log.reset(position, meta.time, &meta.epoch_starts);
         self.commit = position.index;
         self.applied = position.index;
-        let change = LogChange::InstallSnapshot {
-            transfer,
-            meta,
-            hard_state: self.updated_hard_state(),
-        };
+        let change = LogChange::InstallSnapshot { transfer, meta, hard_state: self.updated_hard_state() };
         let id = self.write(change, effects);
         self.disk.wrote_hard_state(id);
         self.disk.replaced(id, position.index);
@@ -305,11 +277,7 @@ impl Outgoing {
     fn ask(&mut self, to: NodeId, effects: &mut Vec<Effect>) {
         let room = self.unheld.len() as u64 + self.wanted_in_flight() < WINDOW;
         if self.end.is_none() && room {
-            effects.push(Effect::SnapshotNext {
-                to,
-                transfer: self.transfer,
-                number: self.asked,
-            });
+            effects.push(Effect::SnapshotNext { to, transfer: self.transfer, number: self.asked });
             self.asked += 1;
         }
     }

@@ -30,9 +30,7 @@ fn a_deposed_primary_keeps_entries_that_its_successor_may_lack() {
     let mut rig = old_primary(20, |options| options.retain_bytes = 400);
     rig.configure(configuration(3, 2, 2, &[2, 3]));
     let effects = rig.hear(2, 2, 3, append(at(10, 1), entries(11..=11, 2), 11, heartbeat(10)));
-    let [loss] = diverged(&effects)[..] else {
-        panic!("expected one record of lost entries: {effects:?}")
-    };
+    let [loss] = diverged(&effects)[..] else { panic!("expected one record of lost entries: {effects:?}") };
     let indexes: Vec<u64> = loss.entries.iter().map(|e| e.position.index.0).collect();
     assert_eq!(indexes, (11..=20).collect::<Vec<_>>());
 }
@@ -49,11 +47,7 @@ fn a_primary_that_may_lack_entries_does_not_report_that_nothing_was_lost() {
     rig.configure(configuration(3, 2, 2, &[2, 3]));
     let effects = rig.hear(2, 2, 3, append(at(14, 1), entries(15..=15, 2), 15, heartbeat(10)));
     assert_eq!(rig.status().last, at(15, 2));
-    assert_eq!(
-        diverged(&effects),
-        Vec::<&Divergence>::new(),
-        "the extent of the loss must stay unknown"
-    );
+    assert_eq!(diverged(&effects), Vec::<&Divergence>::new(), "the extent of the loss must stay unknown");
 }
 
 #[test]
@@ -63,14 +57,7 @@ fn entries_that_a_later_primary_may_have_acknowledged_count_as_acknowledged() {
     rig.win();
     // Let n2 send a message, which carries its wall clock. The primary then knows the clocks of a majority, so it can
     // set the replicated time and accept writes.
-    rig.hear(
-        2,
-        1,
-        2,
-        Body::Probe {
-            extent: LogExtent::default(),
-        },
-    );
+    rig.hear(2, 1, 2, Body::Probe { extent: LogExtent::default() });
     let commands = (0..4).map(|i| Proposal::new(ProposalId(i), "put".into())).collect();
     rig.take(Input::Propose { commands });
     assert_eq!(rig.status().last, at(5, 1));
@@ -80,9 +67,7 @@ fn entries_that_a_later_primary_may_have_acknowledged_count_as_acknowledged() {
     rig.hear(2, 2, 3, append(at(5, 1), entries(6..=6, 2), 6, heartbeat(10)));
     rig.configure(configuration(4, 3, 3, &[3]));
     let effects = rig.hear(3, 3, 4, append(at(3, 1), entries(4..=4, 3), 4, heartbeat(10)));
-    let [loss] = diverged(&effects)[..] else {
-        panic!("expected one record of lost entries: {effects:?}")
-    };
+    let [loss] = diverged(&effects)[..] else { panic!("expected one record of lost entries: {effects:?}") };
     assert_eq!((loss.entries.len(), loss.acknowledged_through), (3, Index(6)));
     assert_eq!(loss.new_epoch, Epoch(3));
 }
@@ -102,15 +87,7 @@ fn a_state_of_a_lost_history_proves_no_staleness_bound() {
     rig.hear(2, 2, 3, append(at(0, 0), Vec::new(), 18, returned));
     let wanted = ReadWanted::Bounded(SECOND);
     let effects = rig.give(Input::Read { id: ReadId(1), wanted });
-    let served = effects.iter().any(|e| {
-        matches!(
-            e,
-            Effect::AnswerRead {
-                answer: Answered::Permit(_),
-                ..
-            }
-        )
-    });
+    let served = effects.iter().any(|e| matches!(e, Effect::AnswerRead { answer: Answered::Permit(_), .. }));
     assert!(!served, "entries 11 to 20 are in no surviving history: {effects:?}");
     assert_eq!(rig.status().staleness, None);
 }
@@ -140,8 +117,6 @@ fn a_lost_no_op_does_not_count_as_an_acknowledged_loss() {
     assert_eq!(rig.status().last, at(1, 1));
     rig.configure(configuration(3, 2, 2, &[2, 3]));
     let effects = rig.hear(2, 2, 3, append(at(0, 0), entries(1..=1, 2), 1, heartbeat(10)));
-    let [loss] = diverged(&effects)[..] else {
-        panic!("expected one record of lost entries: {effects:?}")
-    };
+    let [loss] = diverged(&effects)[..] else { panic!("expected one record of lost entries: {effects:?}") };
     assert_eq!((loss.entries.len(), loss.acknowledged_lost()), (1, 0));
 }

@@ -15,11 +15,7 @@ fn restarted(in_sync: &[u64], last: u64) -> Rig {
 }
 
 fn holds(last: LogPosition, committed: LogPosition) -> LogExtent {
-    LogExtent {
-        last,
-        committed,
-        ..LogExtent::default()
-    }
+    LogExtent { last, committed, ..LogExtent::default() }
 }
 
 fn gives_up_data_id(effects: &[Effect]) -> bool {
@@ -33,10 +29,7 @@ fn only_committed_entries_of_listed_members_reveal_an_older_copy() {
     let extent = holds(at(15, 1), at(15, 1));
     let mut rig = restarted(&[1, 2], 10);
     let former_member = rig.hear(3, 2, 5, Body::Probe { extent });
-    assert!(
-        !gives_up_data_id(&former_member),
-        "n3 is not a member, so its entries must not count"
-    );
+    assert!(!gives_up_data_id(&former_member), "n3 is not a member, so its entries must not count");
     let member = rig.hear(2, 2, 5, Body::Probe { extent });
     assert!(gives_up_data_id(&member));
 }
@@ -47,11 +40,7 @@ fn campaigns(effects: &[Effect]) -> bool {
 
 /// Whether the replica campaigns after the primary, n2, has died. n3 answers that its log ends at `last`.
 fn campaigns_against(rig: &mut Rig, last: LogPosition) -> bool {
-    let reply = || Body::ProbeReply {
-        extent: holds(last, at(5, 1)),
-        eligible: true,
-        healthy: true,
-    };
+    let reply = || Body::ProbeReply { extent: holds(last, at(5, 1)), eligible: true, healthy: true };
     let asks = |effect: &Effect| match effect {
         Effect::Send { to, message, .. } => *to == NodeId(3) && matches!(message.body, Body::Probe { .. }),
         _ => false,
@@ -74,10 +63,7 @@ fn campaigns_against(rig: &mut Rig, last: LogPosition) -> bool {
 /// Heartbeat data addressed to the incarnation of this replica with boot id `boot`. The replica under test has boot id
 /// 100.
 fn heartbeat_to(boot: u64) -> HeartbeatClocks {
-    HeartbeatClocks {
-        returned_boot: BootId(boot),
-        ..heartbeat(10)
-    }
+    HeartbeatClocks { returned_boot: BootId(boot), ..heartbeat(10) }
 }
 
 #[test]
@@ -85,10 +71,7 @@ fn a_match_in_an_older_epoch_does_not_confirm_a_log() {
     let mut rig = restarted(&[1, 2, 3], 5);
     // The new primary knows of 5 committed entries. The previous primary had acknowledged 8.
     rig.hear(2, 2, 5, append(at(5, 1), Vec::new(), 5, heartbeat_to(100)));
-    assert!(
-        !campaigns_against(&mut rig, at(8, 1)),
-        "n3 holds acknowledged entries that this replica lacks"
-    );
+    assert!(!campaigns_against(&mut rig, at(8, 1)), "n3 holds acknowledged entries that this replica lacks");
 }
 
 #[test]
@@ -97,10 +80,7 @@ fn a_late_message_to_an_earlier_incarnation_does_not_confirm_a_log() {
     // Deliver a delayed message that is addressed to the earlier incarnation (boot id 99). That incarnation later
     // acknowledged entries up to index 9, which the restored older copy of the disk lacks.
     rig.hear(2, 2, 5, append(at(5, 1), entries(6..=6, 2), 5, heartbeat_to(99)));
-    assert!(
-        !campaigns_against(&mut rig, at(9, 2)),
-        "n3 holds acknowledged entries that this replica lacks"
-    );
+    assert!(!campaigns_against(&mut rig, at(9, 2)), "n3 holds acknowledged entries that this replica lacks");
 }
 
 #[test]
@@ -115,17 +95,10 @@ fn a_message_to_this_incarnation_confirms_a_log() {
 fn a_replica_campaigns_later_if_another_member_holds_more() {
     let mut rig = restarted(&[1, 2], 5);
     assert!(!campaigns(&rig.pass(1_500)));
-    let reply = Body::ProbeReply {
-        extent: holds(at(8, 1), at(5, 1)),
-        eligible: true,
-        healthy: true,
-    };
+    let reply = Body::ProbeReply { extent: holds(at(8, 1), at(5, 1)), eligible: true, healthy: true };
     let effects = rig.hear(2, 2, 5, reply);
     assert!(!campaigns(&effects) && !campaigns(&rig.pass(2_900)));
-    assert!(
-        campaigns(&rig.pass(500)),
-        "the replica must campaign after n2 has stayed silent"
-    );
+    assert!(campaigns(&rig.pass(500)), "the replica must campaign after n2 has stayed silent");
 }
 
 #[test]
@@ -135,11 +108,7 @@ fn a_disk_copy_from_before_the_first_election_does_not_lead_epoch_1_again() {
     });
     rig.configure(configuration(3, 1, ME, &[1, 2, 3]));
     rig.pass(1_000);
-    assert_eq!(
-        rig.status().role,
-        Role::Backup,
-        "an earlier incarnation may have led epoch 1"
-    );
+    assert_eq!(rig.status().role, Role::Backup, "an earlier incarnation may have led epoch 1");
     let extent = holds(at(5, 1), at(5, 1));
     assert!(gives_up_data_id(&rig.hear(2, 1, 3, Body::Probe { extent })));
 }

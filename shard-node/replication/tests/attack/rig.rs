@@ -99,10 +99,7 @@ impl Rig {
 
     pub fn hear_as(&mut self, from: u64, header: Header, body: Body) -> Vec<Effect> {
         let message = Message { header, body };
-        self.take(Input::Receive {
-            from: NodeId(from),
-            message,
-        })
+        self.take(Input::Receive { from: NodeId(from), message })
     }
 
     /// Advances the time in ticks of 25 ms.
@@ -172,17 +169,11 @@ impl Rig {
 }
 
 pub fn moment(ms: u64) -> Now {
-    Now {
-        mono: Mono(ms * 1_000_000),
-        wall_ms: 1_000_000 + ms,
-    }
+    Now { mono: Mono(ms * 1_000_000), wall_ms: 1_000_000 + ms }
 }
 
 pub fn at(index: u64, epoch: u64) -> LogPosition {
-    LogPosition {
-        epoch: Epoch(epoch),
-        index: Index(index),
-    }
+    LogPosition { epoch: Epoch(epoch), index: Index(index) }
 }
 
 pub fn entries(range: std::ops::RangeInclusive<u64>, epoch: u64) -> Vec<Entry> {
@@ -195,10 +186,7 @@ pub fn entries(range: std::ops::RangeInclusive<u64>, epoch: u64) -> Vec<Entry> {
 }
 
 pub fn configuration(version: u64, epoch: u64, primary: u64, in_sync: &[u64]) -> GroupConfiguration {
-    let member = |n: &u64| Member {
-        node: NodeId(*n),
-        data: DataId(*n),
-    };
+    let member = |n: &u64| Member { node: NodeId(*n), data: DataId(*n) };
     GroupConfiguration {
         version: ConfigVersion(version),
         epoch: Epoch(epoch),
@@ -236,22 +224,13 @@ pub fn hard(configuration: GroupConfiguration, commit: u64, led: u64) -> HardSta
 }
 
 pub fn append(previous: LogPosition, entries: Vec<Entry>, commit: u64, heartbeat: HeartbeatClocks) -> Body {
-    Body::Append {
-        previous,
-        entries,
-        commit: Index(commit),
-        held: Index::ZERO,
-        heartbeat,
-    }
+    Body::Append { previous, entries, commit: Index(commit), held: Index::ZERO, heartbeat }
 }
 
 /// Heartbeat data that asks the backup to promise not to take over. It does not return a reading of the backup's clock,
 /// so it proves no staleness bound.
 pub fn heartbeat(clock: u64) -> HeartbeatClocks {
-    HeartbeatClocks {
-        primary_clock: Mono(clock),
-        ..HeartbeatClocks::default()
-    }
+    HeartbeatClocks { primary_clock: Mono(clock), ..HeartbeatClocks::default() }
 }
 
 pub fn changes(effects: &[Effect]) -> Vec<&LogChange> {

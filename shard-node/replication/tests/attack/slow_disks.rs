@@ -188,10 +188,7 @@ fn a_slow_primary_rarely_repeats_a_hand_over_that_fails() {
     load.disks = [300, 5, 5];
     load.run(60_000);
     let attempts = load.hand_overs.len();
-    assert!(
-        (1..=3).contains(&attempts),
-        "expected 1 to 3 attempts, each of which stops writes: {attempts}"
-    );
+    assert!((1..=3).contains(&attempts), "expected 1 to 3 attempts, each of which stops writes: {attempts}");
 }
 
 /// A backup acknowledges a heartbeat only when all earlier entries are durable, so a backup with a slow disk

@@ -20,18 +20,12 @@ fn part(transfer: u64, number: u64, last: Option<u64>) -> Body {
     };
     Body::Snapshot {
         transfer: TransferId(transfer),
-        chunk: SnapshotChunk {
-            number,
-            data: Bytes::from_static(b"part"),
-            last: last.map(meta),
-        },
+        chunk: SnapshotChunk { number, data: Bytes::from_static(b"part"), last: last.map(meta) },
     }
 }
 
 fn installs(effects: &[Effect]) -> bool {
-    changes(effects)
-        .iter()
-        .any(|change| matches!(change, LogChange::InstallSnapshot { .. }))
+    changes(effects).iter().any(|change| matches!(change, LogChange::InstallSnapshot { .. }))
 }
 
 #[test]
@@ -49,15 +43,8 @@ fn a_delayed_snapshot_does_not_replace_a_longer_log() {
     let mut rig = learner();
     rig.hear(2, 1, 4, append(at(0, 0), entries(1..=30, 1), 5, heartbeat(10)));
     let effects = rig.hear(2, 1, 4, part(1, 0, Some(28)));
-    assert!(
-        !installs(&effects),
-        "the log already contains the snapshot: {effects:?}"
-    );
-    assert_eq!(
-        rig.status().last,
-        at(30, 1),
-        "entries 29 and 30 were acknowledged and must stay"
-    );
+    assert!(!installs(&effects), "the log already contains the snapshot: {effects:?}");
+    assert_eq!(rig.status().last, at(30, 1), "entries 29 and 30 were acknowledged and must stay");
 }
 
 /// Number of load rounds that one snapshot transfer to the slow learner (replica 3) takes.
@@ -77,16 +64,11 @@ impl SlowLearner {
     fn look(&mut self, round: u64, rig: &Rig, effects: &[Effect]) {
         for effect in effects {
             match effect {
-                Effect::SnapshotWanted {
-                    to: NodeId(3),
-                    transfer,
-                } => {
+                Effect::SnapshotWanted { to: NodeId(3), transfer } => {
                     self.transfers += 1;
                     self.transfer = Some((*transfer, rig.status().applied.0, round + ROUNDS));
                 }
-                Effect::Send {
-                    to: NodeId(3), message, ..
-                } => {
+                Effect::Send { to: NodeId(3), message, .. } => {
                     if let Body::Append { previous, entries, .. } = &message.body
                         && previous.index.0 == self.persisted
                         && self.persisted > 0
@@ -107,11 +89,7 @@ impl SlowLearner {
         let chunk = SnapshotChunk {
             number: 0,
             data: Bytes::from_static(b"all"),
-            last: Some(SnapshotMeta {
-                position: at(end, 1),
-                time: ReplicatedTime(end),
-                epoch_starts: Vec::new(),
-            }),
+            last: Some(SnapshotMeta { position: at(end, 1), time: ReplicatedTime(end), epoch_starts: Vec::new() }),
         };
         let to = NodeId(3);
         rig.take(Input::SnapshotPart { to, transfer, chunk });
@@ -137,9 +115,7 @@ fn a_slow_learner_catches_up_under_load_even_if_the_log_retains_little() {
     let mut learner = SlowLearner::default();
     for round in 0..40 * ROUNDS {
         let commands = (0..5).map(|i| Proposal::new(ProposalId(round * 5 + i), Bytes::from(vec![b'x'; 100])));
-        let mut effects = rig.take(Input::Propose {
-            commands: commands.collect(),
-        });
+        let mut effects = rig.take(Input::Propose { commands: commands.collect() });
         let last = rig.status().last.index.0;
         effects.extend(rig.acknowledge(2, 3, last));
         effects.extend(rig.pass(25));
@@ -153,9 +129,5 @@ fn a_slow_learner_catches_up_under_load_even_if_the_log_retains_little() {
             return;
         }
     }
-    panic!(
-        "the learner did not join after {} transfers: {:?}",
-        learner.transfers,
-        rig.status()
-    );
+    panic!("the learner did not join after {} transfers: {:?}", learner.transfers, rig.status());
 }

@@ -12,20 +12,13 @@ use std::time::Duration;
 const KEEPING_VALUES: [Conflicts; 2] = [Conflicts::Siblings, Conflicts::LastWriterWins];
 
 fn request(sequence: u64, ops: Vec<WriteOp>) -> WriteRequest {
-    let key = IdempotencyKey {
-        client: ClientId(1),
-        sequence: Sequence(sequence),
-        issued_at_ms: 0,
-        low_water: Sequence(0),
-    };
+    let key =
+        IdempotencyKey { client: ClientId(1), sequence: Sequence(sequence), issued_at_ms: 0, low_water: Sequence(0) };
     WriteRequest::new(Some(key), ops)
 }
 
 fn put(sequence: u64, value: &'static str, context: Bytes) -> WriteRequest {
-    request(
-        sequence,
-        vec![WriteOp::new("k", Mutation::put(value)).with_context(context)],
-    )
+    request(sequence, vec![WriteOp::new("k", Mutation::put(value)).with_context(context)])
 }
 
 fn expiring(sequence: u64) -> WriteRequest {
@@ -38,10 +31,7 @@ fn increment(sequence: u64, by: i64) -> WriteRequest {
 }
 
 fn delete(sequence: u64, context: Bytes) -> WriteRequest {
-    request(
-        sequence,
-        vec![WriteOp::new("k", Mutation::Delete).with_context(context)],
-    )
+    request(sequence, vec![WriteOp::new("k", Mutation::Delete).with_context(context)])
 }
 
 impl World {
@@ -98,10 +88,7 @@ fn copies_of_retries_do_not_count_against_the_limit_of_a_restore() {
 
 #[test]
 fn late_attempt_at_a_replica_that_missed_the_overwrites_never_shows() {
-    for (conflicts, quorums) in KEEPING_VALUES
-        .into_iter()
-        .flat_map(|one| [(one, MAJORITIES), (one, ONE)])
-    {
+    for (conflicts, quorums) in KEEPING_VALUES.into_iter().flat_map(|one| [(one, MAJORITIES), (one, ONE)]) {
         let (mut world, old) = (group(conflicts, quorums), put(1, "old", BLIND));
         world.isolate(A);
         let context = world.attempt(B, &old);
@@ -176,10 +163,9 @@ fn retry_does_not_revive_an_expired_value() {
 
 #[test]
 fn late_delete_spares_later_writes() {
-    for (conflicts, later) in [
-        (Conflicts::LastWriterWins, Mutation::put("7")),
-        (Conflicts::Counter, Mutation::Increment { by: 7 }),
-    ] {
+    for (conflicts, later) in
+        [(Conflicts::LastWriterWins, Mutation::put("7")), (Conflicts::Counter, Mutation::Increment { by: 7 })]
+    {
         let (mut world, old) = (group(conflicts, MAJORITIES), delete(1, BLIND));
         world.isolate(A);
         world.attempt(B, &old);
@@ -299,10 +285,5 @@ fn marks_are_removed_after_their_time_unless_a_replica_is_away() {
     world.run(10_000);
     assert_eq!(world.node(B).store.table(Table::Marks).len(), 1);
     world.assert_settles_on(&[]);
-    assert!(world.run_until(|world| {
-        world
-            .nodes
-            .values()
-            .all(|node| node.store.table(Table::Marks).is_empty())
-    }));
+    assert!(world.run_until(|world| { world.nodes.values().all(|node| node.store.table(Table::Marks).is_empty()) }));
 }

@@ -19,12 +19,7 @@ fn partitioned() -> World {
 
 /// The number of siblings in each row that all replicas return together.
 fn scan(world: &mut World) -> Vec<usize> {
-    let query = Query::Scan {
-        start: "k".into(),
-        end: Bytes::new(),
-        limit: 10,
-        max_bytes: 1 << 20,
-    };
+    let query = Query::Scan { start: "k".into(), end: Bytes::new(), limit: 10, max_bytes: 1 << 20 };
     let mut request = ReadRequest::new(Level::Eventual, query);
     request.quorum = 3;
     match world.ask(A, request).unwrap().answer {

@@ -32,11 +32,7 @@ impl Key {
     /// The writes that some values consist of.
     pub fn decode(&self, values: &[Sibling]) -> Result<Writes, String> {
         let number = |sibling: &Sibling| String::from_utf8_lossy(&sibling.value).parse::<u64>();
-        let numbers = values
-            .iter()
-            .map(number)
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| error.to_string())?;
+        let numbers = values.iter().map(number).collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
         let mut shown: Vec<usize> = numbers.iter().map(|number| *number as usize).collect();
         if self.conflicts == Conflicts::Counter {
             let digits = |sum: usize| (0..32).flat_map(move |at| std::iter::repeat_n(at, sum >> (2 * at) & 3));
@@ -52,11 +48,7 @@ impl Key {
     }
 
     pub fn acknowledged_before(&self, ms: u64) -> Writes {
-        let is_early = |at: &usize| {
-            self.writes[*at]
-                .acknowledged_ms
-                .is_some_and(|acknowledged| acknowledged < ms)
-        };
+        let is_early = |at: &usize| self.writes[*at].acknowledged_ms.is_some_and(|acknowledged| acknowledged < ms);
         (0..self.writes.len()).filter(is_early).collect()
     }
 
@@ -66,14 +58,10 @@ impl Key {
         let may_be_missing = self.may_be_missing(&shown, values);
         for &at in required {
             if let Some(replaced) = self.writes[at].replaces.intersection(&shown).next() {
-                return Err(format!(
-                    "write {at} has replaced {replaced}, but the values are {shown:?}"
-                ));
+                return Err(format!("write {at} has replaced {replaced}, but the values are {shown:?}"));
             }
             if !shown.contains(&at) && !may_be_missing.contains(&at) {
-                return Err(format!(
-                    "write {at} is missing from {shown:?}, and nothing has replaced it"
-                ));
+                return Err(format!("write {at} is missing from {shown:?}, and nothing has replaced it"));
             }
         }
         Ok(())

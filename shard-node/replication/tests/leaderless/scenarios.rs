@@ -62,25 +62,15 @@ fn contexts_of_other_keys_are_invalid_and_those_of_other_groups_replace_only_mov
     let mut source = group(Conflicts::Siblings, MAJORITIES);
     let context = source.put(A, "moved", BLIND);
     let other_key = WriteOp::new("other", Mutation::Delete).with_context(context.clone());
-    assert!(matches!(
-        source.try_apply(A, other_key),
-        Err(RequestError::Invalid { .. })
-    ));
+    assert!(matches!(source.try_apply(A, other_key), Err(RequestError::Invalid { .. })));
 
     let mut options = options(Conflicts::Siblings, MAJORITIES);
     options.group = GroupId(2);
     let mut world = started(World::new(1, options));
-    let (record, now) = (
-        source.node(A).store.table(Table::Objects)[&b"k"[..]].clone(),
-        world.now(A),
-    );
+    let (record, now) = (source.node(A).store.table(Table::Objects)[&b"k"[..]].clone(), world.now(A));
     let values: Vec<Imported> = source.core(A).unwrap().export(record).unwrap();
     let node = world.node(A);
-    node.core
-        .as_mut()
-        .unwrap()
-        .replace(now, &"k".into(), values, GroupId(1), &mut node.store)
-        .unwrap();
+    node.core.as_mut().unwrap().replace(now, &"k".into(), values, GroupId(1), &mut node.store).unwrap();
     world.assert_settles_on(&["moved"]);
     world.put(A, "later", BLIND);
     world.put(B, "successor", context.clone());
@@ -91,8 +81,7 @@ fn contexts_of_other_keys_are_invalid_and_those_of_other_groups_replace_only_mov
     let values = source.core(A).unwrap().export(record).unwrap();
     let node = world.node(A);
     let core = node.core.as_mut().unwrap();
-    core.replace(now, &"k".into(), values, GroupId(3), &mut node.store)
-        .unwrap();
+    core.replace(now, &"k".into(), values, GroupId(3), &mut node.store).unwrap();
     world.assert_settles_on(&["moved"]);
     world.put(B, "successor", context);
     world.assert_settles_on(&["moved", "successor"]);
@@ -120,10 +109,7 @@ fn context_from_the_future_destroys_no_later_write() {
 fn siblings_are_limited_in_number_and_size() {
     let mut world = group(Conflicts::Siblings, ONE);
     (0..MAX_SIBLINGS).for_each(|_| drop(world.put(A, "small", BLIND)));
-    assert_eq!(
-        world.apply(A, Mutation::put("small"), BLIND),
-        WriteOutcome::TooManySiblings
-    );
+    assert_eq!(world.apply(A, Mutation::put("small"), BLIND), WriteOutcome::TooManySiblings);
     let context = world.get(A).context;
     world.apply(A, Mutation::Delete, context);
     world.settle();
@@ -132,12 +118,7 @@ fn siblings_are_limited_in_number_and_size() {
     [A, B].into_iter().for_each(|node| world.isolate(node));
     for node in [A, B, C] {
         let outcomes: Vec<_> = (0..5).map(|_| world.apply(node, large.clone(), BLIND)).collect();
-        assert_eq!(
-            outcomes
-                .iter()
-                .position(|outcome| *outcome == WriteOutcome::TooManySiblings),
-            Some(4)
-        );
+        assert_eq!(outcomes.iter().position(|outcome| *outcome == WriteOutcome::TooManySiblings), Some(4));
     }
     world.settle();
     assert!(world.largest_message < 15 << 20);
@@ -203,11 +184,7 @@ fn counter_does_not_grow_with_restarts() {
         world.settle();
     }
     world.assert_settles_on(&["20"]);
-    assert!(
-        world.core(A).unwrap().totals().bytes < 150,
-        "{:?}",
-        world.core(A).unwrap().totals()
-    );
+    assert!(world.core(A).unwrap().totals().bytes < 150, "{:?}", world.core(A).unwrap().totals());
 }
 
 #[test]
@@ -276,15 +253,9 @@ fn dead_replica_causes_no_pause_and_a_lost_quorum_is_reported() {
     assert!(world.now_ms - began <= 80);
     world.crash(B);
     let op = WriteOp::new("k", Mutation::put("doubtful"));
-    assert!(matches!(
-        world.try_apply(A, op.clone()),
-        Err(RequestError::Unknown { .. })
-    ));
+    assert!(matches!(world.try_apply(A, op.clone()), Err(RequestError::Unknown { .. })));
     let (reachable, required) = (1, 2);
-    assert_eq!(
-        world.try_apply(A, op),
-        Err(RequestError::NoQuorum { reachable, required })
-    );
+    assert_eq!(world.try_apply(A, op), Err(RequestError::NoQuorum { reachable, required }));
     let status = world.core(A).unwrap().status(world.now(A).mono);
     assert_eq!((status.peers[1].backlog, status.peers[1].reachable), (2, false));
     assert!(status.peers[1].blocking > Duration::from_millis(500));
@@ -299,10 +270,7 @@ fn bounded_read_needs_a_proof_and_falls_back_only_to_an_acceptable_level() {
     assert_eq!(world.ask(A, bounded(0)).unwrap().basis, StalenessBasis::Quorum);
     world.isolate(A);
     world.run(2500);
-    assert!(matches!(
-        world.ask(A, bounded(2000)),
-        Err(RequestError::CannotServe { .. })
-    ));
+    assert!(matches!(world.ask(A, bounded(2000)), Err(RequestError::CannotServe { .. })));
     let mut lenient = bounded(2000);
     lenient.acceptable = vec![Level::Eventual];
     assert_eq!(world.ask(A, lenient).unwrap().achieved, Level::Eventual);
@@ -336,20 +304,10 @@ fn scan_merges_replicas_and_continues_past_many_tombstones() {
     let (mut start, mut found) = (Bytes::new(), Vec::new());
     loop {
         let (end, limit, max_bytes) = (Bytes::new(), 7, 1 << 20);
-        let scan = Query::Scan {
-            start,
-            end,
-            limit,
-            max_bytes,
-        };
+        let scan = Query::Scan { start, end, limit, max_bytes };
         let answer = world.ask(C, ReadRequest::new(Level::Session, scan)).unwrap().answer;
-        let Answer::ObjectRows { rows, next } = answer else {
-            panic!("{answer:?}")
-        };
-        found.extend(
-            rows.iter()
-                .map(|(key, row)| (key.to_vec(), vec![row.values[0].value.clone()])),
-        );
+        let Answer::ObjectRows { rows, next } = answer else { panic!("{answer:?}") };
+        found.extend(rows.iter().map(|(key, row)| (key.to_vec(), vec![row.values[0].value.clone()])));
         let Some(next) = next else { break };
         start = next;
     }
@@ -414,10 +372,7 @@ fn removed_replica_returns_without_the_values_that_were_deleted_meanwhile() {
     world.crash(C);
     world.apply(A, Mutation::Delete, context);
     world.run(5000);
-    assert!(
-        !world.node(A).store.table(Table::Objects).is_empty(),
-        "the tombstone waits for C"
-    );
+    assert!(!world.node(A).store.table(Table::Objects).is_empty(), "the tombstone waits for C");
     world.add_replica(D);
     assert!(world.run_until(|world| world.configuration.is_in_sync(D)));
     world.remove_replica(C);
@@ -484,9 +439,7 @@ fn leaving_member_stays_until_it_has_handed_over_the_only_copy_of_a_write() {
     let mut world = group(Conflicts::Siblings, ONE);
     world.add_replica(D);
     world.settle();
-    world
-        .cuts
-        .extend([B, C, D].into_iter().flat_map(|peer| [(A, peer), (peer, A)]));
+    world.cuts.extend([B, C, D].into_iter().flat_map(|peer| [(A, peer), (peer, A)]));
     world.put(A, "only copy", BLIND);
     world.reconfigure(|configuration| configuration.replicas.retain(|node| *node != A));
     world.run(10_000);
@@ -521,11 +474,7 @@ fn scrub_restores_a_lost_record() {
     world.fill(A, 0..300, &Mutation::put("value"));
     world.settle();
     world.node(B).store.set(Table::Objects, b"key-000000000200", None);
-    assert!(world.run_until(|world| {
-        [A, B, C]
-            .iter()
-            .all(|node| world.core(*node).unwrap().counts().scrubs > 0)
-    }));
+    assert!(world.run_until(|world| { [A, B, C].iter().all(|node| world.core(*node).unwrap().counts().scrubs > 0) }));
     let differences = [A, B, C].map(|node| world.core(node).unwrap().counts().scrub_differences);
     assert_eq!((differences, world.contents(B).len()), ([0, 1, 0], 300));
 }
@@ -555,11 +504,7 @@ fn random_bytes_from_the_network_cause_no_panic() {
         // Small numbers get past the header and most length checks.
         let length = world.rng.below(80);
         let byte = |_| {
-            if world.rng.chance(90) {
-                world.rng.below(3) as u8
-            } else {
-                world.rng.below(256) as u8
-            }
+            if world.rng.chance(90) { world.rng.below(3) as u8 } else { world.rng.below(256) as u8 }
         };
         let body: Vec<u8> = (0..length).map(byte).collect();
         let header = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x0f, 0, 0, 0];
@@ -616,16 +561,9 @@ fn scan_skips_many_tombstones_in_several_steps() {
     world.run(200);
     let (mut next, mut pages, mut found) = (Some(Bytes::new()), 0, 0);
     while let Some(start) = next {
-        let scan = Query::Scan {
-            start,
-            end: Bytes::new(),
-            limit: 10,
-            max_bytes: 1 << 20,
-        };
+        let scan = Query::Scan { start, end: Bytes::new(), limit: 10, max_bytes: 1 << 20 };
         let answer = world.ask(A, ReadRequest::new(Level::Eventual, scan)).unwrap().answer;
-        let Answer::ObjectRows { rows, next: rest } = answer else {
-            panic!("{answer:?}")
-        };
+        let Answer::ObjectRows { rows, next: rest } = answer else { panic!("{answer:?}") };
         (next, pages, found) = (rest, pages + 1, found + rows.len());
     }
     assert_eq!(found, 1);

@@ -44,8 +44,7 @@ impl World {
     }
 
     pub fn apply(&mut self, node: NodeId, mutation: Mutation, context: Bytes) -> WriteOutcome {
-        self.try_apply(node, WriteOp::new("k", mutation).with_context(context))
-            .unwrap()
+        self.try_apply(node, WriteOp::new("k", mutation).with_context(context)).unwrap()
     }
 
     /// Puts the key `k`, and returns the new context.
@@ -76,11 +75,7 @@ impl World {
     pub fn assert_settles_on(&mut self, expected: &[&str]) {
         self.settle();
         for node in self.replicas() {
-            let mut values: Vec<Bytes> = self
-                .values(node, b"k")
-                .into_iter()
-                .map(|sibling| sibling.value)
-                .collect();
+            let mut values: Vec<Bytes> = self.values(node, b"k").into_iter().map(|sibling| sibling.value).collect();
             values.sort();
             assert_eq!(values, expected, "at {node}");
         }
@@ -88,9 +83,7 @@ impl World {
 
     /// Writes keys without waiting for each.
     pub fn fill(&mut self, node: NodeId, keys: impl Iterator<Item = usize>, mutation: &Mutation) {
-        let ops: Vec<_> = keys
-            .map(|key| WriteOp::new(format!("key-{key:012}"), mutation.clone()))
-            .collect();
+        let ops: Vec<_> = keys.map(|key| WriteOp::new(format!("key-{key:012}"), mutation.clone())).collect();
         for ops in ops.chunks(1000) {
             let id = self.write(node, WriteRequest::new(None, ops.to_vec()));
             self.wait(id).unwrap();

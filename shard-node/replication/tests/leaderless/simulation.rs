@@ -17,16 +17,8 @@ const KEYS: usize = 8;
 const CLIENTS: usize = 4;
 /// A counter can show this many increments.
 const WRITES_PER_KEY: usize = 31;
-const QUORUMS: [(usize, usize, usize); 8] = [
-    (3, 2, 2),
-    (3, 2, 2),
-    (3, 2, 2),
-    (3, 1, 1),
-    (3, 1, 3),
-    (3, 3, 1),
-    (3, 2, 1),
-    (5, 3, 3),
-];
+const QUORUMS: [(usize, usize, usize); 8] =
+    [(3, 2, 2), (3, 2, 2), (3, 2, 2), (3, 1, 1), (3, 1, 3), (3, 3, 1), (3, 2, 1), (5, 3, 3)];
 
 #[derive(Clone, Default)]
 struct Client {
@@ -38,14 +30,8 @@ struct Client {
 }
 
 enum Asked {
-    Write {
-        key: usize,
-        at: usize,
-    },
-    Read {
-        keys: std::ops::Range<usize>,
-        session: Box<[Writes; KEYS]>,
-    },
+    Write { key: usize, at: usize },
+    Read { keys: std::ops::Range<usize>, session: Box<[Writes; KEYS]> },
 }
 
 struct Request {
@@ -78,12 +64,7 @@ fn name(key: usize) -> Bytes {
 impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(!seed);
-        let kinds = [
-            Conflicts::Siblings,
-            Conflicts::Siblings,
-            Conflicts::LastWriterWins,
-            Conflicts::Counter,
-        ];
+        let kinds = [Conflicts::Siblings, Conflicts::Siblings, Conflicts::LastWriterWins, Conflicts::Counter];
         let conflicts = kinds[rng.index(kinds.len())];
         let mut options = options(conflicts, QUORUMS[rng.index(QUORUMS.len())]);
         options.page_bytes = [64, 4096, 1 << 18][rng.index(3)];
@@ -105,10 +86,7 @@ impl Run {
     }
 
     fn run(&mut self) -> Result<(), String> {
-        self.world
-            .replicas()
-            .into_iter()
-            .for_each(|node| self.world.start(node));
+        self.world.replicas().into_iter().for_each(|node| self.world.start(node));
         for _ in 0..8 {
             // Calm phases let the group collect garbage and retire actors between the faults.
             let (faults, load) = (self.world.rng.below(3) * 3, self.world.rng.below(3) * 25);
@@ -127,10 +105,7 @@ impl Run {
         }
         self.heal();
         self.world.disorder = 0;
-        self.world
-            .nodes
-            .values_mut()
-            .for_each(|node| node.wall_offset_ms = 20_000);
+        self.world.nodes.values_mut().for_each(|node| node.wall_offset_ms = 20_000);
         // Late messages arrive within 3 s.
         (0..3100 / STEP_MS).try_for_each(|_| self.step())?;
         self.check_end()
@@ -138,35 +113,27 @@ impl Run {
 
     fn step(&mut self) -> Result<(), String> {
         self.world.step();
-        if let Some((old, _)) = self
-            .replacing
-            .take_if(|(_, new)| self.world.configuration.is_in_sync(*new) && self.world.rng.chance(10))
+        if let Some((old, _)) =
+            self.replacing.take_if(|(_, new)| self.world.configuration.is_in_sync(*new) && self.world.rng.chance(10))
         {
             self.world.remove_replica(old);
             self.lose(old);
         }
         for (id, outcome) in std::mem::take(&mut self.world.replies) {
             let request = self.requests.remove(&id).ok_or("a reply has no request")?;
-            self.observe(&request, outcome)
-                .map_err(|error| format!("{id:?} at {}: {error}", request.node))?;
+            self.observe(&request, outcome).map_err(|error| format!("{id:?} at {}: {error}", request.node))?;
         }
         Ok(())
     }
 
     fn heal(&mut self) {
         self.world.cuts.clear();
-        self.world
-            .replicas()
-            .into_iter()
-            .for_each(|node| self.world.start(node));
+        self.world.replicas().into_iter().for_each(|node| self.world.start(node));
     }
 
     fn inject_fault(&mut self) {
         let nodes: Vec<NodeId> = self.world.nodes.keys().copied().collect();
-        let (node, other) = (
-            nodes[self.world.rng.index(nodes.len())],
-            nodes[self.world.rng.index(nodes.len())],
-        );
+        let (node, other) = (nodes[self.world.rng.index(nodes.len())], nodes[self.world.rng.index(nodes.len())]);
         // The group must recover from one loss before the next.
         let may_lose = self.world.is_ready() && self.replacing.is_none() && self.deceived.is_none();
         let may_lose = may_lose && self.world.replicas().contains(&node);
@@ -181,11 +148,7 @@ impl Run {
             5 => self.world.cuts.extend([(node, other)]),
             6 => self.world.cuts.extend([(NodeId(0), node)]),
             7 => self.world.node(node).wall_offset_ms = self.world.rng.below(20_000).cast_signed() - 10_000,
-            8 | 9 => self
-                .old_disks
-                .entry(node)
-                .or_default()
-                .push(self.world.nodes[&node].disk.clone()),
+            8 | 9 => self.old_disks.entry(node).or_default().push(self.world.nodes[&node].disk.clone()),
             10 if may_lose => self.swap_disk(node, MemoryStore::default(), true),
             11 | 12 if may_lose => {
                 let disks = self.old_disks.entry(node).or_default();
@@ -196,9 +159,8 @@ impl Run {
             }
             13 | 14 if may_lose => {
                 // The successor can be a node that was removed earlier, with its old data.
-                let mut candidates = (1..=self.world.options.replication_factor as u64 + 2)
-                    .map(NodeId)
-                    .collect::<Vec<_>>();
+                let mut candidates =
+                    (1..=self.world.options.replication_factor as u64 + 2).map(NodeId).collect::<Vec<_>>();
                 candidates.retain(|candidate| !self.world.replicas().contains(candidate));
                 let new = candidates[self.world.rng.index(candidates.len())];
                 self.world.add_replica(new);
@@ -233,9 +195,7 @@ impl Run {
     /// Gives up the writes that only this replica has acknowledged, and ends all sessions.
     fn lose(&mut self, node: NodeId) {
         let writes = self.keys.iter_mut().flat_map(|key| &mut key.writes);
-        writes
-            .filter(|write| write.replicas == [node])
-            .for_each(|write| write.acknowledged_ms = None);
+        writes.filter(|write| write.replicas == [node]).for_each(|write| write.acknowledged_ms = None);
         self.losses += 1;
         for client in &mut self.clients {
             (client.token, client.seen) = Default::default();
@@ -243,13 +203,8 @@ impl Run {
     }
 
     fn send_request(&mut self) {
-        let running: Vec<NodeId> = self
-            .world
-            .nodes
-            .keys()
-            .copied()
-            .filter(|id| self.world.core(*id).is_some())
-            .collect();
+        let running: Vec<NodeId> =
+            self.world.nodes.keys().copied().filter(|id| self.world.core(*id).is_some()).collect();
         let Some(node) = self.world.rng.pick(&running) else {
             return;
         };
@@ -258,22 +213,12 @@ impl Run {
             true => self.send_write(node, client, key),
             false => self.send_read(node, client, key),
         };
-        let request = Request {
-            client,
-            node,
-            began_ms: self.world.now_ms,
-            losses: self.losses,
-            asked,
-        };
+        let request = Request { client, node, began_ms: self.world.now_ms, losses: self.losses, asked };
         self.requests.insert(id, request);
     }
 
     fn send_write(&mut self, node: NodeId, client: usize, key: usize) -> (RequestId, Asked) {
-        let (at, conflicts, rng) = (
-            self.keys[key].writes.len(),
-            self.world.options.conflicts,
-            &mut self.world.rng,
-        );
+        let (at, conflicts, rng) = (self.keys[key].writes.len(), self.world.options.conflicts, &mut self.world.rng);
         let is_delete = key >= 3 && rng.chance(25);
         let expires = key >= 5 && !is_delete && conflicts != Conflicts::Counter && rng.chance(30);
         let mutation = match conflicts {
@@ -289,11 +234,7 @@ impl Run {
             false => Default::default(),
         };
         if conflicts == Conflicts::LastWriterWins || (conflicts == Conflicts::Counter && is_delete) {
-            replaces.extend(
-                self.keys[key]
-                    .decode(&self.world.values(node, &name(key)))
-                    .unwrap_or_default(),
-            );
+            replaces.extend(self.keys[key].decode(&self.world.values(node, &name(key))).unwrap_or_default());
         }
         self.keys[key].writes.push(Write {
             is_delete,
@@ -303,10 +244,7 @@ impl Run {
             ..Write::default()
         });
         let op = WriteOp::new(name(key), mutation).with_context(context);
-        (
-            self.world.write(node, WriteRequest::new(None, vec![op])),
-            Asked::Write { key, at },
-        )
+        (self.world.write(node, WriteRequest::new(None, vec![op])), Asked::Write { key, at })
     }
 
     fn send_read(&mut self, node: NodeId, client: usize, key: usize) -> (RequestId, Asked) {
@@ -404,11 +342,9 @@ impl Run {
         let Some(session) = session else { return Ok(()) };
         if options.write_quorum + options.read_quorum > options.replication_factor && options.read_quorum > 1 {
             let required = key.acknowledged_before(request.began_ms);
-            key.check(&siblings.values, &required)
-                .map_err(|error| format!("quorum: {error}"))?;
+            key.check(&siblings.values, &required).map_err(|error| format!("quorum: {error}"))?;
         }
-        key.check(&siblings.values, session)
-            .map_err(|error| format!("session: {error}"))
+        key.check(&siblings.values, session).map_err(|error| format!("session: {error}"))
     }
 
     fn check_end(&mut self) -> Result<(), String> {
@@ -422,10 +358,7 @@ impl Run {
         if !world.is_quiet() {
             return Err("the replicas do not become quiet".into());
         }
-        if replicas
-            .iter()
-            .any(|node| world.contents(*node) != world.contents(replicas[0]))
-        {
+        if replicas.iter().any(|node| world.contents(*node) != world.contents(replicas[0])) {
             return Err("the replicas differ".into());
         }
         for (at, key) in self.keys.iter().enumerate() {
@@ -444,22 +377,14 @@ impl Run {
 /// Deletes all keys, and checks that nothing is left of them and of the old actors.
 fn delete_everything(world: &mut World, node: NodeId) -> Result<(), String> {
     world.run(500);
-    let id = world.read(
-        node,
-        ReadRequest::new(Level::Eventual, Query::get((0..KEYS).map(name).collect())),
-    );
-    let read = rows(
-        0..KEYS,
-        &world.wait(id).map_err(|error| format!("last read: {error}"))?.answer,
-    );
+    let id = world.read(node, ReadRequest::new(Level::Eventual, Query::get((0..KEYS).map(name).collect())));
+    let read = rows(0..KEYS, &world.wait(id).map_err(|error| format!("last read: {error}"))?.answer);
     let delete =
         |(key, siblings): (usize, Siblings)| WriteOp::new(name(key), Mutation::Delete).with_context(siblings.context);
     let id = world.write(node, WriteRequest::new(None, read.into_iter().map(delete).collect()));
     world.wait(id).map_err(|error| format!("last write: {error}"))?;
     let has_one_actor = |world: &World, id| {
-        world
-            .core(id)
-            .is_some_and(|core| core.clock().base().actors().count() <= world.options.replication_factor)
+        world.core(id).is_some_and(|core| core.clock().base().actors().count() <= world.options.replication_factor)
     };
     match world.run_until(|world| world.is_empty() && world.replicas().into_iter().all(|id| has_one_actor(world, id))) {
         true => Ok(()),
@@ -473,14 +398,8 @@ fn rows(keys: std::ops::Range<usize>, answer: &Answer) -> Vec<(usize, Siblings)>
         Answer::Objects(objects) => keys.zip(objects.iter().cloned()).collect(),
         Answer::ObjectRows { rows, next } => {
             let is_covered = |key: &usize| next.as_ref().is_none_or(|next| name(*key) < next);
-            let row = |key| {
-                rows.iter()
-                    .find(|(other, _)| *other == name(key))
-                    .map(|(_, row)| row.clone())
-            };
-            keys.filter(is_covered)
-                .map(|key| (key, row(key).unwrap_or_default()))
-                .collect()
+            let row = |key| rows.iter().find(|(other, _)| *other == name(key)).map(|(_, row)| row.clone());
+            keys.filter(is_covered).map(|key| (key, row(key).unwrap_or_default())).collect()
         }
         other => panic!("unexpected {other:?}"),
     }
@@ -504,26 +423,15 @@ fn random_faults_keep_all_guarantees() {
         if let Err(error) = run.run() {
             let (options, ms) = (&run.world.options, run.world.now_ms);
             let quorums = (options.replication_factor, options.write_quorum, options.read_quorum);
-            failures.push(format!(
-                "seed {seed} ({}, {quorums:?}) at {ms} ms: {error}",
-                options.conflicts
-            ));
+            failures.push(format!("seed {seed} ({}, {quorums:?}) at {ms} ms: {error}", options.conflicts));
         }
         acknowledged += run.acknowledged as u64;
         let cores = run.world.nodes.values().filter_map(|node| node.core.as_ref());
         copies += cores.map(|core| core.counts().full_copies).sum::<u64>();
     }
     println!("seeds {seeds:?}: {acknowledged} acknowledged writes, {copies} full copies");
-    assert!(
-        failures.is_empty(),
-        "{} failures:\n{}",
-        failures.len(),
-        failures.join("\n")
-    );
-    assert!(
-        acknowledged >= 20 * (seeds.end - seeds.start - 1),
-        "the clients have done too little"
-    );
+    assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
+    assert!(acknowledged >= 20 * (seeds.end - seeds.start - 1), "the clients have done too little");
 }
 
 #[cfg(feature = "planted-bugs")]
@@ -532,10 +440,7 @@ fn simulation_finds_the_planted_bugs() {
     use fulcrum_replication::leaderless::planted::Bug;
     let mut missed: Vec<&str> = Vec::new();
     // Scenarios find the remaining bugs at once. This simulation needs hundreds of seeds for one, and repeats no write.
-    for bug in Bug::ALL
-        .iter()
-        .filter(|bug| ![Bug::SmallQuorumInChange, Bug::ForgetRequests].contains(bug))
-    {
+    for bug in Bug::ALL.iter().filter(|bug| ![Bug::SmallQuorumInChange, Bug::ForgetRequests].contains(bug)) {
         let found = (0..3000).find_map(|seed| {
             let mut run = Run::new(seed);
             run.world.bug = Some(*bug);

@@ -11,9 +11,7 @@ const ALONE: (usize, usize, usize) = (1, 1, 1);
 impl World {
     /// Gives the nodes empty disks at the same time, and waits until they serve.
     fn wipe(&mut self, nodes: &[NodeId]) {
-        nodes
-            .iter()
-            .for_each(|node| self.swap_disk(*node, MemoryStore::default()));
+        nodes.iter().for_each(|node| self.swap_disk(*node, MemoryStore::default()));
         nodes.iter().for_each(|node| self.start(*node));
         assert!(self.run_until(|world| nodes.iter().all(|node| world.core(*node).unwrap().is_ready())));
     }
@@ -53,9 +51,7 @@ fn learner_is_not_admitted_to_a_new_timeline_with_reports_from_before_it() {
     world.add_replica(D);
     world.run(2000);
     world.cuts.extend([A, B, C].map(|node| (node, store)));
-    [A, B, C]
-        .into_iter()
-        .for_each(|node| world.swap_disk(node, MemoryStore::default()));
+    [A, B, C].into_iter().for_each(|node| world.swap_disk(node, MemoryStore::default()));
     [A, B, C].into_iter().for_each(|node| world.start(node));
     world.run(1000);
     world.cuts.clear();
@@ -89,10 +85,8 @@ fn context_from_before_the_loss_replaces_no_later_write() {
 fn session_from_before_the_loss_reads_again() {
     let mut world = group(Conflicts::Siblings, MAJORITIES);
     world.write_in_a_later_era();
-    let request = ReadRequest {
-        seen_clock: world.ask(A, get(Level::Session)).unwrap().quorum.clock,
-        ..get(Level::Session)
-    };
+    let request =
+        ReadRequest { seen_clock: world.ask(A, get(Level::Session)).unwrap().quorum.clock, ..get(Level::Session) };
     world.wipe(&[A, B, C]);
     assert!(world.ask(A, request.clone()).is_err());
     world.run(5000);
@@ -111,11 +105,7 @@ fn members_keep_their_data_and_contexts_if_only_their_data_ids_change() {
     [A, B, C].into_iter().for_each(|node| world.start(node));
     world.assert_settles_on(&["first"]);
     assert!(world.configuration.epoch > Epoch::ZERO);
-    assert!(
-        [A, B, C]
-            .iter()
-            .all(|node| world.core(*node).unwrap().counts().full_copies == 0)
-    );
+    assert!([A, B, C].iter().all(|node| world.core(*node).unwrap().counts().full_copies == 0));
     world.put(B, "second", context);
     world.assert_settles_on(&["second"]);
 }
@@ -126,9 +116,7 @@ fn second_power_failure_loses_no_data_if_only_an_empty_member_has_stored_its_adm
     world.put(A, "saved", BLIND);
     world.settle();
     let disks = [A, B].map(|node| (node, world.node(node).disk.clone()));
-    disks
-        .iter()
-        .for_each(|(node, disk)| world.swap_disk(*node, disk.clone()));
+    disks.iter().for_each(|(node, disk)| world.swap_disk(*node, disk.clone()));
     world.swap_disk(C, MemoryStore::default());
     [A, B, C].into_iter().for_each(|node| world.start(node));
     assert!(world.run_until(|world| world.configuration.epoch > Epoch::ZERO));

@@ -88,11 +88,7 @@ impl World {
             now_ms: 0,
             options,
             nodes: BTreeMap::new(),
-            configuration: GroupConfiguration {
-                version: ConfigVersion(1),
-                replicas,
-                ..GroupConfiguration::default()
-            },
+            configuration: GroupConfiguration { version: ConfigVersion(1), replicas, ..GroupConfiguration::default() },
             cuts: BTreeSet::new(),
             disorder: 0,
             keeps_disks: true,
@@ -146,11 +142,7 @@ impl World {
             node.data = DataId(entropy);
         }
         (node.store, node.mono) = (node.disk.clone(), mono);
-        let start = Start {
-            data: node.data,
-            entropy,
-            dropped_tail: 0,
-        };
+        let start = Start { data: node.data, entropy, dropped_tail: 0 };
         let (now, mut options) = (self.now(id), self.options.clone());
         options.node = id;
         #[allow(unused_mut, reason = "only builds with planted bugs change the core")]
@@ -178,8 +170,7 @@ impl World {
 
     pub fn isolate(&mut self, node: NodeId) {
         let others: Vec<NodeId> = self.nodes.keys().copied().chain([NodeId(0)]).collect();
-        self.cuts
-            .extend(others.into_iter().flat_map(|other| [(node, other), (other, node)]));
+        self.cuts.extend(others.into_iter().flat_map(|other| [(node, other), (other, node)]));
     }
 
     pub fn reconfigure(&mut self, change: impl FnOnce(&mut GroupConfiguration)) {
@@ -219,8 +210,7 @@ impl World {
         let (now, mut effects) = (self.now(id), Vec::new());
         let node = self.node(id);
         let Some(core) = &mut node.core else { return };
-        core.step(now, input, &mut node.store, &mut effects)
-            .expect("the store is readable");
+        core.step(now, input, &mut node.store, &mut effects).expect("the store is readable");
         effects.into_iter().for_each(|effect| self.execute(id, effect));
         self.trace(id);
     }
@@ -243,16 +233,10 @@ impl World {
         }
         lines.insert(format!(
             "keys {:?}",
-            node.store
-                .table(Table::Objects)
-                .keys()
-                .map(|key| key[0] - b'a')
-                .collect::<Vec<_>>()
+            node.store.table(Table::Objects).keys().map(|key| key[0] - b'a').collect::<Vec<_>>()
         ));
         let old = printed.entry(id).or_default();
-        lines
-            .difference(old)
-            .for_each(|line| println!("{} {id} {line}", self.now_ms));
+        lines.difference(old).for_each(|line| println!("{} {id} {line}", self.now_ms));
         *old = lines;
     }
 
@@ -271,11 +255,7 @@ impl World {
             Effect::Admit | Effect::BeginTimeline { .. } | Effect::Leave(_)
                 if self.cuts.contains(&(from, NodeId(0))) => {}
             Effect::Leave(version) if version == self.configuration.version => self.remove_replica(from),
-            Effect::BeginTimeline {
-                version,
-                epoch,
-                in_sync,
-            } if version == self.configuration.version => {
+            Effect::BeginTimeline { version, epoch, in_sync } if version == self.configuration.version => {
                 self.reconfigure(|configuration| (configuration.epoch, configuration.in_sync) = (epoch, in_sync));
             }
             Effect::BeginTimeline { .. } | Effect::Leave(_) => {}
@@ -386,20 +366,13 @@ impl World {
     pub fn values(&self, node: NodeId, key: &[u8]) -> Vec<Sibling> {
         let record = self.nodes[&node].store.table(Table::Objects).get(key);
         let object = record.map(|record| Object::decode(record).expect("the object is valid"));
-        object
-            .unwrap_or_default()
-            .values(self.options.conflicts, self.now(node).wall_ms)
+        object.unwrap_or_default().values(self.options.conflicts, self.now(node).wall_ms)
     }
 
     /// All values of a replica.
     pub fn contents(&self, node: NodeId) -> BTreeMap<Vec<u8>, Vec<Bytes>> {
         let keys = self.nodes[&node].store.table(Table::Objects).keys();
-        let values = |key: &[u8]| {
-            self.values(node, key)
-                .into_iter()
-                .map(|sibling| sibling.value)
-                .collect()
-        };
+        let values = |key: &[u8]| self.values(node, key).into_iter().map(|sibling| sibling.value).collect();
         let all = keys.map(|key| (key.clone(), values(key)));
         all.filter(|(_, values): &(_, Vec<_>)| !values.is_empty()).collect()
     }
@@ -417,10 +390,7 @@ impl World {
         let replicas = &self.configuration.replicas;
         let clock = |id: &NodeId| self.core(*id).map(Core::clock);
         let is_collected = |id: &NodeId| self.nodes[id].store.table(Table::Dots).is_empty();
-        self.is_ready()
-            && replicas
-                .iter()
-                .all(|id| clock(id) == clock(&replicas[0]) && is_collected(id))
+        self.is_ready() && replicas.iter().all(|id| clock(id) == clock(&replicas[0]) && is_collected(id))
     }
 
     /// Whether the replicas store nothing but their clocks.

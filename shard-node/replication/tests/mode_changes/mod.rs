@@ -97,14 +97,6 @@ fn groups_keep_their_guarantees_while_the_mode_changes() {
         }
     }
     println!("seeds {seeds:?}: {changes} mode changes during faults");
-    assert!(
-        broken.is_empty(),
-        "{} seeds failed: {:#?}",
-        broken.len(),
-        &broken[..broken.len().min(10)]
-    );
-    assert!(
-        only.is_some() || changes > seeds.end() / 2,
-        "too few mode changes: {changes}"
-    );
+    assert!(broken.is_empty(), "{} seeds failed: {:#?}", broken.len(), &broken[..broken.len().min(10)]);
+    assert!(only.is_some() || changes > seeds.end() / 2, "too few mode changes: {changes}");
 }

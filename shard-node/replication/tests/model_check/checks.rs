@@ -25,10 +25,7 @@ impl State {
                 // entries, but that primary cannot commit anything.
                 let is_newest = self.led.iter().all(|(epoch, ..)| *epoch <= this.0);
                 if is_newest && !node.log().starts_with(&self.committed) {
-                    self.fail(format!(
-                        "{id} leads {} without all committed entries",
-                        node.status.epoch
-                    ));
+                    self.fail(format!("{id} leads {} without all committed entries", node.status.epoch));
                 }
             }
         }
@@ -41,9 +38,7 @@ impl State {
         let both = through.min(self.committed.len());
         if log.len() < through || log[..both] != self.committed[..both] {
             let committed = &self.committed;
-            self.fail(format!(
-                "{id} commits {through} entries of {log:?}, but {committed:?} are committed"
-            ));
+            self.fail(format!("{id} commits {through} entries of {log:?}, but {committed:?} are committed"));
         } else if through > self.committed.len() {
             self.committed = log[..through].to_vec();
         }

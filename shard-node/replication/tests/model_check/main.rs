@@ -31,18 +31,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use world::World;
 
-const CALM: Budget = Budget {
-    epochs: 3,
-    changes: 0,
-    writes: 0,
-    restarts: 0,
-    lost_disks: 0,
-};
-const RESTARTS: Budget = Budget {
-    writes: 1,
-    restarts: 1,
-    ..CALM
-};
+const CALM: Budget = Budget { epochs: 3, changes: 0, writes: 0, restarts: 0, lost_disks: 0 };
+const RESTARTS: Budget = Budget { writes: 1, restarts: 1, ..CALM };
 const CHANGES: Budget = Budget { changes: 2, ..CALM };
 /// A search budget with one lost disk. The loss causes two changes of the voters: the primary removes the affected
 /// voter and adds it again.
@@ -84,11 +74,7 @@ fn search(first: State) -> Result<usize, String> {
 fn check(mode: Mode) {
     let is_full = std::env::var_os("MODEL_FULL").is_some();
     for budget in [RESTARTS, CHANGES, LOST_DISK] {
-        let budget = if is_full {
-            budget
-        } else {
-            Budget { epochs: 2, ..budget }
-        };
+        let budget = if is_full { budget } else { Budget { epochs: 2, ..budget } };
         match search(first_state(mode, budget, |_| {})) {
             Ok(states) => println!("{mode}, {budget:?}: {states} states"),
             Err(broken) => panic!("{mode}, {budget:?}: {broken}"),

@@ -34,10 +34,7 @@ pub struct Node {
 
 impl Node {
     fn now(&self) -> Now {
-        Now {
-            mono: Mono(self.clock),
-            wall_ms: WALL,
-        }
+        Now { mono: Mono(self.clock), wall_ms: WALL }
     }
 
     pub fn leads(&self) -> bool {
@@ -66,17 +63,10 @@ impl Node {
         (status.epoch, c.version, c.primary, &c.in_sync, &c.replicas).hash(&mut hasher);
         let voted = self.disk.hard.as_ref().and_then(|hard| hard.voted);
         let is_current = |(epoch, _): &(Epoch, NodeId)| *epoch == status.epoch && c.epoch < status.epoch;
-        (
-            voted.filter(|(epoch, _)| *epoch == status.epoch),
-            self.vote.filter(is_current),
-        )
-            .hash(&mut hasher);
+        (voted.filter(|(epoch, _)| *epoch == status.epoch), self.vote.filter(is_current)).hash(&mut hasher);
         (self.log(), self.disk.data, self.boots, self.record).hash(&mut hasher);
         self.leads().then_some(status.commit).hash(&mut hasher);
-        status
-            .peers
-            .iter()
-            .for_each(|peer| peer.matched.max(status.commit).hash(&mut hasher));
+        status.peers.iter().for_each(|peer| peer.matched.max(status.commit).hash(&mut hasher));
         hasher.finish()
     }
 }
@@ -192,11 +182,7 @@ impl State {
         }
         actions.push(Action::Timeout(id, node.status.epoch));
         actions.extend((budget.writes > 0 && node.status.ready).then_some(Action::Write(id)));
-        actions.extend(
-            others()
-                .filter(|_| budget.changes > 0)
-                .map(|other| Action::Change(id, other)),
-        );
+        actions.extend(others().filter(|_| budget.changes > 0).map(|other| Action::Change(id, other)));
         actions
     }
 
@@ -281,11 +267,7 @@ impl State {
                 data: voter.data,
                 wall_ms: WALL,
             };
-            let body = Body::ProbeReply {
-                extent: LogExtent::default(),
-                eligible: true,
-                healthy: true,
-            };
+            let body = Body::ProbeReply { extent: LogExtent::default(), eligible: true, healthy: true };
             let (from, message) = (voter.node, Message { header, body });
             self.step(id, Input::Receive { from, message });
         }
@@ -323,10 +305,7 @@ impl State {
     }
 
     fn restart(&mut self, id: NodeId) {
-        let options = Options {
-            node: id,
-            ..(*self.options).clone()
-        };
+        let options = Options { node: id, ..(*self.options).clone() };
         let node = self.change(id);
         node.boots += 1;
         node.clock += LONG;
@@ -335,16 +314,9 @@ impl State {
         self.send_record(id);
         // The model has no older copies of disks. Answer the replica's probes at once, so that it skips no epochs.
         for from in IDS.into_iter().filter(|other| *other != id) {
-            let header = Header {
-                data: self.node(from).disk.data,
-                wall_ms: WALL,
-                ..Header::default()
-            };
+            let header = Header { data: self.node(from).disk.data, wall_ms: WALL, ..Header::default() };
             let body = Body::ProbeReply {
-                extent: LogExtent {
-                    asked_by: boot,
-                    ..LogExtent::default()
-                },
+                extent: LogExtent { asked_by: boot, ..LogExtent::default() },
                 eligible: false,
                 healthy: true,
             };

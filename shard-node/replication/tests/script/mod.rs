@@ -48,10 +48,7 @@ type Lines = Result<Vec<String>, String>;
 
 fn node(word: Option<&&str>) -> Result<NodeId, String> {
     let word = word.ok_or("a node is missing")?;
-    let id = word
-        .trim_start_matches('n')
-        .parse()
-        .map_err(|_| format!("invalid node '{word}'"))?;
+    let id = word.trim_start_matches('n').parse().map_err(|_| format!("invalid node '{word}'"))?;
     Ok(NodeId(id))
 }
 
@@ -66,9 +63,7 @@ fn level(words: &[&str]) -> Result<ReadWanted, String> {
         ["eventual"] => ReadWanted::Eventual,
         ["session"] => ReadWanted::Session(None),
         ["session", position] => {
-            let (index, epoch) = position
-                .split_once("@e")
-                .ok_or("invalid position, use a format like 7@e2")?;
+            let (index, epoch) = position.split_once("@e").ok_or("invalid position, use a format like 7@e2")?;
             ReadWanted::Session(Some(LogPosition {
                 epoch: Epoch(number(Some(&epoch))?),
                 index: Index(number(Some(&index))?),
@@ -82,10 +77,7 @@ fn level(words: &[&str]) -> Result<ReadWanted, String> {
 #[cfg(feature = "planted-bugs")]
 impl Script {
     pub fn with_bug(bug: fulcrum_replication::ordered::planted::Bug) -> Self {
-        Self {
-            world: None,
-            bug: Some(bug),
-        }
+        Self { world: None, bug: Some(bug) }
     }
 }
 
@@ -175,10 +167,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         "force" => {
             world.checks.forced = true;
             let id = node(rest.first())?;
-            let checked = world.nodes[&id]
-                .status(world.time)
-                .map(|s| s.version)
-                .unwrap_or_default();
+            let checked = world.nodes[&id].status(world.time).map(|s| s.version).unwrap_or_default();
             world.step(id, Input::ForcePromotion { checked });
             world.settle();
         }
@@ -204,8 +193,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         }
         "drop" => {
             let wire = world.wires.get_mut(&(node(rest.first())?, node(rest.get(1))?));
-            wire.and_then(std::collections::VecDeque::pop_front)
-                .ok_or("the link has no message")?;
+            wire.and_then(std::collections::VecDeque::pop_front).ok_or("the link has no message")?;
         }
         "persist" => {
             let count = rest.get(1).map(|_| number(rest.get(1))).transpose()?;
@@ -214,9 +202,8 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         "land" => {
             let wanted = rest.first().map(|_| node(rest.first())).transpose()?;
             let late = std::mem::take(&mut world.late);
-            let (now, later): (Vec<_>, Vec<_>) = late
-                .into_iter()
-                .partition(|(id, ..)| wanted.is_none_or(|node| node == *id));
+            let (now, later): (Vec<_>, Vec<_>) =
+                late.into_iter().partition(|(id, ..)| wanted.is_none_or(|node| node == *id));
             world.late = later;
             for (_, _, expected, proposal) in now {
                 world.execute(expected, proposal);
@@ -302,11 +289,7 @@ fn disturb(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String>
         "revert" => world.revert_disk(id, rest.get(1) == Some(&"known")),
         "reboot" => {
             world.crash(id);
-            world
-                .nodes
-                .get_mut(&id)
-                .ok_or("unknown node")?
-                .set_clock(time, Some(0), 0);
+            world.nodes.get_mut(&id).ok_or("unknown node")?.set_clock(time, Some(0), 0);
             world.restart(id);
         }
         _ => {
@@ -331,12 +314,7 @@ fn disturb(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String>
 }
 
 fn look(world: &World, verb: &str, rest: &[&str]) -> Result<Option<Vec<String>>, String> {
-    let statuses = || {
-        world
-            .nodes
-            .iter()
-            .filter_map(|(id, n)| Some((*id, n.status(world.time)?)))
-    };
+    let statuses = || world.nodes.iter().filter_map(|(id, n)| Some((*id, n.status(world.time)?)));
     Ok(Some(match verb {
         "status" => statuses().map(|(id, s)| show::status(id, &s)).collect(),
         "config" => vec![show::configuration(&world.configuration)],

@@ -95,9 +95,7 @@ impl Simulation {
     /// The node with the longest log on disk, except `victim`.
     fn newest_holder(&self, victim: NodeId) -> NodeId {
         let others = self.ids.iter().copied().filter(|id| *id != victim);
-        others
-            .max_by_key(|id| self.world.nodes[id].durable.last())
-            .unwrap_or(victim)
+        others.max_by_key(|id| self.world.nodes[id].durable.last()).unwrap_or(victim)
     }
 }
 

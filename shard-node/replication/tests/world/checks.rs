@@ -52,9 +52,9 @@ impl Checks {
         match change {
             // Except in `async`, only a forced start opens a certificate.
             LogChange::OpenCertificate { .. } if !mode.may_lose_writes() => self.forced = true,
-            LogChange::Diverged(d) => self
-                .diverged
-                .extend(d.entries.iter().map(|e| (e.position.index, e.position.epoch))),
+            LogChange::Diverged(d) => {
+                self.diverged.extend(d.entries.iter().map(|e| (e.position.index, e.position.epoch)))
+            }
             LogChange::Append(entries) => {
                 let noops = entries.iter().filter(|e| e.payload == Payload::Noop);
                 self.noops.extend(noops.map(|e| (e.position.index, e.position.epoch)));
@@ -103,15 +103,11 @@ impl Checks {
 
     /// Acknowledged entries with their acknowledgement times. Excludes entries lost in an `async` failover.
     fn surviving(&self) -> impl DoubleEndedIterator<Item = (&(Index, Epoch), &u64)> {
-        self.acknowledged
-            .iter()
-            .filter(|(at, _)| !self.lost_in_async.contains(at))
+        self.acknowledged.iter().filter(|(at, _)| !self.lost_in_async.contains(at))
     }
 
     fn newest_acknowledged(&self) -> Index {
-        self.surviving()
-            .next_back()
-            .map_or(Index::ZERO, |((index, _), _)| *index)
+        self.surviving().next_back().map_or(Index::ZERO, |((index, _), _)| *index)
     }
 }
 
@@ -145,8 +141,7 @@ impl World {
             let disk = &self.nodes[&member.node].durable;
             if let Some(position) = committed.filter(|at| disk.data == member.data && !disk.holds(*at)) {
                 let node = member.node;
-                self.checks
-                    .fail(format!("the group changes to sync, but {node} lacks {position}"));
+                self.checks.fail(format!("the group changes to sync, but {node} lacks {position}"));
             }
         }
         self.check_votes_ended();
@@ -160,8 +155,7 @@ impl World {
         let is_rival = |c: &GroupConfiguration| c.version > last && ModeChange::number_of(c.mode_change) < number;
         let mut known = self.nodes.values().filter_map(|node| node.volatile.hard.as_ref());
         if known.any(|hard| is_rival(&hard.configuration)) {
-            self.checks
-                .fail("the group still votes, although the metadata store has taken over".into());
+            self.checks.fail("the group still votes, although the metadata store has taken over".into());
         }
     }
 
@@ -174,21 +168,13 @@ impl World {
         // Lower the index that each pending read must see, because reads that began in `async` need not see the lost
         // entries.
         let newest = self.checks.newest_acknowledged();
-        self.checks
-            .reads
-            .values_mut()
-            .for_each(|(_, seen, _)| *seen = newest.min(*seen));
+        self.checks.reads.values_mut().for_each(|(_, seen, _)| *seen = newest.min(*seen));
     }
 
     /// Returns all opened loss certificates. Each has the old epoch, the new epoch, and whether the records on all
     /// disks together determine what was lost. Ignores the disk of node `without`, if given.
     pub fn certificates(&self, without: Option<NodeId>) -> Vec<(Epoch, Epoch, bool)> {
-        let disks = || {
-            self.nodes
-                .values()
-                .filter(|n| Some(n.id) != without)
-                .map(|n| &n.volatile)
-        };
+        let disks = || self.nodes.values().filter(|n| Some(n.id) != without).map(|n| &n.volatile);
         let mut reports = LossReports::default();
         for change in disks().flat_map(|disk| &disk.certificates) {
             match change {
@@ -197,12 +183,7 @@ impl World {
                 }
                 LogChange::Diverged(record) if record.complete => reports.reported(record.old_epoch, record.new_epoch),
                 LogChange::EmptyEpoch { epoch } => reports.empty(*epoch),
-                LogChange::EpochNeverLed {
-                    member,
-                    first,
-                    last,
-                    before,
-                } => {
+                LogChange::EpochNeverLed { member, first, last, before } => {
                     reports.never_led(*member, *first, *last);
                     before.iter().for_each(|by| reports.won(first.prev(), *by));
                 }
@@ -211,9 +192,9 @@ impl World {
         }
         let written = self.nodes.values().flat_map(|node| &node.volatile.certificates);
         let opened = written.filter_map(|change| match change {
-            LogChange::OpenCertificate {
-                old_epoch, new_epoch, ..
-            } => Some((*old_epoch, *new_epoch, reports.extent_known(*new_epoch))),
+            LogChange::OpenCertificate { old_epoch, new_epoch, .. } => {
+                Some((*old_epoch, *new_epoch, reports.extent_known(*new_epoch)))
+            }
             _ => None,
         });
         opened.collect()
@@ -224,20 +205,12 @@ impl World {
     pub fn acknowledged_alone(&mut self, id: NodeId, at: &[Index], by: &[NodeId]) {
         for index in at {
             if *index > self.nodes[&id].commit {
-                self.checks
-                    .fail(format!("{id} acknowledges {index}, which is not committed"));
+                self.checks.fail(format!("{id} acknowledges {index}, which is not committed"));
             }
-            let position = self.nodes[&id]
-                .volatile
-                .history_to(*index)
-                .last()
-                .map(|entry| entry.position);
-            let lacking = by
-                .iter()
-                .find(|node| !position.is_some_and(|at| self.nodes[node].durable.holds(at)));
+            let position = self.nodes[&id].volatile.history_to(*index).last().map(|entry| entry.position);
+            let lacking = by.iter().find(|node| !position.is_some_and(|at| self.nodes[node].durable.holds(at)));
             if let Some(node) = lacking {
-                self.checks
-                    .fail(format!("{id} reports {index} as durable on {node}, but it is not"));
+                self.checks.fail(format!("{id} reports {index} as durable on {node}, but it is not"));
             }
         }
     }
@@ -248,25 +221,17 @@ impl World {
         for node in by {
             let durable = &self.nodes[node].durable;
             // Skip a node that has since lost its disk.
-            let listed = self
-                .configuration
-                .in_sync
-                .iter()
-                .any(|m| m.node == *node && m.data == durable.data);
+            let listed = self.configuration.in_sync.iter().any(|m| m.node == *node && m.data == durable.data);
             if let Some(last) = entries.last()
                 && listed
                 && self.checks.undetected != Some(*node)
                 && !durable.holds(last.position)
             {
-                self.checks.fail(format!(
-                    "{id} reports {} as durable on {node}, but it is not",
-                    last.position
-                ));
+                self.checks.fail(format!("{id} reports {} as durable on {node}, but it is not", last.position));
             }
         }
         if by.len() < self.options.min_in_sync && !self.mode_of(id).may_lose_writes() {
-            self.checks
-                .fail(format!("{id} acknowledges {through} with only {} copies", by.len()));
+            self.checks.fail(format!("{id} acknowledges {through} with only {} copies", by.len()));
         }
         let epoch = self.nodes[&id].core.as_ref().map(|c| c.status(self.now(id)).epoch);
         // A deposed primary may still acknowledge an entry that all members held before the newer epoch began. That is
@@ -276,22 +241,14 @@ impl World {
         if let Some((index, newer)) = newer.find(|(i, _)| *i <= through).copied()
             && !self.checks.forced
         {
-            self.checks.fail(format!(
-                "{id} acknowledges {through}, although {newer} has acknowledged {index}"
-            ));
+            self.checks.fail(format!("{id} acknowledges {through}, although {newer} has acknowledged {index}"));
         }
         for entry in entries.iter().rev().take_while(|e| Some(e.position.epoch) == epoch) {
             let key = (entry.position.index, entry.position.epoch);
-            let same_index = self
-                .checks
-                .acknowledged
-                .range((key.0, Epoch::ZERO)..(key.0.next(), Epoch::ZERO));
-            let rival = same_index
-                .map(|(at, _)| *at)
-                .find(|at| *at != key && !self.checks.lost_in_async.contains(at));
+            let same_index = self.checks.acknowledged.range((key.0, Epoch::ZERO)..(key.0.next(), Epoch::ZERO));
+            let rival = same_index.map(|(at, _)| *at).find(|at| *at != key && !self.checks.lost_in_async.contains(at));
             if let (Some(rival), false, false) = (rival, self.mode_of(id).may_lose_writes(), self.checks.forced) {
-                self.checks
-                    .fail(format!("{:?} and {:?} were both acknowledged", rival, key));
+                self.checks.fail(format!("{:?} and {:?} were both acknowledged", rival, key));
             }
             self.checks.acknowledged.entry(key).or_insert(time);
         }
@@ -302,12 +259,8 @@ impl World {
     pub fn check_leases(&mut self) {
         let time = self.time;
         let holds = |s: &Status| s.ready && s.lease_left.is_some();
-        let holders: Vec<_> = self
-            .nodes
-            .values()
-            .filter(|n| n.status(time).is_some_and(|s| holds(&s)))
-            .map(|n| n.id)
-            .collect();
+        let holders: Vec<_> =
+            self.nodes.values().filter(|n| n.status(time).is_some_and(|s| holds(&s))).map(|n| n.id).collect();
         if holders.len() > 1 && !self.checks.forced {
             self.checks.fail(format!("{holders:?} hold a lease at once"));
         }
@@ -341,12 +294,7 @@ impl World {
             return;
         };
         let applied = node.volatile.applied();
-        let due: Vec<_> = node
-            .reads
-            .iter()
-            .filter(|(_, p)| p.at <= applied)
-            .map(|(r, p)| (*r, p.clone()))
-            .collect();
+        let due: Vec<_> = node.reads.iter().filter(|(_, p)| p.at <= applied).map(|(r, p)| (*r, p.clone())).collect();
         for (read, permit) in due {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.reads.remove(&read);
@@ -370,17 +318,14 @@ impl World {
         if let ReadWanted::Session(Some(position)) = wanted
             && !self.nodes[&id].volatile.state.iter().any(|e| e.position == *position)
         {
-            self.checks.fail(format!(
-                "{id} served a session from a state without {position}, which the session has seen"
-            ));
+            self.checks
+                .fail(format!("{id} served a session from a state without {position}, which the session has seen"));
         }
         if self.mode_of(id).may_lose_writes() || self.checks.forced {
             return;
         }
         if matches!(wanted, ReadWanted::Linearizable | ReadWanted::Session(None)) && applied < seen {
-            self.checks.fail(format!(
-                "{id} served a read at {applied}, although {seen} had been acknowledged before"
-            ));
+            self.checks.fail(format!("{id} served a read at {applied}, although {seen} had been acknowledged before"));
         }
         let Some(fresh) = permit.fresh_as_of else { return };
         let age = now.since(fresh);
@@ -388,15 +333,10 @@ impl World {
         // Add slack, because the node's clock can differ from real time by the drift bound.
         let slack = Duration::from_millis(2) + bound * self.options.drift_ppm / 1_000_000;
         let before = self.time.saturating_sub((bound + slack).as_millis() as u64 + 1);
-        let missed = self
-            .checks
-            .surviving()
-            .find(|((i, _), at)| *i > applied && **at <= before);
+        let missed = self.checks.surviving().find(|((i, _), at)| *i > applied && **at <= before);
         if let Some(((index, _), at)) = missed {
             let late = self.time - at;
-            self.checks.fail(format!(
-                "{id} proved {bound:?} but lacks {index}, acknowledged {late} ms ago"
-            ));
+            self.checks.fail(format!("{id} proved {bound:?} but lacks {index}, acknowledged {late} ms ago"));
         }
     }
 }

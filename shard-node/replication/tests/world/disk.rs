@@ -67,11 +67,7 @@ impl Disk {
         let due = |e: &&Entry| e.position.index > applied && e.position.index <= through;
         let entries: Vec<_> = self.log.iter().filter(due).cloned().collect();
         for entry in entries {
-            assert_eq!(
-                entry.position.index,
-                self.applied().next(),
-                "entries must be applied in order"
-            );
+            assert_eq!(entry.position.index, self.applied().next(), "entries must be applied in order");
             self.state.push(entry);
         }
     }
@@ -84,12 +80,7 @@ impl Disk {
         }
         let reach = self.last().min(volatile.applied());
         if reach > self.applied() {
-            self.state = volatile
-                .state
-                .iter()
-                .filter(|e| e.position.index <= reach)
-                .cloned()
-                .collect();
+            self.state = volatile.state.iter().filter(|e| e.position.index <= reach).cloned().collect();
         }
     }
 

@@ -125,14 +125,7 @@ impl World {
     #[allow(dead_code, reason = "each test uses its part of the world")]
     pub fn send_map(&mut self, id: NodeId) {
         let (min_in_sync, mode_change) = (self.options.min_in_sync, self.options.mode_change);
-        self.step(
-            id,
-            Input::Alter {
-                min_in_sync,
-                mode_change,
-                wait_after_restart: self.options.wait_after_restart,
-            },
-        );
+        self.step(id, Input::Alter { min_in_sync, mode_change, wait_after_restart: self.options.wait_after_restart });
     }
 
     pub fn now(&self, id: NodeId) -> Now {
@@ -213,11 +206,9 @@ impl World {
             Effect::Acknowledge { through, by, .. } => self.acknowledged(id, through, &by),
             Effect::AcknowledgeAlone { at, by } => self.acknowledged_alone(id, &at, &by),
             Effect::AnswerRead { id: read, answer } => self.answered(id, read, answer),
-            Effect::CompareAndSwap {
-                attempt,
-                expected,
-                proposal,
-            } => self.compare_and_swap(id, attempt, expected, proposal),
+            Effect::CompareAndSwap { attempt, expected, proposal } => {
+                self.compare_and_swap(id, attempt, expected, proposal)
+            }
             Effect::ReadConfiguration => {
                 if self.metadata_for(id) != Metadata::Down {
                     let configuration = self.configuration.clone();
@@ -284,11 +275,7 @@ impl World {
     }
 
     fn metadata_for(&self, id: NodeId) -> Metadata {
-        if self.blind.contains(&id) {
-            Metadata::Down
-        } else {
-            self.metadata
-        }
+        if self.blind.contains(&id) { Metadata::Down } else { self.metadata }
     }
 
     /// Executes a compare-and-swap.
@@ -301,18 +288,13 @@ impl World {
         }
         self.checks.cancelled_changes += u64::from(proposal.leaving_votes && !self.configuration.leaving_votes);
         proposal = proposal.stored_in(expected.next());
-        if let Some(broken) = checks::succession(
-            self.configuration.mode(self.options.mode),
-            &self.configuration,
-            &proposal,
-        ) {
+        if let Some(broken) =
+            checks::succession(self.configuration.mode(self.options.mode), &self.configuration, &proposal)
+        {
             self.checks.fail(broken);
         }
         let is_async = |c: &GroupConfiguration| c.mode(self.options.mode).may_lose_writes();
-        if let Some(primary) = proposal
-            .primary
-            .filter(|_| is_async(&self.configuration) && !is_async(&proposal))
-        {
+        if let Some(primary) = proposal.primary.filter(|_| is_async(&self.configuration) && !is_async(&proposal)) {
             self.leave_async(primary);
         }
         self.configuration = proposal.clone();
@@ -329,12 +311,7 @@ impl World {
 
     /// Reports the current configuration to all nodes that reach the metadata store.
     pub fn notify(&mut self) {
-        let ids: Vec<_> = self
-            .nodes
-            .keys()
-            .copied()
-            .filter(|id| !self.blind.contains(id))
-            .collect();
+        let ids: Vec<_> = self.nodes.keys().copied().filter(|id| !self.blind.contains(id)).collect();
         for id in ids {
             let configuration = self.configuration.clone();
             self.step(id, Input::Configuration { configuration });
@@ -412,10 +389,7 @@ impl World {
             return false;
         };
         self.delivered += 1;
-        assert!(
-            self.delivered < 100_000,
-            "the nodes never stop exchanging messages: {from} -> {to} {message:?}"
-        );
+        assert!(self.delivered < 100_000, "the nodes never stop exchanging messages: {from} -> {to} {message:?}");
 
         if !self.partitioned.contains(&(from, to)) {
             self.step(to, Input::Receive { from, message });
@@ -492,10 +466,7 @@ impl World {
     pub fn restart(&mut self, id: NodeId) {
         self.say(id, "starts");
         let boot = BootId(self.next_id());
-        let options = Options {
-            node: id,
-            ..self.options.clone()
-        };
+        let options = Options { node: id, ..self.options.clone() };
         let now = self.now(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.crash();

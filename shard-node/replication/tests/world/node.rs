@@ -61,10 +61,7 @@ impl Node {
     pub fn now(&self, time: u64) -> Now {
         let real = i128::from(time - self.since) * 1_000_000;
         let passed = real + real * i128::from(self.ppm) / 1_000_000;
-        Now {
-            mono: Mono(self.base + passed as u64),
-            wall_ms: (time as i64 + self.wall_offset) as u64,
-        }
+        Now { mono: Mono(self.base + passed as u64), wall_ms: (time as i64 + self.wall_offset) as u64 }
     }
 
     /// Changes the rate of the monotonic clock, and optionally its current reading.
@@ -79,10 +76,7 @@ impl Node {
     pub fn note_record(&mut self, input: &Input) {
         let record = match input {
             Input::Configuration { configuration } => configuration,
-            Input::CasOutcome {
-                outcome: CasOutcome::Won(record) | CasOutcome::Lost(record),
-                ..
-            } => record,
+            Input::CasOutcome { outcome: CasOutcome::Won(record) | CasOutcome::Lost(record), .. } => record,
             _ => return,
         };
         if self.record.as_ref().map(GroupConfiguration::store_version) < Some(record.store_version()) {

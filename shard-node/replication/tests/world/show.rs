@@ -16,16 +16,9 @@ pub fn version(version: ConfigVersion) -> String {
 pub fn configuration(c: &GroupConfiguration) -> String {
     let primary = c.primary.map_or("none".to_string(), |p| p.to_string());
     let in_sync: Vec<_> = c.in_sync.iter().map(|m| m.node.to_string()).collect();
-    let mode = c
-        .mode_change
-        .map_or(String::new(), |change| format!(" mode={}", change.to));
+    let mode = c.mode_change.map_or(String::new(), |change| format!(" mode={}", change.to));
     let leaving_votes = if c.leaving_votes { " leaving_votes" } else { "" };
-    format!(
-        "{} {} primary={primary} in_sync=[{}]{mode}{leaving_votes}",
-        version(c.version),
-        c.epoch,
-        in_sync.join(" ")
-    )
+    format!("{} {} primary={primary} in_sync=[{}]{mode}{leaving_votes}", version(c.version), c.epoch, in_sync.join(" "))
 }
 
 pub fn entry(e: &Entry) -> String {
@@ -44,12 +37,9 @@ fn change(change: &LogChange) -> Option<String> {
         LogChange::HardState(_) | LogChange::Append(_) => return None,
         LogChange::Truncate { from } => format!("truncates from {from}"),
         LogChange::Compact { through } => format!("compacts through {through}"),
-        LogChange::OpenCertificate {
-            old_epoch,
-            new_epoch,
-            promotion,
-            ..
-        } => format!("opens a certificate: {old_epoch} -> {new_epoch} at {promotion}"),
+        LogChange::OpenCertificate { old_epoch, new_epoch, promotion, .. } => {
+            format!("opens a certificate: {old_epoch} -> {new_epoch} at {promotion}")
+        }
         LogChange::EpochNeverLed { first, last, .. } => format!("records that it led none of {first} to {last}"),
         LogChange::EmptyEpoch { epoch } => format!("records that {epoch} acknowledged nothing"),
         LogChange::Diverged(d) => format!(
@@ -98,19 +88,14 @@ pub fn effect(effect: &Effect) -> Option<String> {
             format!("acknowledges {through}, durable on {}", by.join(" "))
         }
         Effect::AcknowledgeAlone { at, by } => {
-            let [at, by] = [
-                at.iter().map(ToString::to_string).collect::<Vec<_>>(),
-                by.iter().map(ToString::to_string).collect(),
-            ];
+            let [at, by] =
+                [at.iter().map(ToString::to_string).collect::<Vec<_>>(), by.iter().map(ToString::to_string).collect()];
             format!("acknowledges {} alone, durable on {}", at.join(" "), by.join(" "))
         }
         Effect::Abandon { through, reason } => format!("answers UNKNOWN through {through}: {reason}"),
         Effect::AnswerRead { answer: a, .. } => answer(a),
         Effect::CompareAndSwap { expected, proposal, .. } => {
-            let shown = configuration(&GroupConfiguration {
-                version: *expected,
-                ..proposal.clone()
-            });
+            let shown = configuration(&GroupConfiguration { version: *expected, ..proposal.clone() });
             format!("proposes from {shown}")
         }
         Effect::SnapshotWanted { to, .. } => format!("starts a snapshot for {to}"),
@@ -154,9 +139,5 @@ pub fn disk(id: NodeId, hard: &HardState, log: &[Entry]) -> String {
         epoch => format!("led {epoch}"),
     };
     let known = configuration(&hard.configuration);
-    format!(
-        "{id} disk: {}, {voted}, {led}, knows {known}, log [{}]",
-        hard.epoch,
-        entries(log)
-    )
+    format!("{id} disk: {}, {voted}, {led}, knows {known}, log [{}]", hard.epoch, entries(log))
 }

@@ -169,10 +169,7 @@ mod tests {
                 2,
                 ValueRecord {
                     version: Version(9),
-                    content: Content::Value {
-                        value: Bytes::from_static(b"-1"),
-                        expires_at_ms: 5,
-                    },
+                    content: Content::Value { value: Bytes::from_static(b"-1"), expires_at_ms: 5 },
                 },
             )],
             upon_expired: vec![(3, Version(u64::MAX))],
@@ -181,16 +178,9 @@ mod tests {
                 Became {
                     key: Bytes::from_static(b"k"),
                     upon_expired: Some(Version(8)),
-                    record: Some(ValueRecord {
-                        version: Version(9),
-                        content: Content::Tombstone { until_ms: 0 },
-                    }),
+                    record: Some(ValueRecord { version: Version(9), content: Content::Tombstone { until_ms: 0 } }),
                 },
-                Became {
-                    key: Bytes::new(),
-                    upon_expired: None,
-                    record: None,
-                },
+                Became { key: Bytes::new(), upon_expired: None, record: None },
             ],
         }
     }

@@ -26,11 +26,7 @@ impl Applied {
             return Ok(Applied::default());
         };
         let size = decode_size(rest).map_err(|e| super::damaged("data size", e))?;
-        Ok(Applied {
-            position: last.position,
-            time: last.time,
-            size,
-        })
+        Ok(Applied { position: last.position, time: last.time, size })
     }
 
     pub(super) fn stage(self, store: &mut Store, group: GroupId, generation: Generation) {
@@ -39,19 +35,12 @@ impl Applied {
         put_varint(&mut record, self.time.0);
         put_varint(&mut record, self.size.keys);
         put_varint(&mut record, self.size.bytes);
-        store.put(
-            Space::State,
-            state_key(group, generation, StateKind::Applied, &[]),
-            record.freeze(),
-        );
+        store.put(Space::State, state_key(group, generation, StateKind::Applied, &[]), record.freeze());
     }
 }
 
 fn decode_size(mut decoder: Decoder) -> Result<DataSize, Malformed> {
-    let size = DataSize {
-        keys: decoder.varint()?,
-        bytes: decoder.varint()?,
-    };
+    let size = DataSize { keys: decoder.varint()?, bytes: decoder.varint()? };
     decoder.finish()?;
     Ok(size)
 }

@@ -166,11 +166,7 @@ mod tests {
             assert_eq!(get(&mut cache, b"k"), Some(record.into()));
         }
         cache.update(b"k", &[0; 1_000]);
-        assert_eq!(
-            get(&mut cache, b"k"),
-            None,
-            "a record that is too large must remove the old one"
-        );
+        assert_eq!(get(&mut cache, b"k"), None, "a record that is too large must remove the old one");
         cache.update(b"k", b"4");
         assert_eq!(get(&mut cache, b"k"), None, "a write must not add a key to the cache");
         assert_eq!(cache.young_bytes, 0);

@@ -19,10 +19,7 @@ pub fn changes_of(noted: &Noted, bases: &VersionBases) -> Result<Vec<Change>, Co
     let entry = &noted.entry;
     let annotation = noted.annotation.clone().map(EntryAnnotation::decode).transpose()?;
     let annotation = annotation.unwrap_or_default();
-    let mut made = Made {
-        entry,
-        changes: Vec::new(),
-    };
+    let mut made = Made { entry, changes: Vec::new() };
     if let (Payload::Command(bytes), false) = (&entry.payload, annotation.nothing) {
         let version = bases.version_at(entry.position.index);
         made.writes(Command::decode(bytes.clone())?.into_writes(), version, &annotation);
@@ -92,11 +89,7 @@ impl Made<'_> {
     }
 
     fn became(&mut self, became: Became) {
-        let Became {
-            key,
-            upon_expired,
-            record,
-        } = became;
+        let Became { key, upon_expired, record } = became;
         if let Some(version) = upon_expired {
             self.push(key.clone(), ChangeKind::Expire { version });
         }
@@ -108,11 +101,7 @@ impl Made<'_> {
     fn record(&mut self, key: Bytes, record: ValueRecord) {
         let version = record.version;
         let kind = match record.content {
-            Content::Value { value, expires_at_ms } => ChangeKind::Put(Versioned {
-                value,
-                version,
-                expires_at_ms,
-            }),
+            Content::Value { value, expires_at_ms } => ChangeKind::Put(Versioned { value, version, expires_at_ms }),
             Content::Tombstone { .. } => ChangeKind::Delete { version },
         };
         self.push(key, kind);

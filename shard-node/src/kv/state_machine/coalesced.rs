@@ -25,9 +25,7 @@ impl StateMachine {
         // Index of the request's first write within the entry.
         let mut first = 0;
         for WriteRequest { idempotency, ops, .. } in requests {
-            let idempotency = idempotency
-                .as_ref()
-                .filter(|_| !self.bugs.has(Bug::CoalescedWithoutKeys));
+            let idempotency = idempotency.as_ref().filter(|_| !self.bugs.has(Bug::CoalescedWithoutKeys));
             let outcome = self.write(store, moment, idempotency, first, ops)?;
             let next = first + ops.len() as u32;
             if !matches!(outcome, ApplyOutcome::Written(_)) {

@@ -71,10 +71,7 @@ impl Pause {
         let mut decoder = Decoder::new(record);
         let pause = Pause {
             id: CutId(decoder.varint()?),
-            point: CutPoint {
-                position: get_position(&mut decoder)?,
-                time: ReplicatedTime(decoder.varint()?),
-            },
+            point: CutPoint { position: get_position(&mut decoder)?, time: ReplicatedTime(decoder.varint()?) },
             until_ms: decoder.varint()?,
             resumed: decoder.flag()?,
         };
@@ -95,32 +92,20 @@ impl StateMachine {
 
     pub(super) fn cut(&mut self, store: &mut Store, moment: Moment, step: CutStep) -> ApplyOutcome {
         let answer = match step {
-            CutStep::Pause { id, pause } => match self
-                .pause
-                .filter(|known| known.id == id || known.is_active(moment.time))
-            {
-                Some(known) if known.id != id => return ApplyOutcome::Rejected(ApplyRejection::PausedForBackup),
-                // This `Pause` is a duplicate. It must not start a new pause.
-                Some(known) if known.is_active(moment.time) => CutAnswer::Paused(known.point),
-                Some(_) => CutAnswer::Lapsed,
-                None => {
-                    let point = CutPoint {
-                        position: moment.position(),
-                        time: moment.time,
-                    };
-                    let until_ms = moment.time.0.saturating_add(super::millis(pause));
-                    self.store_pause(
-                        store,
-                        Pause {
-                            id,
-                            point,
-                            until_ms,
-                            resumed: false,
-                        },
-                    );
-                    CutAnswer::Paused(point)
+            CutStep::Pause { id, pause } => {
+                match self.pause.filter(|known| known.id == id || known.is_active(moment.time)) {
+                    Some(known) if known.id != id => return ApplyOutcome::Rejected(ApplyRejection::PausedForBackup),
+                    // This `Pause` is a duplicate. It must not start a new pause.
+                    Some(known) if known.is_active(moment.time) => CutAnswer::Paused(known.point),
+                    Some(_) => CutAnswer::Lapsed,
+                    None => {
+                        let point = CutPoint { position: moment.position(), time: moment.time };
+                        let until_ms = moment.time.0.saturating_add(super::millis(pause));
+                        self.store_pause(store, Pause { id, point, until_ms, resumed: false });
+                        CutAnswer::Paused(point)
+                    }
                 }
-            },
+            }
             CutStep::Resume { id } => match self.pause.filter(|known| known.id == id) {
                 Some(known) if known.resumed || known.is_active(moment.time) => {
                     self.store_pause(store, Pause { resumed: true, ..known });
@@ -165,10 +150,7 @@ pub(crate) fn page(
     let (mut values, mut intents) = (range(StateKind::Value), range(StateKind::Intent));
     let place = Place { group, generation };
     let owned = Ownership::load(state, place)?.owned();
-    let mut page = CutPage {
-        slots: owned.map(Box::new),
-        ..CutPage::default()
-    };
+    let mut page = CutPage { slots: owned.map(Box::new), ..CutPage::default() };
     let (mut bytes, mut work) = (0, 0);
     loop {
         let value = next_key(values.peek())?;

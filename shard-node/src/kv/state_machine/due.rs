@@ -86,10 +86,7 @@ impl StateMachine {
         now: ReplicatedTime,
     ) {
         let until_ms = now.0.saturating_add(self.limits.tombstone_ms());
-        let tombstone = ValueRecord {
-            version,
-            content: Content::Tombstone { until_ms },
-        };
+        let tombstone = ValueRecord { version, content: Content::Tombstone { until_ms } };
         self.write_record(store, key, replaced, &tombstone);
         self.schedule(store, until_ms, key);
     }
@@ -124,10 +121,7 @@ pub(super) fn due(
 ) -> Result<Due, StorageError> {
     let start = state_key(place.group, place.generation, kind, &from_ms.to_be_bytes());
     let (_, end) = state_range(place.group, place.generation, kind);
-    let mut due = Due {
-        entries: Vec::new(),
-        next_ms: NEVER,
-    };
+    let mut due = Due { entries: Vec::new(), next_ms: NEVER };
     for record in reader.range(Space::State, &start, &end) {
         let (index_key, _) = record?;
         let (at_ms, own) = split(&index_key)?;

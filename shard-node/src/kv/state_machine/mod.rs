@@ -230,9 +230,7 @@ impl From<ApplyRejection> for RequestError {
             ApplyRejection::PausedForBackup => RequestError::PausedForBackup,
             ApplyRejection::SlotMoving => RequestError::SlotMoving,
             ApplyRejection::TransactionIdReused(id) => RequestError::TransactionIdReused { id },
-            other => RequestError::Invalid {
-                reason: other.to_string(),
-            },
+            other => RequestError::Invalid { reason: other.to_string() },
         }
     }
 }
@@ -370,11 +368,7 @@ impl StateMachine {
             let annotation = std::mem::take(&mut self.annotation);
             put_annotation(store, self.group, index, &annotation.encode());
         }
-        self.applied = Applied {
-            position: entry.position,
-            time: entry.time,
-            ..self.applied
-        };
+        self.applied = Applied { position: entry.position, time: entry.time, ..self.applied };
         Ok(outcome)
     }
 
@@ -406,10 +400,7 @@ impl StateMachine {
     }
 
     fn place(&self) -> Place {
-        Place {
-            group: self.group,
-            generation: self.generation,
-        }
+        Place { group: self.group, generation: self.generation }
     }
 
     fn value_key(&self, key: &[u8]) -> Bytes {
@@ -427,8 +418,7 @@ impl StateMachine {
     }
 
     fn read_summary(&mut self, store: &Store, key: &[u8]) -> Result<Summary, StorageError> {
-        self.read_stored(store, key)?
-            .map_or_else(|| Ok(Summary::default()), Summary::decode)
+        self.read_stored(store, key)?.map_or_else(|| Ok(Summary::default()), Summary::decode)
     }
 
     fn read_record(&mut self, store: &Store, key: &[u8]) -> Result<Option<ValueRecord>, StorageError> {
@@ -490,8 +480,5 @@ impl StateMachine {
 }
 
 fn damaged(what: &str, reason: impl ToString) -> StorageError {
-    StorageError::Damaged {
-        space: Space::State,
-        reason: format!("{what}: {}", reason.to_string()),
-    }
+    StorageError::Damaged { space: Space::State, reason: format!("{what}: {}", reason.to_string()) }
 }

@@ -58,11 +58,7 @@ impl StateMachine {
     ) -> Result<Rows, StorageError> {
         let (first, after) = state_range(self.group, self.generation, StateKind::Value);
         let from = state_key(self.group, self.generation, StateKind::Value, start);
-        let to = if end.is_empty() {
-            after
-        } else {
-            state_key(self.group, self.generation, StateKind::Value, end)
-        };
+        let to = if end.is_empty() { after } else { state_key(self.group, self.generation, StateKind::Value, end) };
         let at = self.time();
         // Replicated time never goes back, so an expired value stays hidden.
         let is_hidden = |stored: &Bytes| Summary::decode(stored.clone()).is_ok_and(|found| found.current(at).is_none());

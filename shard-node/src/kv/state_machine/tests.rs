@@ -41,11 +41,7 @@ impl Bench {
 
     fn apply(&mut self, time: u64, payload: Payload) -> Result<ApplyOutcome, ApplyError> {
         let index = self.machine.applied().position.index.next();
-        let entry = Entry {
-            position: LogPosition { epoch: Epoch(1), index },
-            time: ReplicatedTime(time),
-            payload,
-        };
+        let entry = Entry { position: LogPosition { epoch: Epoch(1), index }, time: ReplicatedTime(time), payload };
         let outcome = self.machine.apply(&mut self.store, &entry);
         let (start, end) = crate::storage::state_range(GROUP, self.machine.generation, StateKind::Value);
         let (mut counted, mut large) = (DataSize::default(), 0);
@@ -85,12 +81,7 @@ fn put(key: &'static str, value: &'static str) -> WriteOp {
 }
 
 fn put_if(key: &'static str, value: &'static str, condition: Condition) -> WriteOp {
-    WriteOp {
-        key: key.into(),
-        condition,
-        mutation: Mutation::put(value),
-        context: Default::default(),
-    }
+    WriteOp { key: key.into(), condition, mutation: Mutation::put(value), context: Default::default() }
 }
 
 fn put_for(key: &'static str, value: &'static str, ms: u64) -> WriteOp {
@@ -98,10 +89,7 @@ fn put_for(key: &'static str, value: &'static str, ms: u64) -> WriteOp {
     WriteOp {
         key: key.into(),
         condition: Condition::None,
-        mutation: Mutation::Put {
-            value: value.into(),
-            ttl,
-        },
+        mutation: Mutation::Put { value: value.into(), ttl },
         context: Default::default(),
     }
 }
@@ -116,12 +104,7 @@ fn increment(key: &'static str, by: i64) -> WriteOp {
 
 fn request(sequence: u64, issued_at_ms: u64, low_water: u64) -> Option<IdempotencyKey> {
     let (client, sequence, low_water) = (ClientId(9), Sequence(sequence), Sequence(low_water));
-    Some(IdempotencyKey {
-        client,
-        sequence,
-        issued_at_ms,
-        low_water,
-    })
+    Some(IdempotencyKey { client, sequence, issued_at_ms, low_water })
 }
 
 /// Limits under which outcomes stay for `ms`, and marks for three times as long.
@@ -135,16 +118,11 @@ fn short_retention(ms: u64) -> Limits {
 }
 
 fn applied(version: u64, existed: bool) -> ApplyOutcome {
-    ApplyOutcome::Written(vec![WriteOutcome::Applied {
-        version: Version(version),
-        existed,
-    }])
+    ApplyOutcome::Written(vec![WriteOutcome::Applied { version: Version(version), existed }])
 }
 
 fn failed(current: Option<u64>) -> ApplyOutcome {
-    ApplyOutcome::Written(vec![WriteOutcome::ConditionFailed {
-        current: current.map(Version),
-    }])
+    ApplyOutcome::Written(vec![WriteOutcome::ConditionFailed { current: current.map(Version) }])
 }
 
 #[test]
@@ -162,19 +140,11 @@ fn the_version_of_a_key_is_the_index_of_its_last_write_or_delete() {
 fn unchanged_since_compares_with_the_last_write_or_delete() {
     let mut bench = Bench::new(Limits::default());
     let unless_changed = |value, version| put_if("a", value, Condition::UnchangedSince(Version(version)));
-    assert_eq!(
-        bench.write(1, None, unless_changed("x", 0)),
-        applied(1, false),
-        "the key was never written"
-    );
+    assert_eq!(bench.write(1, None, unless_changed("x", 0)), applied(1, false), "the key was never written");
     assert_eq!(bench.write(1, None, unless_changed("y", 0)), failed(Some(1)));
     assert_eq!(bench.write(1, None, unless_changed("y", 1)), applied(3, true));
     bench.write(1, None, delete("a"));
-    assert_eq!(
-        bench.write(1, None, unless_changed("z", 3)),
-        failed(None),
-        "the delete is a later change"
-    );
+    assert_eq!(bench.write(1, None, unless_changed("z", 3)), failed(None), "the delete is a later change");
     assert_eq!(bench.write(1, None, unless_changed("z", 4)), applied(6, false));
 }
 
@@ -182,38 +152,17 @@ fn unchanged_since_compares_with_the_last_write_or_delete() {
 fn a_write_applies_only_if_its_condition_holds() {
     let mut bench = Bench::new(Limits::default());
     assert_eq!(bench.write(1, None, put_if("a", "x", Condition::Exists)), failed(None));
-    assert_eq!(
-        bench.write(1, None, put_if("a", "x", Condition::Absent)),
-        applied(2, false)
-    );
-    assert_eq!(
-        bench.write(1, None, put_if("a", "y", Condition::Absent)),
-        failed(Some(2))
-    );
-    assert_eq!(
-        bench.write(1, None, put_if("a", "y", Condition::VersionIs(Version(1)))),
-        failed(Some(2))
-    );
-    assert_eq!(
-        bench.write(1, None, put_if("a", "y", Condition::VersionIs(Version(2)))),
-        applied(5, true)
-    );
-    assert_eq!(
-        bench.write(1, None, put_if("a", "z", Condition::ValueIs("x".into()))),
-        failed(Some(5))
-    );
-    assert_eq!(
-        bench.write(1, None, put_if("a", "z", Condition::ValueIs("y".into()))),
-        applied(7, true)
-    );
+    assert_eq!(bench.write(1, None, put_if("a", "x", Condition::Absent)), applied(2, false));
+    assert_eq!(bench.write(1, None, put_if("a", "y", Condition::Absent)), failed(Some(2)));
+    assert_eq!(bench.write(1, None, put_if("a", "y", Condition::VersionIs(Version(1)))), failed(Some(2)));
+    assert_eq!(bench.write(1, None, put_if("a", "y", Condition::VersionIs(Version(2)))), applied(5, true));
+    assert_eq!(bench.write(1, None, put_if("a", "z", Condition::ValueIs("x".into()))), failed(Some(5)));
+    assert_eq!(bench.write(1, None, put_if("a", "z", Condition::ValueIs("y".into()))), applied(7, true));
 }
 
 #[test]
 fn an_expired_value_leaves_a_tombstone_that_is_removed_later() {
-    let limits = Limits {
-        tombstones: Duration::from_millis(100),
-        ..Limits::default()
-    };
+    let limits = Limits { tombstones: Duration::from_millis(100), ..Limits::default() };
     let mut bench = Bench::new(limits);
     bench.write(1000, None, put_for("a", "x", 50));
     bench.apply(1049, Payload::Noop).unwrap();
@@ -239,10 +188,7 @@ fn a_tombstone_stays_for_its_whole_retention_if_one_entry_writes_its_key_several
         let alone = |op: &WriteOp| WriteRequest::new(None, vec![op.clone()]);
         let coalesced = Payload::Command(encode_writes(&ops.iter().map(alone).collect::<Vec<_>>()));
         for payload in [writes(None, ops.clone()), coalesced] {
-            let mut bench = Bench::new(Limits {
-                tombstones: Duration::from_millis(100),
-                ..Limits::default()
-            });
+            let mut bench = Bench::new(Limits { tombstones: Duration::from_millis(100), ..Limits::default() });
             bench.apply(1000, payload).unwrap();
             for time in (1000..=1200).step_by(10) {
                 bench.apply(time, Payload::Noop).unwrap();
@@ -270,29 +216,15 @@ fn a_retry_returns_the_first_outcome() {
     assert_eq!(bench.write(10, request(1, 5, 1), put("a", "x")), applied(1, false));
     bench.write(10, None, put("a", "y"));
     let again = bench.write(10, request(1, 5, 1), put("a", "x"));
-    assert_eq!(
-        again,
-        ApplyOutcome::Repeated(vec![WriteOutcome::Applied {
-            version: Version(1),
-            existed: false
-        }])
-    );
+    assert_eq!(again, ApplyOutcome::Repeated(vec![WriteOutcome::Applied { version: Version(1), existed: false }]));
     assert_eq!(bench.get("a"), Some(("y".into(), 2)));
 }
 
 #[test]
 fn an_unknown_command_fails_with_its_index() {
     let mut bench = Bench::new(Limits::default());
-    let error = bench
-        .apply(1, Payload::Command(Bytes::from_static(&[1, 99])))
-        .unwrap_err();
-    assert_eq!(
-        error,
-        ApplyError::Command {
-            index: Index(1),
-            error: CommandError::UnknownKind(99)
-        }
-    );
+    let error = bench.apply(1, Payload::Command(Bytes::from_static(&[1, 99]))).unwrap_err();
+    assert_eq!(error, ApplyError::Command { index: Index(1), error: CommandError::UnknownKind(99) });
     assert_eq!(bench.machine.applied(), Applied::default());
 }
 
@@ -303,39 +235,19 @@ fn scans_return_rows_in_order_and_within_their_limits() {
         bench.write(1, None, put(key, "0123456789"));
     }
     bench.write(1, None, delete("b"));
-    let scan = |limit, bytes| {
-        bench
-            .machine
-            .scan(&bench.store, b"a", b"d", limit, bytes, None)
-            .unwrap()
-    };
+    let scan = |limit, bytes| bench.machine.scan(&bench.store, b"a", b"d", limit, bytes, None).unwrap();
     let keys = |rows: &Rows| rows.rows.iter().map(|(k, _)| k.clone()).collect::<Vec<_>>();
-    assert_eq!(
-        (keys(&scan(10, 1000)), scan(10, 1000).next.is_none()),
-        (vec!["a".into(), "c".into()], true)
-    );
-    assert_eq!(
-        (keys(&scan(1, 1000)), scan(1, 1000).next.is_none()),
-        (vec!["a".into()], false)
-    );
-    assert_eq!(
-        (keys(&scan(10, 5)), scan(10, 5).next.is_none()),
-        (vec!["a".into()], false)
-    );
-    assert_eq!(
-        keys(&bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap()),
-        ["a", "c", "d"]
-    );
+    assert_eq!((keys(&scan(10, 1000)), scan(10, 1000).next.is_none()), (vec!["a".into(), "c".into()], true));
+    assert_eq!((keys(&scan(1, 1000)), scan(1, 1000).next.is_none()), (vec!["a".into()], false));
+    assert_eq!((keys(&scan(10, 5)), scan(10, 5).next.is_none()), (vec!["a".into()], false));
+    assert_eq!(keys(&bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap()), ["a", "c", "d"]);
 }
 
 #[test]
 fn a_scan_passes_deleted_and_expired_keys_in_short_steps_and_only_once() {
     let mut bench = Bench::new(Limits::default());
     let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
-    let dead = |number| WriteOp {
-        key: key(number),
-        ..[delete(""), put_for("", "v", 5)][number as usize % 2].clone()
-    };
+    let dead = |number| WriteOp { key: key(number), ..[delete(""), put_for("", "v", 5)][number as usize % 2].clone() };
     bench.apply(1, writes(None, (0..10_000).map(dead).collect())).unwrap();
     bench.write(10, None, put("last", "v"));
     let first_row = |bench: &Bench| {
@@ -364,10 +276,7 @@ fn a_scan_passes_deleted_and_expired_keys_in_short_steps_and_only_once() {
 fn restarts_do_not_change_the_state() {
     for seed in 0..10 {
         let mut random = Random::new(seed);
-        let limits = Limits {
-            tombstones: Duration::from_millis(40),
-            ..short_retention(90)
-        };
+        let limits = Limits { tombstones: Duration::from_millis(40), ..short_retention(90) };
         let (mut steady, mut restarted) = (Bench::new(limits.clone()), Bench::new(limits.clone()));
         let mut time = 100;
         for step in 0..300 {
@@ -385,10 +294,7 @@ fn restarts_do_not_change_the_state() {
             let generation = restarted.machine.generation;
             restarted.machine = StateMachine::open(&restarted.store, GROUP, generation, limits.clone(), 0).unwrap();
             let sums = [&steady, &restarted].map(|b| b.machine.checksum(&b.store).unwrap());
-            assert_eq!(
-                sums[0], sums[1],
-                "seed {seed}, step {step}: the restart changed the state"
-            );
+            assert_eq!(sums[0], sums[1], "seed {seed}, step {step}: the restart changed the state");
         }
     }
 }

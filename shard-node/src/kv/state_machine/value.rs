@@ -38,11 +38,9 @@ impl ValueRecord {
     /// Returns the value, unless the key is deleted or the value has expired by `at`.
     pub(super) fn visible(self, at: ReplicatedTime) -> Option<Versioned> {
         match self.content {
-            Content::Value { value, expires_at_ms } if expires_at_ms == 0 || expires_at_ms > at.0 => Some(Versioned {
-                value,
-                version: self.version,
-                expires_at_ms,
-            }),
+            Content::Value { value, expires_at_ms } if expires_at_ms == 0 || expires_at_ms > at.0 => {
+                Some(Versioned { value, version: self.version, expires_at_ms })
+            }
             _ => None,
         }
     }
@@ -74,20 +72,12 @@ impl ValueRecord {
         let tag = decoder.u8()?;
         let version = Version(decoder.varint()?);
         let content = match tag {
-            VALUE => Content::Value {
-                value: decoder.rest(),
-                expires_at_ms: 0,
-            },
+            VALUE => Content::Value { value: decoder.rest(), expires_at_ms: 0 },
             EXPIRING => {
                 let expires_at_ms = decoder.varint()?;
-                Content::Value {
-                    value: decoder.rest(),
-                    expires_at_ms,
-                }
+                Content::Value { value: decoder.rest(), expires_at_ms }
             }
-            TOMBSTONE => Content::Tombstone {
-                until_ms: decoder.varint()?,
-            },
+            TOMBSTONE => Content::Tombstone { until_ms: decoder.varint()? },
             other => return Err(Malformed::Tag(other)),
         };
         decoder.finish()?;
@@ -167,17 +157,12 @@ impl Summary {
 
     /// Returns the version of the value if it has expired by `at`.
     pub(super) fn expired(&self, at: ReplicatedTime) -> Option<Version> {
-        self.length
-            .and(self.version)
-            .filter(|_| (1..=at.0).contains(&self.due_ms))
+        self.length.and(self.version).filter(|_| (1..=at.0).contains(&self.due_ms))
     }
 
     /// Returns the contribution of the record to the data size. A tombstone adds nothing.
     pub(super) fn size(&self, key: &[u8]) -> DataSize {
-        self.length.map_or_else(DataSize::default, |length| DataSize {
-            keys: 1,
-            bytes: (key.len() + length) as u64,
-        })
+        self.length.map_or_else(DataSize::default, |length| DataSize { keys: 1, bytes: (key.len() + length) as u64 })
     }
 }
 

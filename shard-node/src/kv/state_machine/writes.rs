@@ -172,12 +172,10 @@ impl StateMachine {
 fn effect_of(mutation: &Mutation, current: Option<&Summary>, moment: Moment) -> (Option<Content>, WriteOutcome) {
     let version = moment.version;
     let Mutation::Increment { by } = *mutation else {
-        let content = mutation
-            .value()
-            .map_or(Content::Tombstone { until_ms: 0 }, |value| Content::Value {
-                value: value.clone(),
-                expires_at_ms: mutation.expires_at_ms(moment.time.0),
-            });
+        let content = mutation.value().map_or(Content::Tombstone { until_ms: 0 }, |value| Content::Value {
+            value: value.clone(),
+            expires_at_ms: mutation.expires_at_ms(moment.time.0),
+        });
         let existed = current.is_some();
         return (Some(content), WriteOutcome::Applied { version, existed });
     };

@@ -75,12 +75,8 @@ pub(super) struct Barrier {
 
 impl Barrier {
     pub(super) fn new(node: &mut NodeContext, group: GroupId, clock: Clock, deadline: Mono) -> Self {
-        let probe = Probe {
-            is_reply: false,
-            id: (node.boot.0, node.own_proposal().0),
-            map_version: node.map_version(),
-            clock,
-        };
+        let probe =
+            Probe { is_reply: false, id: (node.boot.0, node.own_proposal().0), map_version: node.map_version(), clock };
         let replicas = node.map.iter().flat_map(|map| map.replicas(group));
         Self {
             probe,
@@ -146,10 +142,7 @@ impl LeaderlessService {
             self.raise_oldest_map(node, version);
         }
         let is_member = || {
-            let is_placed = node
-                .map
-                .as_ref()
-                .is_some_and(|map| map.replicas(self.id).contains(&from));
+            let is_placed = node.map.as_ref().is_some_and(|map| map.replicas(self.id).contains(&from));
             is_placed && self.membership.configuration.has_member(Member::new(from, header.data))
         };
         header.version.0 >= self.moves.oldest_map.0 || is_member()
@@ -204,12 +197,7 @@ impl LeaderlessService {
         if !is_ready || node.map_version() < map_version || !clock.includes(&held.probe.clock) {
             return;
         }
-        let reply = Probe {
-            is_reply: true,
-            id: held.probe.id,
-            map_version,
-            clock: clock.clone(),
-        };
+        let reply = Probe { is_reply: true, id: held.probe.id, map_version, clock: clock.clone() };
         // The other group relies on this reply, so sync even if the keyspace does not sync its writes.
         node.io.store.anchor(self.id);
         held.reply = Some((node.io.store.require(Durability::Synced), reply));
@@ -219,12 +207,7 @@ impl LeaderlessService {
     /// Sends the reply to the held probe, if storage batch `done` completes its disk write.
     pub(in crate::leaderless) fn send_probe_reply(&mut self, node: &mut NodeContext, done: BatchId) {
         let is_durable = |held: &mut HeldProbe| held.reply.as_ref().is_some_and(|(batch, _)| *batch <= done);
-        if let Some(HeldProbe {
-            from,
-            reply: Some((_, reply)),
-            ..
-        }) = self.moves.probe.take_if(is_durable)
-        {
+        if let Some(HeldProbe { from, reply: Some((_, reply)), .. }) = self.moves.probe.take_if(is_durable) {
             self.send_probe(node, from, reply);
         }
     }

@@ -37,12 +37,8 @@ impl LeaderlessService {
             && self.moves.task.is_none()
             && record.round == 0
         {
-            let incoming = Incoming {
-                begun: *begun,
-                copy_start: Some(Bytes::new()),
-                imported: Index::ZERO,
-                closed_round: 0,
-            };
+            let incoming =
+                Incoming { begun: *begun, copy_start: Some(Bytes::new()), imported: Index::ZERO, closed_round: 0 };
             self.moves.task = Some((record.id, Task::Destination(Box::new(incoming))));
         }
         let Some((_, Task::Destination(incoming))) = &mut self.moves.task else {
@@ -54,14 +50,11 @@ impl LeaderlessService {
                 incoming.closed_round = incoming.closed_round.max(*round);
                 return Ok(Outcome::AwaitsReplicas);
             }
-            MoveRequest::Step(MoveStep::Import {
-                page,
-                copy_start,
-                after,
-            }) if record.round > incoming.closed_round
-                && !record.cancelled
-                && (*after..=page.read_at.index).contains(&incoming.imported)
-                && incoming.copy_start == *copy_start =>
+            MoveRequest::Step(MoveStep::Import { page, copy_start, after })
+                if record.round > incoming.closed_round
+                    && !record.cancelled
+                    && (*after..=page.read_at.index).contains(&incoming.imported)
+                    && incoming.copy_start == *copy_start =>
             {
                 return self.import(node, attempt, page, copy_start.is_some());
             }
@@ -96,9 +89,7 @@ impl LeaderlessService {
         // A restart with a map of round 0 would otherwise open the move again.
         self.raise_oldest_map(node, node.map_version());
         for (key, values) in objects {
-            self.with_core(node, |core, store| {
-                core.replace(attempt.now, &key, values, attempt.record.from, store)
-            })?;
+            self.with_core(node, |core, store| core.replace(attempt.now, &key, values, attempt.record.from, store))?;
         }
         self.with_core(node, |core, store| core.import_marks(attempt.now, &marks, store))?;
         if let Some((_, Task::Destination(incoming))) = &mut self.moves.task {

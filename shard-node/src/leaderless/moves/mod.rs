@@ -158,13 +158,7 @@ impl LeaderlessService {
             return Ok(done(MoveState::Ended));
         };
         self.moves.task.take_if(|(id, _)| *id != record.id);
-        let attempt = Attempt {
-            now,
-            keyspace: &keyspace,
-            record,
-            request: &operation.request,
-            is_confirmed,
-        };
+        let attempt = Attempt { now, keyspace: &keyspace, record, request: &operation.request, is_confirmed };
         match operation.request {
             MoveRequest::Step(MoveStep::End { .. } | MoveStep::Purge { .. }) => self.purge(node, &attempt),
             _ if !self.core.is_ready() => Ok(Outcome::Done(Err(RequestError::NotReady))),
@@ -182,12 +176,7 @@ impl LeaderlessService {
         result: Result<MoveState, RequestError>,
     ) {
         let write_latency = node.write_latencies.p90(now.mono);
-        let answer = |state| MoveAnswer {
-            state,
-            write_latency,
-            added: self.records.added,
-            time: None,
-        };
+        let answer = |state| MoveAnswer { state, write_latency, added: self.records.added, time: None };
         let result = result.map(|state| self.move_answered(node, now.mono, answer(state)));
         node.reply(id, result);
     }

@@ -18,11 +18,7 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn new(limit: u32) -> Self {
-        Self {
-            spent: 0,
-            taken: 0,
-            limit: limit as usize,
-        }
+        Self { spent: 0, taken: 0, limit: limit as usize }
     }
 
     pub(super) fn is_used_up(&self) -> bool {
@@ -88,25 +84,16 @@ fn get_request(decoder: &mut Decoder) -> Result<Request, Malformed> {
 /// Adds a key with all its values to the records of a page.
 pub(super) fn put_object(records: &mut BytesMut, key: &[u8], values: &[Imported]) {
     put_bytes(records, key);
-    put_list(
-        records,
-        values,
-        |buffer,
-         Imported {
-             sibling,
-             origin,
-             request,
-         }| {
-            put_option(buffer, *request, put_request);
-            put_bytes(buffer, &sibling.value);
-            put_varint(buffer, sibling.written_at_ms);
-            put_varint(buffer, sibling.expires_at_ms);
-            put_option(buffer, *origin, |buffer, dot| {
-                put_varint(buffer, dot.actor.0);
-                put_varint(buffer, dot.counter);
-            });
-        },
-    );
+    put_list(records, values, |buffer, Imported { sibling, origin, request }| {
+        put_option(buffer, *request, put_request);
+        put_bytes(buffer, &sibling.value);
+        put_varint(buffer, sibling.written_at_ms);
+        put_varint(buffer, sibling.expires_at_ms);
+        put_option(buffer, *origin, |buffer, dot| {
+            put_varint(buffer, dot.actor.0);
+            put_varint(buffer, dot.counter);
+        });
+    });
 }
 
 /// Reads the records that [`put_object`] and [`put_mark`] have written.
@@ -123,18 +110,11 @@ pub(super) fn content(records: Bytes) -> Result<Content, Malformed> {
 
 fn get_value(decoder: &mut Decoder) -> Result<Imported, Malformed> {
     let request = get_option(decoder, get_request)?;
-    let sibling = Sibling {
-        value: decoder.bytes()?,
-        written_at_ms: decoder.varint()?,
-        expires_at_ms: decoder.varint()?,
-    };
+    let sibling =
+        Sibling { value: decoder.bytes()?, written_at_ms: decoder.varint()?, expires_at_ms: decoder.varint()? };
     let origin = get_option(decoder, |decoder| {
         let (actor, counter) = (DataId(decoder.varint()?), decoder.varint()?);
         Ok(Dot { actor, counter })
     })?;
-    Ok(Imported {
-        sibling,
-        origin,
-        request,
-    })
+    Ok(Imported { sibling, origin, request })
 }

@@ -62,10 +62,11 @@ impl LeaderlessService {
         outgoing.seal.take_if(|seal| seal.round != record.round);
         match attempt.request {
             // The barrier before the seal shows that all replicas run. A seal would otherwise pause the slots in vain.
-            MoveRequest::Pull {
-                pull: Pull::Changes { .. },
-                ..
-            } if outgoing.seal.is_none() && !attempt.is_confirmed => return Ok(Outcome::AwaitsReplicas),
+            MoveRequest::Pull { pull: Pull::Changes { .. }, .. }
+                if outgoing.seal.is_none() && !attempt.is_confirmed =>
+            {
+                return Ok(Outcome::AwaitsReplicas);
+            }
             MoveRequest::Pull { pull, budget } => return self.pull(node, attempt, pull, Budget::new(*budget)),
             &MoveRequest::Step(MoveStep::Seal { round, slots }) if (round, slots) == (record.round, record.sealed) => {
                 if !attempt.is_confirmed {
@@ -101,13 +102,9 @@ impl LeaderlessService {
         let moving = attempt.record.remaining;
         let selection = match pull {
             Pull::Copy { start } => self.select_copy(node, moving, start, &mut budget)?,
-            Pull::Changes {
-                slots,
-                keys_after,
-                keys_through,
-                resume,
-                ..
-            } => self.select_changes(node, *slots & moving, (*keys_after, *keys_through), resume, &mut budget)?,
+            Pull::Changes { slots, keys_after, keys_through, resume, .. } => {
+                self.select_changes(node, *slots & moving, (*keys_after, *keys_through), resume, &mut budget)?
+            }
         };
         let (mut records, changes) = (BytesMut::new(), self.records.touched.changes);
         let keys = selection.objects.len() as u32;
@@ -116,10 +113,7 @@ impl LeaderlessService {
             let values = stored.map(export).transpose()?.unwrap_or_default();
             put_object(&mut records, &key, &values);
         }
-        selection
-            .marks
-            .into_iter()
-            .for_each(|mark| put_mark(&mut records, mark));
+        selection.marks.into_iter().for_each(|mark| put_mark(&mut records, mark));
         Ok(done(MoveState::Page(MovePage {
             read_at: LogPosition::new(Epoch::ZERO, Index(changes)),
             settled: Version(changes),
@@ -141,13 +135,7 @@ impl LeaderlessService {
         budget: u32,
     ) -> Result<(Vec<Bytes>, Option<Bytes>), ReplicaFault> {
         let mut selection = Selection::default();
-        let next = self.select(
-            node,
-            slots,
-            (Table::Objects, start),
-            &mut Budget::new(budget),
-            &mut selection,
-        )?;
+        let next = self.select(node, slots, (Table::Objects, start), &mut Budget::new(budget), &mut selection)?;
         Ok((selection.objects.into_iter().map(|(key, _)| key).collect(), next))
     }
 
@@ -179,11 +167,7 @@ impl LeaderlessService {
         selection: &mut Selection,
     ) -> Result<Option<Bytes>, ReplicaFault> {
         for record in self.records.range(&node.io.store, table, start, &[]) {
-            let Record {
-                key,
-                value: record,
-                overhead,
-            } = record?;
+            let Record { key, value: record, overhead } = record?;
             if budget.is_used_up() {
                 return Ok(Some(key));
             }

@@ -33,13 +33,7 @@ pub(super) struct Touched {
 
 impl TouchedKeys {
     pub(in crate::leaderless) fn new(group: GroupId, generation: Generation) -> Self {
-        Self {
-            group,
-            generation,
-            slots: None,
-            changes: 0,
-            leftovers: Some(Bytes::new()),
-        }
+        Self { group, generation, slots: None, changes: 0, leftovers: Some(Bytes::new()) }
     }
 
     /// Starts to list the changes of `slots`, with numbers above `floor`. Entries of an earlier move may remain. They
@@ -62,16 +56,9 @@ impl TouchedKeys {
             store.delete(Space::State, previous);
         }
         self.changes += 1;
-        let (listed, change) = (
-            touched_key(slot, Version(self.changes), key),
-            self.changes.to_be_bytes(),
-        );
+        let (listed, change) = (touched_key(slot, Version(self.changes), key), self.changes.to_be_bytes());
         store.put(Space::State, self.key(&listed), Bytes::new());
-        store.put(
-            Space::State,
-            self.key(&[BY_KEY, key].concat()),
-            Bytes::copy_from_slice(&change),
-        );
+        store.put(Space::State, self.key(&[BY_KEY, key].concat()), Bytes::copy_from_slice(&change));
     }
 
     /// Where the last change of `key` was listed.

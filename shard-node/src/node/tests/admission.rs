@@ -17,39 +17,21 @@ fn error_of(bench: &mut Bench, change: impl FnOnce(&mut GroupRequest)) -> Reques
         operation: write(vec![put("a", "1")]),
     };
     change(&mut request);
-    bench.handle(
-        0,
-        Event::Request {
-            id: RequestId(1),
-            request,
-        },
-    );
+    bench.handle(0, Event::Request { id: RequestId(1), request });
     bench.iterate(0);
     let replies = bench.replies();
-    let reached_core = bench
-        .inputs()
-        .iter()
-        .any(|input| matches!(input, Input::Propose { .. } | Input::Read { .. }));
+    let reached_core = bench.inputs().iter().any(|input| matches!(input, Input::Propose { .. } | Input::Read { .. }));
     assert!(!reached_core, "the request reached the core");
-    replies
-        .into_iter()
-        .next()
-        .expect("the request must be answered")
-        .1
-        .expect_err("the request must fail")
+    replies.into_iter().next().expect("the request must be answered").1.expect_err("the request must fail")
 }
 
 #[test]
 fn a_request_for_an_unknown_map_version_group_or_keyspace_is_rejected() {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
-    let wrong_group = RequestError::WrongGroup {
-        map_version: MapVersion(1),
-    };
+    let wrong_group = RequestError::WrongGroup { map_version: MapVersion(1) };
     assert_eq!(error_of(&mut bench, |r| r.map_version = MapVersion(2)), wrong_group);
     assert_eq!(error_of(&mut bench, |r| r.group = GroupId(9)), wrong_group);
-    let unknown = RequestError::UnknownKeyspace {
-        keyspace: KeyspaceId(9).to_string(),
-    };
+    let unknown = RequestError::UnknownKeyspace { keyspace: KeyspaceId(9).to_string() };
     assert_eq!(error_of(&mut bench, |r| r.keyspace = KeyspaceId(9)), unknown);
 }
 
@@ -61,28 +43,14 @@ fn a_node_without_a_map_is_not_ready() {
 
 #[test]
 fn a_key_of_another_group_is_rejected() {
-    let mut bench = Bench::new(KeyspaceOptions {
-        groups: 4,
-        ..KeyspaceOptions::of(Mode::Sync, 3)
-    });
-    let map = map(KeyspaceOptions {
-        groups: 4,
-        ..KeyspaceOptions::of(Mode::Sync, 3)
-    });
+    let mut bench = Bench::new(KeyspaceOptions { groups: 4, ..KeyspaceOptions::of(Mode::Sync, 3) });
+    let map = map(KeyspaceOptions { groups: 4, ..KeyspaceOptions::of(Mode::Sync, 3) });
     let names: [&'static str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let foreign = |key: &&str| map.group_of(KEYSPACE, key.as_bytes()) != Some(GROUP);
     let key = names.into_iter().find(foreign).expect("a key of another group");
-    let wrong = RequestError::WrongGroup {
-        map_version: MapVersion(1),
-    };
-    assert_eq!(
-        error_of(&mut bench, |r| r.operation = write(vec![put(key, "1")])),
-        wrong
-    );
-    assert_eq!(
-        error_of(&mut bench, |r| r.operation = get(key, Level::Eventual, vec![])),
-        wrong
-    );
+    let wrong = RequestError::WrongGroup { map_version: MapVersion(1) };
+    assert_eq!(error_of(&mut bench, |r| r.operation = write(vec![put(key, "1")])), wrong);
+    assert_eq!(error_of(&mut bench, |r| r.operation = get(key, Level::Eventual, vec![])), wrong);
 }
 
 #[test]
@@ -90,10 +58,7 @@ fn errors_for_invalid_requests_name_the_limit() {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
     let mut says = |operation, words: &str| {
         let error = error_of(&mut bench, |r| r.operation = operation);
-        assert!(
-            matches!(&error, RequestError::Invalid { reason } if reason.contains(words)),
-            "{error:?}"
-        );
+        assert!(matches!(&error, RequestError::Invalid { reason } if reason.contains(words)), "{error:?}");
     };
     says(write(vec![]), "empty");
     says(write(vec![put("", "1")]), "key is empty");
@@ -107,10 +72,7 @@ fn errors_for_invalid_requests_name_the_limit() {
 #[test]
 fn a_request_without_remaining_time_is_rejected() {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
-    assert_eq!(
-        error_of(&mut bench, |r| r.deadline = Duration::ZERO),
-        RequestError::DeadlineExceeded
-    );
+    assert_eq!(error_of(&mut bench, |r| r.deadline = Duration::ZERO), RequestError::DeadlineExceeded);
 }
 
 #[test]

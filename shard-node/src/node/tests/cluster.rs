@@ -59,11 +59,8 @@ fn group_request(operation: Operation) -> GroupRequest {
 impl World {
     fn new(options: KeyspaceOptions) -> Self {
         let nodes = (1..=3).map(NodeId);
-        let configuration = GroupConfiguration {
-            version: ConfigVersion(1),
-            replicas: nodes.clone().collect(),
-            ..Default::default()
-        };
+        let configuration =
+            GroupConfiguration { version: ConfigVersion(1), replicas: nodes.clone().collect(), ..Default::default() };
         let mut world = World {
             ms: 10_000,
             options,
@@ -97,22 +94,13 @@ impl World {
             drawn += 1;
             drawn
         };
-        let boot = Boot {
-            id: BootId(self.boots),
-            clean,
-        };
+        let boot = Boot { id: BootId(self.boots), clean };
         let store = Store::new(Box::new(backend));
         let node = Node::open(NodeSettings::new(id), store, boot, entropy, at(self.ms)).unwrap();
         self.nodes.insert(id, node);
         self.inbox.extend(events.into_iter().map(|event| (id, event)));
         let configuration = self.configuration.clone();
-        self.inbox.push_back((
-            id,
-            Event::Configuration {
-                group: GROUP,
-                configuration,
-            },
-        ));
+        self.inbox.push_back((id, Event::Configuration { group: GROUP, configuration }));
         self.settle();
     }
 
@@ -162,44 +150,25 @@ impl World {
                 let before = self.replies.insert(id.0, result);
                 assert!(before.is_none(), "request {} was answered twice", id.0);
             }
-            Output::CompareAndSwap {
-                group,
-                attempt,
-                expected,
-                proposal,
-            } => {
+            Output::CompareAndSwap { group, attempt, expected, proposal } => {
                 let won = expected == self.configuration.store_version();
                 if won {
                     self.configuration = proposal.stored_in(expected.next());
                 }
                 let now = self.configuration.clone();
-                let outcome = if won {
-                    CasOutcome::Won(now)
-                } else {
-                    CasOutcome::Lost(now)
-                };
-                self.inbox.push_back((
-                    from,
-                    Event::CasOutcome {
-                        group,
-                        attempt,
-                        outcome,
-                    },
-                ));
+                let outcome = if won { CasOutcome::Won(now) } else { CasOutcome::Lost(now) };
+                self.inbox.push_back((from, Event::CasOutcome { group, attempt, outcome }));
             }
             Output::ReadConfiguration { group } => {
                 let configuration = self.configuration.clone();
-                self.inbox
-                    .push_back((from, Event::Configuration { group, configuration }));
+                self.inbox.push_back((from, Event::Configuration { group, configuration }));
             }
             Output::ReadLease { group, node } => {
                 if !self.nodes.contains_key(&node) {
                     self.inbox.push_back((from, Event::LeaseGone { group, node }));
                 }
             }
-            Output::Call {
-                call, to, operation, ..
-            } => self.asked.push((from, call, to, operation)),
+            Output::Call { call, to, operation, .. } => self.asked.push((from, call, to, operation)),
             Output::RecordDiskVersion { .. } => {}
             Output::Observed(observation) => self.observed.push((from, observation)),
             Output::Fatal { reason } => panic!("node {from}: {reason}"),
@@ -219,9 +188,7 @@ impl World {
     fn primary(&mut self) -> NodeId {
         for _ in 0..200 {
             let serving = |node: &&NodeId| {
-                self.nodes[node]
-                    .group_status(GROUP, at(self.ms))
-                    .is_some_and(|s| s.role == Role::Primary && s.ready)
+                self.nodes[node].group_status(GROUP, at(self.ms)).is_some_and(|s| s.role == Role::Primary && s.ready)
             };
             if let Some(id) = self.nodes.keys().find(serving) {
                 return *id;
@@ -255,9 +222,7 @@ impl World {
 
     fn read(&mut self, node: NodeId, key: &'static str, level: Level) -> (Option<Vec<u8>>, Receipt) {
         let answered = self.ask(node, get(key, level, vec![])).unwrap();
-        let Answer::Values(values) = answered.answer else {
-            panic!("expected values")
-        };
+        let Answer::Values(values) = answered.answer else { panic!("expected values") };
         (values[0].as_ref().map(|v| v.value.to_vec()), answered.receipt)
     }
 
@@ -276,9 +241,6 @@ impl World {
     }
 
     fn checksums(&self) -> Vec<(Index, u64)> {
-        self.nodes
-            .values()
-            .filter_map(|node| node.checksum(GROUP).unwrap())
-            .collect()
+        self.nodes.values().filter_map(|node| node.checksum(GROUP).unwrap()).collect()
     }
 }

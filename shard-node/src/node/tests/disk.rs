@@ -11,10 +11,7 @@ use fulcrum_types::*;
 use std::sync::Arc;
 
 fn hard(data: u64) -> LogChange {
-    LogChange::HardState(HardState {
-        data: DataId(data),
-        ..HardState::default()
-    })
+    LogChange::HardState(HardState { data: DataId(data), ..HardState::default() })
 }
 
 /// Prepares `disk` with data from an earlier run of the node, which writes a hard state and two entries and applies the
@@ -24,10 +21,7 @@ fn earlier_incarnation(disk: &MemoryDisk, fsync: Fsync, clean: bool) {
     bench.effects(
         0,
         vec![
-            Effect::Write {
-                id: WriteId(1),
-                change: hard(5),
-            },
+            Effect::Write { id: WriteId(1), change: hard(5) },
             append(2, 1, 1, &[put("a", "1"), put("b", "2")]),
             Effect::Commit { through: Index(1) },
         ],
@@ -45,11 +39,7 @@ fn earlier_incarnation(disk: &MemoryDisk, fsync: Fsync, clean: bool) {
 fn restored(bench: &Bench) -> (DataId, Vec<Index>, Index) {
     let restored = bench.stage.restored.lock().unwrap();
     let last = restored.last().unwrap();
-    (
-        last.data,
-        last.log.iter().map(|e| e.position.index).collect(),
-        last.applied,
-    )
+    (last.data, last.log.iter().map(|e| e.position.index).collect(), last.applied)
 }
 
 #[test]
@@ -103,11 +93,7 @@ fn the_data_id_survives_only_synced_writes_or_a_clean_shutdown() {
         earlier_incarnation(&disk, fsync, clean);
         let bench = Bench::on(disk, options(Mode::Sync, fsync));
         let (found, log, _) = restored(&bench);
-        assert_eq!(
-            found,
-            DataId(data),
-            "wrong data id (fsync: {fsync}, clean shutdown: {clean})"
-        );
+        assert_eq!(found, DataId(data), "wrong data id (fsync: {fsync}, clean shutdown: {clean})");
         assert_eq!(log, [Index(1), Index(2)]);
     }
 }
@@ -119,10 +105,7 @@ fn applied_entries_stay_committed_after_the_state_is_lost() {
     let bench = Bench::on(disk, options(Mode::Sync, Fsync::Always));
     let restored = bench.stage.restored.lock().unwrap();
     let last = restored.last().unwrap();
-    assert_eq!(
-        (last.applied, last.hard_state.as_ref().map(|hard| hard.commit)),
-        (Index(0), Some(Index(1)))
-    );
+    assert_eq!((last.applied, last.hard_state.as_ref().map(|hard| hard.commit)), (Index(0), Some(Index(1))));
 }
 
 #[test]
@@ -131,16 +114,8 @@ fn unapplied_entries_are_applied_after_a_restart() {
     earlier_incarnation(&disk, Fsync::Always, true);
     let mut bench = Bench::on(disk, options(Mode::Sync, Fsync::Always));
     bench.effects(0, vec![Effect::Commit { through: Index(2) }]);
-    assert!(
-        bench
-            .inputs()
-            .iter()
-            .any(|i| matches!(i, Input::Applied { through: Index(2) }))
-    );
-    assert_eq!(
-        bench.node.checksum(GROUP).unwrap().map(|(index, _)| index),
-        Some(Index(2))
-    );
+    assert!(bench.inputs().iter().any(|i| matches!(i, Input::Applied { through: Index(2) })));
+    assert_eq!(bench.node.checksum(GROUP).unwrap().map(|(index, _)| index), Some(Index(2)));
 }
 
 #[test]
@@ -172,19 +147,12 @@ fn a_damaged_log_is_deleted_and_the_replica_gets_a_new_data_id() {
 fn a_node_with_a_failed_disk_stops_and_acknowledges_nothing() {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
     let reason = "input/output error".to_owned();
-    bench.disk.fail_writes(StorageError::WriteFailed {
-        path: "/data".into(),
-        reason,
-    });
+    bench.disk.fail_writes(StorageError::WriteFailed { path: "/data".into(), reason });
     bench.script(|_, input| match input {
         Input::Propose { commands } => {
-            let proposed = commands.iter().map(|proposal| Effect::Proposed {
-                id: proposal.id,
-                position: position(1, 1),
-            });
-            std::iter::once(append(1, 1, 1, &[put("a", "1")]))
-                .chain(proposed)
-                .collect()
+            let proposed =
+                commands.iter().map(|proposal| Effect::Proposed { id: proposal.id, position: position(1, 1) });
+            std::iter::once(append(1, 1, 1, &[put("a", "1")])).chain(proposed).collect()
         }
         _ => Vec::new(),
     });
@@ -192,18 +160,11 @@ fn a_node_with_a_failed_disk_stops_and_acknowledges_nothing() {
     bench.iterate(0);
     bench.ask(0, 2, get("a", Level::Linearizable, vec![]));
     bench.sync(1);
-    let fatal = bench
-        .out
-        .iter()
-        .any(|o| matches!(o, Output::Fatal { reason } if reason.contains("/data")));
+    let fatal = bench.out.iter().any(|o| matches!(o, Output::Fatal { reason } if reason.contains("/data")));
     assert!(fatal, "{:?}", bench.out);
     bench.ask(2, 3, get("a", Level::Eventual, vec![]));
     bench.iterate(2);
-    let codes: Vec<_> = bench
-        .replies()
-        .into_iter()
-        .map(|(id, r)| (id, r.unwrap_err().code()))
-        .collect();
+    let codes: Vec<_> = bench.replies().into_iter().map(|(id, r)| (id, r.unwrap_err().code())).collect();
     assert_eq!(codes, [(1, "UNKNOWN"), (2, "STOPPED"), (3, "STOPPED")]);
     assert!(bench.node.status().fatal.is_some());
 }
@@ -212,19 +173,9 @@ fn a_node_with_a_failed_disk_stops_and_acknowledges_nothing() {
 fn an_entry_that_cannot_be_decoded_stops_the_replica() {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
     let payload = Payload::Command(bytes::Bytes::from_static(b"\xff?"));
-    let entry = Entry {
-        position: position(1, 1),
-        time: ReplicatedTime(1),
-        payload,
-    };
+    let entry = Entry { position: position(1, 1), time: ReplicatedTime(1), payload };
     let change = LogChange::Append(vec![entry]);
-    bench.effects(
-        0,
-        vec![
-            Effect::Write { id: WriteId(1), change },
-            Effect::Commit { through: Index(1) },
-        ],
-    );
+    bench.effects(0, vec![Effect::Write { id: WriteId(1), change }, Effect::Commit { through: Index(1) }]);
     assert!(bench.node.status().stopped.contains_key(&GROUP));
     bench.ask(1, 1, get("a", Level::Eventual, vec![]));
     bench.iterate(1);
@@ -256,19 +207,8 @@ fn loss_certificates_are_synced_even_without_fsync() {
     assert_eq!(bench.disk.pending().map(|(_, sync)| sync), Some(true));
     let certificates = bench.node.certificates().unwrap();
     assert_eq!(certificates.len(), 1);
-    assert_eq!(
-        (certificates[0].new_epoch, certificates[0].diverged.len()),
-        (Epoch(2), 1)
-    );
-    let recorded = |o: &Output| {
-        matches!(
-            o,
-            Output::Observed(Observation::DivergenceRecorded {
-                entries: 1,
-                acknowledged: 1,
-                ..
-            })
-        )
-    };
+    assert_eq!((certificates[0].new_epoch, certificates[0].diverged.len()), (Epoch(2), 1));
+    let recorded =
+        |o: &Output| matches!(o, Output::Observed(Observation::DivergenceRecorded { entries: 1, acknowledged: 1, .. }));
     assert!(bench.out.iter().any(recorded));
 }

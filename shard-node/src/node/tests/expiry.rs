@@ -10,19 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 fn entry(index: u64, time: u64, payload: Payload) -> Vec<Effect> {
-    let entry = Entry {
-        position: position(1, index),
-        time: ReplicatedTime(time),
-        payload,
-    };
+    let entry = Entry { position: position(1, index), time: ReplicatedTime(time), payload };
     let change = LogChange::Append(vec![entry]);
-    vec![
-        Effect::Write {
-            id: WriteId(index),
-            change,
-        },
-        Effect::Commit { through: Index(index) },
-    ]
+    vec![Effect::Write { id: WriteId(index), change }, Effect::Commit { through: Index(index) }]
 }
 
 /// Returns a primary that has applied `count` values. The values were written at replicated time 1,000 and expire after
@@ -32,21 +22,11 @@ fn brief_values(count: usize) -> Bench {
     let brief = |n: usize| WriteOp {
         key: Bytes::from(format!("k{n}")),
         condition: Condition::None,
-        mutation: Mutation::Put {
-            value: Bytes::from_static(b"v"),
-            ttl: Some(Duration::from_millis(500)),
-        },
+        mutation: Mutation::Put { value: Bytes::from_static(b"v"), ttl: Some(Duration::from_millis(500)) },
         context: Default::default(),
     };
     let ops: Vec<WriteOp> = (0..count).map(brief).collect();
-    bench.effects(
-        0,
-        entry(
-            1,
-            1000,
-            Payload::Command(encode_writes(&[WriteRequest::new(None, ops)])),
-        ),
-    );
+    bench.effects(0, entry(1, 1000, Payload::Command(encode_writes(&[WriteRequest::new(None, ops)]))));
     bench.inputs();
     bench
 }
@@ -71,11 +51,7 @@ fn an_expiry_tick_without_effect_is_repeated_every_100_ms() {
     bench.script(|_, _| Vec::new());
     assert_eq!(expiry_ticks(&mut bench, 1_000, 2_000), [1_500; 10]);
     *bench.stage.status.lock().unwrap() = status(Role::Backup);
-    assert_eq!(
-        expiry_ticks(&mut bench, 2_000, 3_000),
-        [0; 0],
-        "a backup must send no expiry ticks"
-    );
+    assert_eq!(expiry_ticks(&mut bench, 2_000, 3_000), [0; 0], "a backup must send no expiry ticks");
 }
 
 #[test]

@@ -86,18 +86,11 @@ pub(super) fn map(options: KeyspaceOptions) -> ClusterMap {
 }
 
 pub(super) fn options(mode: Mode, fsync: Fsync) -> KeyspaceOptions {
-    KeyspaceOptions {
-        groups: 1,
-        fsync,
-        ..KeyspaceOptions::of(mode, 3)
-    }
+    KeyspaceOptions { groups: 1, fsync, ..KeyspaceOptions::of(mode, 3) }
 }
 
 pub(super) fn at(ms: u64) -> Now {
-    Now {
-        mono: Mono(ms * 1_000_000),
-        wall_ms: 1_700_000_000_000 + ms,
-    }
+    Now { mono: Mono(ms * 1_000_000), wall_ms: 1_700_000_000_000 + ms }
 }
 
 pub(super) fn position(epoch: u64, index: u64) -> LogPosition {
@@ -154,12 +147,7 @@ impl Bench {
             }),
         )
         .unwrap();
-        Bench {
-            node,
-            disk,
-            stage,
-            out: Vec::new(),
-        }
+        Bench { node, disk, stage, out: Vec::new() }
     }
 
     pub(super) fn script(&self, script: impl Fn(Now, Input) -> Vec<Effect> + Send + Sync + 'static) {
@@ -206,13 +194,7 @@ impl Bench {
             deadline: Duration::from_secs(1),
             operation,
         };
-        self.handle(
-            ms,
-            Event::Request {
-                id: RequestId(id),
-                request,
-            },
-        );
+        self.handle(ms, Event::Request { id: RequestId(id), request });
     }
 
     /// Takes all replies.
@@ -234,10 +216,7 @@ impl Bench {
 }
 
 pub(super) fn put(key: &'static str, value: &'static str) -> WriteOp {
-    WriteOp::new(
-        Bytes::from_static(key.as_bytes()),
-        Mutation::put(Bytes::from_static(value.as_bytes())),
-    )
+    WriteOp::new(Bytes::from_static(key.as_bytes()), Mutation::put(Bytes::from_static(value.as_bytes())))
 }
 
 pub(super) fn write(ops: Vec<WriteOp>) -> Operation {
@@ -269,8 +248,5 @@ pub(super) fn append(id: u64, epoch: u64, first: u64, writes: &[WriteOp]) -> Eff
         time: ReplicatedTime(1000 + index),
         payload: write_command(vec![op.clone()]),
     });
-    Effect::Write {
-        id: WriteId(id),
-        change: LogChange::Append(entries.collect()),
-    }
+    Effect::Write { id: WriteId(id), change: LogChange::Append(entries.collect()) }
 }

@@ -93,10 +93,7 @@ impl Scene {
             self.step();
         }
         let (waiting, record) = (self.world.waiting(), self.record());
-        panic!(
-            "timed out before {what}: {waiting} {record:?} {:?}",
-            self.world.effect()
-        );
+        panic!("timed out before {what}: {waiting} {record:?} {:?}", self.world.effect());
     }
 
     fn record(&self) -> Option<SlotMove> {
@@ -104,13 +101,8 @@ impl Scene {
     }
 
     fn scale(&mut self, groups: u32) {
-        let request = ScaleRequest {
-            groups,
-            ..ScaleRequest::default()
-        };
-        self.world
-            .change_map(|map| map.begin_scale(KEYSPACE, &request))
-            .unwrap();
+        let request = ScaleRequest { groups, ..ScaleRequest::default() };
+        self.world.change_map(|map| map.begin_scale(KEYSPACE, &request)).unwrap();
     }
 
     /// Begins a scale whose driver does not run yet. Returns a key of the first batch.
@@ -168,8 +160,7 @@ impl Scene {
     fn key_in(&self, slots: SlotSet) -> String {
         let keyspace = self.world.keyspace();
         let mut keys = (0..100_000).map(|number| format!("other/{number}"));
-        keys.find(|key| slots.contains(keyspace.slot_of(key.as_bytes())))
-            .unwrap()
+        keys.find(|key| slots.contains(keyspace.slot_of(key.as_bytes()))).unwrap()
     }
 }
 
@@ -279,10 +270,7 @@ fn a_move_seals_nothing_while_a_replica_is_down_and_continues_when_it_is_replace
         scene.scale(2);
         scene.until_decided();
         let record = scene.record().unwrap();
-        let lost = scene
-            .world
-            .map()
-            .replicas(if replaces_source { record.from } else { record.to })[1];
+        let lost = scene.world.map().replicas(if replaces_source { record.from } else { record.to })[1];
         scene.world.crash(lost, true);
         let maps = scene.world.maps.len();
         scene.pass(5_000);
@@ -325,15 +313,8 @@ fn a_batch_is_not_decided_before_every_replica_has_the_seal() {
     let mut scene = Scene::new(0, 0, false);
     let (node, key) = (scene.world.map().replicas(GroupId(1))[2], scene.begin_move());
     scene.world.driver_returns_ms = 0;
-    let is_sealing = |scene: &Scene| {
-        matches!(
-            scene.world.effect(),
-            Some(Effect::Store {
-                change: MoveChange::Seal(_),
-                ..
-            })
-        )
-    };
+    let is_sealing =
+        |scene: &Scene| matches!(scene.world.effect(), Some(Effect::Store { change: MoveChange::Seal(_), .. }));
     scene.until("the driver seals", is_sealing);
     scene.world.uninformed = Some(node);
     scene.pass(500);

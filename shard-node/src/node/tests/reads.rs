@@ -19,10 +19,7 @@ fn permit(at: u64, until_ms: Option<u64>) -> ReadPermit {
 
 fn answering(answer: impl Fn(Now, ReadWanted) -> Permitted) -> impl Fn(Now, Input) -> Vec<Effect> {
     move |now, input| match input {
-        Input::Read { id, wanted } => vec![Effect::AnswerRead {
-            id,
-            answer: answer(now, wanted),
-        }],
+        Input::Read { id, wanted } => vec![Effect::AnswerRead { id, answer: answer(now, wanted) }],
         _ => Vec::new(),
     }
 }
@@ -30,19 +27,14 @@ fn answering(answer: impl Fn(Now, ReadWanted) -> Permitted) -> impl Fn(Now, Inpu
 /// A primary with `a = 1` at index 1.
 fn bench(mode: Mode) -> Bench {
     let mut bench = Bench::new(options(mode, Fsync::Always));
-    bench.effects(
-        0,
-        vec![append(1, 1, 1, &[put("a", "1")]), Effect::Commit { through: Index(1) }],
-    );
+    bench.effects(0, vec![append(1, 1, 1, &[put("a", "1")]), Effect::Commit { through: Index(1) }]);
     bench.sync(0);
     bench.out.clear();
     bench
 }
 
 fn value(answered: &Answered) -> Option<Vec<u8>> {
-    let Answer::Values(values) = &answered.answer else {
-        panic!("{answered:?}")
-    };
+    let Answer::Values(values) = &answered.answer else { panic!("{answered:?}") };
     values[0].as_ref().map(|v| v.value.to_vec())
 }
 
@@ -53,15 +45,10 @@ fn a_permitted_read_is_answered_in_its_iteration() {
     bench.ask(100, 1, get("a", Level::Linearizable, vec![]));
     bench.iterate(100);
     let replies = bench.replies();
-    let (1, Ok(answered)) = &replies[0] else {
-        panic!("{replies:?}")
-    };
+    let (1, Ok(answered)) = &replies[0] else { panic!("{replies:?}") };
     assert_eq!(value(answered), Some(b"1".to_vec()));
     let receipt = &answered.receipt;
-    assert_eq!(
-        (receipt.epoch, receipt.index, receipt.basis),
-        (Epoch(1), Index(1), StalenessBasis::Lease)
-    );
+    assert_eq!((receipt.epoch, receipt.index, receipt.basis), (Epoch(1), Index(1), StalenessBasis::Lease));
     assert_eq!(
         receipt.staleness,
         Some(Duration::from_millis(101)),
@@ -77,10 +64,7 @@ fn a_read_asks_for_a_new_permit_if_the_lease_expires_during_its_evaluation() {
     bench.ask(499, 1, get("a", Level::Linearizable, vec![]));
     bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(900)))));
     bench.iterate(500);
-    assert!(
-        bench.replies().is_empty(),
-        "the lease expired before the end of the iteration"
-    );
+    assert!(bench.replies().is_empty(), "the lease expired before the end of the iteration");
     bench.iterate(501);
     assert!(bench.replies()[0].1.is_ok());
 }
@@ -103,10 +87,7 @@ fn a_read_waits_for_its_index_to_be_applied() {
     bench.ask(1, 1, get("a", Level::Session, vec![]));
     bench.iterate(1);
     assert!(bench.replies().is_empty());
-    bench.effects(
-        2,
-        vec![append(2, 1, 2, &[put("a", "2")]), Effect::Commit { through: Index(2) }],
-    );
+    bench.effects(2, vec![append(2, 1, 2, &[put("a", "2")]), Effect::Commit { through: Index(2) }]);
     let replies = bench.replies();
     assert_eq!(value(replies[0].1.as_ref().unwrap()), Some(b"2".to_vec()));
 }
@@ -128,19 +109,9 @@ fn a_weaker_level_is_tried_only_if_it_is_listed() {
     replies.sort_by_key(|(id, _)| *id);
     assert_eq!(replies[0].1, Err(RequestError::Fenced));
     let receipt = &replies[1].1.as_ref().unwrap().receipt;
-    assert_eq!(
-        (receipt.asked, receipt.achieved),
-        (Level::Linearizable, Level::Eventual)
-    );
+    assert_eq!((receipt.asked, receipt.achieved), (Level::Linearizable, Level::Eventual));
     let bound = Some(Duration::from_secs(9));
-    assert_eq!(
-        replies[2].1,
-        Err(RequestError::CannotServe {
-            level: bounded,
-            bound,
-            hint: None
-        })
-    );
+    assert_eq!(replies[2].1, Err(RequestError::CannotServe { level: bounded, bound, hint: None }));
 }
 
 #[test]
@@ -151,13 +122,7 @@ fn an_async_keyspace_has_no_linearizable_reads() {
     bench.ask(1, 2, get("a", Level::Linearizable, vec![Level::Session]));
     bench.iterate(1);
     let replies = bench.replies();
-    assert_eq!(
-        replies[0].1,
-        Err(RequestError::IllegalLevel {
-            level: Level::Linearizable,
-            mode: Mode::Async
-        })
-    );
+    assert_eq!(replies[0].1, Err(RequestError::IllegalLevel { level: Level::Linearizable, mode: Mode::Async }));
     assert_eq!(replies[1].1.as_ref().unwrap().receipt.achieved, Level::Session);
 }
 
@@ -176,37 +141,15 @@ fn an_async_outcome_is_reported_only_under_a_lease() {
         issued_at_ms: at(0).wall_ms,
         low_water: Sequence(1),
     };
-    bench.ask(
-        100,
-        1,
-        Operation::Outcome {
-            key,
-            slot: Default::default(),
-        },
-    );
+    bench.ask(100, 1, Operation::Outcome { key, slot: Default::default() });
     bench.iterate(100);
     let replies = bench.replies();
     let receipt = &replies[0].1.as_ref().unwrap().receipt;
-    assert_eq!(
-        receipt.achieved,
-        Level::Eventual,
-        "an outcome in an async keyspace counts as an eventual read"
-    );
+    assert_eq!(receipt.achieved, Level::Eventual, "an outcome in an async keyspace counts as an eventual read");
     bench.out.clear();
-    bench.ask(
-        100,
-        2,
-        Operation::Outcome {
-            key,
-            slot: Default::default(),
-        },
-    );
+    bench.ask(100, 2, Operation::Outcome { key, slot: Default::default() });
     bench.iterate(300);
-    assert_eq!(
-        bench.replies(),
-        [(2, Err(RequestError::Fenced))],
-        "the lease expired before the response"
-    );
+    assert_eq!(bench.replies(), [(2, Err(RequestError::Fenced))], "the lease expired before the response");
 }
 
 #[test]
@@ -241,11 +184,7 @@ fn reads_that_become_due_together_are_spread_over_iterations() {
     bench.script(answering(|_, _| Permitted::Permit(permit(2, None))));
     let query = Query::get(vec!["a".into(); 1_000]);
     for id in 1..=30 {
-        bench.ask(
-            1,
-            id,
-            Operation::Read(ReadRequest::new(Level::Linearizable, query.clone())),
-        );
+        bench.ask(1, id, Operation::Read(ReadRequest::new(Level::Linearizable, query.clone())));
     }
     let commit = Effect::Commit { through: Index(2) };
     bench.begin_effects(2, vec![append(2, 1, 2, &[put("a", "2")]), commit]);

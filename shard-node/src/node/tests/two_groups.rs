@@ -48,11 +48,7 @@ impl Transfer {
 
     fn read(&mut self, bank: &mut Bank) {
         for (key, owner) in self.sides(bank) {
-            let read = TransactionOperation::Read {
-                begun_at_ms: self.id.begun_at_ms,
-                seen: None,
-                keys: vec![key],
-            };
+            let read = TransactionOperation::Read { begun_at_ms: self.id.begun_at_ms, seen: None, keys: vec![key] };
             self.waits.insert(bank.begin(owner, read), owner);
         }
         self.step = Step::Reading(BTreeMap::new());
@@ -74,10 +70,7 @@ impl Transfer {
             if self.memo && *owner != participants[0] {
                 let value = Bytes::from(self.id.to_string());
                 part.reads.clear();
-                part.writes = vec![KeyWrite::new(
-                    bank.memos[&owner.group].clone(),
-                    Mutation::Put { value, ttl: None },
-                )];
+                part.writes = vec![KeyWrite::new(bank.memos[&owner.group].clone(), Mutation::Put { value, ttl: None })];
             }
             requests.push(PrepareRequest {
                 id: self.id,
@@ -104,12 +97,7 @@ impl Transfer {
 
     fn decide(&mut self, bank: &mut Bank, cause: AbortCause) {
         let home = self.sides(bank)[0].1;
-        let decide = Decide {
-            id: self.id,
-            fingerprint: Some(self.fingerprint()),
-            cause,
-            home_slot: None,
-        };
+        let decide = Decide { id: self.id, fingerprint: Some(self.fingerprint()), cause, home_slot: None };
         self.waits = BTreeMap::from([(bank.begin(home, TransactionOperation::Decide(decide)), home)]);
         self.step = Step::Deciding;
     }
@@ -123,12 +111,7 @@ impl Transfer {
 
     /// Handles the responses that have arrived. Returns false if the transfer has ended or its coordinator gave up.
     fn go_on(&mut self, bank: &mut Bank, reported: &mut BTreeMap<TransactionId, bool>) -> bool {
-        let answered: Vec<u64> = self
-            .waits
-            .keys()
-            .copied()
-            .filter(|id| bank.replies.contains_key(id))
-            .collect();
+        let answered: Vec<u64> = self.waits.keys().copied().filter(|id| bank.replies.contains_key(id)).collect();
         for id in answered {
             let (Some(owner), Some(result)) = (self.waits.remove(&id), bank.replies.remove(&id)) else {
                 continue;
@@ -197,11 +180,7 @@ impl Transfer {
     fn decided(&mut self, bank: &mut Bank, reported: &mut BTreeMap<TransactionId, bool>, decision: &Decision) {
         let committed = matches!(decision, Decision::Committed { .. });
         let before = reported.insert(self.id, committed);
-        assert!(
-            before.is_none_or(|before| before == committed),
-            "{}: reported as committed and as aborted",
-            self.id
-        );
+        assert!(before.is_none_or(|before| before == committed), "{}: reported as committed and as aborted", self.id);
         self.resolve(bank, verdict_of(decision));
     }
 }

@@ -17,9 +17,8 @@ fn applied(writes: u64) -> Bench {
 }
 
 fn more(bench: &mut Bench, first: u64, writes: u64) {
-    let ops: Vec<WriteOp> = (first..first + writes)
-        .map(|n| if n % 2 == 0 { put("a", "even") } else { put("b", "odd") })
-        .collect();
+    let ops: Vec<WriteOp> =
+        (first..first + writes).map(|n| if n % 2 == 0 { put("a", "even") } else { put("b", "odd") }).collect();
     let through = Index(first + writes - 1);
     commit(bench, append(first, 1, first, &ops), through);
 }
@@ -50,12 +49,8 @@ fn permitted(id: ReadId) -> Effect {
 }
 
 fn step(after: Cursor, selection: Selection, max_bytes: u32, wait_ms: u64) -> Operation {
-    let query = Query::Changes(ChangesQuery {
-        after: Some(after),
-        selection,
-        max_bytes,
-        wait: Duration::from_millis(wait_ms),
-    });
+    let query =
+        Query::Changes(ChangesQuery { after: Some(after), selection, max_bytes, wait: Duration::from_millis(wait_ms) });
     Operation::Read(ReadRequest::new(Level::Eventual, query))
 }
 
@@ -69,9 +64,7 @@ fn iterations(bench: &mut Bench, ms: u64) -> usize {
 
 fn reported(bench: &mut Bench) -> Vec<(u64, Vec<u64>, Cursor)> {
     let replies = bench.replies().into_iter().map(|(id, result)| {
-        let Answer::Changes { changes, reached, .. } = result.unwrap().answer else {
-            panic!("expected changes")
-        };
+        let Answer::Changes { changes, reached, .. } = result.unwrap().answer else { panic!("expected changes") };
         let at = changes.iter().map(|change| change.position.index.0).collect();
         (id, at, reached)
     });
@@ -127,10 +120,7 @@ fn a_watch_can_continue_within_an_entry() {
     let write = Effect::Write { id: WriteId(1), change };
     bench.effects(1, vec![write, Effect::Commit { through: Index(1) }]);
     more(&mut bench, 2, 1);
-    let half = Cursor {
-        position: position(1, 1),
-        part: Some(1),
-    };
+    let half = Cursor { position: position(1, 1), part: Some(1) };
     bench.ask(1, 1, step(half, Selection::All, 10_000, 100));
     let all = Cursor { part: Some(3), ..half };
     bench.ask(1, 2, step(all, Selection::All, 10_000, 100));
@@ -146,19 +136,12 @@ fn many_watches_share_the_iterations_and_too_many_are_rejected() {
         bench.ask(1, id, step(behind(4), Selection::All, 10_000, 500));
     }
     bench.ask(1, 2_000, step(behind(4), Selection::All, 10_000, 500));
-    assert_eq!(
-        iterations(&mut bench, 1),
-        1,
-        "polls without new entries must cause no further iterations"
-    );
+    assert_eq!(iterations(&mut bench, 1), 1, "polls without new entries must cause no further iterations");
     assert_eq!(bench.replies(), [(2_000, Err(RequestError::Overloaded))]);
     more(&mut bench, 5, 1);
     let iterations = iterations(&mut bench, 1);
     assert_eq!(reported(&mut bench).len(), 1_024);
-    assert!(
-        iterations > 100,
-        "each iteration must serve only a part of the polls: {iterations} iterations"
-    );
+    assert!(iterations > 100, "each iteration must serve only a part of the polls: {iterations} iterations");
 }
 
 #[test]
@@ -176,10 +159,8 @@ fn cancelled_and_expired_polls_are_removed() {
 
 #[test]
 fn a_watch_cannot_start_at_a_key_of_another_group() {
-    let mut bench = Bench::new(fulcrum_common::keyspace::KeyspaceOptions {
-        groups: 8,
-        ..options(Mode::Sync, Fsync::Always)
-    });
+    let mut bench =
+        Bench::new(fulcrum_common::keyspace::KeyspaceOptions { groups: 8, ..options(Mode::Sync, Fsync::Always) });
     let mut refused = 0;
     for key in ["a", "b", "c", "d", "e"] {
         let query = Query::Changes(ChangesQuery {
@@ -190,11 +171,7 @@ fn a_watch_cannot_start_at_a_key_of_another_group() {
         });
         bench.ask(1, 1, Operation::Read(ReadRequest::new(Level::Eventual, query)));
         bench.iterate(1);
-        refused += bench
-            .replies()
-            .iter()
-            .filter(|(_, r)| matches!(r, Err(RequestError::WrongGroup { .. })))
-            .count();
+        refused += bench.replies().iter().filter(|(_, r)| matches!(r, Err(RequestError::WrongGroup { .. }))).count();
     }
     assert!(refused >= 3, "only {refused} keys were rejected");
 }

@@ -109,11 +109,7 @@ fn applied_state_alone_is_written_only_by_a_flush() {
     store.persisted(disk.complete().unwrap().id);
     assert_eq!(store.flush(Durability::Written), None, "nothing must be left to write");
     let id = store.flush(Durability::Synced).unwrap();
-    assert_eq!(
-        disk.pending(),
-        Some((id, true)),
-        "the written batch must still be synced"
-    );
+    assert_eq!(disk.pending(), Some((id, true)), "the written batch must still be synced");
     store.persisted(disk.complete().unwrap().id);
     assert_eq!(store.flush(Durability::Synced), None);
 }
@@ -147,10 +143,7 @@ fn a_data_directory_stays_locked_while_a_snapshot_exists() {
     let snapshot = backend.snapshot(None);
     drop(backend);
     let again = || DiskBackend::open(directory.path(), &owner(), DiskOptions::default(), Arc::new(|_| {}));
-    assert!(
-        matches!(again(), Err(StorageError::Locked { .. })),
-        "a snapshot must keep the directory locked"
-    );
+    assert!(matches!(again(), Err(StorageError::Locked { .. })), "a snapshot must keep the directory locked");
     drop(snapshot);
     assert!(again().is_ok());
 }

@@ -40,11 +40,7 @@ fn ended(batches: &[Durability]) -> Ended {
     }
     drop(store);
     files::trim(&journal);
-    Ended {
-        directory,
-        journal,
-        ends,
-    }
+    Ended { directory, journal, ends }
 }
 
 impl Ended {
@@ -55,11 +51,7 @@ impl Ended {
     /// Copies the store. A successful open empties the journal, so each case of a test needs its own copy.
     fn copy(&self) -> Ended {
         let directory = files::copy(self.path());
-        Ended {
-            journal: directory.path().join(files::JOURNALS[0]),
-            directory,
-            ends: self.ends.clone(),
-        }
+        Ended { journal: directory.path().join(files::JOURNALS[0]), directory, ends: self.ends.clone() }
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -193,12 +185,10 @@ fn a_dropped_tail_is_recorded_for_all_later_starts() {
     assert_eq!(recorded(&intact.copy()), 0);
     let start = intact.ends[1];
     type Damage<'a> = &'a dyn Fn(&mut Vec<u8>);
-    let damages: [Damage<'_>; 4] = [
-        &|bytes| bytes[start + 2] ^= 1,
-        &|bytes| bytes[start + 60] ^= 1,
-        &|bytes| bytes[start..].fill(0),
-        &|bytes| bytes.truncate(start),
-    ];
+    let damages: [Damage<'_>; 4] =
+        [&|bytes| bytes[start + 2] ^= 1, &|bytes| bytes[start + 60] ^= 1, &|bytes| bytes[start..].fill(0), &|bytes| {
+            bytes.truncate(start)
+        }];
     for (number, damage) in damages.into_iter().enumerate() {
         let store = intact.copy();
         store.damage(damage);
@@ -228,11 +218,7 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
         bytes[at] ^= 1 + (at % 255) as u8;
         fs::write(&store.journal, &bytes).unwrap();
         match Journal::recover(&directory, 0) {
-            Ok(Recovered {
-                changes,
-                has_dropped_tail,
-                journal,
-            }) => {
+            Ok(Recovered { changes, has_dropped_tail, journal }) => {
                 assert!(has_dropped_tail, "byte {at}");
                 assert!(at >= synced, "damage to synced byte {at} was not detected");
                 let kept: usize = if at < store.ends[4] { 4 } else { 5 };
@@ -299,10 +285,7 @@ fn check(path: &Path, model: &Model, how: &str) -> Result<(), StorageError> {
         assert!(expected.next().is_none(), "{how}: wrong record in {space:?}");
     }
     for ((space, key), value) in model.iter().step_by(7) {
-        assert!(
-            backend.get(*space, key)?.as_ref() == Some(value),
-            "{how}: wrong value of {key:?} in {space:?}"
-        );
+        assert!(backend.get(*space, key)?.as_ref() == Some(value), "{how}: wrong value of {key:?} in {space:?}");
     }
     Ok(())
 }
@@ -330,8 +313,5 @@ fn random_damage_never_causes_wrong_reads() {
             Err(other) => panic!("{how}: {other}"),
         }
     }
-    assert!(
-        harmless > 0 && refused > 50,
-        "{harmless} harmless and {refused} detected damages"
-    );
+    assert!(harmless > 0 && refused > 50, "{harmless} harmless and {refused} detected damages");
 }

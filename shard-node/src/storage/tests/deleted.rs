@@ -25,10 +25,7 @@ fn in_memory() -> Store {
 /// Returns the keys with a value, and the number of records that the walk has read.
 fn walk(reader: &impl Reader, from: u32) -> (Vec<Bytes>, usize) {
     let (_, end) = state_range(GROUP, Generation(0), StateKind::Value);
-    let records: Vec<_> = reader
-        .records(Space::State, &key(from), &end)
-        .map(Result::unwrap)
-        .collect();
+    let records: Vec<_> = reader.records(Space::State, &key(from), &end).map(Result::unwrap).collect();
     let live = records.iter().filter(|record| record.value.is_some());
     (live.map(|record| record.key.clone()).collect(), records.len())
 }
@@ -46,10 +43,7 @@ fn tombstones_in_the_tables_are_read_once() {
     let store = open();
     assert_eq!(walk(&store, 0), (vec![key(KEYS)], KEYS as usize + 1));
     let (live, read) = walk(&store, 0);
-    assert!(
-        live == [key(KEYS)] && read <= 512,
-        "the second walk read {read} records"
-    );
+    assert!(live == [key(KEYS)] && read <= 512, "the second walk read {read} records");
 }
 
 #[test]
@@ -61,14 +55,9 @@ fn walks_find_every_key_that_is_put_among_deleted_ones() {
         store.put(Space::State, key(number), "value".into());
         model.insert(number);
         let from = random.below(u64::from(KEYS)) as u32;
-        assert_eq!(
-            walk(&store, from).0,
-            Vec::from_iter(model.range(from..).copied().map(key))
-        );
+        assert_eq!(walk(&store, from).0, Vec::from_iter(model.range(from..).copied().map(key)));
         if model.len() > 3 {
-            std::mem::take(&mut model)
-                .into_iter()
-                .for_each(|number| store.delete(Space::State, key(number)));
+            std::mem::take(&mut model).into_iter().for_each(|number| store.delete(Space::State, key(number)));
         }
     }
 }

@@ -50,9 +50,7 @@ fn write(store: &mut Store, done: &Receiver<BatchDone>, n: u64) -> Result<(), St
     store.put(Space::Log, key.clone(), noise.collect());
     store.put(Space::Meta, Bytes::from_static(b"last"), key);
     let id = store.flush(Durability::Synced).unwrap();
-    let done = done
-        .recv_timeout(Duration::from_secs(60))
-        .expect("every batch must be reported as done or failed");
+    let done = done.recv_timeout(Duration::from_secs(60)).expect("every batch must be reported as done or failed");
     done.result?;
     store.persisted(id);
     Ok(())

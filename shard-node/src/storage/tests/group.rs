@@ -62,22 +62,12 @@ fn a_log_is_unchanged_after_a_restart() {
         machine.apply(&mut store, &entry).unwrap();
     }
     change(&mut group, &mut store, LogChange::Compact { through });
-    let hard = HardState {
-        epoch: Epoch(2),
-        commit: Index(9),
-        ..HardState::default()
-    };
+    let hard = HardState { epoch: Epoch(2), commit: Index(9), ..HardState::default() };
     change(&mut group, &mut store, LogChange::HardState(hard.clone()));
     settle(&mut store, &disk);
     let opened = GroupStore::open(&open(&disk), GROUP).unwrap();
     assert_eq!(opened.hard_state, Some(hard));
-    assert_eq!(
-        opened.base,
-        LogBase {
-            position: through,
-            time: ReplicatedTime(1003)
-        }
-    );
+    assert_eq!(opened.base, LogBase { position: through, time: ReplicatedTime(1003) });
     assert_eq!(opened.log, [entries(1, 4..=7), entries(2, 8..=12)].concat());
     // Entries 1 to 7 share one log record, which stays on disk until all of them are compacted.
     assert_eq!(disk.dump(Space::Log).len(), 2);
@@ -110,10 +100,7 @@ fn a_log_can_be_truncated_at_any_index_and_extended() {
         change(&mut group, &mut store, LogChange::Append(entries(2, next..=next + 1)));
         settle(&mut store, &disk);
         let opened = GroupStore::open(&open(&disk), GROUP).unwrap();
-        assert_eq!(
-            opened.log,
-            [entries(1, 1..=next - 1), entries(2, next..=next + 1)].concat()
-        );
+        assert_eq!(opened.log, [entries(1, 1..=next - 1), entries(2, next..=next + 1)].concat());
     }
 }
 
@@ -196,13 +183,7 @@ fn applied_entries_count_as_committed_after_the_state_is_lost() {
     assert_eq!(opened.hard_state.map(|hard| hard.commit), Some(Index(20)));
     assert_eq!(self::machine(&store, &opened.storage).applied(), Applied::default());
     // `DropState` also resets the applied index, so no entry counts as committed afterwards.
-    change(
-        &mut opened.storage,
-        &mut store,
-        LogChange::DropState {
-            hard_state: Default::default(),
-        },
-    );
+    change(&mut opened.storage, &mut store, LogChange::DropState { hard_state: Default::default() });
     settle(&mut store, &disk);
     let opened = GroupStore::open(&open(&disk), GROUP).unwrap();
     assert_eq!(opened.hard_state.map(|hard| hard.commit), Some(Index::ZERO));
@@ -251,20 +232,14 @@ fn damage_to_one_group_does_not_affect_others() {
             change(
                 &mut group,
                 &mut store,
-                LogChange::HardState(HardState {
-                    commit: Index(6),
-                    ..HardState::default()
-                }),
+                LogChange::HardState(HardState { commit: Index(6), ..HardState::default() }),
             );
         }
         settle(&mut store, &disk);
         assert!(harm(&disk));
         let mut store = open(&disk);
         let error = GroupStore::open(&store, GROUP).err().unwrap();
-        assert!(
-            matches!(error, StorageError::Corrupt { group: GROUP, index: Index(i), .. } if i == at),
-            "{error}"
-        );
+        assert!(matches!(error, StorageError::Corrupt { group: GROUP, index: Index(i), .. } if i == at), "{error}");
         assert_eq!(GroupStore::open(&store, GroupId(4)).unwrap().log.len(), 6);
         GroupStore::reset(&mut store, GROUP).unwrap();
         settle(&mut store, &disk);
@@ -280,23 +255,9 @@ fn a_repeated_certificate_is_stored_once_and_survives_a_reset() {
     let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
     let promotion = LogPosition::new(1, 4);
     let (old_epoch, new_epoch) = (Epoch(1), Epoch(2));
-    change(
-        &mut group,
-        &mut store,
-        LogChange::OpenCertificate {
-            old_epoch,
-            new_epoch,
-            promotion,
-            deposed: None,
-        },
-    );
+    change(&mut group, &mut store, LogChange::OpenCertificate { old_epoch, new_epoch, promotion, deposed: None });
     let member = Member::new(3, 3);
-    let missed = LogChange::EpochNeverLed {
-        member,
-        first: Epoch(1),
-        last: new_epoch,
-        before: None,
-    };
+    let missed = LogChange::EpochNeverLed { member, first: Epoch(1), last: new_epoch, before: None };
     change(&mut group, &mut store, missed);
     change(&mut group, &mut store, LogChange::EmptyEpoch { epoch: new_epoch });
     let diverged = Divergence {
@@ -313,22 +274,14 @@ fn a_repeated_certificate_is_stored_once_and_survives_a_reset() {
     GroupStore::reset(&mut store, GROUP).unwrap();
     settle(&mut store, &disk);
     let store = open(&disk);
-    let opening = Some(Opening {
-        old_epoch,
-        promotion,
-        deposed: None,
-    });
+    let opening = Some(Opening { old_epoch, promotion, deposed: None });
     let expected = Certificate {
         group: GROUP,
         new_epoch,
         opening,
         diverged: vec![diverged],
         empty: true,
-        never_led: Some(EpochNeverLed {
-            member,
-            first: Epoch(1),
-            before: None,
-        }),
+        never_led: Some(EpochNeverLed { member, first: Epoch(1), before: None }),
     };
     assert_eq!(certificates(&store, GROUP).unwrap(), [expected]);
     assert!(certificates(&store, GroupId(2)).unwrap().is_empty());
@@ -401,11 +354,7 @@ fn a_snapshot_contains_the_whole_state() {
     change(
         &mut group,
         &mut store,
-        LogChange::InstallSnapshot {
-            transfer: TransferId(7),
-            meta: meta.clone(),
-            hard_state: HardState::default(),
-        },
+        LogChange::InstallSnapshot { transfer: TransferId(7), meta: meta.clone(), hard_state: HardState::default() },
     );
     while group.sweep(&mut store, 10).unwrap() {}
     settle(&mut store, &disk);
@@ -413,10 +362,7 @@ fn a_snapshot_contains_the_whole_state() {
     let opened = GroupStore::open(&store, GROUP).unwrap();
     assert_eq!((opened.base.position, opened.log.len()), (meta.position, 0));
     let mut installed = machine(&store, &opened.storage);
-    assert_eq!(
-        installed.checksum(&store).unwrap(),
-        source_machine.checksum(&source).unwrap()
-    );
+    assert_eq!(installed.checksum(&store).unwrap(), source_machine.checksum(&source).unwrap());
     let states = |disk: &MemoryDisk| disk.dump(Space::State).len();
     assert_eq!(states(&disk), states(&source_disk), "the old state must be deleted");
     let (mut source, mut source_machine) = (source, source_machine);
@@ -441,11 +387,7 @@ fn an_interrupted_snapshot_installation_keeps_the_old_state() {
     change(
         &mut group,
         &mut store,
-        LogChange::InstallSnapshot {
-            transfer: TransferId(7),
-            meta,
-            hard_state: HardState::default(),
-        },
+        LogChange::InstallSnapshot { transfer: TransferId(7), meta, hard_state: HardState::default() },
     );
     disk.crash(0);
     let mut store = open(&disk);
@@ -454,11 +396,7 @@ fn an_interrupted_snapshot_installation_keeps_the_old_state() {
     assert_eq!(machine(&store, &opened.storage).checksum(&store).unwrap(), checksum);
     while opened.storage.sweep(&mut store, 50).unwrap() {}
     settle(&mut store, &disk);
-    assert_eq!(
-        disk.dump(Space::State).len(),
-        records,
-        "the incomplete snapshot must be deleted"
-    );
+    assert_eq!(disk.dump(Space::State).len(), records, "the incomplete snapshot must be deleted");
 }
 
 #[test]
@@ -484,10 +422,7 @@ fn an_incomplete_or_damaged_snapshot_is_rejected() {
     let all: Vec<_> = parts.iter().collect();
     let mut damaged = parts[0].clone();
     damaged.data = damaged.data.slice(1..);
-    let wrong = SnapshotMeta {
-        time: ReplicatedTime(1),
-        ..meta.clone()
-    };
+    let wrong = SnapshotMeta { time: ReplicatedTime(1), ..meta.clone() };
     for outcome in [
         install(&all[1..], &meta),
         install(&[&parts[0], &parts[2]], &meta),
@@ -505,10 +440,7 @@ fn an_incomplete_or_damaged_snapshot_is_rejected() {
 fn dropping_the_state_stores_the_hard_state() {
     let disk = MemoryDisk::new();
     let (mut store, mut group, _) = filled(&disk, 30);
-    let hard_state = HardState {
-        epoch: Epoch(4),
-        ..HardState::default()
-    };
+    let hard_state = HardState { epoch: Epoch(4), ..HardState::default() };
     change(&mut group, &mut store, LogChange::DropState { hard_state });
     assert_eq!(machine(&store, &group).applied(), Applied::default());
     settle(&mut store, &disk);

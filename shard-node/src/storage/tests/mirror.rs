@@ -18,10 +18,7 @@ pub(super) type Model = BTreeMap<(Space, Bytes), Bytes>;
 type OpenedDisk = (DiskBackend, bool, Receiver<BatchDone>);
 
 pub(super) fn owner() -> DataDirectoryOwner {
-    DataDirectoryOwner {
-        cluster: "test".into(),
-        node: NodeId(1),
-    }
+    DataDirectoryOwner { cluster: "test".into(), node: NodeId(1) }
 }
 
 pub(super) fn open_disk(path: &Path) -> OpenedDisk {
@@ -29,11 +26,7 @@ pub(super) fn open_disk(path: &Path) -> OpenedDisk {
 }
 
 pub(super) fn open_with(path: &Path, checkpoint_bytes: u64) -> Result<OpenedDisk, StorageError> {
-    let options = DiskOptions {
-        checkpoint_bytes,
-        compact_after: Duration::from_millis(10),
-        ..DiskOptions::default()
-    };
+    let options = DiskOptions { checkpoint_bytes, compact_after: Duration::from_millis(10), ..DiskOptions::default() };
     let (sender, done) = channel();
     let notifier: Notifier = Arc::new(move |d| {
         let _ = sender.send(d);
@@ -58,11 +51,7 @@ struct MirrorView {
 
 fn same_get(disk: &dyn Reader, memory: &dyn Reader, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
     let found = disk.get(space, key)?;
-    assert_eq!(
-        found,
-        memory.get(space, key)?,
-        "the backends differ in {key:?} of {space:?}"
-    );
+    assert_eq!(found, memory.get(space, key)?, "the backends differ in {key:?} of {space:?}");
     Ok(found)
 }
 
@@ -74,14 +63,10 @@ fn same_range<'a>(
     end: &[u8],
 ) -> RecordIter<'a> {
     let mut memory = memory.range(space, start, end);
-    let compared = disk
-        .range(space, start, end)
-        .map(Some)
-        .chain([None])
-        .map_while(move |record| {
-            assert_eq!(record, memory.next());
-            record
-        });
+    let compared = disk.range(space, start, end).map(Some).chain([None]).map_while(move |record| {
+        assert_eq!(record, memory.next());
+        record
+    });
     Box::new(compared.map(|record| record.map(|(key, value)| crate::storage::Record::new(key, Some(value)))))
 }
 
@@ -117,10 +102,7 @@ impl Backend for Mirror {
     }
 
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
-        Box::new(MirrorView {
-            disk: self.disk.snapshot(group),
-            memory: self.memory.snapshot(group),
-        })
+        Box::new(MirrorView { disk: self.disk.snapshot(group), memory: self.memory.snapshot(group) })
     }
 
     fn close(self: Box<Self>) -> Result<(), StorageError> {
@@ -136,15 +118,7 @@ fn open_mirror(path: &Path, memory: &MemoryDisk, checkpoint_bytes: u64) -> (Stor
     let notifier: Notifier = Arc::new(move |d| {
         let _ = sender.send(d);
     });
-    (
-        Store::new(Box::new(Mirror {
-            disk,
-            disk_done,
-            memory,
-            notifier,
-        })),
-        done,
-    )
+    (Store::new(Box::new(Mirror { disk, disk_done, memory, notifier })), done)
 }
 
 fn key(random: &mut Random) -> Bytes {
@@ -154,11 +128,8 @@ fn key(random: &mut Random) -> Bytes {
 fn check_all(reader: &impl Reader, model: &Model) {
     for space in Space::ALL {
         let found: Vec<_> = reader.range(space, &[], &[]).map(Result::unwrap).collect();
-        let expected: Vec<_> = model
-            .iter()
-            .filter(|((s, _), _)| *s == space)
-            .map(|((_, k), v)| (k.clone(), v.clone()))
-            .collect();
+        let expected: Vec<_> =
+            model.iter().filter(|((s, _), _)| *s == space).map(|((_, k), v)| (k.clone(), v.clone())).collect();
         assert_eq!(found, expected);
     }
 }
@@ -246,12 +217,8 @@ fn ranges_have_an_exclusive_end_and_may_be_empty() {
     let directory = files::temporary();
     let memory = MemoryDisk::immediate();
     let check = |store: &Store| {
-        let keys = |start: &[u8], end: &[u8]| {
-            store
-                .range(Space::State, start, end)
-                .map(|r| r.unwrap().0)
-                .collect::<Vec<_>>()
-        };
+        let keys =
+            |start: &[u8], end: &[u8]| store.range(Space::State, start, end).map(|r| r.unwrap().0).collect::<Vec<_>>();
         assert_eq!(keys(b"a", b"c"), ["a"]);
         assert_eq!(keys(b"b", b""), ["c"]);
         assert!(keys(b"c", b"a").is_empty());

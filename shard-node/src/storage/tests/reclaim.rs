@@ -48,9 +48,7 @@ fn fill(store: &mut Store, done: &Receiver<BatchDone>) {
     for record in 0..RECORDS {
         for group in GROUPS {
             let key = state_key(group, Generation(0), StateKind::Value, &record.to_be_bytes());
-            let value: Bytes = (0..RECORD_BYTES / 8)
-                .flat_map(|_| random.next().to_be_bytes())
-                .collect();
+            let value: Bytes = (0..RECORD_BYTES / 8).flat_map(|_| random.next().to_be_bytes()).collect();
             store.put(Space::State, key, value);
         }
         if record % 100 == 0 {
@@ -69,11 +67,7 @@ fn records(store: &impl Reader, group: GroupId) -> usize {
 fn tables(path: &Path) -> u64 {
     let tables = files::all(&path.join("store"));
     // Skip files that cannot be read, because the engine may delete a table after the directory was listed.
-    tables
-        .iter()
-        .filter_map(|table| table.metadata().ok())
-        .map(|found| found.len())
-        .sum()
+    tables.iter().filter_map(|table| table.metadata().ok()).map(|found| found.len()).sum()
 }
 
 /// Waits up to 30 s until the total size of all tables satisfies `fits`. The engine writes and merges tables on its own
@@ -99,10 +93,7 @@ fn removing_a_group_frees_its_disk_space_and_keeps_other_groups() {
     fill(&mut store, &done);
     let most = 2 * GROUP_BYTES + GROUP_BYTES / 4;
     let before = wait_for_tables(&mut store, directory.path(), |bytes| bytes > most);
-    assert!(
-        before > most,
-        "{before} bytes on disk for three groups of {GROUP_BYTES} bytes"
-    );
+    assert!(before > most, "{before} bytes on disk for three groups of {GROUP_BYTES} bytes");
 
     remove(&mut store, &done);
     let after = wait_for_tables(&mut store, directory.path(), |bytes| bytes < most);

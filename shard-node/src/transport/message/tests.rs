@@ -8,19 +8,11 @@ fn at(epoch: u64, index: u64) -> LogPosition {
 }
 
 fn entry(index: u64, payload: Payload) -> Entry {
-    Entry {
-        position: at(3, index),
-        time: ReplicatedTime(1_700_000_000_000 + index),
-        payload,
-    }
+    Entry { position: at(3, index), time: ReplicatedTime(1_700_000_000_000 + index), payload }
 }
 
 fn chunk(last: Option<SnapshotMeta>) -> SnapshotChunk {
-    SnapshotChunk {
-        number: 300,
-        data: Bytes::from_static(b"rows"),
-        last,
-    }
+    SnapshotChunk { number: 300, data: Bytes::from_static(b"rows"), last }
 }
 
 /// One message body of each type, and of each variant within a type.
@@ -68,29 +60,16 @@ fn bodies() -> Vec<Body> {
     let assigned_by_group = GroupConfiguration {
         version: ConfigVersion::first_of(Epoch(4)),
         replicas_version: ConfigVersion(300),
-        mode_change: Some(fulcrum_types::ModeChange {
-            number: 2,
-            to: fulcrum_types::Mode::Paxos,
-        }),
+        mode_change: Some(fulcrum_types::ModeChange { number: 2, to: fulcrum_types::Mode::Paxos }),
         left_async_in: Epoch(3),
         unverified: Epoch(2),
         leaving_votes: true,
         ..configuration.clone()
     };
-    let meta = SnapshotMeta {
-        position: at(2, 70),
-        time: ReplicatedTime(8),
-        epoch_starts: vec![(Epoch(1), Index(1))],
-    };
+    let meta = SnapshotMeta { position: at(2, 70), time: ReplicatedTime(8), epoch_starts: vec![(Epoch(1), Index(1))] };
     let transfer = TransferId(6);
     vec![
-        Body::Append {
-            previous: at(0, 0),
-            entries: Vec::new(),
-            commit: Index(0),
-            held: Index(0),
-            heartbeat,
-        },
+        Body::Append { previous: at(0, 0), entries: Vec::new(), commit: Index(0), held: Index(0), heartbeat },
         Body::Append {
             previous: at(3, 7),
             entries: entries.clone(),
@@ -108,75 +87,29 @@ fn bodies() -> Vec<Body> {
             promises: false,
             leaving: true,
         },
-        Body::Mismatch {
-            refused: at(9, 900),
-            try_next: at(8, 5),
-            heartbeat_ack: Mono(77),
-        },
-        Body::Stale {
-            configuration: GroupConfiguration::default(),
-        },
+        Body::Mismatch { refused: at(9, 900), try_next: at(8, 5), heartbeat_ack: Mono(77) },
+        Body::Stale { configuration: GroupConfiguration::default() },
         Body::Stale { configuration },
-        Body::Stale {
-            configuration: assigned_by_group,
-        },
-        Body::Snapshot {
-            transfer,
-            chunk: chunk(None),
-        },
-        Body::Snapshot {
-            transfer,
-            chunk: chunk(Some(meta)),
-        },
-        Body::SnapshotProgress {
-            transfer,
-            next: u64::MAX,
-        },
+        Body::Stale { configuration: assigned_by_group },
+        Body::Snapshot { transfer, chunk: chunk(None) },
+        Body::Snapshot { transfer, chunk: chunk(Some(meta)) },
+        Body::SnapshotProgress { transfer, next: u64::MAX },
         Body::Probe { extent },
-        Body::ProbeReply {
-            extent,
-            eligible: true,
-            healthy: false,
-        },
-        Body::RequestVote {
-            last: at(4, 300),
-            given_up_at: None,
-        },
-        Body::RequestVote {
-            last: at(4, 300),
-            given_up_at: Some(Mono(5_000_000_000)),
-        },
+        Body::ProbeReply { extent, eligible: true, healthy: false },
+        Body::RequestVote { last: at(4, 300), given_up_at: None },
+        Body::RequestVote { last: at(4, 300), given_up_at: Some(Mono(5_000_000_000)) },
         Body::Vote { last: at(4, 301) },
-        Body::Fetch {
-            last: at(4, 300),
-            epoch_starts: vec![(Epoch(1), Index(1)), (Epoch(4), Index(200))],
-        },
-        Body::Fetched {
-            previous: at(3, 7),
-            entries,
-        },
-        Body::History {
-            committed: at(2, 300),
-            epoch_starts: vec![(Epoch(1), Index(1)), (Epoch(2), Index(200))],
-        },
-        Body::TakeOver {
-            last: at(1, 2),
-            given_up_at: Mono(3),
-        },
+        Body::Fetch { last: at(4, 300), epoch_starts: vec![(Epoch(1), Index(1)), (Epoch(4), Index(200))] },
+        Body::Fetched { previous: at(3, 7), entries },
+        Body::History { committed: at(2, 300), epoch_starts: vec![(Epoch(1), Index(1)), (Epoch(2), Index(200))] },
+        Body::TakeOver { last: at(1, 2), given_up_at: Mono(3) },
         Body::MoveProbe(Bytes::from_static(b"encoded by the runner")),
         Body::Leaderless(Bytes::from_static(b"encoded by the core")),
         Body::NodeHeartbeat(NodeHeartbeat {
             is_acknowledgement: true,
             clock: Mono(7),
             returned: Some((BootId(8), Mono(9))),
-            groups: vec![(
-                GroupId(300),
-                IdleState {
-                    epoch: Epoch(2),
-                    version: ConfigVersion(3),
-                    index: Index(4),
-                },
-            )],
+            groups: vec![(GroupId(300), IdleState { epoch: Epoch(2), version: ConfigVersion(3), index: Index(4) })],
         }),
     ]
 }

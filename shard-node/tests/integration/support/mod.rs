@@ -35,13 +35,7 @@ impl Cluster {
         let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(SystemClock));
         let store = ClusterStore::open(Arc::new(metadata.clone()), id).await.unwrap();
         let directories = (1..=nodes).map(|node| (node, tempfile::tempdir().unwrap())).collect();
-        let mut cluster = Self {
-            metadata,
-            store,
-            network: Network::new(),
-            directories,
-            nodes: BTreeMap::new(),
-        };
+        let mut cluster = Self { metadata, store, network: Network::new(), directories, nodes: BTreeMap::new() };
         for node in 1..=nodes {
             cluster.start_node(node).await;
         }
@@ -72,10 +66,7 @@ impl Cluster {
 
     /// Creates a keyspace with one group and waits until it accepts writes.
     pub async fn create(&self, name: &str, options: KeyspaceOptions) {
-        self.store
-            .create_keyspace(name, KeyspaceOptions { groups: 1, ..options })
-            .await
-            .unwrap();
+        self.store.create_keyspace(name, KeyspaceOptions { groups: 1, ..options }).await.unwrap();
         self.write(name, "first", "write").await;
     }
 
@@ -129,11 +120,7 @@ impl Cluster {
         wait_for("all replicas to be in sync", || async {
             for node in self.nodes.keys() {
                 let status = self.status(*node).await;
-                if status
-                    .replicas
-                    .iter()
-                    .any(|replica| replica.ready && replica.in_sync == all)
-                {
+                if status.replicas.iter().any(|replica| replica.ready && replica.in_sync == all) {
                     return Some(());
                 }
             }
@@ -153,19 +140,11 @@ pub fn put(keyspace: &str, key: &str, value: &str) -> v1::PutRequest {
 }
 
 pub fn get(keyspace: &str, key: &str) -> v1::GetRequest {
-    v1::GetRequest {
-        keyspace: keyspace.into(),
-        key: key.as_bytes().to_vec().into(),
-        options: None,
-    }
+    v1::GetRequest { keyspace: keyspace.into(), key: key.as_bytes().to_vec().into(), options: None }
 }
 
 pub async fn channel(address: SocketAddr) -> Channel {
-    Channel::from_shared(format!("http://{address}"))
-        .unwrap()
-        .connect()
-        .await
-        .unwrap()
+    Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
 }
 
 /// Repeats `attempt` until it returns a result.
@@ -178,23 +157,14 @@ pub async fn wait_for<T, F: Future<Output = Option<T>>>(what: &str, mut attempt:
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, tries)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+    tokio::time::timeout(TIMEOUT, tries).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
 /// Returns the content of `/metrics`.
 pub async fn scrape(address: SocketAddr) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    stream
-        .write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
-        .await
-        .unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
-    answer
-        .split_once("\r\n\r\n")
-        .expect("an HTTP response with headers and a body")
-        .1
-        .to_owned()
+    answer.split_once("\r\n\r\n").expect("an HTTP response with headers and a body").1.to_owned()
 }

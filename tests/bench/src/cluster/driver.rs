@@ -84,11 +84,7 @@ pub(super) async fn measure<C: Caller>(
         ended??;
     }
     let operations = latencies.len() * turn.work.depth();
-    let load = Load {
-        per_second: operations as f64 / seconds,
-        answered: operations as u64,
-        ..Load::default()
-    };
+    let load = Load { per_second: operations as f64 / seconds, answered: operations as u64, ..Load::default() };
     Ok(Sample {
         load: with_latencies(load, latencies),
         cpu: before.zip(after).map(|(before, after)| CpuTimes {

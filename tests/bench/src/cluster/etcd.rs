@@ -57,10 +57,7 @@ impl Members {
             servers.push(sandbox.start(&member, program, &arguments)?);
             urls.push(url);
         }
-        let members = Self {
-            urls,
-            _servers: servers,
-        };
+        let members = Self { urls, _servers: servers };
         until_ready(name, async || members.leader().await.map(drop)).await?;
         Ok(members)
     }

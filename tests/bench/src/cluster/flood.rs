@@ -56,13 +56,7 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
         scenario::fill(&quiet, 1).await?;
         scenario::fill(&flooded, KEYS).await?;
         let mut rows = Vec::new();
-        for kind in [
-            Kind::PipelinedPuts,
-            Kind::PipelinedGets,
-            Kind::Batches,
-            Kind::Scans,
-            Kind::LargeValues,
-        ] {
+        for kind in [Kind::PipelinedPuts, Kind::PipelinedGets, Kind::Batches, Kind::Scans, Kind::LargeValues] {
             eprintln!("{kind:?} ...");
             let config = Config::new(&processes.router_address).deadline(DEADLINE);
             rows.extend(measure(kind, config, &quiet, 3 * plan.round).await?);
@@ -90,19 +84,9 @@ async fn measure(kind: Kind, config: Config, quiet: &Keyspace, time: Duration) -
         let detail = format!("median {during:.2} ms, {before:.2} ms without the flood");
         Row::new(&format!("{kind:?}: latency of {name}"), during / before, "x", detail).bar(Bar::AtMost(RATIO_MAX))
     };
-    let mut rows = Vec::from_iter(
-        ["gets", "puts"]
-            .into_iter()
-            .zip(calm.into_iter().zip(flooded?))
-            .map(ratio),
-    );
+    let mut rows = Vec::from_iter(["gets", "puts"].into_iter().zip(calm.into_iter().zip(flooded?)).map(ratio));
     let detail = format!("{beside:.0} calls per second, {alone:.0} alone");
-    rows.push(Row::new(
-        &format!("{kind:?}: rate of the flood"),
-        beside / alone,
-        "x",
-        detail,
-    ));
+    rows.push(Row::new(&format!("{kind:?}: rate of the flood"), beside / alone, "x", detail));
     Ok(rows)
 }
 
@@ -129,9 +113,7 @@ async fn flood(kind: Kind, config: Config, progress: &Progress) -> Result<()> {
     let clients = (0..CLIENTS).map(|number| async move {
         let (keyspace, pipeline) = (client.keyspace(FLOOD), client.pipeline());
         while !progress.is_stopped.load(Relaxed) {
-            call(kind, &keyspace, &pipeline, number * DEPTH, large)
-                .await
-                .map_err(annotate)?;
+            call(kind, &keyspace, &pipeline, number * DEPTH, large).await.map_err(annotate)?;
             progress.calls.fetch_add(1, Relaxed);
         }
         Ok(())
@@ -164,10 +146,6 @@ async fn call(
             let rows = keyspace.scan(Range::from(scenario::key(first))).limit(4 * DEPTH).rows();
             rows.try_for_each(async |_| Ok(())).await
         }
-        Kind::LargeValues => keyspace
-            .put(scenario::key(KEYS + first), large.clone())
-            .send()
-            .await
-            .map(drop),
+        Kind::LargeValues => keyspace.put(scenario::key(KEYS + first), large.clone()).send().await.map(drop),
     }
 }

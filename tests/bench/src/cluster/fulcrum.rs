@@ -82,14 +82,7 @@ impl Fulcrum {
             let pipeline = client.pipeline();
             clients.push((client, pipeline));
         }
-        Ok(Self {
-            control,
-            clients,
-            keys: plan.keys,
-            router,
-            nodes,
-            _metadata: metadata,
-        })
+        Ok(Self { control, clients, keys: plan.keys, router, nodes, _metadata: metadata })
     }
 
     /// Measures the workload of `turn`, which can be of any kind. Gets and puts use the large keyspace.
@@ -201,20 +194,14 @@ pub(super) fn service(path: &Path) -> Result<Program> {
 pub(super) async fn connect_to_complete_cluster(config: &Config, count: u32) -> Result<Client> {
     let client = Client::connect(config.clone()).await?;
     let nodes = client.admin().status(None).await?.nodes;
-    let ready = nodes
-        .iter()
-        .filter(|node| node.leased && node.unreachable.is_none())
-        .count();
+    let ready = nodes.iter().filter(|node| node.leased && node.unreachable.is_none()).count();
     ensure!(ready == count as usize, "{ready} of {count} shard-nodes are ready");
     Ok(client)
 }
 
 /// Repeats a put until it succeeds. The value is 0, so that the sum of the balances stays the same.
 async fn first_put(keyspace: Keyspace, key: String) -> Result<()> {
-    until_ready("a restarted group", async || {
-        keyspace.put(&key, "0").send().await.map(drop).map_err(annotate)
-    })
-    .await
+    until_ready("a restarted group", async || keyspace.put(&key, "0").send().await.map(drop).map_err(annotate)).await
 }
 
 struct FulcrumCaller {
@@ -245,9 +232,7 @@ impl FulcrumCaller {
     async fn pipelined_puts(&self, draw: &mut KeyDraw) -> Result<()> {
         let mut pending = Vec::with_capacity(self.work.depth());
         for _ in 0..self.work.depth() {
-            let put = self
-                .keyspace
-                .put(scenario::key(draw.below(self.keys)), self.value.clone());
+            let put = self.keyspace.put(scenario::key(draw.below(self.keys)), self.value.clone());
             pending.push(put.submit(&self.pipeline).await.map_err(annotate)?);
         }
         for response in pending {

@@ -24,12 +24,7 @@ const REPLICAS: u32 = 3;
 const GROUPS: u32 = 8;
 const KEYS_PER_CALLER: u64 = 64;
 /// The work and the number of callers of each measurement.
-const CASES: [(Work, usize); 4] = [
-    (Work::Put, 1),
-    (Work::Put, CALLERS),
-    (Work::Get, 1),
-    (Work::Get, CALLERS),
-];
+const CASES: [(Work, usize); 4] = [(Work::Put, 1), (Work::Put, CALLERS), (Work::Get, 1), (Work::Get, CALLERS)];
 /// Pause after each measurement. Replicas that are behind catch up in it, so that they do not slow the next keyspace.
 const SETTLE: Duration = Duration::from_millis(500);
 
@@ -53,9 +48,7 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
         let pairs = [
             Pair {
                 quorums: "W=R=1",
-                leaderless: filled(client, "one", Mode::Leaderless, Some(1))
-                    .await?
-                    .at(Level::Eventual),
+                leaderless: filled(client, "one", Mode::Leaderless, Some(1)).await?.at(Level::Eventual),
                 baseline: filled(client, "async", Mode::Async, None).await?.at(Level::Eventual),
             },
             // Both keyspaces read at their default level: from a majority, and from the primary.
@@ -77,11 +70,7 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
 }
 
 async fn filled(client: &Client, name: &str, mode: Mode, quorum: Option<u32>) -> Result<Keyspace> {
-    let spec = KeyspaceSpec {
-        write_quorum: quorum,
-        read_quorum: quorum,
-        ..scenario::spec(mode, REPLICAS, GROUPS)
-    };
+    let spec = KeyspaceSpec { write_quorum: quorum, read_quorum: quorum, ..scenario::spec(mode, REPLICAS, GROUPS) };
     let keyspace = scenario::keyspace_with(client, name, spec).await?;
     scenario::fill(&keyspace, CALLERS as u64 * KEYS_PER_CALLER).await?;
     sleep(SETTLE).await;
@@ -95,12 +84,7 @@ async fn compare(pair: &Pair, work: Work, callers: usize, plan: Plan) -> Result<
     eprintln!("{name} ...");
     let mut rounds = Vec::new();
     for round in 0..plan.rounds as usize {
-        let turn = Turn {
-            work,
-            callers,
-            length: plan.round,
-            seed: round * callers,
-        };
+        let turn = Turn { work, callers, length: plan.round, seed: round * callers };
         let mut loads = [Load::default(), Load::default()];
         for side in [round % 2, 1 - round % 2] {
             loads[side] = measure([&pair.leaderless, &pair.baseline][side], turn).await?;
@@ -109,27 +93,18 @@ async fn compare(pair: &Pair, work: Work, callers: usize, plan: Plan) -> Result<
     }
     let describe = |side: usize| {
         let of = |figure: fn(&Load) -> f64| median(rounds.iter().map(|loads| figure(&loads[side])).collect());
-        let (rate, p50, p99) = (
-            of(|load| load.per_second),
-            of(|load| load.p50_us),
-            of(|load| load.p99_us),
-        );
+        let (rate, p50, p99) = (of(|load| load.per_second), of(|load| load.p50_us), of(|load| load.p99_us));
         format!("{rate:.0}/s, p50 {p50:.0} us, p99 {p99:.0} us")
     };
-    let ratios = rounds
-        .iter()
-        .map(|[own, baseline]| own.per_second / baseline.per_second);
+    let ratios = rounds.iter().map(|[own, baseline]| own.per_second / baseline.per_second);
     let baseline = pair.baseline.name();
     let detail = format!("{}; {baseline}: {}", describe(0), describe(1));
     Ok(Row::new(&name, median(ratios.collect()), &format!("x {baseline}"), detail).bar(Bar::AtLeast(1.0)))
 }
 
 async fn measure(keyspace: &Keyspace, turn: Turn) -> Result<Load> {
-    let callers = (0..turn.callers).map(|number| KeyOwner {
-        keyspace: keyspace.clone(),
-        number,
-        reads: turn.work.is_get(),
-    });
+    let callers =
+        (0..turn.callers).map(|number| KeyOwner { keyspace: keyspace.clone(), number, reads: turn.work.is_get() });
     let sample = driver::measure(callers.collect::<Vec<_>>(), turn, || None).await?;
     sleep(SETTLE).await;
     Ok(sample.load)
@@ -174,10 +149,7 @@ async fn pauses(processes: &mut Processes, pairs: &[Pair]) -> Result<Vec<Row>> {
     let rows = pairs.iter().enumerate().map(|(place, pair)| {
         let name = format!("{}: slowest put while a node is killed", pair.quorums);
         let (before, baseline) = (healthy[2 * place], killed[2 * place + 1]);
-        let detail = format!(
-            "without a kill {before:.0} ms; {}: {baseline:.0} ms",
-            pair.baseline.name()
-        );
+        let detail = format!("without a kill {before:.0} ms; {}: {baseline:.0} ms", pair.baseline.name());
         Row::new(&name, killed[2 * place], "ms", detail).bar(Bar::AtMost(PAUSE_MS_MAX))
     });
     Ok(rows.collect())

@@ -45,12 +45,7 @@ use work::{CASES, Case, System, Work};
 #[derive(Args)]
 pub(crate) struct ClusterOptions {
     /// Peers in the scenario `cluster`, separated by commas. A peer that is not installed is skipped.
-    #[arg(
-        long,
-        value_name = "NAMES",
-        value_delimiter = ',',
-        default_value = "etcd,redis,postgres"
-    )]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis,postgres")]
     #[arg(value_parser = ["none", "etcd", "redis", "postgres"])]
     peers: Vec<String>,
     /// Measure only this work in the scenario `cluster`. Repeat the flag to select more.
@@ -147,12 +142,7 @@ async fn rounds(systems: &Systems, plan: Plan, cases: &[Case]) -> Result<Vec<Cas
     for round in 1..=plan.rounds {
         eprintln!("round {round} of {} ...", plan.rounds);
         for (case, samples) in cases.iter().zip(&mut samples) {
-            let turn = Turn {
-                work: case.work,
-                callers: case.callers,
-                length: plan.round,
-                seed,
-            };
+            let turn = Turn { work: case.work, callers: case.callers, length: plan.round, seed };
             // Use new seeds for every case in every round. Old seeds would repeat keys that are already cached.
             seed += case.callers;
             let mut order = vec![System::Fulcrum];
@@ -206,16 +196,12 @@ impl Systems {
         if wanted("redis", System::Redis) {
             eprintln!("starting Redis ...");
             systems.redis = Redis::start(sandbox, plan.keys).await?;
-            systems
-                .skipped
-                .extend(systems.redis.is_none().then_some(redis::MISSING));
+            systems.skipped.extend(systems.redis.is_none().then_some(redis::MISSING));
         }
         if wanted("postgres", System::Postgres) {
             eprintln!("starting PostgreSQL ...");
             systems.postgres = Postgres::start(sandbox).await?;
-            systems
-                .skipped
-                .extend(systems.postgres.is_none().then_some(postgres::MISSING));
+            systems.skipped.extend(systems.postgres.is_none().then_some(postgres::MISSING));
         }
         Ok(systems)
     }
@@ -238,14 +224,9 @@ impl Systems {
         let versions = [
             (System::Etcd, self.etcd.as_ref().map(|etcd| &etcd.version)),
             (System::Redis, self.redis.as_ref().map(|redis| &redis.version)),
-            (
-                System::Postgres,
-                self.postgres.as_ref().map(|postgres| &postgres.version),
-            ),
+            (System::Postgres, self.postgres.as_ref().map(|postgres| &postgres.version)),
         ];
-        let running = versions
-            .into_iter()
-            .filter_map(|(peer, version)| Some((peer.name(), version?.clone())));
+        let running = versions.into_iter().filter_map(|(peer, version)| Some((peer.name(), version?.clone())));
         running.collect()
     }
 }

@@ -60,12 +60,7 @@ impl Postgres {
             sessions.push(Rc::new(Mutex::new(Session::open(ports, number).await?)));
         }
         let version = query(ports[0], "SELECT split_part(current_setting('server_version'), ' ', 1)").await?;
-        Ok(Some(Self {
-            version,
-            ports,
-            sessions,
-            _servers: servers,
-        }))
+        Ok(Some(Self { version, ports, sessions, _servers: servers }))
     }
 
     /// Measures transfers.
@@ -94,9 +89,7 @@ struct Programs {
 impl Programs {
     /// Searches `PATH`, then Debian's directories from the newest version to the oldest.
     fn find() -> Option<Self> {
-        let debian = (10..40)
-            .rev()
-            .map(|major| PathBuf::from(format!("{DEBIAN_VERSIONS}/{major}/bin")));
+        let debian = (10..40).rev().map(|major| PathBuf::from(format!("{DEBIAN_VERSIONS}/{major}/bin")));
         let mut directories = search_path().into_iter().chain(debian);
         directories.find_map(|directory| Self::in_directory(&directory))
     }
@@ -109,11 +102,7 @@ impl Programs {
             program.stop = Signal::QUIT;
             Some(program)
         };
-        Some(Self {
-            initdb: program("initdb")?,
-            server: program("postgres")?,
-            base_backup: program("pg_basebackup")?,
-        })
+        Some(Self { initdb: program("initdb")?, server: program("postgres")?, base_backup: program("pg_basebackup")? })
     }
 }
 

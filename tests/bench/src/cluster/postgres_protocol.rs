@@ -33,10 +33,7 @@ impl Connection {
         // The startup message has no type. Its first four bytes are the protocol version.
         let startup = format!("\0\x03\0\0user\0{USER}\0database\0postgres\0");
         socket.write_all(&encode(b"", &startup)).await?;
-        let mut connection = Self {
-            socket,
-            input: Vec::new(),
-        };
+        let mut connection = Self { socket, input: Vec::new() };
         connection.receive().await?;
         Ok(connection)
     }

@@ -48,23 +48,13 @@ impl Processes {
                 "--etcd {store} --listen {address} --metrics-listen {metrics} --node {number} --data-dir {name}"
             );
             let server = sandbox.start(&name, &node, &arguments)?;
-            nodes.push(Node {
-                server,
-                address,
-                metrics,
-            });
+            nodes.push(Node { server, address, metrics });
         }
         let router_address = format!("127.0.0.1:{}", sandbox.port()?);
         let router = sandbox.start("router", &router, &format!("--etcd {store} --listen {router_address}"))?;
         let config = Config::new(&router_address).deadline(DEADLINE);
         let client = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, count).await).await?;
-        Ok(Self {
-            client,
-            router_address,
-            nodes,
-            _router: router,
-            _metadata: metadata,
-        })
+        Ok(Self { client, router_address, nodes, _router: router, _metadata: metadata })
     }
 
     /// Kills a node with SIGKILL, and starts it again immediately.

@@ -58,10 +58,7 @@ impl Redis {
             let (name, port) = (format!("redis-{number}"), sandbox.port()?);
             let file = format!("{name}/redis.conf");
             std::fs::create_dir(sandbox.path().join(&name))?;
-            std::fs::write(
-                sandbox.path().join(&file),
-                format!("port {port}\ndir {name}\n{SETTINGS}"),
-            )?;
+            std::fs::write(sandbox.path().join(&file), format!("port {port}\ndir {name}\n{SETTINGS}"))?;
             servers.push(sandbox.start(&name, &program, &file)?);
             until_ready(&name, async || command(port, "PING").await).await?;
             ports.push(port);
@@ -72,10 +69,7 @@ impl Redis {
         for number in 0..keys {
             shares[owner(slot(&scenario::key(number)))].push(number);
         }
-        let primaries = ports.iter().zip(shares).map(|(port, share)| Primary {
-            port: *port,
-            keys: share.into(),
-        });
+        let primaries = ports.iter().zip(shares).map(|(port, share)| Primary { port: *port, keys: share.into() });
         let primaries: Vec<Primary> = primaries.collect();
         try_join_all(primaries.iter().map(fill)).await?;
         let info = command(ports[0], "INFO server").await?;
@@ -124,10 +118,7 @@ async fn form_cluster(ports: &[u16]) -> Result<()> {
 
 async fn check_primary(port: u16) -> Result<()> {
     let cluster = command(port, "CLUSTER INFO").await?;
-    ensure!(
-        cluster.contains("cluster_state:ok"),
-        "the cluster does not serve all slots"
-    );
+    ensure!(cluster.contains("cluster_state:ok"), "the cluster does not serve all slots");
     let online = command(port, "INFO replication").await?.matches("state=online").count();
     ensure!(online == REPLICAS, "{online} of {REPLICAS} replicas are online");
     Ok(())

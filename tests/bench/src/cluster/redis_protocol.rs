@@ -31,12 +31,7 @@ impl Connection {
     pub(super) async fn open(port: u16) -> Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
         socket.set_nodelay(true)?;
-        Ok(Self {
-            socket,
-            output: Vec::new(),
-            input: Vec::new(),
-            queued: 0,
-        })
+        Ok(Self { socket, output: Vec::new(), input: Vec::new(), queued: 0 })
     }
 
     /// Adds a command to the next [`Connection::exchange`].

@@ -30,9 +30,7 @@ const BACKLOG: &str = "fulcrum_shard_node_repair_backlog";
 
 /// Runs the scenario.
 pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
-    with_processes(options, REPLICAS, async |_, processes| {
-        measure(processes, plan.keys).await
-    })
+    with_processes(options, REPLICAS, async |_, processes| measure(processes, plan.keys).await)
 }
 
 async fn measure(processes: &mut Processes, keys: u64) -> Result<Vec<Row>> {
@@ -101,15 +99,9 @@ async fn has_new_value(node: &mut KvClient<Channel>, key: u64) -> Result<()> {
     let get = v1::GetRequest {
         keyspace: KEYSPACE.to_owned(),
         key: scenario::key(key).into(),
-        options: Some(v1::ReadOptions {
-            consistency: Some(Level::Eventual.into()),
-            ..v1::ReadOptions::default()
-        }),
+        options: Some(v1::ReadOptions { consistency: Some(Level::Eventual.into()), ..v1::ReadOptions::default() }),
     };
     let found = node.get(get).await?.into_inner().value;
-    ensure!(
-        found.is_some_and(|found| found.value == NEW_VALUE[..]),
-        "key {key} does not have its new value"
-    );
+    ensure!(found.is_some_and(|found| found.value == NEW_VALUE[..]), "key {key} does not have its new value");
     Ok(())
 }

@@ -77,12 +77,7 @@ impl CaseResult {
         let fulcrum = Medians::of(own);
         let peers = case.peers.iter().filter_map(|(peer, goal)| {
             let medians = Medians::of(samples.get(peer)?);
-            Some(PeerResult {
-                peer: peer.name(),
-                ratio: fulcrum.per_second / medians.per_second,
-                goal: *goal,
-                medians,
-            })
+            Some(PeerResult { peer: peer.name(), ratio: fulcrum.per_second / medians.per_second, goal: *goal, medians })
         });
         let peers: Vec<PeerResult> = peers.collect();
         Self {
@@ -99,25 +94,14 @@ fn cpu_per_operation(samples: &[Sample]) -> Option<CpuTimes> {
     let operations = samples.iter().map(|sample| sample.load.answered).sum::<u64>().max(1);
     let times: Vec<CpuTimes> = samples.iter().map(|sample| sample.cpu).collect::<Option<_>>()?;
     let mean = |part: fn(&CpuTimes) -> f64| times.iter().map(part).sum::<f64>() / operations as f64;
-    Some(CpuTimes {
-        client: mean(|cpu| cpu.client),
-        router: mean(|cpu| cpu.router),
-        nodes: mean(|cpu| cpu.nodes),
-    })
+    Some(CpuTimes { client: mean(|cpu| cpu.client), router: mean(|cpu| cpu.router), nodes: mean(|cpu| cpu.nodes) })
 }
 
 impl Display for Report {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         let (mode, keys) = (self.mode, with_commas(self.keys as f64));
-        writeln!(
-            out,
-            "Fulcrum: {mode}, 3 replicas, 8 groups, {keys} keys of {VALUE_BYTES} bytes"
-        )?;
-        writeln!(
-            out,
-            "rounds: {} of {} ms; rates and latencies are medians",
-            self.rounds, self.round_ms
-        )?;
+        writeln!(out, "Fulcrum: {mode}, 3 replicas, 8 groups, {keys} keys of {VALUE_BYTES} bytes")?;
+        writeln!(out, "rounds: {} of {} ms; rates and latencies are medians", self.rounds, self.round_ms)?;
         writeln!(out)?;
         self.write_ratios(out)?;
         writeln!(out)?;
@@ -157,11 +141,7 @@ impl Report {
             writeln!(out, "{work:16}  {callers:>7}  {p50:>8}  {p99:>8}{cpu}")
         };
         let has_cpu = self.results.iter().any(|case| case.cpu_us_per_operation.is_some());
-        let heading = if has_cpu {
-            "  CPU us/op: client   router  3 nodes"
-        } else {
-            ""
-        };
+        let heading = if has_cpu { "  CPU us/op: client   router  3 nodes" } else { "" };
         row(["Fulcrum", "callers", "p50 ms", "p99 ms", heading])?;
         for case in &self.results {
             let [p50, p99] = [case.fulcrum.p50_us, case.fulcrum.p99_us].map(|us| format!("{:.2}", us / 1e3));
@@ -186,10 +166,7 @@ impl Report {
             writeln!(out, "resident memory of the shard-nodes: {} MiB", nodes.join(", "))?;
         }
         let seconds = self.restart_seconds;
-        writeln!(
-            out,
-            "restart of all shard-nodes after SIGKILL, until every group accepts a put: {seconds:.2} s"
-        )?;
+        writeln!(out, "restart of all shard-nodes after SIGKILL, until every group accepts a put: {seconds:.2} s")?;
         if let Some(percent) = self.idle_cpu_percent {
             writeln!(out, "idle CPU of all shard-nodes together: {percent:.1} % of one core")?;
         }
@@ -247,11 +224,7 @@ mod tests {
 
     #[test]
     fn the_tables_show_ratios_goals_and_cpu_time() {
-        let lines = lines(Some(CpuTimes {
-            client: 100.0,
-            router: 250.0,
-            nodes: 900.0,
-        }));
+        let lines = lines(Some(CpuTimes { client: 100.0, router: 250.0, nodes: 900.0 }));
         for expected in [
             "durable put 1 1,200,000 etcd 200,000 6.00",
             "durable put 64 1,200,000 etcd 200,000 6.00 5 met",

@@ -40,11 +40,7 @@ impl Program {
         let mut candidates = vec![name.to_owned()];
         candidates.extend(search_path().iter().map(|directory| directory.join(name)));
         let found = candidates.into_iter().find(|path| path.is_file())?;
-        Some(Self {
-            path: std::path::absolute(found).ok()?,
-            stop: Signal::KILL,
-            user: None,
-        })
+        Some(Self { path: std::path::absolute(found).ok()?, stop: Signal::KILL, user: None })
     }
 }
 
@@ -98,13 +94,7 @@ impl Sandbox {
         let mut command = self.command(program, arguments);
         command.stdout(output.try_clone()?).stderr(output);
         let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-        Ok(Server {
-            name: name.to_owned(),
-            stop: program.stop,
-            log,
-            command,
-            child,
-        })
+        Ok(Server { name: name.to_owned(), stop: program.stop, log, command, child })
     }
 
     /// Runs a program to its end. Fails if the program fails.

@@ -21,10 +21,7 @@ pub(super) struct Pair(pub(super) String, pub(super) String);
 
 impl Accounts {
     pub(super) fn new(client: &Client, keyspace: &Keyspace) -> Self {
-        Self {
-            client: client.clone(),
-            keyspace: keyspace.name().to_owned(),
-        }
+        Self { client: client.clone(), keyspace: keyspace.name().to_owned() }
     }
 
     /// Opens `count` pairs of accounts. The accounts of a pair are in different groups.
@@ -37,9 +34,7 @@ impl Accounts {
             }
             let name = format!("{prefix}{number:06}");
             let group = self.open(&name).await?;
-            let other = alone
-                .iter_mut()
-                .find(|(there, names)| **there != group && !names.is_empty());
+            let other = alone.iter_mut().find(|(there, names)| **there != group && !names.is_empty());
             match other.and_then(|(_, names)| names.pop()) {
                 Some(other) => pairs.push(Pair(other, name)),
                 None => alone.entry(group).or_default().push(name),
@@ -58,10 +53,7 @@ impl Accounts {
 
     async fn open(&self, name: &str) -> Result<GroupId> {
         let keyspace = self.client.keyspace(&self.keyspace);
-        let written = keyspace
-            .put(name.to_owned(), OPENING_BALANCE.to_string())
-            .await
-            .map_err(annotate)?;
+        let written = keyspace.put(name.to_owned(), OPENING_BALANCE.to_string()).await.map_err(annotate)?;
         Ok(written.receipt.group)
     }
 
@@ -70,12 +62,8 @@ impl Accounts {
         let keyspace = self.keyspace.as_str();
         self.client
             .transaction(async |t| -> Result<()> {
-                let found = t
-                    .get_many([(keyspace, from.to_owned()), (keyspace, to.to_owned())])
-                    .await?;
-                let [had, has] = found.as_slice() else {
-                    bail!("expected 2 balances, got {}", found.len())
-                };
+                let found = t.get_many([(keyspace, from.to_owned()), (keyspace, to.to_owned())]).await?;
+                let [had, has] = found.as_slice() else { bail!("expected 2 balances, got {}", found.len()) };
                 let (had, has) = (balance(had.as_deref())?, balance(has.as_deref())?);
                 t.put(keyspace, from.to_owned(), (had - 1).to_string());
                 t.put(keyspace, to.to_owned(), (has + 1).to_string());

@@ -56,11 +56,7 @@ pub(super) async fn run(accounts: &Accounts, plan: Plan) -> Result<Vec<Row>> {
         }
     }
     accounts.check(&names).await?;
-    Ok(CALLERS
-        .iter()
-        .zip(&rounds)
-        .map(|(callers, rounds)| row(*callers, rounds))
-        .collect())
+    Ok(CALLERS.iter().zip(&rounds).map(|(callers, rounds)| row(*callers, rounds)).collect())
 }
 
 fn name(number: u64) -> String {

@@ -120,11 +120,7 @@ impl TransactionBench {
                 let commit = commit.put(&name, scenario::key(draw.below(FEW_KEYS)), value.clone());
                 async move {
                     let done = commit.send().await.map_err(annotate)?;
-                    ensure!(
-                        done.rounds == 1,
-                        "a commit in one group took {} rounds, expected 1",
-                        done.rounds
-                    );
+                    ensure!(done.rounds == 1, "a commit in one group took {} rounds, expected 1", done.rounds);
                     Ok(())
                 }
             }
@@ -148,11 +144,7 @@ impl TransactionBench {
                 let commit = commit.put(&name, one, value.clone()).put(&name, other, value.clone());
                 async move {
                     let done = commit.send().await.map_err(annotate)?;
-                    ensure!(
-                        done.rounds == 2,
-                        "a commit in two groups took {} rounds, expected 2",
-                        done.rounds
-                    );
+                    ensure!(done.rounds == 2, "a commit in two groups took {} rounds, expected 2", done.rounds);
                     Ok(())
                 }
             }
@@ -185,12 +177,7 @@ impl TransactionBench {
         let phases = phases(router.context("the router has no metrics address")?).await?;
         let total = phases.iter().map(|(_, ms)| ms).sum();
         let each = phases.iter().map(|(name, ms)| format!("{name} {ms:.2}"));
-        Ok(Row::new(
-            "  sum of the coordinator's mean phase times",
-            total,
-            "ms",
-            each.collect::<Vec<_>>().join(", "),
-        ))
+        Ok(Row::new("  sum of the coordinator's mean phase times", total, "ms", each.collect::<Vec<_>>().join(", ")))
     }
 }
 

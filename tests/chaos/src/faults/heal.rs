@@ -71,11 +71,7 @@ impl PresentFaults {
                 _ => String::new(),
             };
             if condition != Condition::Running || !failpoints.is_empty() {
-                found.members.push(FaultyMember {
-                    member,
-                    failpoints,
-                    condition,
-                });
+                found.members.push(FaultyMember { member, failpoints, condition });
             }
         }
         Ok(found)
@@ -87,23 +83,12 @@ impl PresentFaults {
 
     async fn end(&self, backend: &mut dyn Backend) -> Result<()> {
         for link in &self.partitions {
-            backend
-                .mend(*link)
-                .await
-                .with_context(|| format!("cannot restore {link}"))?;
+            backend.mend(*link).await.with_context(|| format!("cannot restore {link}"))?;
         }
         for node in &self.filled {
-            backend
-                .unfill(*node)
-                .await
-                .with_context(|| format!("cannot free disk space of node-{}", node.0))?;
+            backend.unfill(*node).await.with_context(|| format!("cannot free disk space of node-{}", node.0))?;
         }
-        for FaultyMember {
-            member,
-            failpoints,
-            condition,
-        } in &self.members
-        {
+        for FaultyMember { member, failpoints, condition } in &self.members {
             if let (Member::Node(node), false) = (*member, failpoints.is_empty()) {
                 backend.set_failpoints(node, "").await?;
             }
@@ -119,10 +104,7 @@ impl PresentFaults {
 
     fn reported(&self) -> Vec<String> {
         let partitions = self.partitions.iter().map(|link| format!("{link} is partitioned"));
-        let filled = self
-            .filled
-            .iter()
-            .map(|node| format!("the disk of node-{} is full", node.0));
+        let filled = self.filled.iter().map(|node| format!("the disk of node-{} is full", node.0));
         let mut reported: Vec<String> = partitions.chain(filled).collect();
         for one in &self.members {
             let member = one.member;
@@ -157,10 +139,7 @@ mod tests {
     }
 
     const ONE: NodeId = NodeId(1);
-    const LINK: Link = Link {
-        from: Member::Node(ONE),
-        to: Member::Etcd,
-    };
+    const LINK: Link = Link { from: Member::Node(ONE), to: Member::Etcd };
 
     fn hurt() -> FakeBackend {
         FakeBackend {
@@ -265,13 +244,7 @@ mod tests {
         all(&mut cluster).await.unwrap();
         assert_eq!(
             std::mem::take(&mut cluster.done),
-            [
-                "mend node-1 -> etcd",
-                "unfill node-1",
-                "start etcd",
-                "failpoints of node-1: ''",
-                "Continue node-1"
-            ]
+            ["mend node-1 -> etcd", "unfill node-1", "start etcd", "failpoints of node-1: ''", "Continue node-1"]
         );
         let before = cluster.looks;
         all(&mut cluster).await.unwrap();
@@ -281,14 +254,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_fault_that_cannot_be_removed_is_an_error() {
-        let mut cluster = FakeBackend {
-            stubborn: true,
-            ..hurt()
-        };
+        let mut cluster = FakeBackend { stubborn: true, ..hurt() };
         let error = all_within(&mut cluster, Duration::ZERO).await.unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "some faults could not be removed: node-1 -> etcd is partitioned"
-        );
+        assert_eq!(error.to_string(), "some faults could not be removed: node-1 -> etcd is partitioned");
     }
 }

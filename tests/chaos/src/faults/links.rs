@@ -10,9 +10,7 @@ const MENDED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns the links to block in order to partition `member` from the members that `others` selects.
 pub(super) fn between(members: Vec<Member>, member: Member, others: PartitionPeers, way: Direction) -> Vec<Link> {
-    let nodes = members
-        .iter()
-        .filter(|one| matches!(one, Member::Node(_)) && **one != member);
+    let nodes = members.iter().filter(|one| matches!(one, Member::Node(_)) && **one != member);
     let some: Vec<Member> = nodes.step_by(2).copied().collect();
     let concerned = |other: &Member| match others {
         PartitionPeers::All => true,
@@ -22,22 +20,12 @@ pub(super) fn between(members: Vec<Member>, member: Member, others: PartitionPee
         PartitionPeers::SomeNodes => some.contains(other),
     };
     let mut links = Vec::new();
-    for other in members
-        .iter()
-        .copied()
-        .filter(|other| *other != member && concerned(other))
-    {
+    for other in members.iter().copied().filter(|other| *other != member && concerned(other)) {
         if way != Direction::In {
-            links.push(Link {
-                from: member,
-                to: other,
-            });
+            links.push(Link { from: member, to: other });
         }
         if way != Direction::Out {
-            links.push(Link {
-                from: other,
-                to: member,
-            });
+            links.push(Link { from: other, to: member });
         }
     }
     links
@@ -77,10 +65,7 @@ impl FaultInjector<'_> {
             bail!("{link} was partitioned but still delivers data");
         }
         // If only one direction is blocked, the other one must still be open.
-        let back = Link {
-            from: link.to,
-            to: link.from,
-        };
+        let back = Link { from: link.to, to: link.from };
         if !links.contains(&back) && self.backend.passage(back).await? != ObservedLink::Open {
             bail!("{back} must stay open but delivers no data");
         }
@@ -101,10 +86,7 @@ impl FaultInjector<'_> {
             return Ok(());
         };
         let what = format!("{link} delivers data again");
-        self.until(&what, MENDED_WITHIN, async |backend| {
-            Ok(backend.passage(link).await? == ObservedLink::Open)
-        })
-        .await
+        self.until(&what, MENDED_WITHIN, async |backend| Ok(backend.passage(link).await? == ObservedLink::Open)).await
     }
 
     pub(super) async fn slow(&mut self, links: &[Link], by: Duration) -> Result<()> {
@@ -116,11 +98,7 @@ impl FaultInjector<'_> {
         };
         let took = self.backend.transit(*link).await?;
         if took < by {
-            bail!(
-                "{link} must be delayed by {} ms, but the measured delay is {} ms",
-                by.as_millis(),
-                took.as_millis()
-            );
+            bail!("{link} must be delayed by {} ms, but the measured delay is {} ms", by.as_millis(), took.as_millis());
         }
         Ok(())
     }
@@ -133,11 +111,7 @@ mod tests {
 
     fn members() -> Vec<Member> {
         let nodes = (1..=4).map(|number| Member::Node(NodeId(number)));
-        [Member::Etcd]
-            .into_iter()
-            .chain(nodes)
-            .chain([Member::Router(1)])
-            .collect()
+        [Member::Etcd].into_iter().chain(nodes).chain([Member::Router(1)]).collect()
     }
 
     fn shown(others: PartitionPeers, way: Direction) -> Vec<String> {
@@ -148,18 +122,12 @@ mod tests {
     #[test]
     fn a_partition_covers_the_selected_peers_and_directions() {
         assert_eq!(shown(PartitionPeers::All, Direction::Both).len(), 10);
-        assert_eq!(
-            shown(PartitionPeers::Etcd, Direction::Both),
-            ["node-2 -> etcd", "etcd -> node-2"]
-        );
+        assert_eq!(shown(PartitionPeers::Etcd, Direction::Both), ["node-2 -> etcd", "etcd -> node-2"]);
         assert_eq!(shown(PartitionPeers::Routers, Direction::In), ["router-1 -> node-2"]);
         assert_eq!(
             shown(PartitionPeers::Nodes, Direction::Out),
             ["node-2 -> node-1", "node-2 -> node-3", "node-2 -> node-4"]
         );
-        assert_eq!(
-            shown(PartitionPeers::SomeNodes, Direction::In),
-            ["node-1 -> node-2", "node-4 -> node-2"]
-        );
+        assert_eq!(shown(PartitionPeers::SomeNodes, Direction::In), ["node-1 -> node-2", "node-4 -> node-2"]);
     }
 }

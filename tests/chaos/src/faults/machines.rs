@@ -13,14 +13,12 @@ const WHOLE_WITHIN: Duration = Duration::from_secs(120);
 impl FaultInjector<'_> {
     pub(super) async fn hurt_machine(&mut self, member: Member, how: MachineFault) -> Result<()> {
         self.backend.hurt_machine(member, how).await?;
-        self.until_machine(member, how, MachineCondition::Faulty, HURT_WITHIN)
-            .await
+        self.until_machine(member, how, MachineCondition::Faulty, HURT_WITHIN).await
     }
 
     pub(super) async fn heal_machine(&mut self, member: Member, how: MachineFault) -> Result<()> {
         self.backend.heal_machine(member, how).await?;
-        self.until_machine(member, how, MachineCondition::Healthy, WHOLE_WITHIN)
-            .await?;
+        self.until_machine(member, how, MachineCondition::Healthy, WHOLE_WITHIN).await?;
         self.start(member).await
     }
 
@@ -32,9 +30,6 @@ impl FaultInjector<'_> {
         within: Duration,
     ) -> Result<()> {
         let what = format!("the machine of {member} is {wanted:?}");
-        self.until(&what, within, async |backend| {
-            Ok(backend.machine_condition(member, how).await? == wanted)
-        })
-        .await
+        self.until(&what, within, async |backend| Ok(backend.machine_condition(member, how).await? == wanted)).await
     }
 }

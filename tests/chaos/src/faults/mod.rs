@@ -230,13 +230,7 @@ impl FaultInjector<'_> {
             self.last = Some(node);
             self.hurt.insert(node);
         }
-        let mut injected = InjectedFault {
-            fault,
-            member,
-            at: now(),
-            led,
-            links: Vec::new(),
-        };
+        let mut injected = InjectedFault { fault, member, at: now(), led, links: Vec::new() };
         let what = || format!("cannot inject this fault into {member}: {fault}");
         match fault {
             Fault::Kill => self.kill(member).await,
@@ -301,15 +295,8 @@ impl FaultInjector<'_> {
             FaultTarget::Same => self.last,
             FaultTarget::Primary | FaultTarget::Backup => None,
         };
-        let status = self
-            .admin
-            .status(None)
-            .await
-            .context("cannot read the cluster status")?;
-        let ours = status
-            .groups
-            .iter()
-            .filter(|group| self.keyspaces.contains(&group.keyspace));
+        let status = self.admin.status(None).await.context("cannot read the cluster status")?;
+        let ours = status.groups.iter().filter(|group| self.keyspaces.contains(&group.keyspace));
         let ours: Vec<_> = ours.collect();
         let led = |node: NodeId| ours.iter().filter(move |group| group.primary == Some(node));
         let modes = |node| led(node).map(|group| group.mode).collect::<BTreeSet<_>>().len();

@@ -53,12 +53,7 @@ impl FaultInjector<'_> {
         tokio::time::sleep(HUB_LAGS).await;
         injected.at = now();
         self.kill(member).await?;
-        let blocked: Vec<_> = injected
-            .links
-            .iter()
-            .copied()
-            .filter(|link| !of_hub.contains(link))
-            .collect();
+        let blocked: Vec<_> = injected.links.iter().copied().filter(|link| !of_hub.contains(link)).collect();
         self.partition_unseen(&blocked).await?;
         self.mend_unseen(&around(&others, &[*hub])).await?;
         self.see_partition(&injected.links).await

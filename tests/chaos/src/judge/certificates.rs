@@ -36,9 +36,8 @@ pub fn certified(name: &str, history: &History, all: &[Certificate], gone: &BTre
                 let id = ValueId::of(value);
                 let at = format!("{} {}", certificate.group, entry.position);
                 match written.get(&id) {
-                    None => shown.push(format!(
-                        "a certificate lists {at} as lost, but no client wrote its value: {value:?}"
-                    )),
+                    None => shown
+                        .push(format!("a certificate lists {at} as lost, but no client wrote its value: {value:?}")),
                     Some(Outcome::Failed) => {
                         shown.push(format!(
                             "a certificate lists {at} as lost, but the write had failed without being applied: {value:?}"

@@ -110,11 +110,7 @@ pub async fn final_reads(client: &Client, name: &str, mode: Mode) -> Result<BTre
     tokio::time::sleep(BOUND).await;
     let mut finals = BTreeMap::new();
     let mut rows = std::pin::pin!(client.keyspace(name).scan(Range::all()).at(level).rows());
-    while let Some(row) = rows
-        .try_next()
-        .await
-        .with_context(|| format!("cannot read all keys of {name}"))?
-    {
+    while let Some(row) = rows.try_next().await.with_context(|| format!("cannot read all keys of {name}"))? {
         finals.insert(row.key, seen(Some(&row.value)));
     }
     Ok(finals)
@@ -135,33 +131,18 @@ pub fn keyspace(name: &str, mode: Mode, history: &History, healed: &HealedKeyspa
     }
     let report = sessions::check(history, &logs);
     let judged = report.reads + report.writes;
-    checks.push(Check::new(
-        named("session guarantees"),
-        judged,
-        &report.violations,
-        history,
-    ));
+    checks.push(Check::new(named("session guarantees"), judged, &report.violations, history));
 
     let stale = staleness::check(history, &logs);
     let bounded = stale.levels.values().map(|served| served.bounded).sum();
-    checks.push(Check::new(
-        named("staleness bounds"),
-        bounded,
-        &stale.violations,
-        history,
-    ));
+    checks.push(Check::new(named("staleness bounds"), bounded, &stale.violations, history));
 
     let durable = durability::check(history, mode, &logs, &losses(&ours));
     let what = match mode.may_lose_writes() {
         true => "certificates list every loss",
         false => "no acknowledged write is lost",
     };
-    checks.push(Check::new(
-        named(what),
-        durable.acknowledged,
-        &durable.violations,
-        history,
-    ));
+    checks.push(Check::new(named(what), durable.acknowledged, &durable.violations, history));
 
     let lost: BTreeSet<usize> = durable.lost.iter().copied().collect();
     // An `async` keyspace may lose writes, so the check of its final values ignores the lost ones. In the other modes,
@@ -170,32 +151,14 @@ pub fn keyspace(name: &str, mode: Mode, history: &History, healed: &HealedKeyspa
         true => lost.clone(),
         false => BTreeSet::new(),
     };
-    checks.push(final_check(
-        named("final value of every key"),
-        history,
-        &healed.finals,
-        &excused,
-    ));
+    checks.push(final_check(named("final value of every key"), history, &healed.finals, &excused));
 
     let report = receipts::check(history, &promise(mode));
-    checks.push(Check::new(
-        named("receipts"),
-        report.receipts,
-        &report.violations,
-        history,
-    ));
+    checks.push(Check::new(named("receipts"), report.receipts, &report.violations, history));
 
     let violations = epochs::check(history);
-    checks.push(Check::new(
-        named("one primary per epoch"),
-        logs.len(),
-        &violations,
-        history,
-    ));
-    KeyspaceChecks {
-        checks,
-        lost: lost.len(),
-    }
+    checks.push(Check::new(named("one primary per epoch"), logs.len(), &violations, history));
+    KeyspaceChecks { checks, lost: lost.len() }
 }
 
 /// Checks that the transfers of the bank workload were atomic.
@@ -244,12 +207,8 @@ fn final_check(name: String, history: &History, finals: &BTreeMap<Bytes, Seen>, 
     let mut check = Check::new(name, report.keys, &report.altered, history);
     check.violations += report.lost.len();
     let gone = report.lost.iter().filter_map(|place| history.operations().get(*place));
-    let gone = gone.map(|operation| {
-        format!(
-            "the final value of key {} lacks {operation}",
-            operation.key.escape_ascii()
-        )
-    });
+    let gone =
+        gone.map(|operation| format!("the final value of key {} lacks {operation}", operation.key.escape_ascii()));
     check.shown.extend(gone.take(SHOWN));
     check
 }

@@ -35,10 +35,7 @@ impl ValueLedger {
     /// Creates the ledger of a key without a value.
     #[must_use]
     pub fn new(last_writer_wins: bool) -> Self {
-        Self {
-            last_writer_wins,
-            ..Self::default()
-        }
+        Self { last_writer_wins, ..Self::default() }
     }
 
     /// Records a put of `value`, or a delete, with the context of a read that returned `seen`.
@@ -64,9 +61,7 @@ impl ValueLedger {
             return Err(format!("one put has become several siblings: {seen:?}"));
         }
         if let Some(value) = seen.iter().find(|value| !self.allowed.contains(value)) {
-            return Err(format!(
-                "value {value} was replaced or rejected, but a read returned {seen:?}"
-            ));
+            return Err(format!("value {value} was replaced or rejected, but a read returned {seen:?}"));
         }
         // A late write may win against an acknowledged one.
         let may_be_dropped = self.last_writer_wins && self.has_unknown;

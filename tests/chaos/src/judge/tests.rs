@@ -73,9 +73,7 @@ fn three_writes(second_index: u64, third_index: u64) -> ClientLog {
     for (at, epoch, index) in [(10, 1, 5), (30, 1, second_index), (50, 2, third_index)] {
         let value = ValueId::of(format!("value {at}").as_bytes());
         let ticket = log.begin(at, Bytes::from(format!("key {at}")), Call::Put(value));
-        let outcome = Outcome::Written {
-            version: Some(Index(index)),
-        };
+        let outcome = Outcome::Written { version: Some(Index(index)) };
         log.end(ticket, at + 10, outcome, Some(facts(epoch, index)));
     }
     log
@@ -84,21 +82,15 @@ fn three_writes(second_index: u64, third_index: u64) -> ClientLog {
 fn finals(of: &[u64]) -> BTreeMap<Bytes, Seen> {
     let versions = BTreeMap::from([(10, 5), (30, 6), (50, 7)]);
     let one = |at: &u64| {
-        let seen = Seen::Present {
-            value: ValueId::of(format!("value {at}").as_bytes()),
-            version: Some(Index(versions[at])),
-        };
+        let seen =
+            Seen::Present { value: ValueId::of(format!("value {at}").as_bytes()), version: Some(Index(versions[at])) };
         (Bytes::from(format!("key {at}")), seen)
     };
     of.iter().map(one).collect()
 }
 
 fn judged(history: &History, finals: BTreeMap<Bytes, Seen>) -> KeyspaceChecks {
-    let healed = HealedKeyspace {
-        status: &status(Mode::Sync),
-        certificates: &[],
-        finals,
-    };
+    let healed = HealedKeyspace { status: &status(Mode::Sync), certificates: &[], finals };
     keyspace("k", Mode::Sync, history, &healed)
 }
 
@@ -186,21 +178,12 @@ fn certificates_list_only_written_values_and_state_an_unknown_extent() {
 #[test]
 fn a_list_that_lost_an_append_is_not_serializable() {
     use fulcrum_checker::{Element, Step, TransactionKey, TransactionLog, TransactionOutcome};
-    let key = TransactionKey {
-        keyspace: fulcrum_types::KeyspaceId(1),
-        key: "list".into(),
-    };
+    let key = TransactionKey { keyspace: fulcrum_types::KeyspaceId(1), key: "list".into() };
     for (seen, broken) in [(vec![Element(1)], 0), (Vec::new(), 1)] {
         let mut log = TransactionLog::new(ClientId(1));
         let (key, element) = (key.clone(), Element(1));
         let append = log.begin(10);
-        log.step(
-            &append,
-            Step::Append {
-                key: key.clone(),
-                element,
-            },
-        );
+        log.step(&append, Step::Append { key: key.clone(), element });
         log.end(append, 20, TransactionOutcome::Committed);
         let read = log.begin(30);
         log.step(&read, Step::Read { key, seen });

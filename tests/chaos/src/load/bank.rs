@@ -60,10 +60,7 @@ impl BankRecords {
     #[must_use]
     pub fn ledger(&self, accounts: &[Account]) -> Ledger {
         let opened = |account: &Account| Opened {
-            key: TransactionKey {
-                keyspace: account.id,
-                key: account.place.key.clone(),
-            },
+            key: TransactionKey { keyspace: account.id, key: account.place.key.clone() },
             opening: i64::try_from(OPENING).unwrap_or(i64::MAX),
         };
         Ledger::merge(accounts.iter().map(opened).collect(), self.logs.clone())

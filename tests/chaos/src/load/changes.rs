@@ -43,9 +43,7 @@ pub async fn repeat(context: Arc<LoadContext>, admin: Admin, names: Vec<String>,
     };
     if tokio::time::timeout(END_WITHIN, ended).await.is_err() {
         let moves = admin.list_moves(None).await;
-        check.note(Err(format!(
-            "{changing:?} still change {END_WITHIN:?} after the load: {moves:?}"
-        )));
+        check.note(Err(format!("{changing:?} still change {END_WITHIN:?} after the load: {moves:?}")));
     }
     check
 }
@@ -72,9 +70,6 @@ async fn begin(admin: &Admin, keyspace: &KeyspaceInfo, change: Change) -> bool {
         (Change::Alter, Mode::Paxos) => Mode::Sync,
         (Change::Alter, Mode::Async | Mode::Leaderless) => return false,
     };
-    let spec = KeyspaceSpec {
-        mode: Some(next.name().to_owned()),
-        ..KeyspaceSpec::default()
-    };
+    let spec = KeyspaceSpec { mode: Some(next.name().to_owned()), ..KeyspaceSpec::default() };
     admin.alter_keyspace(&keyspace.name, spec).await.is_ok()
 }

@@ -40,25 +40,12 @@ mod tests {
 
     #[test]
     fn failures_are_counted_by_error_code() {
-        let locked = RequestError::Locked {
-            by: TransactionId::default(),
-        };
+        let locked = RequestError::Locked { by: TransactionId::default() };
         let mut records = Failures::default();
         records.note("bank transaction", &Error::Request(locked.clone()));
-        records.note(
-            "bank transaction",
-            &Error::GaveUp {
-                attempts: 9,
-                last: locked,
-            },
-        );
+        records.note("bank transaction", &Error::GaveUp { attempts: 9, last: locked });
         let mut other = Failures::default();
-        other.note(
-            "list transaction",
-            &Error::Unreachable {
-                reason: "refused".to_owned(),
-            },
-        );
+        other.note("list transaction", &Error::Unreachable { reason: "refused".to_owned() });
         records.join(other);
         assert_eq!(records.by_code, BTreeMap::from([("LOCKED", 2), ("UNREACHABLE", 1)]));
         assert!(records.like["UNREACHABLE"].starts_with("list transaction: "));

@@ -26,10 +26,7 @@ pub async fn create(client: &Client, tag: &str, replicas: u32) -> Result<Vec<Str
     let mut names = Vec::new();
     for conflicts in CONFLICTS {
         let name = format!("{conflicts}-{tag}");
-        let spec = KeyspaceSpec {
-            conflicts: Some(conflicts.to_owned()),
-            ..spec(Mode::Leaderless, 3, replicas)
-        };
+        let spec = KeyspaceSpec { conflicts: Some(conflicts.to_owned()), ..spec(Mode::Leaderless, 3, replicas) };
         let made = client.admin().create_keyspace(&name, spec).await;
         made.with_context(|| format!("cannot create keyspace {name}"))?;
         names.push(name);
@@ -49,9 +46,7 @@ pub fn clients(connections: &[Client; 2], names: &[String]) -> Vec<LeaderlessCli
             number,
             values: Vec::new(),
             counters: Vec::new(),
-            check: Check::passed(format!(
-                "leaderless, {conflicts}: each write counts once, and none is lost"
-            )),
+            check: Check::passed(format!("leaderless, {conflicts}: each write counts once, and none is lost")),
             failures: Failures::default(),
         })
     });
@@ -77,16 +72,12 @@ impl LeaderlessClient {
     pub async fn run(mut self, context: Arc<LoadContext>) -> Self {
         let mut rng = Rng::stream(context.seed, self.number);
         if self.conflicts != "counter" {
-            self.values
-                .resize_with(KEYS, || ValueLedger::new(self.conflicts != "siblings"));
+            self.values.resize_with(KEYS, || ValueLedger::new(self.conflicts != "siblings"));
         }
         for turn in (0..).take_while(|_| !context.is_over()) {
             match self.values.is_empty() {
                 true => self.increment().await,
-                false => {
-                    self.replace(turn as usize % KEYS, (rng.below(8) > 0).then_some(turn))
-                        .await
-                }
+                false => self.replace(turn as usize % KEYS, (rng.below(8) > 0).then_some(turn)).await,
             }
             tokio::time::sleep(PAUSE.mul_f64(0.5 + rng.unit())).await;
         }
@@ -108,21 +99,15 @@ impl LeaderlessClient {
     async fn read(&mut self, place: usize) -> Option<(SiblingsResult, Vec<u64>)> {
         let key = self.key(place);
         let read = self.keyspace.get(&key).siblings().await;
-        let read = read
-            .inspect_err(|error| self.failures.note("a leaderless read", error))
-            .ok()?;
+        let read = read.inspect_err(|error| self.failures.note("a leaderless read", error)).ok()?;
         let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
-        let seen = read
-            .values
-            .iter()
-            .map(|sibling| number(&sibling.value).unwrap_or(u64::MAX));
+        let seen = read.values.iter().map(|sibling| number(&sibling.value).unwrap_or(u64::MAX));
         let seen: Vec<u64> = seen.collect();
         let verdict = match self.values.get(place) {
             Some(ledger) => ledger.check(&seen),
             None => check_counter(seen.first().map_or(0, |sum| sum.cast_signed()), &self.counters[place]),
         };
-        self.check
-            .note(verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
+        self.check.note(verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
         Some((read, seen))
     }
 
@@ -140,11 +125,7 @@ impl LeaderlessClient {
     }
 
     async fn increment(&mut self) {
-        if self
-            .counters
-            .last()
-            .is_none_or(|sent| sent.len() == INCREMENTS as usize)
-        {
+        if self.counters.last().is_none_or(|sent| sent.len() == INCREMENTS as usize) {
             self.counters.push(Vec::new());
         }
         let place = self.counters.len() - 1;

@@ -70,10 +70,7 @@ impl List<'_> {
     fn any<'a>(shelves: &'a [ListKeyspace], rng: &mut Rng, began: u64) -> List<'a> {
         let shelf = usize::try_from(rng.below(shelves.len() as u64)).unwrap_or(0);
         let turn = now().saturating_sub(began) / super::nanos(IN_USE);
-        List {
-            shelf: &shelves[shelf],
-            number: turn * LISTS + rng.below(LISTS),
-        }
+        List { shelf: &shelves[shelf], number: turn * LISTS + rng.below(LISTS) }
     }
 
     fn key(self) -> Bytes {
@@ -81,10 +78,7 @@ impl List<'_> {
     }
 
     fn records(self) -> TransactionKey {
-        TransactionKey {
-            keyspace: self.shelf.id,
-            key: self.key(),
-        }
+        TransactionKey { keyspace: self.shelf.id, key: self.key() }
     }
 }
 
@@ -107,9 +101,8 @@ pub async fn appends(
     let mut records = ListRecords::default();
     let next_element = AtomicU64::new(number << 32);
     while !context.is_over() {
-        let lists: Vec<(List<'_>, bool)> = (0..=rng.below(LONGEST))
-            .map(|_| (List::any(&shelves, &mut rng, began), rng.below(2) == 0))
-            .collect();
+        let lists: Vec<(List<'_>, bool)> =
+            (0..=rng.below(LONGEST)).map(|_| (List::any(&shelves, &mut rng, began), rng.below(2) == 0)).collect();
         let attempts = Mutex::new(Vec::new());
         let ended = transact(&client, &lists, &attempts, &next_element).await;
         let outcome = match ended {
@@ -119,11 +112,7 @@ pub async fn appends(
                 became(&client, &error).await
             }
         };
-        write_down(
-            &mut log,
-            attempts.into_inner().unwrap_or_else(PoisonError::into_inner),
-            outcome,
-        );
+        write_down(&mut log, attempts.into_inner().unwrap_or_else(PoisonError::into_inner), outcome);
         tokio::time::sleep(EVERY.mul_f64(0.5 + rng.unit())).await;
     }
     records.logs.push(log);
@@ -139,33 +128,21 @@ async fn transact(
 ) -> Result<(), Error> {
     let step = |step: Step| {
         let mut attempts = attempts.lock().unwrap_or_else(PoisonError::into_inner);
-        attempts
-            .last_mut()
-            .into_iter()
-            .for_each(|attempt| attempt.steps.push(step.clone()));
+        attempts.last_mut().into_iter().for_each(|attempt| attempt.steps.push(step.clone()));
     };
     let done = client.transactions().within(DEADLINE);
     let done = done
         .run(async |t| -> Result<(), Error> {
-            attempts.lock().unwrap_or_else(PoisonError::into_inner).push(Attempt {
-                began: now(),
-                steps: Vec::new(),
-            });
+            attempts.lock().unwrap_or_else(PoisonError::into_inner).push(Attempt { began: now(), steps: Vec::new() });
             for (list, append) in lists {
                 let (keyspace, key) = (&*list.shelf.keyspace, list.key());
                 let found = t.get(keyspace, &key).await?.unwrap_or_default();
                 if !append {
-                    step(Step::Read {
-                        key: list.records(),
-                        seen: elements(&found),
-                    });
+                    step(Step::Read { key: list.records(), seen: elements(&found) });
                     continue;
                 }
                 let element = Element(next_element.fetch_add(1, Ordering::Relaxed));
-                step(Step::Append {
-                    key: list.records(),
-                    element,
-                });
+                step(Step::Append { key: list.records(), element });
                 let mut longer = found.to_vec();
                 longer.extend_from_slice(&element.0.to_be_bytes());
                 t.put(keyspace, key, longer);
@@ -173,9 +150,8 @@ async fn transact(
             Ok(())
         })
         .await?;
-    done.outcome.map_err(|_| Error::Config {
-        reason: "a condition failed, although the transaction has none".to_owned(),
-    })
+    done.outcome
+        .map_err(|_| Error::Config { reason: "a condition failed, although the transaction has none".to_owned() })
 }
 
 fn elements(list: &Bytes) -> Vec<Element> {
@@ -216,12 +192,7 @@ pub async fn read_all(
     let mut keys: Vec<&TransactionKey> = steps.map(Step::key).collect();
     keys.sort_unstable();
     keys.dedup();
-    let name = |id: KeyspaceId| {
-        shelves
-            .iter()
-            .find(|shelf| shelf.id == id)
-            .map_or("", |shelf| &*shelf.keyspace)
-    };
+    let name = |id: KeyspaceId| shelves.iter().find(|shelf| shelf.id == id).map_or("", |shelf| &*shelf.keyspace);
     let mut log = TransactionLog::new(number);
     for keys in keys.chunks(READ_AT_ONCE) {
         let ticket = log.begin(now());
@@ -229,13 +200,7 @@ pub async fn read_all(
         let seen = client.transactions().within(DEADLINE).snapshot(named).await?;
         for (key, value) in keys.iter().zip(&seen.values) {
             let list = value.as_ref().map(|found| found.value.clone()).unwrap_or_default();
-            log.step(
-                &ticket,
-                Step::Read {
-                    key: (*key).clone(),
-                    seen: elements(&list),
-                },
-            );
+            log.step(&ticket, Step::Read { key: (*key).clone(), seen: elements(&list) });
         }
         log.end(ticket, now(), Outcome::Committed);
     }
@@ -248,31 +213,19 @@ mod tests {
     use fulcrum_checker::serializability::{self, Verdict};
 
     fn key() -> TransactionKey {
-        TransactionKey {
-            keyspace: KeyspaceId(1),
-            key: "list/0".into(),
-        }
+        TransactionKey { keyspace: KeyspaceId(1), key: "list/0".into() }
     }
 
     fn append(element: u64) -> Step {
-        Step::Append {
-            key: key(),
-            element: Element(element),
-        }
+        Step::Append { key: key(), element: Element(element) }
     }
 
     fn read(seen: &[u64]) -> Step {
-        Step::Read {
-            key: key(),
-            seen: seen.iter().copied().map(Element).collect(),
-        }
+        Step::Read { key: key(), seen: seen.iter().copied().map(Element).collect() }
     }
 
     fn attempt(began: u64, step: Step) -> Attempt {
-        Attempt {
-            began,
-            steps: vec![step],
-        }
+        Attempt { began, steps: vec![step] }
     }
 
     fn judged(log: TransactionLog) -> Verdict {
@@ -290,11 +243,7 @@ mod tests {
     fn a_retried_attempt_must_not_be_visible() {
         for (seen, serializable) in [(&[2][..], true), (&[1, 2], false), (&[], false)] {
             let mut log = TransactionLog::new(ClientId(1));
-            write_down(
-                &mut log,
-                vec![attempt(10, append(1)), attempt(20, append(2))],
-                Outcome::Committed,
-            );
+            write_down(&mut log, vec![attempt(10, append(1)), attempt(20, append(2))], Outcome::Committed);
             write_down(&mut log, vec![attempt(now(), read(seen))], Outcome::Committed);
             assert_eq!(log.len(), 3);
             assert_eq!(judged(log) == Verdict::Serializable, serializable, "{seen:?}");

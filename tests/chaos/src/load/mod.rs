@@ -93,13 +93,7 @@ impl LoadContext {
     /// Creates the state for a run with this seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self {
-            seed,
-            began: now(),
-            over: AtomicBool::new(false),
-            ended: AtomicU64::new(0),
-            sessions: AtomicU64::new(0),
-        }
+        Self { seed, began: now(), over: AtomicBool::new(false), ended: AtomicU64::new(0), sessions: AtomicU64::new(0) }
     }
 
     /// Whether the clients should stop.
@@ -286,29 +280,12 @@ impl RecordingClient {
     }
 
     fn ended(&mut self, details: RequestDetails, ended: u64, replica: Option<NodeId>, error: Option<&Error>) {
-        let RequestDetails {
-            kind,
-            group,
-            what,
-            began,
-        } = details;
-        self.records.samples.push(Sample {
-            kind,
-            group,
-            began,
-            ended,
-            replica,
-            error: error.map(Error::code),
-        });
+        let RequestDetails { kind, group, what, began } = details;
+        self.records.samples.push(Sample { kind, group, began, ended, replica, error: error.map(Error::code) });
         self.context.ended.fetch_add(1, Ordering::SeqCst);
         if let Some(error) = error {
             let after = Duration::from_nanos(began - self.context.began);
-            let words = || {
-                format!(
-                    "{what} in {group}, sent {:.2} s after the start: {error}",
-                    after.as_secs_f64()
-                )
-            };
+            let words = || format!("{what} in {group}, sent {:.2} s after the start: {error}", after.as_secs_f64());
             self.records.failed_like.entry(error.code()).or_insert_with(words);
         }
         // If an `async` failover lost writes that the session has seen, the client must start a new session.
@@ -325,9 +302,7 @@ fn written_down(written: &WriteResult) -> Outcome {
     let version = written.version().map(|version| Index(version.0));
     match (written.applied(), version) {
         (true, version) => Outcome::Written { version },
-        (false, None) => Outcome::Mismatch {
-            seen: Some(Seen::Absent),
-        },
+        (false, None) => Outcome::Mismatch { seen: Some(Seen::Absent) },
         // The failed compare-and-set returns the key's current version but not its value, so no observed value is
         // recorded.
         (false, Some(_)) => Outcome::Mismatch { seen: None },

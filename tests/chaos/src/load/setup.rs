@@ -102,10 +102,7 @@ pub async fn prepare(
     let (_, mode, groups) = keyspaces[2];
     let (bank, _) = plant(context, keyspace, mode, groups, ACCOUNTS).await?;
     grounds.accounts = Arc::new(open(client, &bank, ids[2]).await?);
-    let shelf = |place: usize| ListKeyspace {
-        keyspace: grounds.names[place].clone(),
-        id: ids[place],
-    };
+    let shelf = |place: usize| ListKeyspace { keyspace: grounds.names[place].clone(), id: ids[place] };
     grounds.shelves = Arc::new([0, 2].map(shelf).into());
     Ok(grounds)
 }
@@ -143,17 +140,11 @@ async fn plant(
             break;
         }
         let key = Bytes::from(format!("key/{number:04}"));
-        let unknown = PlacedKey {
-            key: key.clone(),
-            group: GroupId(0),
-        };
+        let unknown = PlacedKey { key: key.clone(), group: GroupId(0) };
         if recorder.write(&unknown, WriteKind::Put).await.is_none() {
             bail!("the new keyspace {name} does not accept writes");
         }
-        let got = keyspace
-            .get(&key)
-            .await
-            .with_context(|| format!("cannot read from {name}"))?;
+        let got = keyspace.get(&key).await.with_context(|| format!("cannot read from {name}"))?;
         let group = got.receipt.group;
         found.entry(group).or_default().push(PlacedKey { key, group });
     }
@@ -163,12 +154,7 @@ async fn plant(
     let mut records = recorder.finish();
     // Exclude these writes from the measurements, because the load has not started yet.
     records.samples.retain(|sample| sample.kind == OperationKind::Read);
-    let mut ground = LoadKeyspace {
-        name,
-        mode,
-        keys: Vec::new(),
-        probes: Vec::new(),
-    };
+    let mut ground = LoadKeyspace { name, mode, keys: Vec::new(), probes: Vec::new() };
     for mut keys in found.into_values() {
         ground.probes.extend(keys.pop());
         ground.keys.extend(keys.into_iter().take(each));
@@ -177,11 +163,7 @@ async fn plant(
 }
 
 async fn open(client: &Client, bank: &LoadKeyspace, id: KeyspaceId) -> Result<Vec<Account>> {
-    let account = |place: &PlacedKey| Account {
-        keyspace: bank.name.clone(),
-        id,
-        place: place.clone(),
-    };
+    let account = |place: &PlacedKey| Account { keyspace: bank.name.clone(), id, place: place.clone() };
     let accounts: Vec<Account> = bank.keys.iter().map(account).collect();
     let opening = accounts.iter().fold(client.commit(), |opening, account| {
         opening.put(&account.keyspace, &account.place.key, OPENING.to_string())

@@ -14,16 +14,8 @@ fn about(rng: &mut Rng, time: Duration) -> Duration {
 }
 
 fn once(rng: &mut Rng, fault: Fault, target: FaultTarget, lasts: Duration, load: Duration) -> Plan {
-    let event = Event {
-        at: about(rng, ms(1_200)),
-        fault,
-        target,
-        lasts: Some(lasts),
-    };
-    Plan {
-        events: vec![event],
-        load,
-    }
+    let event = Event { at: about(rng, ms(1_200)), fault, target, lasts: Some(lasts) };
+    Plan { events: vec![event], load }
 }
 
 pub(super) fn kill_primary(rng: &mut Rng, _: &PlanParameters) -> Plan {
@@ -53,33 +45,15 @@ pub(super) fn short_stalls(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
 }
 
 pub(super) fn blackhole(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(
-        rng,
-        Fault::Partition(PartitionPeers::All, Direction::Both),
-        FaultTarget::Primary,
-        ms(4_500),
-        ms(8_500),
-    )
+    once(rng, Fault::Partition(PartitionPeers::All, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn partition_peers(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(
-        rng,
-        Fault::Partition(PartitionPeers::Nodes, Direction::Both),
-        FaultTarget::Primary,
-        ms(4_500),
-        ms(8_500),
-    )
+    once(rng, Fault::Partition(PartitionPeers::Nodes, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn partition_some(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(
-        rng,
-        Fault::Partition(PartitionPeers::SomeNodes, Direction::Both),
-        FaultTarget::Primary,
-        ms(4_500),
-        ms(8_500),
-    )
+    once(rng, Fault::Partition(PartitionPeers::SomeNodes, Direction::Both), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
@@ -87,34 +61,16 @@ pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
         0 => Direction::Out,
         _ => Direction::In,
     };
-    once(
-        rng,
-        Fault::Partition(PartitionPeers::Nodes, way),
-        FaultTarget::Primary,
-        ms(4_500),
-        ms(8_500),
-    )
+    once(rng, Fault::Partition(PartitionPeers::Nodes, way), FaultTarget::Primary, ms(4_500), ms(8_500))
 }
 
 pub(super) fn partition_etcd(rng: &mut Rng, _: &PlanParameters) -> Plan {
     // The partition lasts 12 s, which is longer than the node's 10 s lease in the metadata store.
-    once(
-        rng,
-        Fault::Partition(PartitionPeers::Etcd, Direction::Both),
-        FaultTarget::Primary,
-        ms(12_000),
-        ms(15_000),
-    )
+    once(rng, Fault::Partition(PartitionPeers::Etcd, Direction::Both), FaultTarget::Primary, ms(12_000), ms(15_000))
 }
 
 pub(super) fn partition_routers(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(
-        rng,
-        Fault::Partition(PartitionPeers::Routers, Direction::Both),
-        FaultTarget::Primary,
-        ms(3_500),
-        ms(8_000),
-    )
+    once(rng, Fault::Partition(PartitionPeers::Routers, Direction::Both), FaultTarget::Primary, ms(3_500), ms(8_000))
 }
 
 pub(super) fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
@@ -168,13 +124,7 @@ pub(super) fn slow_links(rng: &mut Rng, _: &PlanParameters) -> Plan {
 pub(super) fn clock_jump(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let hours = i64::try_from(1 + rng.below(5)).unwrap_or(1) * 3_600;
     let seconds = if rng.below(2) == 0 { hours } else { -hours };
-    once(
-        rng,
-        Fault::JumpClock(seconds),
-        FaultTarget::Primary,
-        ms(4_000),
-        ms(8_000),
-    )
+    once(rng, Fault::JumpClock(seconds), FaultTarget::Primary, ms(4_000), ms(8_000))
 }
 
 pub(super) fn drain(rng: &mut Rng, _: &PlanParameters) -> Plan {
@@ -190,40 +140,25 @@ pub(super) fn rolling_restart(rng: &mut Rng, parameters: &PlanParameters) -> Pla
         target: FaultTarget::Node(NodeId(node + 1)),
         lasts: Some(down),
     });
-    Plan {
-        events: events.collect(),
-        load: first + apart * u32::try_from(parameters.nodes).unwrap_or(1),
-    }
+    Plan { events: events.collect(), load: first + apart * u32::try_from(parameters.nodes).unwrap_or(1) }
 }
 
 pub(super) fn kill_catching_up(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let first = about(rng, ms(1_000));
     let back = first + ms(3_000);
-    let event = |at, target, lasts| Event {
-        at,
-        fault: Fault::Kill,
-        target,
-        lasts: Some(lasts),
-    };
+    let event = |at, target, lasts| Event { at, fault: Fault::Kill, target, lasts: Some(lasts) };
     let again = back + ms(150 + rng.below(700));
     let events = vec![
         event(first, FaultTarget::Backup, ms(3_000)),
         event(again, FaultTarget::Same, ms(1_000)),
         event(again + ms(1_300 + rng.below(500)), FaultTarget::Primary, ms(2_500)),
     ];
-    Plan {
-        events,
-        load: ms(12_000),
-    }
+    Plan { events, load: ms(12_000) }
 }
 
 pub(super) fn kill_router(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::Kill, FaultTarget::Router, ms(1_500), ms(9_000));
-    plan.events.push(Event {
-        at: about(rng, ms(4_500)),
-        lasts: Some(ms(1_500)),
-        ..plan.events[0]
-    });
+    plan.events.push(Event { at: about(rng, ms(4_500)), lasts: Some(ms(1_500)), ..plan.events[0] });
     plan
 }
 
@@ -254,11 +189,7 @@ pub(super) fn rollout(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::RollOut, FaultTarget::Nodes, ms(1_000), ms(14_000));
     // Also replace the routers. The tool injects one fault at a time, so the router rollout starts only after all nodes
     // have been replaced.
-    plan.events.push(Event {
-        at: about(rng, ms(4_000)),
-        target: FaultTarget::Router,
-        ..plan.events[0]
-    });
+    plan.events.push(Event { at: about(rng, ms(4_000)), target: FaultTarget::Router, ..plan.events[0] });
     plan
 }
 

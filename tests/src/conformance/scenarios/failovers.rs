@@ -44,9 +44,7 @@ fn certificate(world: &World, node: NodeId, lost: LogPosition) -> Option<String>
     let mut diverged = certificates.iter().flat_map(|certificate| &certificate.diverged);
     let record = diverged.find(|record| record.entries.iter().any(|entry| entry.position == lost))?;
     let (from, to) = (record.old_epoch, record.new_epoch);
-    Some(format!(
-        "loss certificate on {node}: the failover from {from} to {to} lost entry {lost}"
-    ))
+    Some(format!("loss certificate on {node}: the failover from {from} to {to} lost entry {lost}"))
 }
 
 /// One client reads a newly written value. After a failover, a second client reads the previous value of the same key.
@@ -114,11 +112,7 @@ pub(super) fn two_of_four(stage: &mut Stage) -> Outcome {
 pub(super) fn late_votes(stage: &mut Stage) -> Outcome {
     let (old, backup) = (stage.primary()?, stage.last_backup()?);
     // Delay messages by at least 2 ms, so that they are still queued when `delay_votes` inspects the queue.
-    stage.world.network.quality = Quality {
-        delay_min: 2 * MS,
-        delay_max: 4 * MS,
-        ..Quality::GOOD
-    };
+    stage.world.network.quality = Quality { delay_min: 2 * MS, delay_max: 4 * MS, ..Quality::GOOD };
     stage.crash(old);
     stage.say("from now on, every vote arrives after its election has timed out");
     let until = stage.world.now + VOTES_DELAYED_FOR;

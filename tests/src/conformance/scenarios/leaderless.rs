@@ -126,10 +126,7 @@ impl Stage {
         let options = &plan.map.keyspaces()[&group.keyspace].options;
         let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
         let (conflicts, w, r) = (options.conflicts, options.write_quorum, options.read_quorum);
-        let line = format!(
-            "g1: leaderless, replicas {}, {conflicts}, W {w}, R {r}",
-            nodes.join(" ")
-        );
+        let line = format!("g1: leaderless, replicas {}, {conflicts}, W {w}, R {r}", nodes.join(" "));
         self.lines.push(line);
         self.write(N1, "1")?;
         self.await_repair();
@@ -145,10 +142,7 @@ impl Stage {
 
     /// Reads the key at one replica, and writes it there with the context of the read.
     fn overwrite(&mut self, node: NodeId, value: &str) -> Result<Receipt, String> {
-        let context = match self
-            .try_read(node, Level::Eventual, None)
-            .map(|answered| answered.answer)
-        {
+        let context = match self.try_read(node, Level::Eventual, None).map(|answered| answered.answer) {
             Ok(Answer::Objects(objects)) if objects.len() == 1 => objects[0].context.clone(),
             other => return Err(format!("a read at {node} failed: {other:?}")),
         };
@@ -164,10 +158,7 @@ impl Stage {
     /// Sends one write. Returns its failure as the anomaly `what`.
     fn fails_to_write(&mut self, node: NodeId, what: &str) -> Option<Anomaly> {
         let error = self.try_write_to(0, node, "3", 2 * SEC).err()?;
-        Some(Anomaly {
-            what: what.into(),
-            reported_by: format!("the error {} to the client", error.code()),
-        })
+        Some(Anomaly { what: what.into(), reported_by: format!("the error {} to the client", error.code()) })
     }
 }
 
@@ -240,11 +231,7 @@ fn fast_clock(stage: &mut Stage) -> Outcome {
     }
     let group = stage.world.plan.groups[0].group;
     let statuses = [N1, N2, N3].map(|node| stage.world.leaderless_status(group, node));
-    if statuses
-        .iter()
-        .flatten()
-        .all(|status| status.counts.dropped_writes == 0)
-    {
+    if statuses.iter().flatten().all(|status| status.counts.dropped_writes == 0) {
         return Err("no replica has counted the dropped write".into());
     }
     Ok(Some(Anomaly {
@@ -306,10 +293,8 @@ fn slow_replica(stage: &mut Stage) -> Outcome {
     }
     stage.say(format!("the slowest write took {} ms", longest / MS));
     // A write must not even wait for one retransmission, which is much stricter than in the ordered modes.
-    Ok((longest > DELAYED_ABOVE / 5).then(|| Anomaly {
-        what: format!("a write waited {} ms for n3", longest / MS),
-        reported_by: "nothing".into(),
-    }))
+    Ok((longest > DELAYED_ABOVE / 5)
+        .then(|| Anomaly { what: format!("a write waited {} ms for n3", longest / MS), reported_by: "nothing".into() }))
 }
 
 fn two_of_four(stage: &mut Stage) -> Outcome {

@@ -173,9 +173,6 @@ impl Scenario {
             (Ok(_), Some(failure)) => Err(format!("{}: {}", failure.property, failure.reason)),
             (Ok(outcome), None) => outcome,
         };
-        Played {
-            lines: stage.into_lines(),
-            outcome,
-        }
+        Played { lines: stage.into_lines(), outcome }
     }
 }

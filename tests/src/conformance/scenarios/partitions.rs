@@ -19,17 +19,12 @@ pub(super) fn stale_read(stage: &mut Stage) -> Outcome {
     }
     let reported_by = match receipt.staleness.map(|bound| bound.as_millis()) {
         Some(bound) if bound < age => {
-            return Err(format!(
-                "the receipt says {bound} ms, but the value is stale for {age} ms"
-            ));
+            return Err(format!("the receipt says {bound} ms, but the value is stale for {age} ms"));
         }
         Some(bound) => format!("receipt: the value may be {bound} ms old"),
         None => "receipt: the age of the value is unknown".to_owned(),
     };
-    Ok(Some(Anomaly {
-        what: format!("the value is {value}, {age} ms after 2 was written"),
-        reported_by,
-    }))
+    Ok(Some(Anomaly { what: format!("the value is {value}, {age} ms after 2 was written"), reported_by }))
 }
 
 /// A partition isolates the primary. The other replicas elect a new primary.

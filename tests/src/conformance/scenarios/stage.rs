@@ -45,11 +45,7 @@ impl Stage {
         world.load = false;
         world.transactions.group_calls.ignorance = 0;
         world.begin();
-        Self {
-            world,
-            lines: Vec::new(),
-            transactions: 0,
-        }
+        Self { world, lines: Vec::new(), transactions: 0 }
     }
 
     /// Waits until all replicas are in sync, and writes the first value.
@@ -62,17 +58,12 @@ impl Stage {
         for group in &self.world.plan.groups {
             let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
             let (mode, min_in_sync) = (self.world.plan.mode, self.world.plan.options.min_in_sync);
-            let line = format!(
-                "{}: {mode}, replicas {}, min_in_sync {min_in_sync}",
-                group.group,
-                nodes.join(" ")
-            );
+            let line = format!("{}: {mode}, replicas {}, min_in_sync {min_in_sync}", group.group, nodes.join(" "));
             self.lines.push(line);
         }
         self.say(format!("{primary} is the primary of g1"));
         self.write(primary, "1")?;
-        self.world
-            .wait("replication", self.world.now + RECOVERED_WITHIN, World::is_quiet);
+        self.world.wait("replication", self.world.now + RECOVERED_WITHIN, World::is_quiet);
         Ok(())
     }
 
@@ -90,11 +81,7 @@ impl Stage {
     fn say_at(&mut self, at: Time, text: &str) {
         let clock = format!("{:>7} ms  ", at / MS);
         for (number, line) in wrap(text, WIDTH - clock.len()).into_iter().enumerate() {
-            let before = if number == 0 {
-                clock.clone()
-            } else {
-                " ".repeat(clock.len())
-            };
+            let before = if number == 0 { clock.clone() } else { " ".repeat(clock.len()) };
             self.lines.push(before + &line);
         }
     }
@@ -129,10 +116,7 @@ impl Stage {
     /// Returns the backup with the highest id.
     pub(super) fn last_backup(&self) -> Result<NodeId, String> {
         let backups = self.others(self.primary()?);
-        backups
-            .last()
-            .copied()
-            .ok_or_else(|| "the group has no backup".to_owned())
+        backups.last().copied().ok_or_else(|| "the group has no backup".to_owned())
     }
 
     // ---- time and faults ----
@@ -210,10 +194,7 @@ impl Stage {
         if !self.accepts_writes_within(RECOVERED_WITHIN) {
             return Err("the group does not accept writes, although the fault has ended".into());
         }
-        Ok(Some(Anomaly {
-            what: what.into(),
-            reported_by: format!("the error {} to the client", error.code()),
-        }))
+        Ok(Some(Anomaly { what: what.into(), reported_by: format!("the error {} to the client", error.code()) }))
     }
 
     // ---- clients ----
@@ -277,10 +258,7 @@ impl Stage {
         let (since, key) = (self.world.now, self.key(0));
         let session = if seen.is_some() { ", with its session token" } else { "" };
         let request = format!("client reads {} at {node}, level {level}{session}", key.escape_ascii());
-        let read = ReadRequest {
-            seen,
-            ..ReadRequest::new(level, Query::get(vec![key]))
-        };
+        let read = ReadRequest { seen, ..ReadRequest::new(level, Query::get(vec![key])) };
         let response = self.insist(0, node, &Operation::Read(read));
         self.report(since, &request, &in_words(&response));
         response
@@ -296,12 +274,7 @@ impl Stage {
     /// Scans the first group. Returns the number of keys.
     pub(super) fn scan(&mut self, client: &str) -> Result<usize, String> {
         let (since, node) = (self.world.now, self.primary()?);
-        let query = Query::Scan {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            limit: 100,
-            max_bytes: 1 << 20,
-        };
+        let query = Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 100, max_bytes: 1 << 20 };
         let response = self.insist(0, node, &Operation::Read(ReadRequest::new(Level::Linearizable, query)));
         self.report(since, &format!("{client} scans all keys of g1"), &in_words(&response));
         match response.map(|answered| answered.answer) {
@@ -324,10 +297,7 @@ impl Stage {
         let id = TransactionId::new(WALL_ORIGIN_MS + since / MS, 1, self.transactions);
         let write = |key: &Bytes| InKeyspace {
             keyspace: KEYSPACE_NAME.into(),
-            what: KeyWrite {
-                key: key.clone(),
-                mutation: Mutation::put("2"),
-            },
+            what: KeyWrite { key: key.clone(), mutation: Mutation::put("2") },
         };
         let commit = CommitRequest {
             id,
@@ -336,9 +306,7 @@ impl Stage {
             ..CommitRequest::default()
         };
         self.world.transactions.coordinators[0].dies_before = crash.map(|effect| (effect, 0));
-        let response = self
-            .world
-            .call_from_script(0, CoordinatorRequest::Commit(Box::new(commit)));
+        let response = self.world.call_from_script(0, CoordinatorRequest::Commit(Box::new(commit)));
         let shown = match &response {
             Some(Ok(Reply::Committed { .. })) => "committed".to_owned(),
             Some(Ok(other)) => format!("{other:?}"),

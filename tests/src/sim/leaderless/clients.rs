@@ -150,10 +150,7 @@ impl World {
                 let writes = keys.into_iter().map(|key| self.random_write(client, key)).collect();
                 (Wish::Write(writes), self.keyspace().write_quorum)
             }
-            (false, true) => (
-                Wish::Scan(state.rng.one_of(&[1, 3, 100]), level),
-                self.keyspace().read_quorum_at(level),
-            ),
+            (false, true) => (Wish::Scan(state.rng.one_of(&[1, 3, 100]), level), self.keyspace().read_quorum_at(level)),
             (false, false) => (Wish::Get(keys, level), self.keyspace().read_quorum_at(level)),
         };
         let factor = self.keyspace().replication_factor;
@@ -190,12 +187,7 @@ impl World {
             true => contexts.last(),
             false => contexts.get(rng.below(contexts.len() as u64) as usize),
         };
-        KeyWrite {
-            key,
-            kind,
-            context: context.cloned().unwrap_or_default(),
-            number: None,
-        }
+        KeyWrite { key, kind, context: context.cloned().unwrap_or_default(), number: None }
     }
 
     /// Sends an attempt to a replica in the map of the client's router.
@@ -286,10 +278,9 @@ impl World {
         let Some(call) = self.leaderless.calls.remove(&number) else {
             return;
         };
-        self.record
-            .event(self.now, &[71, number, u64::from(result.is_ok())], || {
-                format!("client {} receives for call {number}: {result:?}", call.client)
-            });
+        self.record.event(self.now, &[71, number, u64::from(result.is_ok())], || {
+            format!("client {} receives for call {number}: {result:?}", call.client)
+        });
         self.end_leaderless_call(&call, result);
         if self.leaderless.clients[call.client].awaited != Some(number) {
             return;
@@ -500,29 +491,18 @@ impl World {
         ledger.check_read(key, values, &guarantees, self.now)?;
         client.views[key].gone |= guarantees.session.seen & !values;
         client.views[key].seen |= values;
-        client.contexts[key].push(Context {
-            bytes: object.context.clone(),
-            covers: ledger.context_of(key, values),
-        });
+        client.contexts[key].push(Context { bytes: object.context.clone(), covers: ledger.context_of(key, values) });
         Ok(())
     }
 }
 
 fn scan(limit: u32) -> Query {
-    Query::Scan {
-        start: Bytes::new(),
-        end: Bytes::new(),
-        limit,
-        max_bytes: 1 << 20,
-    }
+    Query::Scan { start: Bytes::new(), end: Bytes::new(), limit, max_bytes: 1 << 20 }
 }
 
 fn mutation(write: &KeyWrite, number: usize) -> Mutation {
     match write.kind {
-        Kind::Put(ttl) => Mutation::Put {
-            value: value_of(write.key, number),
-            ttl: ttl.map(Duration::from_nanos),
-        },
+        Kind::Put(ttl) => Mutation::Put { value: value_of(write.key, number), ttl: ttl.map(Duration::from_nanos) },
         Kind::Increment => Mutation::Increment { by: amount_of(number) },
         Kind::Delete => Mutation::Delete,
     }

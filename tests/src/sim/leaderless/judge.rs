@@ -27,12 +27,7 @@ pub(in crate::sim) fn finish(world: &mut World) {
     world.leaderless.drops_requests = true;
     // Writes wait up to 20 ms to be coalesced.
     world.run_until(world.now + 25 * MS);
-    let steps = [
-        World::converge,
-        World::continue_sessions,
-        World::overwrite_all,
-        World::delete_all,
-    ];
+    let steps = [World::converge, World::continue_sessions, World::overwrite_all, World::delete_all];
     for step in steps {
         step(world, world.now + world.plan.healing);
     }
@@ -46,9 +41,7 @@ impl World {
             world.hosts.values().all(|host| host.callers.is_empty())
         });
         // An iteration that was paused or stalled before the faults ended still waits for its planned time.
-        self.wait("progress (no stalled iteration)", due, |world| {
-            world.hosts.values().all(|host| !host.busy)
-        });
+        self.wait("progress (no stalled iteration)", due, |world| world.hosts.values().all(|host| !host.busy));
         // A healed link keeps its order, so a delayed message would hold back the responses below.
         self.run_until(self.now.max(self.network.last_arrival()));
         // A removed replica can still supply a write that no member has. Members give up after at most 4 s of silence.
@@ -112,15 +105,7 @@ impl World {
         let may_expire = self.keyspace().conflicts != Conflicts::Counter;
         for key in 0..self.leaderless.ledger.keys.len() {
             let expires = may_expire && key % 3 == 2;
-            self.read_and_write(
-                key,
-                if expires {
-                    Kind::Put(Some(100 * MS))
-                } else {
-                    Kind::Delete
-                },
-                due,
-            );
+            self.read_and_write(key, if expires { Kind::Put(Some(100 * MS)) } else { Kind::Delete }, due);
         }
         while let Some(left) = self.record_with_a_key().filter(|_| self.failure.is_none()) {
             if self.now > due {
@@ -142,9 +127,7 @@ impl World {
 
     pub(super) fn all_replicas(&self) -> Vec<(GroupId, NodeId)> {
         let groups = self.plan.groups.iter();
-        groups
-            .flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node)))
-            .collect()
+        groups.flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node))).collect()
     }
 
     /// Sends a call for one key with the quorum N. Successive writes of the key go to different replicas, and each
@@ -169,12 +152,7 @@ impl World {
         self.read_from_all(key, due);
         let is_counter = self.keyspace().conflicts == Conflicts::Counter;
         let context = self.leaderless.clients[0].contexts[key].last().filter(|_| !is_counter);
-        let write = KeyWrite {
-            key,
-            kind,
-            context: context.cloned().unwrap_or_default(),
-            number: None,
-        };
+        let write = KeyWrite { key, kind, context: context.cloned().unwrap_or_default(), number: None };
         self.call_all_replicas(key, Wish::Write(vec![write]), due);
     }
 

@@ -244,13 +244,7 @@ impl Ledger {
         let writes = &mut self.keys[key].writes;
         let number = writes.len();
         let attempts = repeats.map_or(0, |earlier| writes[earlier].attempts) | 1 << number;
-        writes.push(Write {
-            kind,
-            began,
-            replaces,
-            attempts,
-            acknowledged: None,
-        });
+        writes.push(Write { kind, began, replaces, attempts, acknowledged: None });
         numbers(attempts).for_each(|attempt| writes[attempt].attempts = attempts);
         number
     }
@@ -287,9 +281,7 @@ impl Ledger {
             let is_stored = |done: &Acknowledgement| done.at < write.began && done.by.contains(&replica);
             replaces_stored
                 && earlier.acknowledged.as_ref().is_some_and(is_stored)
-                && !self
-                    .losses_after(of.group, earlier.began)
-                    .any(|loss| loss.node == replica)
+                && !self.losses_after(of.group, earlier.began).any(|loss| loss.node == replica)
         });
         let write = &mut self.keys[key].writes[number];
         write.acknowledged = Some(done);
@@ -325,14 +317,10 @@ impl Ledger {
             }
             Writes::checked_shl(1, text.strip_prefix(&format!("{key}."))?.parse().ok()?)
         };
-        let most = if self.conflicts == Conflicts::Siblings {
-            usize::MAX
-        } else {
-            1
-        };
-        let all = values.iter().try_fold(0, |all, sibling| {
-            writes_in(sibling).filter(|one| all & one == 0).map(|one| all | one)
-        });
+        let most = if self.conflicts == Conflicts::Siblings { usize::MAX } else { 1 };
+        let all = values
+            .iter()
+            .try_fold(0, |all, sibling| writes_in(sibling).filter(|one| all & one == 0).map(|one| all | one));
         all.filter(|_| values.len() <= most).ok_or_else(|| {
             let reason = format!("'{}' has the values {values:?}", of.name.escape_ascii());
             ("convergence (value never written)", reason)
@@ -421,9 +409,7 @@ impl Ledger {
         let explained = key.with_attempts(witnesses | key.union(witnesses, |write| write.replaces.possibly));
         // A replica that accepts a write without its peers cannot know that an attempt is late.
         let is_unchecked = |write: &Write| {
-            let has_lost_marks = self
-                .losses_after(key.group, write.began)
-                .any(|loss| loss.exceeds_quorum);
+            let has_lost_marks = self.losses_after(key.group, write.began).any(|loss| loss.exceeds_quorum);
             write.attempts.count_ones() > 1 && (!self.writes_overlap || has_lost_marks)
         };
         let unchecked = key.select(|write| self.conflicts == Conflicts::LastWriterWins && is_unchecked(write));
@@ -463,10 +449,7 @@ impl Ledger {
         let is_found = |one: &&Write| {
             write.attempts.count_ones() == 1 || (self.writes_overlap && !self.may_be_lost(key.group, one))
         };
-        attempts
-            .filter(is_found)
-            .filter_map(|one| Some(one.acknowledged.as_ref()?.at))
-            .min()
+        attempts.filter(is_found).filter_map(|one| Some(one.acknowledged.as_ref()?.at)).min()
     }
 
     /// Returns the writes whose time to live may have passed on some wall clock.
@@ -504,19 +487,8 @@ mod tests {
     };
 
     fn ledger(conflicts: Conflicts) -> Ledger {
-        let key = Key {
-            name: Bytes::from("k"),
-            group: GROUP,
-            writes: Vec::new(),
-            rejected: 0,
-            returned: 0,
-        };
-        Ledger {
-            keys: vec![key],
-            conflicts,
-            factor: 3,
-            ..Ledger::default()
-        }
+        let key = Key { name: Bytes::from("k"), group: GROUP, writes: Vec::new(), rejected: 0, returned: 0 };
+        Ledger { keys: vec![key], conflicts, factor: 3, ..Ledger::default() }
     }
 
     /// Adds a write that n1 and n2 acknowledge. Each write begins one second after the previous one.
@@ -529,9 +501,7 @@ mod tests {
 
     /// Returns the sets of writes that a final read may return.
     fn allowed(ledger: &mut Ledger) -> Vec<Writes> {
-        (0..16)
-            .filter(|values| ledger.check_read(0, *values, &FINAL, FINAL.began).is_ok())
-            .collect()
+        (0..16).filter(|values| ledger.check_read(0, *values, &FINAL, FINAL.began).is_ok()).collect()
     }
 
     #[test]
@@ -578,12 +548,7 @@ mod tests {
         let mut ledger = ledger(Conflicts::Siblings);
         write(&mut ledger, Kind::Put(None), Replaced::default());
         for (nodes, exceeds_quorum, expected) in [([1, 2], false, 1), ([1, 3], true, 1), ([1, 2], true, 2)] {
-            let loss = |node| Loss {
-                at: SEC,
-                group: GROUP,
-                node: NodeId(node),
-                exceeds_quorum,
-            };
+            let loss = |node| Loss { at: SEC, group: GROUP, node: NodeId(node), exceeds_quorum };
             ledger.losses = nodes.map(loss).into();
             assert_eq!(allowed(&mut ledger).len(), expected, "{nodes:?}");
         }

@@ -37,32 +37,19 @@ pub struct LeaderlessPlan {
 /// Returns the plan of a seed. The network, the disks and the clocks are those of the seed in `async`.
 #[must_use]
 pub fn of(seed: u64, choice: PlanOptions) -> Plan {
-    let ordered = PlanOptions {
-        mode: Some(Mode::Async),
-        profile: choice.profile,
-        ..PlanOptions::default()
-    };
+    let ordered = PlanOptions { mode: Some(Mode::Async), profile: choice.profile, ..PlanOptions::default() };
     let drawn = Plan::of(seed, ordered);
     let mut rng = Rng::new(seed ^ 0x1ead);
-    let keyspace = KeyspaceOptions {
-        fsync: drawn.fsync,
-        ..keyspace(&mut rng)
-    };
+    let keyspace = KeyspaceOptions { fsync: drawn.fsync, ..keyspace(&mut rng) };
     let spare = rng.one_of(&[0, 1, 1, 2]);
-    let nodes: Vec<NodeId> = (1..=u64::from(keyspace.replication_factor) + spare)
-        .map(NodeId)
-        .collect();
+    let nodes: Vec<NodeId> = (1..=u64::from(keyspace.replication_factor) + spare).map(NodeId).collect();
     let map = Arc::new(cluster_map(&nodes, keyspace.clone()));
     Plan {
         mode: Mode::Leaderless,
         groups: groups(&map, KeyspaceId(1), rng.range(2, 8) as usize),
         odd_clocks: nodes.iter().copied().filter(|_| rng.percent(20)).collect(),
         tick: rng.one_of(&[25, 50]) * MS,
-        load: Load {
-            processes: 0,
-            think_max: rng.one_of(&[40, 120, 400]) * MS,
-            ..drawn.load
-        },
+        load: Load { processes: 0, think_max: rng.one_of(&[40, 120, 400]) * MS, ..drawn.load },
         faults: faults(&mut rng, &drawn),
         fault_every: rng.range(200 * MS, 2 * SEC),
         // The longest faults last until all faults end.
@@ -71,11 +58,7 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         healing: 30 * SEC,
         leaderless: Some(chosen(&mut rng, keyspace, drawn.profile)),
         // A single node has no relay.
-        store_loss: if nodes.len() > 1 {
-            drawn.store_loss
-        } else {
-            StoreLoss::None
-        },
+        store_loss: if nodes.len() > 1 { drawn.store_loss } else { StoreLoss::None },
         nodes,
         map,
         ..drawn

@@ -144,12 +144,7 @@ impl World {
     }
 
     fn note_loss(&mut self, group: GroupId, node: NodeId, exceeds_quorum: bool) {
-        self.leaderless.ledger.losses.push(Loss {
-            at: self.now,
-            group,
-            node,
-            exceeds_quorum,
-        });
+        self.leaderless.ledger.losses.push(Loss { at: self.now, group, node, exceeds_quorum });
     }
 
     /// Sometimes copies a disk. A node that loses its disk can receive the copy.
@@ -171,11 +166,7 @@ impl World {
     /// In some plans, keeps the disk version from revealing that a node has received an older copy of its disk. Its
     /// replicas then count for quorums although they lack writes, so any earlier write may be lost.
     pub(in crate::sim) fn hide_older_disk(&mut self, node: NodeId) {
-        let hides = self
-            .plan
-            .leaderless
-            .as_ref()
-            .is_some_and(|chosen| chosen.hides_older_disks);
+        let hides = self.plan.leaderless.as_ref().is_some_and(|chosen| chosen.hides_older_disks);
         let Some(host) = self.hosts.get_mut(&node).filter(|_| hides) else {
             return;
         };
@@ -213,9 +204,7 @@ impl World {
         let stored = self.metadata.read(group);
         if self.keyspace().write_quorum == 1 && stored.is_in_sync(old) {
             if stored.replicas.contains(&old) {
-                self.change_replicas(group, |configuration| {
-                    configuration.replicas.retain(|node| *node != old)
-                });
+                self.change_replicas(group, |configuration| configuration.replicas.retain(|node| *node != old));
             }
             return;
         }

@@ -94,11 +94,7 @@ impl Batches {
         self.rng.shuffle(&mut keys);
         keys.truncate(self.rng.range(1, 4) as usize);
         let ops: Vec<WriteOp> = keys.into_iter().map(|key| self.write_of(key, number)).collect();
-        self.sent.push(Batch {
-            key: self.process.open()?,
-            outcomes: vec![Vec::new(); ops.len()],
-            ops,
-        });
+        self.sent.push(Batch { key: self.process.open()?, outcomes: vec![Vec::new(); ops.len()], ops });
         Some(number)
     }
 
@@ -115,12 +111,7 @@ impl Batches {
             1 => Condition::Exists,
             _ => Condition::None,
         };
-        WriteOp {
-            key,
-            condition,
-            mutation,
-            context: Default::default(),
-        }
+        WriteOp { key, condition, mutation, context: Default::default() }
     }
 
     /// Ends the batch of a client, so that the low-water mark can pass it.
@@ -172,12 +163,7 @@ impl World {
                 ops: ops.iter().map(|place| all[*place].clone()).collect(),
                 quorum: 0,
             };
-            self.call_for_batch(
-                client,
-                Call::Write { batch, ops },
-                group,
-                Operation::Write(vec![request]),
-            );
+            self.call_for_batch(client, Call::Write { batch, ops }, group, Operation::Write(vec![request]));
         }
     }
 
@@ -188,12 +174,7 @@ impl World {
         let group = keyspace.group_of(&batches.keys[batches.rng.below(KEYS as u64) as usize]);
         let covered = batches.keys.iter().filter(|key| keyspace.group_of(key) == group);
         let call = Call::Scan(covered.cloned().collect());
-        let query = Query::Scan {
-            start: Bytes::from(PREFIX),
-            end: Bytes::from(END),
-            limit: 100,
-            max_bytes: 1 << 20,
-        };
+        let query = Query::Scan { start: Bytes::from(PREFIX), end: Bytes::from(END), limit: 100, max_bytes: 1 << 20 };
         let read = ReadRequest {
             slots: Some(Box::new(keyspace.slots.set_of(group))),
             ..ReadRequest::new(Level::Eventual, query)

@@ -157,10 +157,7 @@ impl Drivers {
     pub(super) fn describe(&self) -> impl Iterator<Item = String> {
         self.running.iter().map(|(number, one)| {
             let (place, step, progress) = (one.place, one.step, one.driver.progress());
-            format!(
-                "driver {number} of {} at {place:?}, step {step:?}: {progress:?}\n",
-                one.id
-            )
+            format!("driver {number} of {} at {place:?}, step {step:?}: {progress:?}\n", one.id)
         })
     }
 }
@@ -226,10 +223,7 @@ impl World {
         }
         let place = Place::Node(node, self.hosts[&node].boot);
         for keyspace in self.map_at(Endpoint::Node(node)).keyspaces().values() {
-            let leads = |group| {
-                self.status(group, node)
-                    .is_some_and(|status| status.role == Role::Primary)
-            };
+            let leads = |group| self.status(group, node).is_some_and(|status| status.role == Role::Primary);
             let wanted = keyspace.scaling.current.as_ref().filter(|record| leads(record.from));
             let is_here = |one: &RunningDriver| one.place == place && one.source.keyspace == keyspace.id;
             let running = &mut self.moves.drivers.running;
@@ -263,9 +257,7 @@ impl World {
             is_sealed: false,
         };
         drivers.running.insert(number, one);
-        self.record.event(self.now, &[82, number], || {
-            format!("driver {number} of {id} starts at {place:?}")
-        });
+        self.record.event(self.now, &[82, number], || format!("driver {number} of {id} starts at {place:?}"));
         self.step_driver(number, Input::Wake);
     }
 
@@ -323,8 +315,7 @@ impl World {
                 step == "seal" || (one.is_sealed && ["last pull", "confirm", "last import"].contains(&step));
             self.inject_scripted_fault(number, false);
         }
-        self.record
-            .event(self.now, &[83, number], || format!("driver {number}: {effect:?}"));
+        self.record.event(self.now, &[83, number], || format!("driver {number}: {effect:?}"));
         if self.is_driver_running(number) {
             self.start_effect(number, effect);
         }
@@ -352,13 +343,7 @@ impl World {
                 self.ask_group(Owner::Driver(number, from), to, Operation::Move(operation), span);
             }
             Effect::Store { round, change } => {
-                let request = StoreRequest {
-                    keyspace,
-                    id,
-                    round,
-                    change,
-                    answer: None,
-                };
+                let request = StoreRequest { keyspace, id, round, change, answer: None };
                 if let Some(at) = again_at {
                     self.plan_move_event(at, MoveEvent::Store(Box::new(request.clone())));
                 }
@@ -376,12 +361,7 @@ impl World {
         // A request that arrived after the load has stopped would be too late for the final checks.
         if self.load {
             self.record.reached("driver request duplicated");
-            self.ask_group(
-                Owner::Driver(NO_DRIVER, OUTSIDE),
-                to,
-                Operation::Move(operation),
-                100 * MS,
-            );
+            self.ask_group(Owner::Driver(NO_DRIVER, OUTSIDE), to, Operation::Move(operation), 100 * MS);
         }
     }
 

@@ -42,13 +42,7 @@ pub(super) struct Served {
 
 impl Served {
     pub(super) fn new(key: Bytes, receipt: &Receipt, what: ServedAs) -> Self {
-        Self {
-            key,
-            group: receipt.group,
-            position: receipt.position(),
-            map_version: receipt.map_version,
-            what,
-        }
+        Self { key, group: receipt.group, position: receipt.position(), map_version: receipt.map_version, what }
     }
 }
 
@@ -114,9 +108,7 @@ impl KeyHistory {
                 }
             };
             if !fits {
-                return Err(format!(
-                    "{change:?} follows {current:?} with the last version {newest:?}"
-                ));
+                return Err(format!("{change:?} follows {current:?} with the last version {newest:?}"));
             }
             (current, newest) = (value_of(change), version_of(change).unwrap_or(newest));
         }
@@ -149,16 +141,12 @@ impl JoinedLogs {
     pub(in crate::sim) fn first_unseen(&self, read: &Operation) -> Option<Index> {
         let (receipt, of_key) = (read.receipt.as_ref()?, self.keys.get(&(KEYSPACE, read.key.clone()))?);
         let (_, count) = of_key.locate(receipt.group, receipt.position.index)?;
-        let next = of_key.changes[count..]
-            .iter()
-            .find_map(|(_, change)| version_of(change));
+        let next = of_key.changes[count..].iter().find_map(|(_, change)| version_of(change));
         Some(Index(next.map_or(u64::MAX, |version| version.0)))
     }
 
     fn survived(&self, group: GroupId, position: LogPosition) -> bool {
-        self.replays
-            .get(&group)
-            .is_some_and(|replay| replay.log.contains(position))
+        self.replays.get(&group).is_some_and(|replay| replay.log.contains(position))
     }
 
     /// Checks one response. Returns whether it repeats the outcome of a write at an earlier owner.
@@ -166,10 +154,7 @@ impl JoinedLogs {
         let history = &self.keys[&(KEYSPACE, served.key.clone())];
         let tenures = &history.tenures;
         let Some((tenure, count)) = history.locate(served.group, served.position.index) else {
-            return Err(broken(
-                "moves (one owner)",
-                format!("{served:?}, but the owners were {tenures:?}"),
-            ));
+            return Err(broken("moves (one owner)", format!("{served:?}, but the owners were {tenures:?}")));
         };
         if served.map_version < tenures[tenure].map_version {
             let reason = format!("the map of {served:?} does not name the owner; the owners were {tenures:?}");
@@ -181,10 +166,7 @@ impl JoinedLogs {
                 let expected = history.visible_after(count, time);
                 match found.as_ref() == expected {
                     true => Ok(false),
-                    false => Err(broken(
-                        "moves (reads)",
-                        format!("{served:?}, but the logs give {expected:?}"),
-                    )),
+                    false => Err(broken("moves (reads)", format!("{served:?}, but the logs give {expected:?}"))),
                 }
             }
             ServedAs::Write(WriteOutcome::Applied { version, .. }) => {
@@ -202,23 +184,15 @@ impl JoinedLogs {
         for (group, replay) in &self.replays {
             let assigned = map.keyspaces()[&replay.keyspace].slots.set_of(*group);
             if let Some(served) = replay.served.filter(|served| *served != assigned) {
-                return Err(format!(
-                    "{group} serves {served:?}, but the map assigns {assigned:?} to it"
-                ));
+                return Err(format!("{group} serves {served:?}, but the map assigns {assigned:?} to it"));
             }
             let time = replay.time_at(replay.log.last);
-            for ((_, key), history) in self
-                .keys
-                .iter()
-                .filter(|((keyspace, _), _)| *keyspace == replay.keyspace)
-            {
+            for ((_, key), history) in self.keys.iter().filter(|((keyspace, _), _)| *keyspace == replay.keyspace) {
                 let stored = replay.stored.get(key);
                 let count = history.locate(*group, replay.log.last).map(|(_, count)| count);
                 let expected = count.and_then(|count| history.visible_after(count, time));
                 if stored.and_then(Option::as_ref) != expected || (count.is_none() && stored.is_some()) {
-                    return Err(format!(
-                        "{group} stores {stored:?} for {key:?}, but the logs give {expected:?}"
-                    ));
+                    return Err(format!("{group} stores {stored:?} for {key:?}, but the logs give {expected:?}"));
                 }
             }
         }
@@ -237,9 +211,7 @@ impl World {
             (Answer::Written(_), Some([outcome])) => ServedAs::Write(outcome.clone()),
             _ => return,
         };
-        self.moves
-            .served
-            .push(Served::new(key.clone(), &answered.receipt, what));
+        self.moves.served.push(Served::new(key.clone(), &answered.receipt, what));
     }
 
     /// Joins the logs of all groups and runs the checks of moves. Returns `None` in runs without moves.
@@ -253,9 +225,7 @@ impl World {
         let replays = self.replay_all(disks).map_err(|why| broken("moves (replay)", why))?;
         let joined = self.join(replays).map_err(|why| broken("moves (one owner)", why))?;
         for history in joined.keys.values() {
-            history
-                .check_order()
-                .map_err(|why| broken("moves (history of a key)", why))?;
+            history.check_order().map_err(|why| broken("moves (history of a key)", why))?;
             for tenure in 1..history.tenures.len() {
                 let count = history.changes.partition_point(|(number, _)| *number < tenure);
                 if history.visible_after(count, ReplicatedTime::default()).is_some() {
@@ -263,16 +233,13 @@ impl World {
                 }
             }
         }
-        self.check_batches(&joined)
-            .map_err(|why| broken("moves (exactly once)", why))?;
+        self.check_batches(&joined).map_err(|why| broken("moves (exactly once)", why))?;
         for served in &self.moves.served {
             if joined.survived(served.group, served.position) && joined.check_served(served)? {
                 self.record.reached(MOVED_OUTCOME);
             }
         }
-        joined
-            .check_stored(&self.plan.map)
-            .map_err(|why| broken("moves (stored keys)", why))?;
+        joined.check_stored(&self.plan.map).map_err(|why| broken("moves (stored keys)", why))?;
         for ((group, node), disk) in disks {
             if disk.state(*group, *node).checksum != joined.replays[group].checksum {
                 let reason = format!("the state of {group} on {node} differs from the result of its log");
@@ -283,10 +250,7 @@ impl World {
     }
 
     fn replay_all(&self, disks: &BTreeMap<(GroupId, NodeId), Inspection>) -> Result<BTreeMap<GroupId, Replay>, String> {
-        let replay = |group, keyspace, log| {
-            self.replay(group, keyspace, log)
-                .map_err(|why| format!("{group}: {why}"))
-        };
+        let replay = |group, keyspace, log| self.replay(group, keyspace, log).map_err(|why| format!("{group}: {why}"));
         let mut replays = BTreeMap::new();
         for (group, removed) in &self.moves.removed {
             replays.insert(*group, replay(*group, removed.keyspace, removed.log.clone())?);
@@ -328,10 +292,7 @@ impl World {
         let batches = self.moves.batches.sent.iter();
         for (op, responses) in batches.flat_map(|batch| batch.ops.iter().zip(&batch.outcomes)) {
             let stands = |receipt: &Receipt| !may_lose_writes || joined.survived(receipt.group, receipt.position());
-            let mut outcomes = responses
-                .iter()
-                .filter(|(_, at)| stands(at))
-                .map(|(outcome, _)| outcome);
+            let mut outcomes = responses.iter().filter(|(_, at)| stands(at)).map(|(outcome, _)| outcome);
             let first = outcomes.next();
             if let Some(other) = outcomes.find(|other| Some(*other) != first) {
                 return Err(format!("{op:?} returned {first:?}, and its retry returned {other:?}"));
@@ -349,9 +310,7 @@ impl World {
                 None => versions.len() <= 1,
             };
             if !fits {
-                return Err(format!(
-                    "{op:?} returned {first:?}, but the logs have it at {versions:?}"
-                ));
+                return Err(format!("{op:?} returned {first:?}, but the logs have it at {versions:?}"));
             }
         }
         Ok(())

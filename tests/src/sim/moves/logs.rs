@@ -54,17 +54,11 @@ impl<R: Replica> Replica for TappedCore<R> {
         let before = effects.len();
         self.core.step(now, input, effects);
         for effect in &effects[before..] {
-            if let Effect::Write {
-                change: LogChange::Append(appended),
-                ..
-            } = effect
-            {
+            if let Effect::Write { change: LogChange::Append(appended), .. } = effect {
                 let mut entries = self.tap.0.lock().unwrap_or_else(PoisonError::into_inner);
                 for entry in appended {
                     let LogPosition { epoch, index } = entry.position;
-                    entries
-                        .entry((self.group, index.0, epoch.0))
-                        .or_insert_with(|| entry.clone());
+                    entries.entry((self.group, index.0, epoch.0)).or_insert_with(|| entry.clone());
                 }
             }
         }
@@ -124,8 +118,7 @@ impl Replay {
         let annotation = annotations(store, self.group, index, index)?.remove(&index);
         let noted = Noted { entry, annotation };
         self.changes.extend(changes_of(&noted, machine.version_bases())?);
-        self.ownership
-            .extend(ownership_change_of(&noted)?.map(|change| (index, change)));
+        self.ownership.extend(ownership_change_of(&noted)?.map(|change| (index, change)));
         Ok(())
     }
 }
@@ -155,10 +148,7 @@ impl World {
         let inspect = |node| Inspection::of(&self.hosts[node].disk, plan.group, self.plan.limits()).ok();
         let disks = plan.replicas.iter().filter_map(inspect);
         let newest = disks.max_by_key(|disk| (disk.last().epoch, disk.last().index));
-        let (keyspace, log) = (
-            plan.keyspace,
-            newest.map(|disk| disk.surviving_log()).unwrap_or_default(),
-        );
+        let (keyspace, log) = (plan.keyspace, newest.map(|disk| disk.surviving_log()).unwrap_or_default());
         self.moves.removed.insert(plan.group, RemovedGroup { keyspace, log });
     }
 
@@ -173,12 +163,7 @@ impl World {
         let mut store = Store::new(Box::new(backend));
         let mut machine = StateMachine::open(&store, group, Generation::default(), self.plan.limits(), 0)?;
         self.planted.plant_in_machine(&mut machine);
-        let mut replay = Replay {
-            group,
-            keyspace,
-            log,
-            ..Replay::default()
-        };
+        let mut replay = Replay { group, keyspace, log, ..Replay::default() };
         for index in (1..=replay.log.last.0).map(Index) {
             let entry = self.moves.entries.get(group, &replay.log, index);
             let entry = entry.ok_or_else(|| format!("no replica has appended entry {index}"))?;
@@ -197,15 +182,7 @@ impl World {
         while machine.next_due().is_some_and(|due| due <= time) {
             let last = machine.applied().position;
             let position = LogPosition::new(last.epoch, last.index.next());
-            replay.apply(
-                &mut machine,
-                &mut store,
-                Entry {
-                    position,
-                    time,
-                    payload: Payload::Noop,
-                },
-            )?;
+            replay.apply(&mut machine, &mut store, Entry { position, time, payload: Payload::Noop })?;
         }
         Ok(replay)
     }
@@ -232,21 +209,14 @@ impl World {
                     adopted
                 }
             };
-            tenures.push(Tenure {
-                group,
-                map_version: map.version(),
-                adopted,
-                sealed: None,
-            });
+            tenures.push(Tenure { group, map_version: map.version(), adopted, sealed: None });
         }
         let of_keyspace = replays.values().filter(|replay| replay.keyspace == keyspace);
         let changes = of_keyspace.flat_map(|replay| replay.ownership.values());
         let count = changes.filter(|change| concerns(change, slot)).count();
         match count == 2 * (tenures.len() - 1) {
             true => Ok(tenures),
-            false => Err(format!(
-                "{slot:?} is adopted or released {count} times, but has the owners {tenures:?}"
-            )),
+            false => Err(format!("{slot:?} is adopted or released {count} times, but has the owners {tenures:?}")),
         }
     }
 }

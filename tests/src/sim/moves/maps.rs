@@ -30,10 +30,7 @@ impl Maps {
         let nodes = plan.nodes.iter().map(|node| Endpoint::Node(*node));
         let others = (0..coordinators as u64).map(Endpoint::Coordinator);
         let processes = nodes.chain(others).chain((0..ROUTERS).map(Endpoint::Client));
-        Self {
-            stored: vec![plan.map.clone()],
-            known: processes.map(|process| (process, plan.map.clone())).collect(),
-        }
+        Self { stored: vec![plan.map.clone()], known: processes.map(|process| (process, plan.map.clone())).collect() }
     }
 
     pub(super) fn is_known_everywhere(&self) -> bool {
@@ -64,10 +61,7 @@ impl World {
     /// Selects the group for the next attempt of a lane, and returns the group's replicas.
     pub(in crate::sim) fn route_lane(&mut self, number: usize) -> Option<Vec<NodeId>> {
         if self.plan.moves.is_none() && self.plan.store_loss != StoreLoss::None {
-            let (group, map) = (
-                self.lanes[number].group()?,
-                self.map_at(Endpoint::Client(number as u64)),
-            );
+            let (group, map) = (self.lanes[number].group()?, self.map_at(Endpoint::Client(number as u64)));
             self.lanes[number].set_map_version(map.version());
             return Some(map.replicas(group).to_vec());
         }
@@ -101,12 +95,7 @@ impl World {
     pub(in crate::sim) fn map_on_disk(&mut self, node: NodeId) -> Arc<ClusterMap> {
         let (node, known) = (Endpoint::Node(node), self.map_at(Endpoint::Node(node)));
         let lags = self.hostile && self.moves.rng.percent(30);
-        let mut older = self
-            .moves
-            .maps
-            .stored
-            .iter()
-            .filter(|map| map.version() < known.version());
+        let mut older = self.moves.maps.stored.iter().filter(|map| map.version() < known.version());
         let map = older.next_back().filter(|_| lags).cloned().unwrap_or(known);
         self.moves.maps.known.insert(node, map.clone());
         self.send_map(node);
@@ -155,10 +144,7 @@ impl World {
     fn scale(&mut self, id: KeyspaceId, groups: u32) {
         let mut map = ClusterMap::clone(&self.plan.map);
         let grows = map.active_groups_of(id).count() < groups as usize;
-        let request = ScaleRequest {
-            groups,
-            ..ScaleRequest::default()
-        };
+        let request = ScaleRequest { groups, ..ScaleRequest::default() };
         if let Err(error) = map.begin_scale(id, &request) {
             return self.fail("scale", error.to_string());
         }
@@ -219,17 +205,10 @@ impl World {
             let is_new = |group: &GroupId| self.plan.map.keyspace_of(*group).is_none();
             for group in map.groups_of(keyspace).filter(is_new).collect::<Vec<_>>() {
                 let replicas = map.replicas(group).to_vec();
-                let first = GroupConfiguration {
-                    version: ConfigVersion(map.version().0),
-                    ..map.first_configuration(group)
-                };
+                let first =
+                    GroupConfiguration { version: ConfigVersion(map.version().0), ..map.first_configuration(group) };
                 self.metadata.create(group, first);
-                self.plan.groups.push(GroupPlan {
-                    keyspace,
-                    group,
-                    replicas,
-                    keys: Vec::new(),
-                });
+                self.plan.groups.push(GroupPlan { keyspace, group, replicas, keys: Vec::new() });
             }
         }
     }
@@ -258,9 +237,7 @@ impl World {
     fn install_map(&mut self, to: Endpoint, map: Arc<ClusterMap>) {
         let before = self.map_at(to);
         self.moves.maps.known.insert(to, map.clone());
-        self.record.event(self.now, &[81, map.version().0], || {
-            format!("{to} receives map {}", map.version())
-        });
+        self.record.event(self.now, &[81, map.version().0], || format!("{to} receives map {}", map.version()));
         self.show_map_to_drivers(to, &map);
         let Endpoint::Node(node) = to else { return };
         let host = &self.hosts[&node];
@@ -269,8 +246,7 @@ impl World {
         }
         let is_new = |group: &GroupId| !before.replicas(*group).contains(&node);
         for group in map.groups_on(node).filter(is_new) {
-            self.queue
-                .at(self.now + MS, SimulationEvent::Lookup(node, host.boot, group));
+            self.queue.at(self.now + MS, SimulationEvent::Lookup(node, host.boot, group));
         }
         self.deliver(node, Event::Map(map));
     }

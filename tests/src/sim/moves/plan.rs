@@ -46,21 +46,9 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     let transactions = choice.transactions || (may_transact && seed.is_multiple_of(3));
     let drawn = match transactions {
         true => rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Raft, Mode::Paxos]),
-        false => rng.one_of(&[
-            Mode::Sync,
-            Mode::Sync,
-            Mode::Async,
-            Mode::Async,
-            Mode::Raft,
-            Mode::Paxos,
-        ]),
+        false => rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Async, Mode::Async, Mode::Raft, Mode::Paxos]),
     };
-    let choice = PlanOptions {
-        mode: choice.mode.or(Some(drawn)),
-        transactions,
-        moves: false,
-        ..choice
-    };
+    let choice = PlanOptions { mode: choice.mode.or(Some(drawn)), transactions, moves: false, ..choice };
     // Small clusters are faster to simulate. Every write must be synced, because the checks read the disks of a group
     // at the moment of its removal.
     let mut plans = std::iter::repeat_with(|| Plan::of(rng.next(), choice));

@@ -177,9 +177,7 @@ impl World {
         self.rival_of(id, pause, &groups);
         let (cutting, asks) = Cutting::new(id, pause, groups);
         let cutting = self.planted.plant_in_cut(cutting);
-        self.record.event(self.now, &[70, id.0], || {
-            format!("{id} starts with a pause of {pause:?}")
-        });
+        self.record.event(self.now, &[70, id.0], || format!("{id} starts with a pause of {pause:?}"));
         let (began, phase) = (self.now, Phase::Cutting(cutting));
         self.transactions.backups.in_flight = Some(InProgressBackup { began, phase });
         self.transactions.backups.attempt += 1;
@@ -230,9 +228,7 @@ impl World {
         };
         let answer = result.and_then(|answered| match answered.answer {
             Answer::Cut(answer) => Ok(answer),
-            other => Err(RequestError::Invalid {
-                reason: format!("unexpected response to a cut: {other:?}"),
-            }),
+            other => Err(RequestError::Invalid { reason: format!("unexpected response to a cut: {other:?}") }),
         });
         match phase {
             Phase::Cutting(cutting) => self.continue_cut(began, cutting, at, answer),
@@ -318,8 +314,7 @@ impl World {
             (Ok(CutAnswer::Done), _) => {}
             (Ok(other), asked) => return self.fail("backup", format!("unexpected response to {asked:?}: {other:?}")),
             (Err(error), _) if reading.tries >= TRIES => {
-                self.record
-                    .event(self.now, &[73], || format!("the cut is abandoned: {error}"));
+                self.record.event(self.now, &[73], || format!("the cut is abandoned: {error}"));
                 self.record.reached("cut abandoned");
                 return self.release_cut(reading.cut);
             }
@@ -344,8 +339,7 @@ impl World {
             let rows = match reading.verdicts.settle(page) {
                 Ok(rows) => rows,
                 Err(why) => {
-                    self.record
-                        .event(self.now, &[74], || format!("the cut is unusable: {why}"));
+                    self.record.event(self.now, &[74], || format!("the cut is unusable: {why}"));
                     self.record.reached("cut with an undetermined transaction");
                     return self.release_cut(reading.cut);
                 }
@@ -386,12 +380,7 @@ impl World {
             self.record.reached("cut of some groups read");
             groups.retain(|at| cut.points.contains_key(at));
         }
-        self.transactions.backups.read.push(ReadCut {
-            began,
-            made,
-            groups,
-            found,
-        });
+        self.transactions.backups.read.push(ReadCut { began, made, groups, found });
         self.release_cut(cut);
     }
 
@@ -424,12 +413,7 @@ impl ReadCut {
     /// Returns the lists in the groups of the cut.
     fn lists(&self, workload: &Workload) -> Result<BTreeMap<TransactionKey, Vec<Element>>, String> {
         let list = |item: &Item| Ok((item.key.clone(), decode(&self.observed(item))?));
-        workload
-            .lists
-            .iter()
-            .filter(|item| self.covers(item))
-            .map(list)
-            .collect()
+        workload.lists.iter().filter(|item| self.covers(item)).map(list).collect()
     }
 }
 
@@ -440,11 +424,7 @@ pub(super) fn as_reads(world: &World) -> Result<(TransactionLog, BankLog), Strin
     let plain = world.plan.transactions.as_ref().is_some_and(|plan| plan.plain > 0);
     let (mut log, mut bank) = (TransactionLog::new(BACKUP), BankLog::new(BACKUP));
     for cut in &world.transactions.backups.read {
-        let balances: Vec<_> = workload
-            .accounts
-            .iter()
-            .map(|item| balance(&cut.observed(item)))
-            .collect();
+        let balances: Vec<_> = workload.accounts.iter().map(|item| balance(&cut.observed(item))).collect();
         // Skip cuts that omit an account's group or have no balances yet. A transaction creates the accounts, so an
         // early cut may not contain them.
         let is_whole = workload.accounts.iter().all(|item| cut.covers(item));

@@ -173,11 +173,7 @@ impl Client {
         if !self.banker {
             let list = self.rng.below(workload.lists.len() as u64) as usize;
             if plain {
-                return Job::Plain {
-                    list,
-                    append: self.rng.percent(50),
-                    scan: self.rng.percent(20),
-                };
+                return Job::Plain { list, append: self.rng.percent(50), scan: self.rng.percent(20) };
             }
             return self.choose_lists(workload);
         }
@@ -193,11 +189,7 @@ impl Client {
         }
         let from = self.rng.below(accounts);
         let to = (from + 1 + self.rng.below(accounts - 1)) % accounts;
-        Job::Transfer {
-            from: from as usize,
-            to: to as usize,
-            amount: self.rng.range(1, 60) as i64,
-        }
+        Job::Transfer { from: from as usize, to: to as usize, amount: self.rng.range(1, 60) as i64 }
     }
 
     fn choose_lists(&mut self, workload: &Workload) -> Job {
@@ -284,16 +276,10 @@ impl Client {
                 let (parts, places) = reads_of(&open.items, &self.session);
                 open.places = places;
                 let consistent = match &open.job {
-                    Job::Lists {
-                        touched, consistent, ..
-                    } => *consistent && touched.iter().all(|(_, append)| !append),
+                    Job::Lists { touched, consistent, .. } => *consistent && touched.iter().all(|(_, append)| !append),
                     job => *job == Job::Statement,
                 };
-                let want = CoordinatorRequest::Read {
-                    id: open.id,
-                    parts,
-                    consistent,
-                };
+                let want = CoordinatorRequest::Read { id: open.id, parts, consistent };
                 let copies = 1;
                 ClientAction::Call { copies, want, timeout }
             }
@@ -328,17 +314,9 @@ impl Client {
             self.end(now, TransactionOutcome::Unknown);
             return ClientAction::Vanish(want);
         }
-        let copies = if writes && self.rng.percent(self.chosen.doubled) {
-            2
-        } else {
-            1
-        };
+        let copies = if writes && self.rng.percent(self.chosen.doubled) { 2 } else { 1 };
         open.ambiguous |= copies > 1;
-        ClientAction::Call {
-            copies,
-            want: CoordinatorRequest::Commit(commit),
-            timeout,
-        }
+        ClientAction::Call { copies, want: CoordinatorRequest::Commit(commit), timeout }
     }
 
     fn settle(&mut self, timeout: Time) -> ClientAction {
@@ -417,12 +395,7 @@ impl Client {
                 }
                 self.has_read(now, &seen)
             }
-            Ok(Reply::Committed {
-                receipts,
-                parts,
-                as_planned,
-                ..
-            }) => {
+            Ok(Reply::Committed { receipts, parts, as_planned, .. }) => {
                 self.observe(&receipts);
                 // The parts of a decision from before a move can name groups that no longer own the keys.
                 if as_planned || self.map.is_none() {
@@ -430,12 +403,7 @@ impl Client {
                 }
                 self.end(now, TransactionOutcome::Committed)
             }
-            Ok(Reply::ConditionFailed {
-                receipts,
-                group,
-                condition,
-                current,
-            }) => {
+            Ok(Reply::ConditionFailed { receipts, group, condition, current }) => {
                 self.observe(&receipts);
                 self.found_open |= self.job() == Some(&Job::Open);
                 self.condition_failed(now, group, condition, current);
@@ -466,11 +434,7 @@ impl Client {
             RequestError::OutcomeExpired if open.phase == Phase::Reading => true,
             RequestError::OutcomeExpired => {
                 let reads_only = open.commit.as_ref().is_some_and(|commit| commit.writes.is_empty());
-                let outcome = if reads_only {
-                    TransactionOutcome::Failed
-                } else {
-                    TransactionOutcome::Unknown
-                };
+                let outcome = if reads_only { TransactionOutcome::Failed } else { TransactionOutcome::Unknown };
                 return self.end(now, outcome);
             }
             _ => !open.ambiguous && open.phase == Phase::Committing,
@@ -488,33 +452,20 @@ impl Client {
             return ClientAction::Done;
         };
         match result {
-            Ok(Answered {
-                answer: Answer::Values(values),
-                receipt,
-            }) => {
+            Ok(Answered { answer: Answer::Values(values), receipt }) => {
                 self.observe(&[receipt]);
                 self.has_read(now, &[observed(values.into_iter().next().flatten())])
             }
-            Ok(Answered {
-                answer: Answer::Rows { rows, .. },
-                receipt,
-            }) => {
+            Ok(Answered { answer: Answer::Rows { rows, .. }, receipt }) => {
                 let key = open.items[0].key.key.clone();
                 self.observe(&[receipt]);
                 let row = rows.into_iter().find(|(found, _)| *found == key);
                 self.has_read(now, &[observed(row.map(|(_, value)| value))])
             }
-            Ok(Answered {
-                answer: answer @ Answer::Written(_),
-                receipt,
-            }) => {
+            Ok(Answered { answer: answer @ Answer::Written(_), receipt }) => {
                 self.observe(&[receipt]);
                 let applied = matches!(answer.written(), Some([WriteOutcome::Applied { .. }, ..]));
-                let outcome = if applied {
-                    TransactionOutcome::Committed
-                } else {
-                    TransactionOutcome::Failed
-                };
+                let outcome = if applied { TransactionOutcome::Committed } else { TransactionOutcome::Failed };
                 self.end(now, outcome)
             }
             Ok(_) | Err(RequestError::Unknown { .. }) => self.unsure(now),

@@ -43,10 +43,7 @@ impl Client {
         let Some(commit) = open.commit.as_ref().filter(|_| !open.reused) else {
             return;
         };
-        let in_group = commit
-            .conditions
-            .iter()
-            .filter_map(|test| open.item(test, &test.what.key));
+        let in_group = commit.conditions.iter().filter_map(|test| open.item(test, &test.what.key));
         let mut in_group = in_group.filter(|item| item.at.group == group);
         let Some(failed) = in_group.nth(condition as usize).map(|item| item.key.clone()) else {
             return;

@@ -161,12 +161,7 @@ impl World {
             let result = Err(RequestError::Unreachable { reason });
             return self.plan_step(
                 self.now + MS,
-                TransactionSimEvent::Heard(Box::new(CoordinatorResponse {
-                    client,
-                    attempt,
-                    result,
-                    planned_by: None,
-                })),
+                TransactionSimEvent::Heard(Box::new(CoordinatorResponse { client, attempt, result, planned_by: None })),
             );
         }
         if let CoordinatorRequest::Leave(before) = call.want {
@@ -184,11 +179,7 @@ impl World {
         let can_move = self.plan.moves.is_some() && matches!(call.want, CoordinatorRequest::Commit(_));
         let (want, until) = (call.want.clone(), self.now + call.timeout);
         let planned_by = can_move.then(|| self.map_at(Endpoint::Coordinator(number as u64)));
-        let open = OpenCall {
-            call,
-            until,
-            planned_by,
-        };
+        let open = OpenCall { call, until, planned_by };
         self.transactions.coordinators[number].requests.insert(request, open);
         match self.input_of(number, request, want, deadline) {
             Ok(input) => {
@@ -218,31 +209,15 @@ impl World {
         deadline: Mono,
     ) -> Result<Input, RequestError> {
         Ok(match want {
-            CoordinatorRequest::Read { id, parts, consistent } => Input::Read {
-                request,
-                id,
-                parts,
-                consistent,
-                deadline,
-            },
-            CoordinatorRequest::Commit(asked) => Input::Commit {
-                request,
-                plan: self.plan_commit(number, *asked)?,
-                deadline,
-            },
-            CoordinatorRequest::LookUp {
-                id,
-                places,
-                home_slot,
-                settle,
-            } => Input::LookUp {
-                request,
-                id,
-                places,
-                home_slot,
-                settle,
-                deadline,
-            },
+            CoordinatorRequest::Read { id, parts, consistent } => {
+                Input::Read { request, id, parts, consistent, deadline }
+            }
+            CoordinatorRequest::Commit(asked) => {
+                Input::Commit { request, plan: self.plan_commit(number, *asked)?, deadline }
+            }
+            CoordinatorRequest::LookUp { id, places, home_slot, settle } => {
+                Input::LookUp { request, id, places, home_slot, settle, deadline }
+            }
             CoordinatorRequest::Leave(_) => return Err(RequestError::DeadlineExceeded),
         })
     }
@@ -274,13 +249,7 @@ impl World {
     fn run_effect(&mut self, number: usize, now: Mono, effect: Effect) {
         self.note_effect(number, &effect);
         match effect {
-            Effect::Call {
-                call,
-                to,
-                operation,
-                deadline,
-                request: _,
-            } => {
+            Effect::Call { call, to, operation, deadline, request: _ } => {
                 let coordinator = &self.transactions.coordinators[number];
                 let span = coordinator.clock.true_span(deadline.since(now).as_nanos() as Time);
                 let owner = Owner::Coordinator(number, coordinator.incarnation, call);
@@ -299,32 +268,23 @@ impl World {
         let Some(open) = self.transactions.coordinators[number].requests.remove(&request) else {
             return;
         };
-        let OpenCall {
-            call,
-            until,
-            planned_by,
-        } = open;
+        let OpenCall { call, until, planned_by } = open;
         let at = self.now + REPLAN_AFTER;
         if planned_by.is_some() && at < until && matches!(result, Err(RequestError::WrongGroup { .. })) {
             self.record.reached("commit planned again");
-            let again = Call {
-                timeout: until - at,
-                ..call
-            };
+            let again = Call { timeout: until - at, ..call };
             return self.plan_step(at, TransactionSimEvent::Call(number, Box::new(again)));
         }
         let Call { client, attempt, .. } = call;
         let ends = (Endpoint::Coordinator(number as u64), Endpoint::Client(client as u64));
         self.transmit(ends.0, ends.1, || {
             let (result, planned_by) = (result.clone(), planned_by.clone());
-            Some(SimulationEvent::Transactions(TransactionSimEvent::Heard(Box::new(
-                CoordinatorResponse {
-                    client,
-                    attempt,
-                    result,
-                    planned_by,
-                },
-            ))))
+            Some(SimulationEvent::Transactions(TransactionSimEvent::Heard(Box::new(CoordinatorResponse {
+                client,
+                attempt,
+                result,
+                planned_by,
+            }))))
         });
     }
 
@@ -339,9 +299,7 @@ impl World {
         let at = self.now + coordinator.rng.skewed(5 * MS, coordinator.away_max);
         let is_own = |owner: &Owner| matches!(owner, Owner::Coordinator(n, l, _) if (*n, *l) == (number, incarnation));
         self.transactions.group_calls.forget(is_own);
-        self.record.event(self.now, &[61, number as u64], || {
-            format!("coordinator {number} crashes {moment}")
-        });
+        self.record.event(self.now, &[61, number as u64], || format!("coordinator {number} crashes {moment}"));
         self.plan_step(at, TransactionSimEvent::Start(number));
     }
 }

@@ -68,12 +68,7 @@ pub struct GroupCalls {
 
 impl GroupCalls {
     pub(super) fn new(rng: Rng) -> Self {
-        Self {
-            open: BTreeMap::new(),
-            last: 0,
-            rng,
-            ignorance: 10,
-        }
+        Self { open: BTreeMap::new(), last: 0, rng, ignorance: 10 }
     }
 
     /// Returns the endpoint of a call's caller, if the call is still in flight.
@@ -175,10 +170,7 @@ impl World {
         let map = self.map_at(of);
         let GroupCalls { rng, ignorance, .. } = &mut self.transactions.group_calls;
         let known = self.metadata.all().iter().filter_map(|(group, configuration)| {
-            let primary = Primary {
-                node: configuration.primary?,
-                epoch: configuration.epoch,
-            };
+            let primary = Primary { node: configuration.primary?, epoch: configuration.epoch };
             (!rng.percent(*ignorance)).then_some((*group, primary))
         });
         RoutingView::with_primaries(map, known)
@@ -278,11 +270,7 @@ impl World {
         let mut request = Some(request);
         self.transmit(from, Endpoint::Node(node), || {
             let (request, caller) = (request.take()?, Caller::GroupCall { number, attempt });
-            Some(SimulationEvent::Request {
-                to: node,
-                caller,
-                request,
-            })
+            Some(SimulationEvent::Request { to: node, caller, request })
         });
     }
 
@@ -303,14 +291,10 @@ impl World {
         }
         call.awaited = false;
         let end = end_of(call.owner);
-        self.record.event(
-            self.now,
-            &[51, number, attempt, from.0, u64::from(result.is_ok())],
-            || match result {
-                Ok(answered) => format!("{end} receives from {from}: {:?}", answered.answer),
-                Err(error) => format!("{end} receives from {from}: {error:?}"),
-            },
-        );
+        self.record.event(self.now, &[51, number, attempt, from.0, u64::from(result.is_ok())], || match result {
+            Ok(answered) => format!("{end} receives from {from}: {:?}", answered.answer),
+            Err(error) => format!("{end} receives from {from}: {error:?}"),
+        });
         if call.is_single_attempt {
             return self.end_call(number, result.clone());
         }
@@ -345,11 +329,7 @@ impl World {
             return;
         };
         call.awaited = false;
-        self.attempt_failed(
-            number,
-            node,
-            AttemptError::Lost("no response before the timeout".into()),
-        );
+        self.attempt_failed(number, node, AttemptError::Lost("no response before the timeout".into()));
     }
 
     pub(super) fn call_expired(&mut self, number: u64) {
@@ -358,12 +338,12 @@ impl World {
         };
         let error = match (call.awaited, call.attempts.out_of_time()) {
             // An attempt is still unanswered and may yet be executed, so report an unknown outcome.
-            (true, RequestError::DeadlineExceeded) => RequestError::Unknown {
-                reason: "the deadline passed without a response".into(),
-            },
-            (true, error) if !matches!(error, RequestError::Unknown { .. }) => RequestError::Unknown {
-                reason: format!("the deadline passed without a response; last error: {error}"),
-            },
+            (true, RequestError::DeadlineExceeded) => {
+                RequestError::Unknown { reason: "the deadline passed without a response".into() }
+            }
+            (true, error) if !matches!(error, RequestError::Unknown { .. }) => {
+                RequestError::Unknown { reason: format!("the deadline passed without a response; last error: {error}") }
+            }
             (_, error) => error,
         };
         self.end_call(number, Err(error));

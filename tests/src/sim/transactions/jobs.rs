@@ -92,10 +92,7 @@ pub enum ClientAction {
 pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, value: Option<Bytes>, tested: bool) {
     let (keyspace, key) = (item.keyspace.clone(), item.key.key.clone());
     if tested {
-        let what = KeyCondition {
-            key: key.clone(),
-            condition: unchanged(seen),
-        };
+        let what = KeyCondition { key: key.clone(), condition: unchanged(seen) };
         let keyspace = keyspace.clone();
         commit.conditions.push(InKeyspace { keyspace, what });
     } else {
@@ -114,12 +111,9 @@ pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, 
 pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeout: Time) -> ClientAction {
     let key = item.key.key.clone();
     let query = match job {
-        Job::Plain { scan: true, .. } => Query::Scan {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            limit: 100,
-            max_bytes: 1 << 20,
-        },
+        Job::Plain { scan: true, .. } => {
+            Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 100, max_bytes: 1 << 20 }
+        }
         _ => Query::get(vec![key]),
     };
     let is_scan = matches!(query, Query::Scan { .. });
@@ -128,11 +122,7 @@ pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeo
         slots: keyspace.map(|keyspace| Box::new(keyspace.slots.set_of(item.at.group))),
         ..ReadRequest::new(Level::Linearizable, query)
     };
-    ClientAction::Ask {
-        to: item.at,
-        operation: Operation::Read(read),
-        timeout,
-    }
+    ClientAction::Ask { to: item.at, operation: Operation::Read(read), timeout }
 }
 
 /// Converts a value to `Observed`, the result type of a transactional read.

@@ -70,16 +70,13 @@ fn await_end(world: &mut World, doubts: &mut BTreeMap<(GroupId, TransactionId), 
 
 fn of_primaries(world: &World) -> Vec<(GroupId, Unfinished)> {
     let led = world.primaries().into_iter();
-    led.filter_map(|(group, node)| Some((group, unfinished(world, group, node)?)))
-        .collect()
+    led.filter_map(|(group, node)| Some((group, unfinished(world, group, node)?))).collect()
 }
 
 fn of_replicas(world: &World) -> Vec<(GroupId, Unfinished)> {
     let replicas = world.plan.groups.iter();
     let replicas = replicas.flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node)));
-    replicas
-        .filter_map(|(group, node)| Some((group, unfinished(world, group, node)?)))
-        .collect()
+    replicas.filter_map(|(group, node)| Some((group, unfinished(world, group, node)?))).collect()
 }
 
 fn unfinished(world: &World, group: GroupId, node: NodeId) -> Option<Unfinished> {
@@ -114,44 +111,24 @@ pub fn is_finished(world: &World) -> bool {
     !world.transactions.clients.iter().any(Client::is_busy)
         && !world.transactions.backups.is_busy()
         && of_replicas(world).iter().all(|(_, unfinished)| done(unfinished))
-        && (world.transactions.coordinators.iter()).all(|one| {
-            one.status()
-                .is_some_and(|s| s.preparing + s.deciding + s.resolving + s.reading == 0)
-        })
+        && (world.transactions.coordinators.iter())
+            .all(|one| one.status().is_some_and(|s| s.preparing + s.deciding + s.resolving + s.reading == 0))
 }
 
 /// Describes the work that is still in flight.
 #[must_use]
 pub fn unfinished_work(world: &World) -> String {
-    let left: Vec<_> = of_replicas(world)
-        .into_iter()
-        .filter(|(_, unfinished)| *unfinished != Unfinished::default())
-        .collect();
-    let busy = world
-        .transactions
-        .clients
-        .iter()
-        .filter(|client| client.is_busy())
-        .count();
-    let coordinators: Vec<_> = world
-        .transactions
-        .coordinators
-        .iter()
-        .map(super::Coordinator::status)
-        .collect();
+    let left: Vec<_> =
+        of_replicas(world).into_iter().filter(|(_, unfinished)| *unfinished != Unfinished::default()).collect();
+    let busy = world.transactions.clients.iter().filter(|client| client.is_busy()).count();
+    let coordinators: Vec<_> = world.transactions.coordinators.iter().map(super::Coordinator::status).collect();
     format!("busy clients: {busy}, coordinators: {coordinators:?}, groups: {left:?}")
 }
 
 /// Reads the newest values of all lists and all accounts, each in one read-only transaction.
 fn last_reads(world: &mut World, due: Time) {
-    let lists = (0..world.transactions.workload.lists.len())
-        .map(|list| (list, false))
-        .collect();
-    let lists = Job::Lists {
-        touched: lists,
-        tested: false,
-        consistent: true,
-    };
+    let lists = (0..world.transactions.workload.lists.len()).map(|list| (list, false)).collect();
+    let lists = Job::Lists { touched: lists, tested: false, consistent: true };
     insist(world, &lists, due);
     if world.transactions.workload.opened {
         insist(world, &Job::Statement, due);
@@ -161,13 +138,8 @@ fn last_reads(world: &mut World, due: Time) {
 fn insist(world: &mut World, job: &Job, due: Time) {
     while world.failure.is_none() {
         world.have(0, job.clone());
-        world.wait("progress (a read of everything)", due, |w| {
-            !w.transactions.clients[0].is_busy()
-        });
-        if matches!(
-            world.transactions.clients[0].last,
-            Some((_, TransactionOutcome::Committed))
-        ) {
+        world.wait("progress (a read of everything)", due, |w| !w.transactions.clients[0].is_busy());
+        if matches!(world.transactions.clients[0].last, Some((_, TransactionOutcome::Committed))) {
             return;
         }
         if world.now >= due {
@@ -202,15 +174,9 @@ fn judge(world: &mut World) -> Result<(), RunFailure> {
     }
     let disks = world.inspect_all().map_err(|reason| broken("storage", reason))?;
     world.judge_moves(&disks)?;
-    let states: Vec<_> = disks
-        .iter()
-        .map(|((group, node), disk)| disk.state(*group, *node))
-        .collect();
+    let states: Vec<_> = disks.iter().map(|((group, node), disk)| disk.state(*group, *node)).collect();
     match convergence::check_settled(&states).first() {
         None => Ok(()),
-        Some(violation) => Err(broken(
-            "convergence",
-            violation.describe(&fulcrum_checker::History::default()),
-        )),
+        Some(violation) => Err(broken("convergence", violation.describe(&fulcrum_checker::History::default()))),
     }
 }

@@ -131,10 +131,7 @@ impl Transactions {
 impl World {
     pub(super) fn begin_transactions(&mut self) {
         for number in 0..self.transactions.coordinators.len() {
-            self.queue.at(
-                self.now + MS,
-                SimulationEvent::Transactions(TransactionSimEvent::Start(number)),
-            );
+            self.queue.at(self.now + MS, SimulationEvent::Transactions(TransactionSimEvent::Start(number)));
         }
         for number in 0..self.transactions.clients.len() {
             let at = self.transactions.rng.range(300 * MS, 600 * MS);

@@ -51,11 +51,7 @@ pub struct TransactionPlan {
 /// `paxos`, the second can have a different mode.
 #[must_use]
 pub fn of(seed: u64, choice: PlanOptions) -> Plan {
-    let nodes_only = PlanOptions {
-        mode: Some(first_mode(seed, choice.mode)),
-        transactions: false,
-        ..choice
-    };
+    let nodes_only = PlanOptions { mode: Some(first_mode(seed, choice.mode)), transactions: false, ..choice };
     let mut plan = Plan::of(seed, nodes_only);
     if plan.profile == Profile::BeyondBound {
         // Replace the `BeyondBound` profile. Its clock rates exceed the drift limit, so leases guarantee nothing, and
@@ -66,10 +62,8 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     let mut rng = Rng::new(seed ^ 0x7a45_0c71);
     plan.map = Arc::new(map(&plan, &mut rng));
     let keys = rng.range(1, 2) as usize;
-    plan.groups = [KeyspaceId(1), KeyspaceId(2)]
-        .into_iter()
-        .flat_map(|keyspace| groups(&plan.map, keyspace, keys))
-        .collect();
+    plan.groups =
+        [KeyspaceId(1), KeyspaceId(2)].into_iter().flat_map(|keyspace| groups(&plan.map, keyspace, keys)).collect();
     plan.load.processes = 0;
     // Coalesce writes for one seed in seven. The condition excludes the regression seeds in `seeds.txt`, because
     // coalescing would change their runs, and they might no longer reproduce their bugs.
@@ -78,10 +72,7 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     // Enable backups based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds still
     // reproduce their bugs.
     let backups = matches!(seed % 11, 4 | 6 | 8 | 10);
-    plan.transactions = Some(TransactionPlan {
-        backups,
-        ..chosen(&mut rng)
-    });
+    plan.transactions = Some(TransactionPlan { backups, ..chosen(&mut rng) });
     plan
 }
 
@@ -106,8 +97,7 @@ fn map(plan: &Plan, rng: &mut Rng) -> ClusterMap {
     if plan.mode.is_voting() {
         second.mode = rng.one_of(&[plan.mode, plan.mode, Mode::Sync, Mode::Raft, Mode::Paxos]);
     }
-    map.add_keyspace("second", second)
-        .expect("the options are those of the first keyspace");
+    map.add_keyspace("second", second).expect("the options are those of the first keyspace");
     map.with_version(MapVersion(1))
 }
 

@@ -68,10 +68,7 @@ impl World {
             forgotten: false,
             request: *request,
         };
-        self.transactions.coordinators[number]
-            .follows
-            .entry(plan.id)
-            .or_insert(followed);
+        self.transactions.coordinators[number].follows.entry(plan.id).or_insert(followed);
     }
 
     /// Records an effect of a coordinator.

@@ -58,11 +58,7 @@ impl World {
 
     /// Gives a client the current map of its router, in runs with moves.
     fn route_client(&mut self, number: usize) {
-        let map = self
-            .plan
-            .moves
-            .as_ref()
-            .map(|_| self.map_at(Endpoint::Client(number as u64)));
+        let map = self.plan.moves.as_ref().map(|_| self.map_at(Endpoint::Client(number as u64)));
         self.client(number).route(map);
     }
 
@@ -103,22 +99,16 @@ impl World {
     }
 
     pub(super) fn client_hears(&mut self, heard: CoordinatorResponse) {
-        let CoordinatorResponse {
-            client,
-            attempt,
-            result,
-            planned_by,
-        } = heard;
+        let CoordinatorResponse { client, attempt, result, planned_by } = heard;
         let now = self.now;
         if let Some(aside) = self.transactions.aside.remove(&(client, attempt)) {
             return self.on_unawaited_response(client, aside, &result);
         }
         let awaited = self.client(client).awaits(attempt);
-        self.record
-            .event(now, &[62, client as u64, attempt, u64::from(result.is_ok())], || {
-                let late = if awaited { "" } else { " (too late)" };
-                format!("client {client} receives{late}: {result:?}")
-            });
+        self.record.event(now, &[62, client as u64, attempt, u64::from(result.is_ok())], || {
+            let late = if awaited { "" } else { " (too late)" };
+            format!("client {client} receives{late}: {result:?}")
+        });
         if awaited {
             // The response to a commit names the groups of the coordinator's map.
             if planned_by.is_some() {
@@ -180,22 +170,14 @@ impl World {
             ClientAction::Call { copies, want, timeout } => {
                 let attempt = self.client(number).attempt();
                 for copy in 0..copies {
-                    let call = Call {
-                        client: number,
-                        attempt,
-                        timeout,
-                        want: want.clone(),
-                    };
+                    let call = Call { client: number, attempt, timeout, want: want.clone() };
                     if copy > 0 && self.plan.moves.is_some() {
                         self.call_later(number, call);
                     } else {
                         self.call(number, call);
                     }
                 }
-                self.plan_step(
-                    self.now + timeout + 100 * MS,
-                    TransactionSimEvent::GiveUp(number, attempt),
-                );
+                self.plan_step(self.now + timeout + 100 * MS, TransactionSimEvent::GiveUp(number, attempt));
             }
             ClientAction::Vanish(want) => self.vanish(number, want),
             ClientAction::Ask { to, operation, timeout } => {
@@ -216,23 +198,10 @@ impl World {
     fn vanish(&mut self, number: usize, want: CoordinatorRequest) {
         self.record.reached("client disconnected during a commit");
         let attempt = self.client(number).attempt();
-        let to = self.call(
-            number,
-            Call {
-                client: number,
-                attempt,
-                timeout: 1_000 * MS,
-                want,
-            },
-        );
+        let to = self.call(number, Call { client: number, attempt, timeout: 1_000 * MS, want });
         if self.transactions.rng.percent(50) {
             let at = self.now + self.transactions.rng.skewed(MS, 400 * MS);
-            let left = Call {
-                client: number,
-                attempt,
-                timeout: 0,
-                want: CoordinatorRequest::Leave(attempt),
-            };
+            let left = Call { client: number, attempt, timeout: 0, want: CoordinatorRequest::Leave(attempt) };
             self.plan_step(at, TransactionSimEvent::Call(to, Box::new(left)));
         }
         let rest: Time = self.client(number).think();
@@ -280,12 +249,7 @@ impl World {
         self.transactions.aside.insert((0, attempt), UnawaitedCall::Story);
         self.transactions.reported = None;
         let client = 0;
-        let call = Call {
-            client,
-            attempt,
-            timeout,
-            want,
-        };
+        let call = Call { client, attempt, timeout, want };
         self.plan_step(self.now + MS, TransactionSimEvent::Call(coordinator, Box::new(call)));
         ScriptCall {
             coordinator,
@@ -348,10 +312,9 @@ impl World {
 
     fn on_unawaited_response(&mut self, number: usize, aside: UnawaitedCall, result: &Result<Reply, RequestError>) {
         let now = self.now;
-        self.record
-            .event(now, &[65, number as u64, u64::from(result.is_ok())], || {
-                format!("client {number} receives an unawaited response: {result:?}")
-            });
+        self.record.event(now, &[65, number as u64, u64::from(result.is_ok())], || {
+            format!("client {number} receives an unawaited response: {result:?}")
+        });
         match (aside, result) {
             (UnawaitedCall::Story, _) => self.transactions.reported = Some(result.clone()),
             (UnawaitedCall::Twin(twin), _) => self.client(number).twin_ends(now, twin, result),
@@ -368,18 +331,14 @@ impl World {
     fn call(&mut self, number: usize, call: Call) -> usize {
         let coordinators = self.transactions.coordinators.len();
         let to = self.client(number).pick(coordinators);
-        self.record
-            .event(self.now, &[63, number as u64, call.attempt, to as u64], || {
-                format!("client {number} sends to coordinator {to}: {:?}", call.want)
-            });
+        self.record.event(self.now, &[63, number as u64, call.attempt, to as u64], || {
+            format!("client {number} sends to coordinator {to}: {:?}", call.want)
+        });
         let mut call = Some(Box::new(call));
         let ends = (Endpoint::Client(number as u64), Endpoint::Coordinator(to as u64));
         // A connection never duplicates a call.
         self.transmit(ends.0, ends.1, || {
-            Some(SimulationEvent::Transactions(TransactionSimEvent::Call(
-                to,
-                call.take()?,
-            )))
+            Some(SimulationEvent::Transactions(TransactionSimEvent::Call(to, call.take()?)))
         });
         to
     }

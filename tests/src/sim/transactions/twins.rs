@@ -36,17 +36,9 @@ impl Client {
         list.push(element);
         let key = item.key.clone();
         self.log.step(&ticket, Step::Append { key, element });
-        let mut commit = CommitRequest {
-            id: open.id,
-            priority: open.priority,
-            ..CommitRequest::default()
-        };
+        let mut commit = CommitRequest { id: open.id, priority: open.priority, ..CommitRequest::default() };
         require(&mut commit, &item, &seen, Some(encode(&list)), false);
-        self.twin = Some(ReusedId {
-            id: open.id,
-            commit: Box::new(commit),
-            ticket,
-        });
+        self.twin = Some(ReusedId { id: open.id, commit: Box::new(commit), ticket });
     }
 
     /// Takes the second transaction with a reused id, if it has not been sent yet.

@@ -83,41 +83,24 @@ impl Workload {
             return Self::default();
         }
         let item = |group: &crate::sim::plan::GroupPlan, key: Bytes| Item {
-            keyspace: plan
-                .map
-                .keyspace(group.keyspace)
-                .map(|k| k.name.clone())
-                .unwrap_or_default(),
-            key: TransactionKey {
-                keyspace: group.keyspace,
-                key,
-            },
+            keyspace: plan.map.keyspace(group.keyspace).map(|k| k.name.clone()).unwrap_or_default(),
+            key: TransactionKey { keyspace: group.keyspace, key },
             at: Participant::new(group.keyspace, group.group),
         };
-        let lists = plan
-            .groups
-            .iter()
-            .flat_map(|group| group.keys.iter().map(|key| item(group, key.clone())));
+        let lists = plan.groups.iter().flat_map(|group| group.keys.iter().map(|key| item(group, key.clone())));
         let accounts = plan.groups.iter().cycle().take(plan.groups.len().max(3));
         let accounts = accounts.enumerate().map(|(number, group)| {
             let mut names = (0..).map(|n| Bytes::from(format!("account {number}.{n}")));
             let own = |name: &Bytes| plan.map.group_of(group.keyspace, name) == Some(group.group);
             item(group, names.find(own).unwrap_or_default())
         });
-        Self {
-            lists: lists.collect(),
-            accounts: accounts.collect(),
-            opened: false,
-        }
+        Self { lists: lists.collect(), accounts: accounts.collect(), opened: false }
     }
 
     /// Returns the accounts in the form that the checker needs.
     #[must_use]
     pub fn ledger(&self) -> Vec<Account> {
-        let account = |item: &Item| Account {
-            key: item.key.clone(),
-            opening: OPENING,
-        };
+        let account = |item: &Item| Account { key: item.key.clone(), opening: OPENING };
         self.accounts.iter().map(account).collect()
     }
 }

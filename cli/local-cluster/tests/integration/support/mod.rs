@@ -39,56 +39,32 @@ pub fn attempt() -> TransactionId {
 }
 
 pub fn key(keyspace: &str, key: &str) -> NamedKey {
-    InKeyspace {
-        keyspace: keyspace.into(),
-        what: Bytes::copy_from_slice(key.as_bytes()),
-    }
+    InKeyspace { keyspace: keyspace.into(), what: Bytes::copy_from_slice(key.as_bytes()) }
 }
 
 pub fn put(keyspace: &str, key: &str, value: &str) -> InKeyspace<KeyWrite> {
-    let mutation = Mutation::Put {
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        ttl: None,
-    };
-    InKeyspace {
-        keyspace: keyspace.into(),
-        what: KeyWrite {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            mutation,
-        },
-    }
+    let mutation = Mutation::Put { value: Bytes::copy_from_slice(value.as_bytes()), ttl: None };
+    InKeyspace { keyspace: keyspace.into(), what: KeyWrite { key: Bytes::copy_from_slice(key.as_bytes()), mutation } }
 }
 
 pub fn condition(keyspace: &str, key: &str, condition: Condition) -> InKeyspace<KeyCondition> {
     InKeyspace {
         keyspace: keyspace.into(),
-        what: KeyCondition {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            condition,
-        },
+        what: KeyCondition { key: Bytes::copy_from_slice(key.as_bytes()), condition },
     }
 }
 
 pub fn check(key: &NamedKey, seen: &Observed) -> InKeyspace<ReadCheck> {
     InKeyspace {
         keyspace: key.keyspace.clone(),
-        what: ReadCheck {
-            key: key.what.clone(),
-            version: seen.version,
-            exists: seen.value.is_some(),
-        },
+        what: ReadCheck { key: key.what.clone(), version: seen.version, exists: seen.value.is_some() },
     }
 }
 
 /// Returns a transaction that only writes.
 pub fn writes(writes: Vec<InKeyspace<KeyWrite>>) -> CommitRequest {
     let id = attempt();
-    CommitRequest {
-        id,
-        priority: Priority(id),
-        writes,
-        ..CommitRequest::default()
-    }
+    CommitRequest { id, priority: Priority(id), writes, ..CommitRequest::default() }
 }
 
 pub fn text(seen: &Observed) -> Option<String> {
@@ -104,13 +80,9 @@ pub fn rounds(committed: &Committed) -> u32 {
 }
 
 pub async fn start(nodes: u64) -> LocalCluster {
-    LocalCluster::start(LocalClusterOptions {
-        nodes,
-        metrics: MetricsPorts::Any,
-        ..LocalClusterOptions::default()
-    })
-    .await
-    .unwrap()
+    LocalCluster::start(LocalClusterOptions { nodes, metrics: MetricsPorts::Any, ..LocalClusterOptions::default() })
+        .await
+        .unwrap()
 }
 
 /// A minimal client of the transactions API.
@@ -142,22 +114,14 @@ impl Transactions {
 
     /// Reads a consistent snapshot of the keys.
     pub async fn consistent(&self, keys: &[NamedKey]) -> Vec<Observed> {
-        let read = TransactionRead {
-            id: attempt(),
-            keys: keys.to_vec(),
-            consistent: true,
-            ..TransactionRead::default()
-        };
+        let read =
+            TransactionRead { id: attempt(), keys: keys.to_vec(), consistent: true, ..TransactionRead::default() };
         self.read(read).await.unwrap().observed
     }
 
     /// Reads values for a transaction. They need not form a consistent snapshot.
     pub async fn observe(&self, id: TransactionId, keys: &[NamedKey]) -> Vec<Observed> {
-        let read = TransactionRead {
-            id,
-            keys: keys.to_vec(),
-            ..TransactionRead::default()
-        };
+        let read = TransactionRead { id, keys: keys.to_vec(), ..TransactionRead::default() };
         self.read(read).await.unwrap().observed
     }
 
@@ -170,20 +134,12 @@ impl Transactions {
     /// Aborts a transaction unless it is already decided. Like the client library, this method takes `first_written`
     /// from the commit request.
     pub async fn settle(&self, commit: &CommitRequest) -> Result<OutcomeResponse, RequestError> {
-        let first = commit.writes.first().map(|write| InKeyspace {
-            keyspace: write.keyspace.clone(),
-            what: write.what.key.clone(),
-        });
-        let request = OutcomeRequest {
-            id: commit.id,
-            first_written: first,
-            settle: true,
-        };
-        self.look_up(v1::TransactionOutcomeRequest {
-            first_written_verified: true,
-            ..request.into()
-        })
-        .await
+        let first = commit
+            .writes
+            .first()
+            .map(|write| InKeyspace { keyspace: write.keyspace.clone(), what: write.what.key.clone() });
+        let request = OutcomeRequest { id: commit.id, first_written: first, settle: true };
+        self.look_up(v1::TransactionOutcomeRequest { first_written_verified: true, ..request.into() }).await
     }
 
     pub async fn outcome(&self, request: OutcomeRequest) -> Result<OutcomeResponse, RequestError> {
@@ -216,10 +172,7 @@ impl Transactions {
 
     /// Lists all unfinished transactions, including unresolved commits.
     pub async fn pending(&self) -> InDoubt {
-        let everything = ListInDoubt {
-            unresolved: true,
-            ..ListInDoubt::default()
-        };
+        let everything = ListInDoubt { unresolved: true, ..ListInDoubt::default() };
         self.list(everything).await.unwrap()
     }
 }
@@ -237,28 +190,15 @@ impl World {
         let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
         let client = Client::connect(config).await.unwrap();
         let transactions = Transactions::at(cluster.router_address());
-        let world = Self {
-            cluster,
-            client,
-            transactions,
-        };
+        let world = Self { cluster, client, transactions };
         for (name, mode) in [("accounts", "sync"), ("stock", "sync"), ("cache", "async")] {
-            let spec = KeyspaceSpec {
-                groups: Some(GROUPS),
-                mode: Some(mode.to_owned()),
-                ..KeyspaceSpec::default()
-            };
+            let spec = KeyspaceSpec { groups: Some(GROUPS), mode: Some(mode.to_owned()), ..KeyspaceSpec::default() };
             world.client.admin().create_keyspace(name, spec).await.unwrap();
         }
         // Wait until every group has a primary that can commit.
         for name in ["accounts", "stock"] {
             for group in 0..64 {
-                world
-                    .client
-                    .keyspace(name)
-                    .put(format!("warm/{group}"), "1")
-                    .await
-                    .unwrap();
+                world.client.keyspace(name).put(format!("warm/{group}"), "1").await.unwrap();
             }
         }
         world
@@ -288,10 +228,7 @@ impl World {
             if behind.is_empty() {
                 return;
             }
-            assert!(
-                SystemClock.now().mono.since(began) < TIMEOUT,
-                "replicas are still not in sync: {behind:?}"
-            );
+            assert!(SystemClock.now().mono.since(began) < TIMEOUT, "replicas are still not in sync: {behind:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -312,9 +249,5 @@ pub async fn scrape(address: SocketAddr) -> String {
     stream.write_all(head).await.unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
-    answer
-        .split_once("\r\n\r\n")
-        .expect("the response has headers and a body")
-        .1
-        .to_owned()
+    answer.split_once("\r\n\r\n").expect("the response has headers and a body").1.to_owned()
 }

@@ -46,18 +46,11 @@ async fn dropping_a_keyspace_first_finishes_its_transactions() {
     assert!(die(&cluster_view, &write_all(&committed), 2, LastCall::Unheard).await);
     world.client.admin().drop_keyspace("accounts").await.unwrap();
 
-    assert_eq!(
-        present(&world, &committed_others).await,
-        2,
-        "the transaction committed before the drop"
-    );
+    assert_eq!(present(&world, &committed_others).await, 2, "the transaction committed before the drop");
     assert_eq!(present(&world, &undecided_others).await, 0);
     world.settled().await;
     let dropped = world.client.keyspace("accounts").get("undecided").await.unwrap_err();
-    assert!(
-        matches!(dropped.request_error(), Some(RequestError::UnknownKeyspace { .. })),
-        "{dropped}"
-    );
+    assert!(matches!(dropped.request_error(), Some(RequestError::UnknownKeyspace { .. })), "{dropped}");
 }
 
 /// A coordinator with an old map prepares transactions after their home group was removed.

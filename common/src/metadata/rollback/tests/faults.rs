@@ -15,10 +15,7 @@ struct Faulty {
 
 impl Faulty {
     fn new(store: &EmbeddedMetadata, writes: usize) -> Arc<Self> {
-        Arc::new(Self {
-            store: Mutex::new(store.clone()),
-            writes: Mutex::new(writes),
-        })
+        Arc::new(Self { store: Mutex::new(store.clone()), writes: Mutex::new(writes) })
     }
 
     fn store(&self) -> EmbeddedMetadata {
@@ -113,10 +110,7 @@ async fn a_repair_that_dies_after_any_write_can_be_repeated() {
     assert!(!router.repair(false).await.unwrap().was_needed);
     let (group, before) = before;
     let repaired = router.configuration(group).await.unwrap().unwrap();
-    assert!(
-        repaired.epoch == Epoch(5) && repaired.version > before.version,
-        "{repaired:?}"
-    );
+    assert!(repaired.epoch == Epoch(5) && repaired.version > before.version, "{repaired:?}");
     assert_eq!(metadata.list(&keys.rollback()).await.unwrap().entries, []);
 }
 
@@ -158,10 +152,7 @@ async fn processes_that_trusted_the_restored_store_accept_later_failovers() {
     let swapped = node.take_over("old", 2, &[1]).await;
     assert!(matches!(swapped, Ok(CasResult::Won(_))), "{swapped:?}");
     let (_, newest) = node.group("old").await;
-    assert!(
-        newest.version > seen.version,
-        "processes ignore a configuration that is not newer: {newest:?}, {seen:?}"
-    );
+    assert!(newest.version > seen.version, "processes ignore a configuration that is not newer: {newest:?}, {seen:?}");
 }
 
 #[tokio::test]
@@ -173,19 +164,12 @@ async fn a_node_that_joined_the_restored_store_registers_again_after_the_repair(
 
     let node = Node::start(&metadata, NODE, data_dir.path()).await;
     let map = node.store.load_map().await.unwrap();
-    assert!(
-        !map.nodes().contains_key(&NodeId(2)),
-        "the saved state must lack the node"
-    );
+    assert!(!map.nodes().contains_key(&NodeId(2)), "the saved state must lack the node");
     assert!(node.store.repair(false).await.unwrap().was_needed);
     for _ in 0..500 {
         if joined.store.keep_node_alive(lease).await == Ok(false) {
             let lease = joined.store.register_node(NodeId(2), info(2), TTL).await.unwrap();
-            assert_eq!(
-                joined.store.keep_node_alive(lease).await,
-                Ok(true),
-                "the node must register only once"
-            );
+            assert_eq!(joined.store.keep_node_alive(lease).await, Ok(true), "the node must register only once");
             let map = joined.store.load_map().await.unwrap();
             assert!(map.nodes().contains_key(&NodeId(2)));
             return;
@@ -199,17 +183,10 @@ async fn a_node_that_joined_the_restored_store_registers_again_after_the_repair(
 fn a_copy_from_before_a_repair_counts_as_older() {
     let keys = Keys::of(&cluster());
     let copy = |repairs: &'static str, revision: u64| {
-        let entry = |key: String| KeyValue {
-            key,
-            value: repairs.into(),
-            mod_revision: Revision(revision),
-            lease: None,
-        };
+        let entry =
+            |key: String| KeyValue { key, value: repairs.into(), mod_revision: Revision(revision), lease: None };
         let group = format!("{}groups/1/configuration", keys.root);
-        let listing = Listing {
-            revision: Revision(revision),
-            entries: vec![entry(group), entry(keys.repairs())],
-        };
+        let listing = Listing { revision: Revision(revision), entries: vec![entry(group), entry(keys.repairs())] };
         StoreCopy::of(&keys, &listing)
     };
     let (left_out, repaired) = (copy("0", 900), copy("1", 500));

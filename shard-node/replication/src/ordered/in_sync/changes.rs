@@ -62,11 +62,7 @@ impl Changes {
         };
         self.last += 1;
         let id = CasId(self.last);
-        self.in_flight = Some(Attempt {
-            id,
-            proposal: proposal.clone(),
-            since: now,
-        });
+        self.in_flight = Some(Attempt { id, proposal: proposal.clone(), since: now });
         self.next_try = now + retry_after;
         (id, proposal)
     }

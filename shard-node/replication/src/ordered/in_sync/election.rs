@@ -51,11 +51,7 @@ impl OrderedReplica {
             let led_before = self.hard.led == c.epoch && self.marked != c.epoch;
             return (led_before || self.is_doubtful_win()).then_some(CampaignReason::Restarted);
         }
-        Some(if self.backup.campaign.is_planned() {
-            CampaignReason::Planned
-        } else {
-            CampaignReason::PrimarySilent
-        })
+        Some(if self.backup.campaign.is_planned() { CampaignReason::Planned } else { CampaignReason::PrimarySilent })
     }
 
     /// Starts or continues a campaign to become primary, if `campaign_reason` gives a reason and the replica may
@@ -98,11 +94,7 @@ impl OrderedReplica {
         let c = &self.hard.configuration;
         let before = match c.primary {
             None => self.rank_in_new_group(&c.replicas),
-            Some(old) => c
-                .in_sync
-                .iter()
-                .filter(|m| m.node != old && m.node < self.me.node)
-                .count(),
+            Some(old) => c.in_sync.iter().filter(|m| m.node != old && m.node < self.me.node).count(),
         };
         u32::try_from(before).unwrap_or(u32::MAX / 4)
     }
@@ -243,12 +235,9 @@ impl OrderedReplica {
             CampaignReason::NewGroup | CampaignReason::Forced => vec![self.me],
             // The old primary holds all entries as well, so it stays in the set.
             CampaignReason::Restarted | CampaignReason::Planned => c.in_sync.clone(),
-            CampaignReason::PrimarySilent => c
-                .in_sync
-                .iter()
-                .copied()
-                .filter(|m| Some(m.node) != c.primary && self.was_reached(m.node))
-                .collect(),
+            CampaignReason::PrimarySilent => {
+                c.in_sync.iter().copied().filter(|m| Some(m.node) != c.primary && self.was_reached(m.node)).collect()
+            }
         };
         if !in_sync.contains(&self.me) {
             in_sync.retain(|m| m.node != self.me.node);
@@ -259,11 +248,7 @@ impl OrderedReplica {
             CampaignReason::Forced => self.hard.forced,
             _ => c.epoch.next(),
         };
-        let version = if self.is_voting() {
-            ConfigVersion::first_of(epoch)
-        } else {
-            c.version
-        };
+        let version = if self.is_voting() { ConfigVersion::first_of(epoch) } else { c.version };
         let is_verified = match reason {
             CampaignReason::NewGroup | CampaignReason::Planned => true,
             CampaignReason::Forced => false,

@@ -61,10 +61,7 @@ impl OrderedReplica {
         if wanted == c.in_sync && !self.changes.has_unsettled() {
             return self.propose_mode_change(now, effects);
         }
-        let proposal = GroupConfiguration {
-            in_sync: wanted,
-            ..c.clone()
-        };
+        let proposal = GroupConfiguration { in_sync: wanted, ..c.clone() };
         self.compare_and_swap(now, proposal, effects);
     }
 
@@ -94,17 +91,11 @@ impl OrderedReplica {
         } else {
             options.silent_after + options.grace * 2
         };
-        Tolerance {
-            silence,
-            every_member: writes_stop,
-        }
+        Tolerance { silence, every_member: writes_stop }
     }
 
     fn usual_tolerance(&self) -> Tolerance {
-        Tolerance {
-            silence: self.options.silent_after,
-            every_member: false,
-        }
+        Tolerance { silence: self.options.silent_after, every_member: false }
     }
 
     pub(in crate::ordered) fn note_lag(&mut self, now: Mono) {
@@ -119,19 +110,9 @@ impl OrderedReplica {
                 peer.moved = now;
             }
             let lag = last.0.saturating_sub(peer.persisted.0);
-            peer.lagging = if lag > allowed {
-                peer.lagging.or(Some(now))
-            } else {
-                None
-            };
-            peer.behind = if peer.persisted < commit {
-                peer.behind.or(Some(now))
-            } else {
-                None
-            };
-            let rested = peer
-                .awaited
-                .is_none_or(|since| now.since(since) > self.options.lag_after);
+            peer.lagging = if lag > allowed { peer.lagging.or(Some(now)) } else { None };
+            peer.behind = if peer.persisted < commit { peer.behind.or(Some(now)) } else { None };
+            let rested = peer.awaited.is_none_or(|since| now.since(since) > self.options.lag_after);
             let outside = !c.in_sync.iter().any(|m| m.node == peer.node) && c.replicas.contains(&peer.node);
             // Decide whether the peer has caught up. A voter stays in the in-sync set even while it lags, so check its
             // persisted index instead of its membership.
@@ -235,11 +216,7 @@ impl OrderedReplica {
         let record = self.record.as_ref().filter(|_| uses_record);
         let expected = record.unwrap_or(c).store_version();
         let (attempt, proposal) = self.changes.begin(now.mono, self.options.retry_after, proposal);
-        effects.push(Effect::CompareAndSwap {
-            attempt,
-            expected,
-            proposal,
-        });
+        effects.push(Effect::CompareAndSwap { attempt, expected, proposal });
     }
 
     /// Applies a new configuration of the current epoch: adds and removes peers, informs them, and updates the commit
@@ -256,10 +233,7 @@ impl OrderedReplica {
             stays
         });
         for node in &nodes {
-            let peer = primary
-                .peers
-                .entry(*node)
-                .or_insert_with(|| PeerProgress::new(*node, next, now.mono));
+            let peer = primary.peers.entry(*node).or_insert_with(|| PeerProgress::new(*node, next, now.mono));
             peer.configuration_sent = Some(now.mono);
         }
         for node in nodes {
@@ -296,10 +270,7 @@ impl OrderedReplica {
         let needed = self.held_by_all(now);
         let Some(primary) = &self.primary else { return needed };
         let compacted = self.log.compacted().index;
-        let alive = primary
-            .peers
-            .values()
-            .filter(|p| now.since(p.heard) <= self.options.silent_after);
+        let alive = primary.peers.values().filter(|p| now.since(p.heard) <= self.options.silent_after);
         let within_reason = alive.filter(|p| self.log.bytes() <= self.share_of(p));
         let kept = within_reason.filter_map(|p| p.kept_from(compacted));
         kept.fold(needed, Index::min)

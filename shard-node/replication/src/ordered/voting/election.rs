@@ -46,16 +46,8 @@ impl OrderedReplica {
         let header = message.header;
         match &message.body {
             Body::Probe { extent } => self.on_probe(now, from, header, *extent, effects),
-            Body::ProbeReply {
-                extent,
-                eligible,
-                healthy,
-            } => {
-                let reply = crate::ordered::campaign::Reply {
-                    extent: *extent,
-                    eligible: *eligible,
-                    healthy: *healthy,
-                };
+            Body::ProbeReply { extent, eligible, healthy } => {
+                let reply = crate::ordered::campaign::Reply { extent: *extent, eligible: *eligible, healthy: *healthy };
                 self.on_probe_reply(now, from, header, reply, effects);
             }
             Body::RequestVote { last, given_up_at } => {
@@ -135,11 +127,7 @@ impl OrderedReplica {
     fn rank_of_voter(&self) -> u32 {
         let c = &self.hard.configuration;
         let last = u32::try_from(c.in_sync.len()).unwrap_or(1).saturating_sub(1);
-        if c.primary == Some(self.me.node) {
-            last
-        } else {
-            self.rank()
-        }
+        if c.primary == Some(self.me.node) { last } else { self.rank() }
     }
 
     /// Casts this replica's own vote in the epoch after `newest`, and asks the other voters for their votes.
@@ -150,12 +138,7 @@ impl OrderedReplica {
         self.hard.voted = Some((epoch, self.me.node));
         self.observe_epoch(now, epoch, effects);
         self.backup.election_timeout_until = now.mono + self.election_time() * 2;
-        self.backup.campaign.election = Some(Election {
-            epoch,
-            given_up_at,
-            votes: Vec::new(),
-            next_ask: now.mono,
-        });
+        self.backup.campaign.election = Some(Election { epoch, given_up_at, votes: Vec::new(), next_ask: now.mono });
         self.request_votes(now, effects);
         self.count_votes(now, effects);
     }
@@ -191,10 +174,7 @@ impl OrderedReplica {
         last: LogPosition,
         effects: &mut Vec<Effect>,
     ) {
-        let voter = Member {
-            node: from,
-            data: header.data,
-        };
+        let voter = Member { node: from, data: header.data };
         // A vote from before a change to `sync` can name an epoch that the group uses again (mode rule 9).
         let is_current = header.mode_change == self.mode_change_number();
         let Some(election) = &mut self.backup.campaign.election else {
@@ -227,11 +207,7 @@ impl OrderedReplica {
         // A gap of this size shows that a voter has skipped epochs, because it could not verify its log.
         let is_verified = epoch.0 - self.hard.configuration.epoch.0 < FORGOTTEN_EPOCHS;
         let won = GroupConfiguration {
-            unverified: if is_verified {
-                self.hard.configuration.unverified
-            } else {
-                epoch
-            },
+            unverified: if is_verified { self.hard.configuration.unverified } else { epoch },
             version: ConfigVersion::first_of(epoch),
             epoch,
             primary: Some(self.me.node),

@@ -36,12 +36,7 @@ impl OrderedReplica {
 
     /// Whether this replica is a candidate, and the sender of this header has voted for it.
     pub(in crate::ordered) fn has_vote_of(&self, voter: NodeId, header: Header) -> bool {
-        let election = self
-            .backup
-            .campaign
-            .election
-            .as_ref()
-            .filter(|_| self.primary.is_none());
+        let election = self.backup.campaign.election.as_ref().filter(|_| self.primary.is_none());
         election.is_some_and(|e| e.epoch == header.epoch && e.votes.iter().any(|(m, _)| m.node == voter))
     }
 
@@ -73,10 +68,7 @@ impl OrderedReplica {
             return false;
         };
         let own = self.log.last();
-        let ahead = election
-            .votes
-            .iter()
-            .filter(|(_, last)| advanced(*last) > advanced(own));
+        let ahead = election.votes.iter().filter(|(_, last)| advanced(*last) > advanced(own));
         // Prefer a voter that is already sending a snapshot to this replica, because that voter resends lost chunks
         // only on request. The preference must end with the transfer. Otherwise this replica could switch between two
         // voters forever, each time overwriting the entries of one with those of the other.
@@ -88,10 +80,7 @@ impl OrderedReplica {
         if self.mode() != Mode::Paxos || planted!(self, LeadWithLess) {
             return false;
         }
-        let body = Body::Fetch {
-            last: own,
-            epoch_starts: self.log.starts().to_vec(),
-        };
+        let body = Body::Fetch { last: own, epoch_starts: self.log.starts().to_vec() };
         self.envelope(now).send(voter.node, body, effects);
         true
     }

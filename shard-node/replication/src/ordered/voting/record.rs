@@ -49,10 +49,7 @@ impl OrderedReplica {
     /// Copies the configuration of a ready primary to the metadata store, if the record is older and no change of the
     /// voters is in progress.
     pub(in crate::ordered) fn report_configuration(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let settled = self
-            .primary
-            .as_ref()
-            .is_some_and(|p| p.ready && self.commit >= p.barrier);
+        let settled = self.primary.as_ref().is_some_and(|p| p.ready && self.commit >= p.barrier);
         let c = &self.hard.configuration;
         let is_recorded = self.record.as_ref().is_some_and(|record| record.version >= c.version);
         // A write would cancel a change to `sync`.
@@ -69,10 +66,7 @@ impl OrderedReplica {
         let Some(record) = &self.record else {
             return self.read_configuration(now, effects);
         };
-        let copy = GroupConfiguration {
-            replicas: record.replicas.clone(),
-            ..self.hard.configuration.clone()
-        };
+        let copy = GroupConfiguration { replicas: record.replicas.clone(), ..self.hard.configuration.clone() };
         self.compare_and_swap(now, copy, effects);
     }
 }

@@ -74,11 +74,7 @@ impl OrderedReplica {
             leaving_votes: true,
             ..c.clone()
         };
-        primary.to_sync.attempt = Some(Attempt {
-            change,
-            since: now.mono,
-            is_proposed: false,
-        });
+        primary.to_sync.attempt = Some(Attempt { change, since: now.mono, is_proposed: false });
         self.change_voters(now, next, effects);
     }
 
@@ -117,17 +113,11 @@ impl OrderedReplica {
     /// Returns to majorities. The voters stay the same, so this change need not wait for the last barrier.
     fn end_attempt(&mut self, now: Now, effects: &mut Vec<Effect>) {
         if let Some(primary) = &mut self.primary {
-            primary.to_sync = ChangeToSync {
-                next_attempt: now.mono + self.options.lag_after,
-                ..ChangeToSync::default()
-            };
+            primary.to_sync =
+                ChangeToSync { next_attempt: now.mono + self.options.lag_after, ..ChangeToSync::default() };
         }
         let c = &self.hard.configuration;
-        let next = GroupConfiguration {
-            version: c.version.next(),
-            leaving_votes: false,
-            ..c.clone()
-        };
+        let next = GroupConfiguration { version: c.version.next(), leaving_votes: false, ..c.clone() };
         self.change_voters(now, next, effects);
     }
 

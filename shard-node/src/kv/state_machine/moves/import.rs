@@ -94,9 +94,7 @@ impl StateMachine {
         let moving = incoming.moving;
         // `Adopt` raises the base exactly. Raise it now too, because a forced start can end a move without `Adopt`.
         if !self.bugs.has(Bug::VersionsStartAgain) {
-            self.ownership
-                .bases
-                .raise_above(moment.index, page.settled, moment.time);
+            self.ownership.bases.raise_above(moment.index, page.settled, moment.time);
         }
         let mut decoder = Decoder::new(page.records.clone());
         while !decoder.is_empty() {

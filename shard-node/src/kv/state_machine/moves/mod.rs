@@ -170,14 +170,8 @@ impl StateMachine {
         if !outgoing.moving.contains(slot) || self.bugs.has(Bug::ForgetTouched) {
             return;
         }
-        let listed = |version| {
-            state_key(
-                self.group,
-                self.generation,
-                StateKind::Touched,
-                &touched_key(slot, version, key),
-            )
-        };
+        let listed =
+            |version| state_key(self.group, self.generation, StateKind::Touched, &touched_key(slot, version, key));
         let begun = self.ownership.bases.version_at(outgoing.begun.index);
         if let Some(previous) = previous.filter(|previous| *previous > begun) {
             store.delete(Space::State, listed(previous));

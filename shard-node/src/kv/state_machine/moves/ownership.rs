@@ -183,10 +183,7 @@ fn get_task(decoder: &mut Decoder) -> Result<Task, Malformed> {
             shift_ms: decoder.varint()?,
             adoption: get_option(decoder, get_adoption)?,
         })),
-        tag::PURGE => Task::Purge(PurgeCursor {
-            in_values: decoder.flag()?,
-            key: decoder.bytes()?,
-        }),
+        tag::PURGE => Task::Purge(PurgeCursor { in_values: decoder.flag()?, key: decoder.bytes()? }),
         other => return Err(Malformed::Tag(other)),
     })
 }

@@ -71,19 +71,10 @@ impl StateMachine {
             Task::Source(outgoing) if id == self.ownership.latest => (outgoing.moving, outgoing.begun.index),
             _ => return Ok(self.move_state(id, self.time(), false)),
         };
-        let mut page = PageBuilder {
-            budget: budget as usize,
-            ..PageBuilder::default()
-        };
+        let mut page = PageBuilder { budget: budget as usize, ..PageBuilder::default() };
         let next = match pull {
             Pull::Copy { start } => self.pull_values(store, &mut page, &moving, begun, start)?.break_value(),
-            Pull::Changes {
-                slots,
-                keys_after,
-                keys_through,
-                markers_after,
-                resume,
-            } => {
+            Pull::Changes { slots, keys_after, keys_through, markers_after, resume } => {
                 let (&first, mut start) = resume.split_first().unwrap_or((&section::KEYS, &[]));
                 let mut next = None;
                 for section in first..=section::LISTED {
@@ -119,9 +110,7 @@ impl StateMachine {
     /// prepare, which is older than the applied position.
     fn settled_version(&self) -> Version {
         let applied = self.ownership.bases.version_at(self.applied.position.index);
-        let prepared = self
-            .prepared()
-            .map(|(_, prepared)| Version(prepared.version.0.saturating_sub(1)));
+        let prepared = self.prepared().map(|(_, prepared)| Version(prepared.version.0.saturating_sub(1)));
         prepared.fold(applied, Version::min)
     }
 
@@ -184,9 +173,7 @@ impl StateMachine {
                 if page.is_full() {
                     return Ok(ControlFlow::Break(own));
                 }
-                let key = own
-                    .get(TOUCHED_PREFIX..)
-                    .ok_or_else(|| damaged("touched keys", "a key is too short"))?;
+                let key = own.get(TOUCHED_PREFIX..).ok_or_else(|| damaged("touched keys", "a key is too short"))?;
                 let value = store.get(Space::State, &self.value_key(key))?;
                 let value = value.map(|stored| self.place().load(store, key, stored)).transpose()?;
                 page.push(&MovedRecord::Key(own.slice_ref(key), value));
@@ -210,17 +197,15 @@ impl StateMachine {
             page.budget = page.budget.max(LIST_BUDGET_MIN);
         }
         let (kind, first, decode): (_, _, Decode) = match section {
-            section::OUTCOMES => (StateKind::Outcome, vec![], |key| {
-                Ok(Listed::Outcome(ClientId(key.u64()?), key.u64()?))
-            }),
+            section::OUTCOMES => {
+                (StateKind::Outcome, vec![], |key| Ok(Listed::Outcome(ClientId(key.u64()?), key.u64()?)))
+            }
             // The record with the empty key is not a client.
             section::MARKS => (StateKind::Client, vec![0], |key| Ok(Listed::Mark(ClientId(key.u64()?)))),
-            section::OWN_MARKERS => (StateKind::Transaction, vec![], |key| {
-                id_from_key(key).map(Listed::Transaction)
-            }),
-            section::IMPORTED_MARKERS => (StateKind::ImportedMarker, vec![], |key| {
-                id_from_key(key).map(Listed::ImportedMarker)
-            }),
+            section::OWN_MARKERS => (StateKind::Transaction, vec![], |key| id_from_key(key).map(Listed::Transaction)),
+            section::IMPORTED_MARKERS => {
+                (StateKind::ImportedMarker, vec![], |key| id_from_key(key).map(Listed::ImportedMarker))
+            }
             _ => (StateKind::Touched, list_start(after.next()), Listed::get),
         };
         let first = state_key(self.group, self.generation, kind, first.as_slice().max(start));
@@ -228,15 +213,11 @@ impl StateMachine {
         let slot_bits = MovedClient::slot_bits(moving);
         let client = |id, sequence| -> Result<_, StorageError> {
             let client = self.export_client(store, id, sequence, moving, slot_bits)?;
-            Ok(client
-                .filter(|_| !self.bugs.has(Bug::OutcomesStay))
-                .map(MovedRecord::Client))
+            Ok(client.filter(|_| !self.bugs.has(Bug::OutcomesStay)).map(MovedRecord::Client))
         };
         let marker = |id, is_own| -> Result<_, StorageError> {
             let marker = self.export_marker(store, id, is_own)?;
-            Ok(marker
-                .filter(|_| !self.bugs.has(Bug::MarkersStay))
-                .map(MovedRecord::Marker))
+            Ok(marker.filter(|_| !self.bugs.has(Bug::MarkersStay)).map(MovedRecord::Marker))
         };
         for record in store.records(Space::State, &first, &end) {
             let Record { key, value, .. } = record?;

@@ -48,10 +48,7 @@ impl StateMachine {
         self.ownership.task = match next {
             Some(key) => Task::Purge(PurgeCursor { in_values, key }),
             None if in_values => Task::Idle,
-            None => Task::Purge(PurgeCursor {
-                in_values: true,
-                key: Bytes::new(),
-            }),
+            None => Task::Purge(PurgeCursor { in_values: true, key: Bytes::new() }),
         };
         Ok(())
     }

@@ -26,11 +26,7 @@ impl StateMachine {
         if let MoveRequest::Step(step) = &operation.request {
             match step {
                 MoveStep::Begin { owned, moving } if is_new => {
-                    let outgoing = Outgoing {
-                        begun: moment.position(),
-                        moving: *moving,
-                        ..Outgoing::default()
-                    };
+                    let outgoing = Outgoing { begun: moment.position(), moving: *moving, ..Outgoing::default() };
                     self.begin(id, *owned, Task::Source(Box::new(outgoing)));
                 }
                 MoveStep::Open { owned, moving, begun } if is_new => {
@@ -40,11 +36,7 @@ impl StateMachine {
                         copy_start: Some(Bytes::new()),
                         ..Incoming::default()
                     };
-                    let owned = if self.bugs.has(Bug::AdoptBeforeMap) {
-                        *owned | *moving
-                    } else {
-                        *owned
-                    };
+                    let owned = if self.bugs.has(Bug::AdoptBeforeMap) { *owned | *moving } else { *owned };
                     self.begin(id, owned, Task::Destination(Box::new(incoming)));
                 }
                 MoveStep::End { owned } if !self.has_ended(id) => self.end(id, *owned),
@@ -60,11 +52,9 @@ impl StateMachine {
     /// Applies a step of the current move. Returns whether the step was an import and its page was stored.
     fn continue_move(&mut self, store: &mut Store, moment: Moment, step: &MoveStep) -> Result<bool, StorageError> {
         match step {
-            MoveStep::Import {
-                page,
-                copy_start,
-                after,
-            } => return self.import(store, moment, page, copy_start.as_ref(), *after),
+            MoveStep::Import { page, copy_start, after } => {
+                return self.import(store, moment, page, copy_start.as_ref(), *after);
+            }
             MoveStep::Seal { round, slots } => self.seal(moment, *round, *slots),
             MoveStep::Unseal { round } => self.enter_round(*round),
             MoveStep::Adopt { from, seal } => self.adopt(moment, *from, seal),
@@ -157,13 +147,7 @@ impl StateMachine {
             return;
         }
         outgoing.locked = SlotSet::EMPTY;
-        outgoing.seal = Some(Seal {
-            round,
-            slots,
-            position: moment.position(),
-            time,
-            version: moment.version,
-        });
+        outgoing.seal = Some(Seal { round, slots, position: moment.position(), time, version: moment.version });
     }
 
     fn adopt(&mut self, moment: Moment, from: GroupId, seal: &Seal) {
@@ -199,11 +183,6 @@ impl StateMachine {
         let owned = self.ownership.owned.unwrap_or_default() - slots;
         self.ownership.owned = Some(owned);
         let was_last = owned.is_empty();
-        self.annotation.ownership = Some(Box::new(OwnershipChange::Released {
-            slots,
-            to,
-            adoption,
-            was_last,
-        }));
+        self.annotation.ownership = Some(Box::new(OwnershipChange::Released { slots, to, adoption, was_last }));
     }
 }

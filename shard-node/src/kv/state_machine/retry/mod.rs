@@ -76,10 +76,7 @@ impl Place {
     }
 
     fn outcome(self, client: ClientId, sequence: u64) -> Bytes {
-        self.key(
-            StateKind::Outcome,
-            [client.0, sequence].map(u64::to_be_bytes).as_flattened(),
-        )
+        self.key(StateKind::Outcome, [client.0, sequence].map(u64::to_be_bytes).as_flattened())
     }
 
     /// Key of the table's times. It sorts before all clients.
@@ -93,12 +90,7 @@ impl RetryTable {
         let decode = |record| decode_with(record, |decoder| Ok((decoder.varint()?, decoder.varint()?)));
         let staged = reader.get(Space::State, &place.times())?.map(decode).transpose();
         let staged = staged.map_err(|e| damaged("retry table", e))?.unwrap_or((0, NEVER));
-        Ok(Self {
-            skipped_ms: staged.0,
-            next_due_ms: staged.1,
-            staged,
-            changed: BTreeMap::new(),
-        })
+        Ok(Self { skipped_ms: staged.0, next_due_ms: staged.1, staged, changed: BTreeMap::new() })
     }
 
     /// Stages the changed client records and times.

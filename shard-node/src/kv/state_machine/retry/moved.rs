@@ -35,10 +35,7 @@ impl MovedClient {
         }
         put_option(buffer, self.request.as_ref(), |buffer, (sequence, outcomes)| {
             put_varint(buffer, *sequence);
-            put_bytes(
-                buffer,
-                &encode_with(|buffer| put_outcomes(buffer, outcomes.iter().cloned())),
-            );
+            put_bytes(buffer, &encode_with(|buffer| put_outcomes(buffer, outcomes.iter().cloned())));
         });
     }
 
@@ -106,14 +103,8 @@ impl StateMachine {
         arrived.retain(|(slot, _)| moving.contains(*slot));
         if !arrived.is_empty() && (client.low_water..u64::MAX).contains(&sequence) {
             let known = self.recorded(store, id, &client, sequence)?;
-            let (is_new, replaced) = (
-                known.is_none(),
-                arrived.iter().map(|(slot, _)| *slot).collect::<SlotSet>(),
-            );
-            let kept = known
-                .into_iter()
-                .flatten()
-                .filter(|(slot, _)| !replaced.contains(*slot));
+            let (is_new, replaced) = (known.is_none(), arrived.iter().map(|(slot, _)| *slot).collect::<SlotSet>());
+            let kept = known.into_iter().flatten().filter(|(slot, _)| !replaced.contains(*slot));
             self.put_outcome(store, id, &mut client, sequence, kept.chain(arrived), is_new);
         }
         self.keep_client(store, id, client, now_ms);

@@ -107,18 +107,12 @@ pub(super) fn get_outcomes(decoder: &mut Decoder) -> Result<Recorded, Malformed>
     while !decoder.is_empty() {
         let slot = get_slot(decoder)?;
         let outcome = match decoder.u8()? {
-            tag @ (APPLIED | APPLIED_OVER_VALUE) => WriteOutcome::Applied {
-                version: Version(decoder.varint()?),
-                existed: tag == APPLIED_OVER_VALUE,
-            },
+            tag @ (APPLIED | APPLIED_OVER_VALUE) => {
+                WriteOutcome::Applied { version: Version(decoder.varint()?), existed: tag == APPLIED_OVER_VALUE }
+            }
             FAILED_ABSENT => WriteOutcome::ConditionFailed { current: None },
-            FAILED_AT_VERSION => WriteOutcome::ConditionFailed {
-                current: Some(Version(decoder.varint()?)),
-            },
-            INCREMENTED => WriteOutcome::Incremented {
-                version: Version(decoder.varint()?),
-                value: decoder.signed()?,
-            },
+            FAILED_AT_VERSION => WriteOutcome::ConditionFailed { current: Some(Version(decoder.varint()?)) },
+            INCREMENTED => WriteOutcome::Incremented { version: Version(decoder.varint()?), value: decoder.signed()? },
             NOT_A_COUNTER => WriteOutcome::NotIncremented { overflow: false },
             OVERFLOW => WriteOutcome::NotIncremented { overflow: true },
             other => return Err(Malformed::Tag(other)),

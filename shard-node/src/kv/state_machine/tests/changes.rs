@@ -21,21 +21,12 @@ impl Logged {
         let store = Store::new(Box::new(backend));
         let log = GroupStore::open(&store, GROUP).unwrap().storage;
         let machine = StateMachine::open(&store, GROUP, log.generation(), Limits::default(), 10_000).unwrap();
-        Logged {
-            store,
-            disk,
-            log,
-            machine,
-        }
+        Logged { store, disk, log, machine }
     }
 
     fn apply(&mut self, time: u64, payload: Payload) -> Index {
         let index = self.machine.applied().position.index.next();
-        let entry = Entry {
-            position: LogPosition { epoch: Epoch(1), index },
-            time: ReplicatedTime(time),
-            payload,
-        };
+        let entry = Entry { position: LogPosition { epoch: Epoch(1), index }, time: ReplicatedTime(time), payload };
         let append = LogChange::Append(vec![entry.clone()]);
         self.log.change(&mut self.store, &append).unwrap();
         self.machine.apply(&mut self.store, &entry).unwrap();
@@ -91,22 +82,10 @@ fn only_writes_with_an_effect_are_reported() {
     let mut logged = Logged::new(MemoryDisk::new());
     let ops = [put("a", "1"), put("b", "1"), put_if("a", "2", Condition::Absent)];
     assert_eq!(logged.write(10, request(1, 10, 1), &ops), ["a=1@1", "b=1@1"]);
-    assert!(
-        logged.write(10, request(1, 10, 1), &ops).is_empty(),
-        "a retry must report no change"
-    );
-    assert!(
-        logged.write(10, request(1, 9, 1), &[put("a", "3")]).is_empty(),
-        "a rejected write must report no change"
-    );
-    assert_eq!(
-        logged.write(10, None, &[delete("a"), delete("b")]),
-        ["a deleted@4", "b deleted@4"]
-    );
-    assert!(
-        logged.write(10, None, &[delete("a")]).is_empty(),
-        "the key had no value"
-    );
+    assert!(logged.write(10, request(1, 10, 1), &ops).is_empty(), "a retry must report no change");
+    assert!(logged.write(10, request(1, 9, 1), &[put("a", "3")]).is_empty(), "a rejected write must report no change");
+    assert_eq!(logged.write(10, None, &[delete("a"), delete("b")]), ["a deleted@4", "b deleted@4"]);
+    assert!(logged.write(10, None, &[delete("a")]).is_empty(), "the key had no value");
     assert!(logged.pass(10).is_empty());
     let twice = [put("a", "4"), delete("a"), put("a", "5")];
     assert_eq!(logged.write(10, None, &twice), ["a=4@7", "a deleted@7", "a=5@7"]);
@@ -120,20 +99,10 @@ fn each_expiry_is_reported_once() {
     logged.write(0, None, &[put_for("swept", "x", 100), put_for("again", "x", 100)]);
     logged.write(0, None, &[put_for("gone", "x", 100), put_for("kept", "x", 100)]);
     assert!(logged.pass(99).is_empty());
-    let ops = [
-        put("again", "y"),
-        delete("gone"),
-        put_if("kept", "y", Condition::Exists),
-    ];
+    let ops = [put("again", "y"), delete("gone"), put_if("kept", "y", Condition::Exists)];
     assert_eq!(
         logged.write(100, None, &ops),
-        [
-            "again expired@1",
-            "again=y@4",
-            "gone expired@2",
-            "kept expired@2",
-            "swept expired@1"
-        ]
+        ["again expired@1", "again=y@4", "gone expired@2", "kept expired@2", "swept expired@1"]
     );
     assert!(logged.pass(1_000_000).is_empty());
 }
@@ -174,30 +143,15 @@ fn annotations_survive_a_restart_and_are_removed_with_their_entries() {
     assert_eq!(logged.noted(Index(1), Index(3)), before);
     assert!(before[1].annotation.is_some() && before[2].annotation.is_some());
     let through = before[1].entry.position;
-    logged
-        .log
-        .change(&mut logged.store, &LogChange::Compact { through })
-        .unwrap();
+    logged.log.change(&mut logged.store, &LogChange::Compact { through }).unwrap();
     assert_eq!(logged.log.kept_after(), Index(2));
     let annotations = |logged: &Logged| {
         let (start, end) = (GROUP.0.to_be_bytes(), (GROUP.0 + 1).to_be_bytes());
         let all = logged.store.range(Space::Meta, &start, &end);
         all.filter(|record| record.as_ref().unwrap().0.len() == 17).count()
     };
-    assert_eq!(
-        annotations(&logged),
-        1,
-        "only the annotation of the last entry must remain"
-    );
-    logged
-        .log
-        .change(
-            &mut logged.store,
-            &LogChange::DropState {
-                hard_state: Default::default(),
-            },
-        )
-        .unwrap();
+    assert_eq!(annotations(&logged), 1, "only the annotation of the last entry must remain");
+    logged.log.change(&mut logged.store, &LogChange::DropState { hard_state: Default::default() }).unwrap();
     assert_eq!(annotations(&logged), 0);
 }
 
@@ -232,11 +186,7 @@ fn replayed_changes_produce_the_state() {
             for change in logged.changes(index) {
                 play(&mut model, change, seed);
             }
-            let rows = logged
-                .machine
-                .scan(&logged.store, b"", b"", 100, 1 << 20, None)
-                .unwrap()
-                .rows;
+            let rows = logged.machine.scan(&logged.store, b"", b"", 100, 1 << 20, None).unwrap().rows;
             let seen: BTreeMap<Bytes, (u64, Bytes, u64)> = rows
                 .into_iter()
                 .map(|(key, found)| (key, (found.version.0, found.value, found.expires_at_ms)))
@@ -282,10 +232,7 @@ fn play(model: &mut BTreeMap<Bytes, (u64, Bytes, u64)>, change: Change, seed: u6
         ChangeKind::Expire { version } => {
             let (known, _, expires) = model.remove(&change.key).expect("an expired key must have had a value");
             assert_eq!(known, version.0, "seed {seed}: wrong version in '{shown}'");
-            assert!(
-                expires != 0 && expires <= change.time.0,
-                "seed {seed}: '{shown}' is reported too early"
-            );
+            assert!(expires != 0 && expires <= change.time.0, "seed {seed}: '{shown}' is reported too early");
         }
     }
 }
@@ -298,10 +245,8 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
     use fulcrum_types::{AbortCause, Resolution, Verdict};
     const T: u64 = 1_000_000;
     let mut logged = Logged::new(MemoryDisk::new());
-    let prepare = |id, home, wanted| Command::Prepare {
-        request: Box::new(prepare_at(id, home, wanted)),
-        give_way: None,
-    };
+    let prepare =
+        |id, home, wanted| Command::Prepare { request: Box::new(prepare_at(id, home, wanted)), give_way: None };
     let resolve = |id, verdict| Command::Resolve(vec![Resolution { id, verdict }]);
     let mut command = |time: u64, command: Command| {
         let index = logged.apply(time, Payload::Command(command.encode()));
@@ -313,42 +258,20 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
     let wanted = part().put("a", "1").delete("b").delete("none").put("x", "new");
     assert!(command(T, prepare(id(1), elsewhere(), wanted)).is_empty());
     let commit = resolve(id(1), Verdict::Commit(fingerprint(id(1))));
-    assert_eq!(
-        command(T + 100, commit.clone()),
-        ["a=1@3", "b deleted@3", "x expired@2", "x=new@3"]
-    );
-    assert!(
-        command(T + 100, commit).is_empty(),
-        "a repeated commit must report no change"
-    );
+    assert_eq!(command(T + 100, commit.clone()), ["a=1@3", "b deleted@3", "x expired@2", "x=new@3"]);
+    assert!(command(T + 100, commit).is_empty(), "a repeated commit must report no change");
 
     assert!(command(T + 100, prepare(id(2), elsewhere(), part().put("a", "2"))).is_empty());
-    let abort = Verdict::Abort {
-        of: Some(fingerprint(id(2))),
-        cause: AbortCause::Client,
-    };
+    let abort = Verdict::Abort { of: Some(fingerprint(id(2))), cause: AbortCause::Client };
     let blocked = write(put("a", "3"));
-    assert!(
-        command(T + 100, blocked).is_empty(),
-        "a blocked write must report no change"
-    );
+    assert!(command(T + 100, blocked).is_empty(), "a blocked write must report no change");
     assert!(command(T + 100, resolve(id(2), abort)).is_empty());
 
     let at_home = prepare(id(3), here(), part().put("a", "4").delete("none"));
-    assert_eq!(
-        command(T + 100, at_home.clone()),
-        ["a=4@9"],
-        "the home group applies its writes when it commits"
-    );
-    assert!(
-        command(T + 100, at_home).is_empty(),
-        "a repeated commit must report no change"
-    );
+    assert_eq!(command(T + 100, at_home.clone()), ["a=4@9"], "the home group applies its writes when it commits");
+    assert!(command(T + 100, at_home).is_empty(), "a repeated commit must report no change");
     let stale = part().read("a", 1).put("a", "6");
-    assert!(
-        command(T + 100, prepare(id(6), here(), stale)).is_empty(),
-        "a rejected commit must report no change"
-    );
+    assert!(command(T + 100, prepare(id(6), here(), stale)).is_empty(), "a rejected commit must report no change");
 
     let transact = |n, wanted: super::transactions::Wanted| Command::Transact {
         at: here(),
@@ -359,10 +282,7 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
             part: wanted.0,
         }),
     };
-    assert_eq!(
-        command(T + 100, transact(4, part().put("a", "5").delete("none"))),
-        ["a=5@12"]
-    );
+    assert_eq!(command(T + 100, transact(4, part().put("a", "5").delete("none"))), ["a=5@12"]);
     assert!(command(T + 100, transact(4, part().put("a", "5").delete("none"))).is_empty());
     assert!(command(T + 100, transact(5, part().read("a", 1).put("a", "6"))).is_empty());
 }

@@ -9,10 +9,7 @@ fn single(idempotency: Option<IdempotencyKey>, op: WriteOp) -> WriteRequest {
 }
 
 fn written(version: u64, existed: bool) -> Result<WriteOutcome, RequestError> {
-    Ok(WriteOutcome::Applied {
-        version: Version(version),
-        existed,
-    })
+    Ok(WriteOutcome::Applied { version: Version(version), existed })
 }
 
 impl Bench {
@@ -39,9 +36,7 @@ fn each_coalesced_write_has_its_own_condition() {
             single(None, delete("old")),
         ],
     );
-    let failed = WriteOutcome::ConditionFailed {
-        current: Some(Version(1)),
-    };
+    let failed = WriteOutcome::ConditionFailed { current: Some(Version(1)) };
     assert_eq!(results[..2], [written(2, false), Ok(failed)]);
     assert_eq!(results[2], written(2, true));
     assert_eq!((bench.get("new"), bench.get("old")), (Some(("1".into(), 2)), None));
@@ -55,13 +50,7 @@ fn a_retry_is_recognized_alone_and_in_another_coalesced_request() {
     bench.write(1, request(3, 1, 1), put("c", "1"));
 
     let alone = bench.write(1, first, put("a", "1"));
-    assert_eq!(
-        alone,
-        ApplyOutcome::Repeated(vec![WriteOutcome::Applied {
-            version: Version(1),
-            existed: false
-        }])
-    );
+    assert_eq!(alone, ApplyOutcome::Repeated(vec![WriteOutcome::Applied { version: Version(1), existed: false }]));
     let again = bench.coalesced(
         1,
         &[
@@ -71,11 +60,7 @@ fn a_retry_is_recognized_alone_and_in_another_coalesced_request() {
         ],
     );
     assert_eq!(again, [written(4, false), written(1, false), written(2, false)]);
-    assert_eq!(
-        bench.get("b"),
-        Some(("1".into(), 1)),
-        "a retry must not write the key again"
-    );
+    assert_eq!(bench.get("b"), Some(("1".into(), 1)), "a retry must not write the key again");
     let known = bench.machine.outcome(&bench.store, &second.unwrap(), Slot(0)).unwrap();
     assert!(matches!(known, RecordedOutcome::Known(outcomes) if outcomes.len() == 1));
 }
@@ -129,10 +114,7 @@ fn only_coalesced_writes_with_an_effect_are_reported() {
 fn expired_keys_are_swept_faster_than_coalesced_writes_add_them() {
     let mut bench = Bench::new(Limits::default());
     let writes = |round: usize| -> Vec<WriteRequest> {
-        let op = |key| WriteOp {
-            key: format!("{round} {key}").into(),
-            ..put_for("k", "v", 10)
-        };
+        let op = |key| WriteOp { key: format!("{round} {key}").into(), ..put_for("k", "v", 10) };
         (0..200).map(|key| single(None, op(key))).collect()
     };
     for round in 0..20 {
@@ -206,8 +188,5 @@ fn coalesced_writes_have_the_same_results_as_separate_ones() {
             assert_eq!(one.count(StateKind::Outcome), other.count(StateKind::Outcome));
         }
     }
-    assert!(
-        refused > 100 && repeated > 100,
-        "{refused} rejected and {repeated} repeated writes"
-    );
+    assert!(refused > 100 && repeated > 100, "{refused} rejected and {repeated} repeated writes");
 }

@@ -60,10 +60,7 @@ fn a_retried_increment_counts_once_and_returns_its_first_result() {
 #[test]
 fn an_increment_applies_only_if_its_condition_holds() {
     let mut bench = Bench::new(Limits::default());
-    let add_if = |condition| WriteOp {
-        condition,
-        ..increment("n", 1)
-    };
+    let add_if = |condition| WriteOp { condition, ..increment("n", 1) };
     assert_eq!(bench.write(10, None, add_if(Condition::Exists)), failed(None));
     bench.write(10, None, add_if(Condition::Absent));
     assert_eq!(bench.write(10, None, add_if(Condition::Absent)), failed(Some(2)));
@@ -75,10 +72,7 @@ fn an_increment_keeps_the_expiry_time_and_an_expired_counter_starts_again() {
     let mut logged = Logged::new(MemoryDisk::new());
     logged.write(0, None, &[put_for("swept", "1", 100), put_for("again", "1", 100)]);
     logged.write(99, None, &[increment("swept", 1), increment("again", 1)]);
-    assert_eq!(
-        logged.write(100, None, &[increment("again", 5)]),
-        ["again expired@2", "again=5@3", "swept expired@2"]
-    );
+    assert_eq!(logged.write(100, None, &[increment("again", 5)]), ["again expired@2", "again=5@3", "swept expired@2"]);
     assert_eq!(logged.write(1_000_000, None, &[increment("again", 1)]), ["again=6@4"]);
 }
 

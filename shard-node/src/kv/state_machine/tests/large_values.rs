@@ -19,15 +19,7 @@ fn key(number: usize) -> Bytes {
 fn filled() -> Bench {
     let mut bench = Bench::new(Limits::default());
     let (value, ttl) = (large(7), Some(Duration::from_millis(4_999)));
-    let ops = (0..KEYS).map(|number| {
-        WriteOp::new(
-            key(number),
-            Mutation::Put {
-                value: value.clone(),
-                ttl,
-            },
-        )
-    });
+    let ops = (0..KEYS).map(|number| WriteOp::new(key(number), Mutation::Put { value: value.clone(), ttl }));
     bench.apply(1, writes(None, ops.collect())).unwrap();
     bench.store.flush(Durability::Synced);
     bench
@@ -51,14 +43,8 @@ fn apply_cheaply(bench: &mut Bench, time: u64, ops: Vec<WriteOp>) -> ApplyOutcom
 fn writes_and_expiries_do_not_read_the_values_that_they_replace() {
     let mut bench = filled();
     let op = |number| match number % 5 {
-        0 => WriteOp {
-            key: key(number),
-            ..put_if("", "small", Condition::Absent)
-        },
-        1 => WriteOp {
-            key: key(number),
-            ..put_if("", "small", Condition::ValueIs("other".into()))
-        },
+        0 => WriteOp { key: key(number), ..put_if("", "small", Condition::Absent) },
+        1 => WriteOp { key: key(number), ..put_if("", "small", Condition::ValueIs("other".into())) },
         2 => WriteOp::new(key(number), Mutation::Increment { by: 1 }),
         3 => WriteOp::new(key(number), Mutation::put("small")),
         _ => WriteOp::new(key(number), Mutation::Delete),
@@ -66,18 +52,10 @@ fn writes_and_expiries_do_not_read_the_values_that_they_replace() {
     let ApplyOutcome::Written(outcomes) = apply_cheaply(&mut bench, 2, (0..KEYS).map(op).collect()) else {
         panic!("the batch was rejected")
     };
-    let refused = WriteOutcome::ConditionFailed {
-        current: Some(Version(1)),
-    };
-    let replaced = WriteOutcome::Applied {
-        version: Version(2),
-        existed: true,
-    };
+    let refused = WriteOutcome::ConditionFailed { current: Some(Version(1)) };
+    let replaced = WriteOutcome::Applied { version: Version(2), existed: true };
     let no_counter = WriteOutcome::NotIncremented { overflow: false };
-    assert_eq!(
-        outcomes[..5],
-        [refused.clone(), refused, no_counter, replaced.clone(), replaced]
-    );
+    assert_eq!(outcomes[..5], [refused.clone(), refused, no_counter, replaced.clone(), replaced]);
     assert_eq!(bench.get("000"), Some((large(7), 1)));
     assert_eq!(bench.count(StateKind::LargeValue), KEYS * 3 / 5);
     apply_cheaply(&mut bench, 5_000, vec![delete("other")]);
@@ -111,11 +89,7 @@ fn a_page_of_a_backup_has_the_large_values_that_have_not_expired() {
         bench.store.take_work();
         let page = cut::page(&bench.store, GROUP, generation, Partitioning::default(), at, b"", 1_000);
         assert!(bench.store.take_work() < 2 * VALUE_WORK);
-        page.unwrap()
-            .rows
-            .into_iter()
-            .map(|(_, row)| row.value)
-            .collect::<Vec<_>>()
+        page.unwrap().rows.into_iter().map(|(_, row)| row.value).collect::<Vec<_>>()
     };
     assert!(page(4_999) == [large(7)] && page(5_000).is_empty());
 }

@@ -54,21 +54,9 @@ impl Move {
     fn begin(mut source: Bench) -> Self {
         let mut destination = Bench::new(Limits::default());
         let (moving, begun) = (moving(), LogPosition::default());
-        source.step(MoveStep::Begin {
-            owned: SlotSet::ALL - SlotSet::from_iter([slot("y")]),
-            moving,
-        });
-        destination.step(MoveStep::Open {
-            owned: SlotSet::from_iter([slot("y")]),
-            moving,
-            begun,
-        });
-        let mut this = Self {
-            source,
-            destination,
-            keys_after: Version(0),
-            markers_after: Index::ZERO,
-        };
+        source.step(MoveStep::Begin { owned: SlotSet::ALL - SlotSet::from_iter([slot("y")]), moving });
+        destination.step(MoveStep::Open { owned: SlotSet::from_iter([slot("y")]), moving, begun });
+        let mut this = Self { source, destination, keys_after: Version(0), markers_after: Index::ZERO };
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
             let page = this.pull(&Pull::Copy { start: start.clone() });
@@ -89,11 +77,7 @@ impl Move {
     fn import(&mut self, page: MovePage, copy_start: Option<Bytes>) -> bool {
         self.destination.restart();
         check_records(&page).unwrap();
-        let state = self.destination.step(MoveStep::Import {
-            page,
-            copy_start,
-            after: Index::ZERO,
-        });
+        let state = self.destination.step(MoveStep::Import { page, copy_start, after: Index::ZERO });
         matches!(state, MoveState::Destination { stored: true, .. })
     }
 
@@ -128,21 +112,14 @@ impl Move {
         let seal = self.seal(9).expect("the slots have no locks");
         let pages = self.catch_up();
         self.destination.step(MoveStep::Adopt { from: GROUP, seal });
-        self.source.step(MoveStep::Release {
-            slots: moving(),
-            to: GROUP,
-            adoption: Default::default(),
-        });
+        self.source.step(MoveStep::Release { slots: moving(), to: GROUP, adoption: Default::default() });
         pages
     }
 }
 
 fn part(key: &'static str) -> Part {
     let writes = vec![KeyWrite::new(key, Mutation::put("of a transaction"))];
-    Part {
-        writes,
-        ..Part::default()
-    }
+    Part { writes, ..Part::default() }
 }
 
 fn transaction(number: u64) -> TransactionId {
@@ -162,30 +139,16 @@ fn prepare(number: u64, key: &'static str, home: u64) -> Command {
         votes: Vec::new(),
         part: part(key),
     };
-    Command::Prepare {
-        request: Box::new(request),
-        give_way: None,
-    }
+    Command::Prepare { request: Box::new(request), give_way: None }
 }
 
 fn commit(number: u64) -> Command {
-    Command::Resolve(vec![Resolution {
-        id: transaction(number),
-        verdict: Verdict::Commit(Fingerprint(1)),
-    }])
+    Command::Resolve(vec![Resolution { id: transaction(number), verdict: Verdict::Commit(Fingerprint(1)) }])
 }
 
 fn transact(number: u64) -> Command {
-    let request = Transact {
-        id: transaction(number),
-        fingerprint: Fingerprint(1),
-        seen: None,
-        part: part("a"),
-    };
-    Command::Transact {
-        at: Participant::new(1, GROUP),
-        request: Box::new(request),
-    }
+    let request = Transact { id: transaction(number), fingerprint: Fingerprint(1), seen: None, part: part("a") };
+    Command::Transact { at: Participant::new(1, GROUP), request: Box::new(request) }
 }
 
 fn abort(number: u64) -> Command {
@@ -227,10 +190,7 @@ fn values_and_tombstones_move_with_their_versions_and_the_source_deletes_them() 
     assert!(version > before[1].version.0, "versions must not go back");
 
     run.source.end_and_purge(SlotSet::ALL - moving());
-    assert_eq!(
-        (run.source.count(StateKind::Value), run.source.count(StateKind::Touched)),
-        (1, 0)
-    );
+    assert_eq!((run.source.count(StateKind::Value), run.source.count(StateKind::Touched)), (1, 0));
 }
 
 #[test]
@@ -266,10 +226,7 @@ fn a_retried_batch_is_judged_slot_by_slot() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.source.write(NOW, request(1, NOW, 1), put("a", "dropped outcome"));
     let key = request(2, NOW, 2);
-    let ApplyOutcome::Written(first) = run
-        .source
-        .apply(NOW, writes(key, vec![put("x", "1"), put("a", "1")]))
-        .unwrap()
+    let ApplyOutcome::Written(first) = run.source.apply(NOW, writes(key, vec![put("x", "1"), put("a", "1")])).unwrap()
     else {
         panic!("the batch was not applied")
     };
@@ -286,10 +243,7 @@ fn a_retried_batch_is_judged_slot_by_slot() {
     assert_eq!(second[1], first[1]);
     assert!(destination.get("y").is_some());
     assert_eq!(destination.apply(NOW, retry).unwrap(), ApplyOutcome::Repeated(second));
-    assert_eq!(
-        run.source.write(NOW, key, put("x", "1")),
-        ApplyOutcome::Repeated(first[..1].to_vec())
-    );
+    assert_eq!(run.source.write(NOW, key, put("x", "1")), ApplyOutcome::Repeated(first[..1].to_vec()));
     let late = destination.write(NOW, request(1, NOW, 1), put("a", "dropped outcome"));
     assert_eq!(late, ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired));
 }
@@ -338,11 +292,7 @@ fn a_later_pass_reads_only_the_outcomes_and_marks_that_changed() {
         assert_eq!(matches!(retry, ApplyOutcome::Repeated(_)), client == 203, "{retry:?}");
     }
     assert_eq!(run.destination.get("a").unwrap().0, "103");
-    assert_eq!(
-        run.destination.clients(),
-        103,
-        "clients of other slots must stay behind"
-    );
+    assert_eq!(run.destination.clients(), 103, "clients of other slots must stay behind");
 }
 
 #[test]
@@ -354,10 +304,7 @@ fn an_increment_counts_once_if_its_retry_follows_the_slot() {
         panic!("the batch was not applied")
     };
     run.switch();
-    assert_eq!(
-        run.destination.apply(NOW, batch).unwrap(),
-        ApplyOutcome::Repeated(first)
-    );
+    assert_eq!(run.destination.apply(NOW, batch).unwrap(), ApplyOutcome::Repeated(first));
     run.destination.write(NOW, request(2, NOW, 1), increment("a", 2));
     assert_eq!(run.destination.get("a").unwrap().0, "-3");
 }
@@ -380,27 +327,17 @@ fn an_increment_waits_for_the_lock_of_a_transaction() {
 fn locks_delay_a_seal_and_their_writes_move() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.source.run(NOW, prepare(1, "a", 7));
-    assert_eq!(
-        run.source.run(NOW, prepare(1, "a", 8)),
-        MOVING,
-        "a vote covers only one way to split the transaction"
-    );
+    assert_eq!(run.source.run(NOW, prepare(1, "a", 8)), MOVING, "a vote covers only one way to split the transaction");
     run.source.write(NOW, None, put("b", "after the prepare"));
     run.catch_up();
     assert_eq!(run.seal(1), None);
     assert_eq!(run.source.run(NOW, prepare(2, "b", 7)), MOVING);
-    assert!(matches!(
-        run.source.write(NOW, None, put("b", "plain writes continue")),
-        ApplyOutcome::Written(_)
-    ));
+    assert!(matches!(run.source.write(NOW, None, put("b", "plain writes continue")), ApplyOutcome::Written(_)));
     run.source.run(NOW, commit(1));
     run.switch();
     assert_eq!(run.destination.get("a").unwrap().0, "of a transaction");
     let repeated = run.destination.run(NOW, prepare(1, "a", 7));
-    assert!(matches!(
-        repeated,
-        ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Resolved { .. }))
-    ));
+    assert!(matches!(repeated, ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Resolved { .. }))));
 }
 
 #[test]
@@ -413,10 +350,7 @@ fn decisions_move_with_the_slots_and_expire() {
     let destination = &mut run.destination;
     assert_eq!(destination.run(NOW, transact(1)), committed);
     let aborted = Vote::Decided(Decision::Aborted(AbortCause::Client));
-    assert_eq!(
-        destination.run(NOW, transact(2)),
-        ApplyOutcome::Transaction(TransactionAnswer::Vote(aborted))
-    );
+    assert_eq!(destination.run(NOW, transact(2)), ApplyOutcome::Transaction(TransactionAnswer::Vote(aborted)));
     for (time, left) in [(NOW + 60_000, 1), (NOW + 4_000_000, 0)] {
         destination.apply(time, Payload::Noop).unwrap();
         assert_eq!(destination.count(StateKind::ImportedMarker), left);
@@ -432,11 +366,7 @@ fn a_seal_of_an_abandoned_round_has_no_effect() {
     assert_eq!(run.seal(1), None);
     assert!(run.seal(2).is_some());
     run.source.step(MoveStep::Unseal { round: 2 });
-    assert_eq!(
-        run.source.write(NOW, None, put("a", "1")),
-        MOVING,
-        "a late unseal must not end a newer seal"
-    );
+    assert_eq!(run.source.write(NOW, None, put("a", "1")), MOVING, "a late unseal must not end a newer seal");
 }
 
 #[test]
@@ -452,10 +382,7 @@ fn a_value_that_expires_during_a_seal_is_removed_by_the_new_owner_only() {
     run.switch();
     for (bench, keys) in [(&mut run.source, 1), (&mut run.destination, 0)] {
         bench.apply(NOW + 20_000, Payload::Noop).unwrap();
-        assert_eq!(
-            (bench.machine.applied().size.keys, bench.count(StateKind::Value)),
-            (keys, 1)
-        );
+        assert_eq!((bench.machine.applied().size.keys, bench.count(StateKind::Value)), (keys, 1));
     }
 }
 
@@ -468,14 +395,8 @@ fn a_cancelled_move_leaves_nothing_at_the_destination() {
     run.destination.end_and_purge(SlotSet::EMPTY);
     run.source.end_and_purge(SlotSet::ALL);
     assert_eq!(run.destination.count(StateKind::Value), 0);
-    assert!(matches!(
-        run.source.write(NOW, None, put("a", "2")),
-        ApplyOutcome::Written(_)
-    ));
-    let late = MoveStep::Begin {
-        owned: SlotSet::ALL,
-        moving: moving(),
-    };
+    assert!(matches!(run.source.write(NOW, None, put("a", "2")), ApplyOutcome::Written(_)));
+    let late = MoveStep::Begin { owned: SlotSet::ALL, moving: moving() };
     assert_eq!(run.source.step(late), MoveState::Ended);
 }
 
@@ -487,9 +408,7 @@ fn a_scan_jumps_over_partitions_of_other_slots_and_misses_no_key() {
         bench.write(NOW, None, WriteOp::new(key, Mutation::put("v")));
     }
     let scan = |end: &[u8]| {
-        let found = bench
-            .machine
-            .scan(&bench.store, b"", end, 10, 1_000, Some(&(SlotSet::ALL - moving())));
+        let found = bench.machine.scan(&bench.store, b"", end, 10, 1_000, Some(&(SlotSet::ALL - moving())));
         found.unwrap().rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
     };
     assert_eq!(scan(b""), ["{a|}", "{a~}", "{x}1"]);
@@ -501,20 +420,12 @@ fn two_groups_that_name_each_other_as_the_home_do_not_wait_forever() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.destination.run(NOW, prepare(1, "y", 7));
     run.switch();
-    let asked = Decide {
-        id: transaction(1),
-        fingerprint: Some(Fingerprint(1)),
-        cause: AbortCause::Abandoned,
-        home_slot: None,
-    };
+    let asked =
+        Decide { id: transaction(1), fingerprint: Some(Fingerprint(1)), cause: AbortCause::Abandoned, home_slot: None };
     let aborted = Decision::Aborted(AbortCause::NotPrepared { group: GROUP });
     let answer = run.destination.run(NOW, Command::Decide(asked));
     assert_eq!(answer, ApplyOutcome::Transaction(TransactionAnswer::Decision(aborted)));
-    assert_eq!(
-        run.destination.run(NOW, abort(1)),
-        MOVING,
-        "a client's request proves no second prepare"
-    );
+    assert_eq!(run.destination.run(NOW, abort(1)), MOVING, "a client's request proves no second prepare");
 }
 
 #[test]
@@ -576,10 +487,7 @@ fn a_source_is_not_swept_while_it_postpones_an_expiry() {
 #[test]
 fn a_large_budget_skips_more_keys_but_copies_no_more_than_fits_in_an_entry() {
     let (mut source, value) = (Bench::new(Limits::default()), Bytes::from(vec![0; 1 << 20]));
-    for key in (0..40)
-        .map(|n| format!("a{{x}}{n}"))
-        .chain((0..6).map(|n| format!("b{{a}}{n}")))
-    {
+    for key in (0..40).map(|n| format!("a{{x}}{n}")).chain((0..6).map(|n| format!("b{{a}}{n}"))) {
         let op = WriteOp::new(Bytes::from(key), Mutation::put(value.clone()));
         source.write(NOW, None, op);
     }

@@ -25,17 +25,14 @@ impl Bench {
     /// Applies one entry per second until `time`.
     fn idle_until(&mut self, time: u64) {
         while self.machine.time().0 < time {
-            self.apply(time.min(self.machine.time().0 + 1_000), Payload::Noop)
-                .unwrap();
+            self.apply(time.min(self.machine.time().0 + 1_000), Payload::Noop).unwrap();
         }
     }
 
     /// Applies one entry with a write for each key. Returns whether all were accepted.
     fn accepts(&mut self, time: u64, keys: impl Iterator<Item = Option<IdempotencyKey>>) -> bool {
         let op = |number: u32| WriteOp::new(number.to_string(), Mutation::Delete);
-        let requests = keys
-            .zip(0..)
-            .map(|(key, number)| WriteRequest::new(key, vec![op(number)]));
+        let requests = keys.zip(0..).map(|(key, number)| WriteRequest::new(key, vec![op(number)]));
         let entry = Payload::Command(encode_writes(&requests.collect::<Vec<_>>()));
         matches!(self.apply(time, entry), Ok(ApplyOutcome::Several(results)) if results.iter().all(Result::is_ok))
     }
@@ -112,10 +109,7 @@ fn a_jump_of_replicated_time_does_not_erase_a_recent_outcome() {
 
 #[test]
 fn the_shortest_retention_outlasts_a_failover() {
-    let mut bench = Bench::new(Limits {
-        retention: Duration::from_secs(1),
-        ..Limits::default()
-    });
+    let mut bench = Bench::new(Limits { retention: Duration::from_secs(1), ..Limits::default() });
     bench.add(1, request(2, 1, 1));
     bench.idle_until(59_000);
     assert!(is_written(&bench.add(59_000, request(1, 1, 1))));
@@ -166,10 +160,7 @@ fn one_entry_deletes_a_bounded_number_of_outcomes() {
 /// at random steps. The other stages its changes only then, like a replica that applies many entries at once.
 #[test]
 fn no_request_is_applied_twice_and_replicas_agree() {
-    let limits = Limits {
-        retry_clock_step: Duration::from_millis(6),
-        ..short_retention(100)
-    };
+    let limits = Limits { retry_clock_step: Duration::from_millis(6), ..short_retention(100) };
     for seed in 0..20 {
         let mut random = Random::new(seed);
         let [mut bench, mut other] = [(); 2].map(|()| Bench::new(limits.clone()));
@@ -182,10 +173,8 @@ fn no_request_is_applied_twice_and_replicas_agree() {
             let client = random.below(6);
             let new = match client % 2 {
                 0 => plain(client + 10 * (step / 150), step),
-                _ => request(step + 9, time / 50 * 50, step + random.below(9)).map(|key| IdempotencyKey {
-                    client: ClientId(client + 10 * (time / 50)),
-                    ..key
-                }),
+                _ => request(step + 9, time / 50 * 50, step + random.below(9))
+                    .map(|key| IdempotencyKey { client: ClientId(client + 10 * (time / 50)), ..key }),
             };
             requests.push((new.unwrap(), elapsed));
             let (key, numbered) = requests[(step - random.below(2) * random.below(step.min(200) + 1)) as usize];
@@ -199,17 +188,11 @@ fn no_request_is_applied_twice_and_replicas_agree() {
                 payload: writes(Some(key), vec![increment("n", 1)]),
             };
             let outcome = bench.add(time, Some(key));
-            assert_eq!(
-                other.machine.apply_next(&mut other.store, &entry).as_ref(),
-                Ok(&outcome)
-            );
+            assert_eq!(other.machine.apply_next(&mut other.store, &entry).as_ref(), Ok(&outcome));
             match outcome {
                 ApplyOutcome::Written(outcomes) => assert_eq!(written.insert(key, outcomes), None, "seed {seed}"),
                 ApplyOutcome::Repeated(outcomes) => assert_eq!(written.get(&key), Some(&outcomes), "seed {seed}"),
-                _ => assert!(
-                    !is_plain || elapsed - numbered > 70,
-                    "seed {seed}: {key:?} was rejected"
-                ),
+                _ => assert!(!is_plain || elapsed - numbered > 70, "seed {seed}: {key:?} was rejected"),
             }
             if random.below(20) == 0 {
                 bench.restart();

@@ -67,19 +67,12 @@ impl Wanted {
 
     /// Adds a read of the key at this version. 0 means that the key never existed.
     pub(super) fn read(mut self, key: &'static str, version: u64) -> Self {
-        self.0.reads.push(ReadCheck {
-            key: key.into(),
-            version: Version(version),
-            exists: version > 0,
-        });
+        self.0.reads.push(ReadCheck { key: key.into(), version: Version(version), exists: version > 0 });
         self
     }
 
     pub(super) fn only_if(mut self, key: &'static str, condition: Condition) -> Self {
-        self.0.conditions.push(KeyCondition {
-            key: key.into(),
-            condition,
-        });
+        self.0.conditions.push(KeyCondition { key: key.into(), condition });
         self
     }
 }
@@ -101,10 +94,7 @@ pub(super) fn prepare_at(id: TransactionId, home: Participant, wanted: Wanted) -
 }
 
 pub(super) fn committed(id: TransactionId, version: u64) -> Decision {
-    Decision::Committed {
-        fingerprint: fingerprint(id),
-        parts: vec![yes(here(), version), yes(elsewhere(), 5)],
-    }
+    Decision::Committed { fingerprint: fingerprint(id), parts: vec![yes(here(), version), yes(elsewhere(), 5)] }
 }
 
 fn yes(participant: Participant, version: u64) -> CommittedPart {
@@ -133,12 +123,7 @@ impl Bench {
     }
 
     fn transact(&mut self, time: u64, id: TransactionId, wanted: Wanted) -> ApplyOutcome {
-        let request = Box::new(Transact {
-            id,
-            fingerprint: fingerprint(id),
-            seen: None,
-            part: wanted.0,
-        });
+        let request = Box::new(Transact { id, fingerprint: fingerprint(id), seen: None, part: wanted.0 });
         self.command(time, Command::Transact { at: here(), request })
     }
 
@@ -156,12 +141,7 @@ impl Bench {
         fingerprint: Option<Fingerprint>,
         cause: AbortCause,
     ) -> ApplyOutcome {
-        let decide = Decide {
-            id,
-            fingerprint,
-            cause,
-            home_slot: None,
-        };
+        let decide = Decide { id, fingerprint, cause, home_slot: None };
         self.command(time, Command::Decide(decide))
     }
 
@@ -203,10 +183,7 @@ impl Bench {
 
 /// Returns an abort verdict for the transaction with fingerprint `of`. `None` matches any fingerprint.
 fn abort_of(of: Option<Fingerprint>) -> Verdict {
-    Verdict::Abort {
-        of,
-        cause: AbortCause::Abandoned,
-    }
+    Verdict::Abort { of, cause: AbortCause::Abandoned }
 }
 
 fn voted(vote: Vote) -> ApplyOutcome {
@@ -214,9 +191,7 @@ fn voted(vote: Vote) -> ApplyOutcome {
 }
 
 fn prepared(version: u64) -> ApplyOutcome {
-    voted(Vote::Prepared {
-        version: Version(version),
-    })
+    voted(Vote::Prepared { version: Version(version) })
 }
 
 fn refused(cause: AbortCause) -> ApplyOutcome {

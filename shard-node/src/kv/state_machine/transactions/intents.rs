@@ -43,10 +43,7 @@ impl StateMachine {
         write: &KeyWrite,
     ) {
         let content = match write.mutation.value() {
-            Some(value) => Content::Value {
-                value: value.clone(),
-                expires_at_ms: write.mutation.expires_at_ms(now.0),
-            },
+            Some(value) => Content::Value { value: value.clone(), expires_at_ms: write.mutation.expires_at_ms(now.0) },
             None => Content::Tombstone { until_ms: 0 },
         };
         let record = ValueRecord { version, content }.encode();
@@ -110,11 +107,7 @@ impl StateMachine {
             Content::Tombstone { .. } => self.bury(store, key, replaced, record.version, now),
         }
         let noticed = existed || !matches!(record.content, Content::Tombstone { .. });
-        self.annotation.became.push(Became {
-            key: key.clone(),
-            upon_expired,
-            record: noticed.then_some(record),
-        });
+        self.annotation.became.push(Became { key: key.clone(), upon_expired, record: noticed.then_some(record) });
         Ok(())
     }
 

@@ -58,8 +58,7 @@ impl Locks {
 
     /// Returns the keys with an exclusive lock in order, beginning at `start`.
     pub(super) fn exclusive_from(&self, start: &[u8]) -> impl Iterator<Item = &Bytes> {
-        self.exclusive
-            .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+        self.exclusive.range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
     }
 
     /// Takes a lock. The caller has checked that no other lock conflicts with it.

@@ -56,10 +56,7 @@ impl StateMachine {
             return Ok(None);
         }
         let found = store.get(Space::State, &self.imported_key(id))?;
-        found
-            .map(TransactionRecord::decode)
-            .transpose()
-            .map_err(|e| damaged("imported marker", e))
+        found.map(TransactionRecord::decode).transpose().map_err(|e| damaged("imported marker", e))
     }
 
     /// The record that applies to this group as a participant: its own, or else an imported one.
@@ -78,16 +75,11 @@ impl StateMachine {
     /// transaction in which this group was a participant.
     pub(super) fn as_home(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
         let known = self.as_participant(store, id)?;
-        if !matches!(
-            known,
-            Some(TransactionRecord::Prepared(_) | TransactionRecord::Resolved { .. })
-        ) {
+        if !matches!(known, Some(TransactionRecord::Prepared(_) | TransactionRecord::Resolved { .. })) {
             return Ok(known);
         }
         let imported = self.imported(store, id)?;
-        Ok(imported
-            .filter(|record| matches!(record, TransactionRecord::Committed(_)))
-            .or(known))
+        Ok(imported.filter(|record| matches!(record, TransactionRecord::Committed(_))).or(known))
     }
 
     /// Whether a transaction holds a lock in one of these slots.
@@ -119,11 +111,7 @@ impl StateMachine {
     ) -> Result<(), StorageError> {
         let Marker { id, record } = marker;
         let is_outlived = self.marker_expiry(id, &record) <= moment.time.0;
-        if is_outlived
-            || self
-                .imported(store, id)?
-                .is_some_and(|known| rank(&known) >= rank(&record))
-        {
+        if is_outlived || self.imported(store, id)?.is_some_and(|known| rank(&known) >= rank(&record)) {
             return Ok(());
         }
         self.schedule_marker(store, self.marker_expiry(id, &record), id);
@@ -146,10 +134,7 @@ impl StateMachine {
         id: TransactionId,
         at_ms: u64,
     ) -> Result<(), StorageError> {
-        if self
-            .imported(store, id)?
-            .is_some_and(|record| self.marker_expiry(id, &record) <= at_ms)
-        {
+        if self.imported(store, id)?.is_some_and(|record| self.marker_expiry(id, &record) <= at_ms) {
             store.delete(Space::State, self.imported_key(id));
         }
         Ok(())

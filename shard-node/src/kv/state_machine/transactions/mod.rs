@@ -93,10 +93,7 @@ fn find(
     id: TransactionId,
 ) -> Result<Option<TransactionRecord>, StorageError> {
     let found = state.get(Space::State, &key(group, generation, id))?;
-    found
-        .map(TransactionRecord::decode)
-        .transpose()
-        .map_err(|e| damaged("transaction", e))
+    found.map(TransactionRecord::decode).transpose().map_err(|e| damaged("transaction", e))
 }
 
 impl StateMachine {
@@ -114,9 +111,7 @@ impl StateMachine {
     /// Returns the first replicated time, in milliseconds, at which the transaction exceeds the maximum transaction
     /// age.
     fn past_at(&self, id: TransactionId) -> u64 {
-        id.begun_at_ms
-            .saturating_add(self.limits.max_transaction_age_ms())
-            .saturating_add(1)
+        id.begun_at_ms.saturating_add(self.limits.max_transaction_age_ms()).saturating_add(1)
     }
 
     fn transaction_key(&self, id: TransactionId) -> Bytes {
@@ -144,12 +139,7 @@ impl StateMachine {
         if self.transactions.prepared.contains_key(&id) || self.transactions.unresolved.contains_key(&id) {
             return;
         }
-        let key = state_key(
-            self.group,
-            self.generation,
-            StateKind::OpenTransaction,
-            &codec::id_key(id),
-        );
+        let key = state_key(self.group, self.generation, StateKind::OpenTransaction, &codec::id_key(id));
         match opens {
             true => store.put_new(Space::State, key, Bytes::new()),
             false => store.delete(Space::State, key),
@@ -192,10 +182,7 @@ impl StateMachine {
     /// without writes.
     #[must_use]
     pub fn out_of_time(&self, begun_at_ms: u64, now: ReplicatedTime) -> Option<super::ApplyRejection> {
-        let id = TransactionId {
-            begun_at_ms,
-            ..TransactionId::default()
-        };
+        let id = TransactionId { begun_at_ms, ..TransactionId::default() };
         match self.age(id, now) {
             Age::Past => Some(super::ApplyRejection::OutcomeExpired),
             Age::Future => Some(super::ApplyRejection::TransactionOfTheFuture),
@@ -216,10 +203,7 @@ impl StateMachine {
 
     /// Commits recorded in this home group that some participant may not have resolved yet, oldest first.
     pub fn unresolved(&self) -> impl Iterator<Item = (TransactionId, &Committed)> {
-        self.transactions
-            .unresolved
-            .iter()
-            .map(|(id, committed)| (*id, committed))
+        self.transactions.unresolved.iter().map(|(id, committed)| (*id, committed))
     }
 
     /// Returns the commit record of this transaction, but only while some participant may not have resolved it yet.

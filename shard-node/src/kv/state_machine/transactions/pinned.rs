@@ -21,13 +21,7 @@ pub(in crate::kv::state_machine) fn intent(
     let Some(TransactionRecord::Prepared(prepared)) = find(state, group, generation, id)? else {
         return Err(damaged("intent", "its transaction is not prepared"));
     };
-    Ok(CutIntent {
-        key,
-        id,
-        fingerprint: prepared.fingerprint,
-        home: prepared.home,
-        becomes: becomes.visible(at),
-    })
+    Ok(CutIntent { key, id, fingerprint: prepared.fingerprint, home: prepared.home, becomes: becomes.visible(at) })
 }
 
 /// Returns a home group's decisions for transactions that have intents in the pinned snapshots of other groups.

@@ -44,10 +44,7 @@ impl LockKeys {
         let read = part.reads.iter().map(|read| &read.key);
         let tested = part.conditions.iter().map(|condition| &condition.key);
         let shared: BTreeSet<&Bytes> = read.chain(tested).filter(|key| !exclusive.contains(key)).collect();
-        Self {
-            exclusive: exclusive.into_iter().cloned().collect(),
-            shared: shared.into_iter().cloned().collect(),
-        }
+        Self { exclusive: exclusive.into_iter().cloned().collect(), shared: shared.into_iter().cloned().collect() }
     }
 
     fn iter(&self) -> impl Iterator<Item = &Bytes> {
@@ -305,11 +302,7 @@ impl StateMachine {
         for (condition, test) in (0..).zip(&part.conditions) {
             let found = self.read_summary(store, &test.key)?;
             if !self.holds(store, &test.key, &found, &test.condition, moment.time)? {
-                return Ok(Some(AbortCause::ConditionFailed {
-                    group,
-                    condition,
-                    current: found.current(moment.time),
-                }));
+                return Ok(Some(AbortCause::ConditionFailed { group, condition, current: found.current(moment.time) }));
             }
         }
         Ok(None)
@@ -350,9 +343,7 @@ fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareReques
         {
             ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id, home })
         }
-        TransactionRecord::Prepared(prepared) => vote(Vote::Prepared {
-            version: prepared.version,
-        }),
+        TransactionRecord::Prepared(prepared) => vote(Vote::Prepared { version: prepared.version }),
         TransactionRecord::Refused(cause) | TransactionRecord::Aborted(cause) => vote(Vote::Refused(cause)),
         TransactionRecord::Resolved { version, .. } => vote(Vote::Resolved { version }),
         TransactionRecord::Committed(committed) => decided(committed.decision()),

@@ -16,11 +16,7 @@ pub(super) enum TransactionRecord {
     /// Marker of an attempt that can never commit: this group rejected the attempt's prepare, or learned of its abort.
     Refused(AbortCause),
     /// Marker of a committed transaction. Its writes have become values.
-    Resolved {
-        version: Version,
-        fingerprint: Fingerprint,
-        home: Participant,
-    },
+    Resolved { version: Version, fingerprint: Fingerprint, home: Participant },
     /// The transaction was committed.
     Committed(Committed),
     /// The transaction was aborted.
@@ -75,10 +71,7 @@ impl Committed {
     /// Returns the `Decision` to send in responses.
     #[must_use]
     pub fn decision(&self) -> Decision {
-        Decision::Committed {
-            fingerprint: self.fingerprint,
-            parts: self.parts.clone(),
-        }
+        Decision::Committed { fingerprint: self.fingerprint, parts: self.parts.clone() }
     }
 }
 
@@ -100,11 +93,7 @@ impl TransactionRecord {
                 buffer.put_u8(REFUSED);
                 put_cause(&mut buffer, *cause);
             }
-            TransactionRecord::Resolved {
-                version,
-                fingerprint,
-                home,
-            } => {
+            TransactionRecord::Resolved { version, fingerprint, home } => {
                 buffer.put_u8(RESOLVED);
                 put_varint(&mut buffer, version.0);
                 put_fingerprint(&mut buffer, *fingerprint);

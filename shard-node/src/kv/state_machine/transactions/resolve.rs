@@ -38,11 +38,8 @@ impl StateMachine {
                     return Ok(Resolved::Now);
                 }
                 self.release(store, moment, id, true)?;
-                let resolved = TransactionRecord::Resolved {
-                    version: prepared.version,
-                    fingerprint,
-                    home: prepared.home,
-                };
+                let resolved =
+                    TransactionRecord::Resolved { version: prepared.version, fingerprint, home: prepared.home };
                 self.put_transaction(store, id, resolved.encode());
                 self.schedule_transaction(store, self.past_at(id), id);
                 Ok(Resolved::Now)
@@ -118,9 +115,7 @@ impl StateMachine {
         self.settle_intents(store, moment, id, &prepared, committed)?;
         self.transactions.release(id);
         self.index_open(store, id, false);
-        self.transactions
-            .events
-            .push(TransactionEvent::Released { id, committed });
+        self.transactions.events.push(TransactionEvent::Released { id, committed });
         Ok(())
     }
 }

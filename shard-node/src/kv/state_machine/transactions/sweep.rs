@@ -43,9 +43,7 @@ impl StateMachine {
 
     /// Returns when the record of a resolved commit expires, in milliseconds.
     pub(super) fn outlived_at(&self, id: TransactionId, decided_at_ms: u64) -> u64 {
-        let retained = decided_at_ms
-            .saturating_add(self.limits.retention_ms())
-            .saturating_add(1);
+        let retained = decided_at_ms.saturating_add(self.limits.retention_ms()).saturating_add(1);
         self.past_at(id).max(retained)
     }
 

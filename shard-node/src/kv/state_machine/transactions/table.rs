@@ -54,10 +54,7 @@ pub(in crate::kv::state_machine) struct Table {
 
 impl Table {
     pub(in crate::kv::state_machine) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
-        let mut table = Table {
-            next_due_ms: first_due(reader, place, StateKind::TransactionDue)?,
-            ..Table::default()
-        };
+        let mut table = Table { next_due_ms: first_due(reader, place, StateKind::TransactionDue)?, ..Table::default() };
         let (start, end) = state_range(place.group, place.generation, StateKind::OpenTransaction);
         for record in reader.range(Space::State, &start, &end) {
             let mut key = Decoder::new(record?.0.slice(start.len()..));

@@ -43,12 +43,7 @@ impl World {
     /// Reads the rows of a cut from one replica's pinned snapshot. Returns an error if the replica has no such
     /// snapshot.
     fn pinned(&mut self, node: NodeId, id: u64, point: CutPoint) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
-        let read = CutOperation::Read {
-            id: CutId(id),
-            at: point.position,
-            start: Bytes::new(),
-            max_bytes: 1_000,
-        };
+        let read = CutOperation::Read { id: CutId(id), at: point.position, start: Bytes::new(), max_bytes: 1_000 };
         match self.ask(node, Operation::Cut(read))?.answer {
             Answer::Cut(CutAnswer::Page(page)) => {
                 Ok(page.rows.into_iter().map(|(key, row)| (key, row.value)).collect())
@@ -65,10 +60,7 @@ fn world() -> World {
 }
 
 fn rows(all: &[(&'static str, &'static str)]) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
-    Ok(all
-        .iter()
-        .map(|(key, value)| ((*key).into(), (*value).into()))
-        .collect())
+    Ok(all.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect())
 }
 
 const GONE: Result<Vec<(Bytes, Bytes)>, RequestError> = Err(RequestError::BackupCutExpired { group: GROUP });
@@ -87,18 +79,9 @@ fn every_replica_pins_the_state_at_the_pause_despite_later_writes() {
         assert_eq!(world.pinned(node, 7, point), rows(&[("a", "1")]), "{node}");
         assert_eq!(world.nodes[&node].status().pinned, 1);
     }
-    let elsewhere = CutPoint {
-        position: LogPosition {
-            epoch: point.position.epoch.next(),
-            ..point.position
-        },
-        ..point
-    };
-    assert_eq!(
-        world.pinned(NodeId(1), 7, elsewhere),
-        GONE,
-        "the position belongs to another history"
-    );
+    let elsewhere =
+        CutPoint { position: LogPosition { epoch: point.position.epoch.next(), ..point.position }, ..point };
+    assert_eq!(world.pinned(NodeId(1), 7, elsewhere), GONE, "the position belongs to another history");
     let primary = world.primary();
     assert_eq!(world.step(primary, CutStep::End { id: CutId(7) }), CutAnswer::Done);
     world.pass(200);
@@ -156,20 +139,10 @@ fn a_replica_pins_a_limited_number_of_snapshots() {
         world.pass(20);
     }
     let primary = world.primary();
-    let pause = |id| CutStep::Pause {
-        id: CutId(id),
-        pause: PAUSE,
-    };
+    let pause = |id| CutStep::Pause { id: CutId(id), pause: PAUSE };
     let refused = world.ask(primary, step(pause(99)));
-    let full = RequestError::TooManyBackups {
-        group: GROUP,
-        most: SNAPSHOTS_MAX as u32,
-    };
-    assert_eq!(
-        refused.map(|answered| answered.answer),
-        Err(full),
-        "a new backup must not replace a pinned snapshot"
-    );
+    let full = RequestError::TooManyBackups { group: GROUP, most: SNAPSHOTS_MAX as u32 };
+    assert_eq!(refused.map(|answered| answered.answer), Err(full), "a new backup must not replace a pinned snapshot");
     // The group applies a repeated pause of an earlier cut, but does not pin a new snapshot for it.
     let again = world.pause(0);
     world.resume(0);
@@ -196,11 +169,7 @@ fn invalid_cut_requests_are_rejected() {
         assert!(matches!(result, Err(RequestError::Invalid { .. })), "{result:?}");
     }
     let point = world.pause(7);
-    let look_up = CutOperation::LookUp {
-        id: CutId(7),
-        at: point.position,
-        transactions: Vec::new(),
-    };
+    let look_up = CutOperation::LookUp { id: CutId(7), at: point.position, transactions: Vec::new() };
     let result = world.ask(primary, Operation::Cut(look_up));
     assert!(matches!(result, Err(RequestError::Invalid { .. })), "{result:?}");
 }

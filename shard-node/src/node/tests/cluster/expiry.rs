@@ -32,10 +32,7 @@ fn a_value_expires_on_every_replica_without_writes() {
         world.ask(primary, write(vec![put_for("brief", 500)])).unwrap();
         world.pass(300);
         for node in (1..=3).map(NodeId) {
-            assert!(
-                world.read(node, "brief", Level::Eventual).0.is_some(),
-                "expired too early on {node}"
-            );
+            assert!(world.read(node, "brief", Level::Eventual).0.is_some(), "expired too early on {node}");
         }
         world.pass(500);
         for node in (1..=3).map(NodeId) {
@@ -61,31 +58,17 @@ fn a_watch_reports_an_expired_value() {
     });
     let step = Operation::Read(ReadRequest::new(Level::Linearizable, query));
     let answer = world.ask(primary, step).unwrap().answer;
-    let Answer::Changes { changes, .. } = answer else {
-        panic!("expected changes: {answer:?}")
-    };
-    let [
-        Change {
-            kind: ChangeKind::Put(put),
-            ..
-        },
-        Change { key, kind, .. },
-    ] = &changes[..]
-    else {
+    let Answer::Changes { changes, .. } = answer else { panic!("expected changes: {answer:?}") };
+    let [Change { kind: ChangeKind::Put(put), .. }, Change { key, kind, .. }] = &changes[..] else {
         panic!("{changes:?}")
     };
-    assert_eq!(
-        (&key[..], kind),
-        (&b"brief"[..], &ChangeKind::Expire { version: put.version })
-    );
+    assert_eq!((&key[..], kind), (&b"brief"[..], &ChangeKind::Expire { version: put.version }));
 }
 
 #[test]
 fn a_group_without_expired_values_proposes_no_entries() {
     let (mut world, primary) = World::in_sync_group(Mode::Sync);
-    world
-        .ask(primary, write(vec![put("lasting", "v"), put_for("later", 60_000)]))
-        .unwrap();
+    world.ask(primary, write(vec![put("lasting", "v"), put_for("later", 60_000)])).unwrap();
     let before = world.last_of(primary);
     world.pass(5_000);
     assert_eq!(world.last_of(primary), before);
@@ -103,11 +86,7 @@ fn many_expired_values_are_removed_by_few_entries() {
     let entries = world.last_of(primary).0 - before.0;
     assert_eq!(entries, 5);
     for key in keys {
-        assert_eq!(
-            world.read(primary, key, Level::Linearizable).0,
-            None,
-            "{key} has not expired"
-        );
+        assert_eq!(world.read(primary, key, Level::Linearizable).0, None, "{key} has not expired");
     }
 }
 

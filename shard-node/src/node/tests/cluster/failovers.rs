@@ -12,10 +12,7 @@ fn a_write_is_read_at_every_level_on_every_replica() {
     let seen = written.receipt.position();
     world.pass(300);
     let (value, receipt) = world.read(primary, "a", Level::Linearizable);
-    assert_eq!(
-        (value, receipt.basis, receipt.rounds),
-        (Some(b"1".to_vec()), StalenessBasis::Lease, 0)
-    );
+    assert_eq!((value, receipt.basis, receipt.rounds), (Some(b"1".to_vec()), StalenessBasis::Lease, 0));
     for node in (1..=3).map(NodeId) {
         let level = Level::Bounded(Duration::from_secs(1));
         let (value, receipt) = world.read(node, "a", level);
@@ -38,10 +35,7 @@ fn a_write_is_read_at_every_level_on_every_replica() {
         }
     }
     let sums = world.checksums();
-    assert!(
-        sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]),
-        "the replicas differ: {sums:?}"
-    );
+    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
 }
 
 #[test]
@@ -72,10 +66,7 @@ fn a_failover_keeps_acknowledged_writes_and_reports_its_phases() {
     world.until_in_sync(3);
     world.pass(500);
     let sums = world.checksums();
-    assert!(
-        sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]),
-        "the replicas differ: {sums:?}"
-    );
+    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
     assert!(
         world.nodes.values().all(|node| node.certificates().unwrap().is_empty()),
         "a sync group must not create loss certificates"
@@ -96,10 +87,7 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
     let once = Operation::Write(vec![WriteRequest {
         idempotency: Some(key),
         seen: None,
-        ops: vec![WriteOp {
-            condition: Condition::Absent,
-            ..put("a", "1")
-        }],
+        ops: vec![WriteOp { condition: Condition::Absent, ..put("a", "1") }],
         quorum: 0,
     }]);
     let first = world.ask(primary, once.clone()).unwrap();
@@ -111,15 +99,7 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
     world.until_in_sync(3);
     let again = world.ask(primary, once).unwrap();
     assert_eq!(again.answer, first.answer);
-    let found = world
-        .ask(
-            primary,
-            Operation::Outcome {
-                key,
-                slot: Default::default(),
-            },
-        )
-        .unwrap();
+    let found = world.ask(primary, Operation::Outcome { key, slot: Default::default() }).unwrap();
     let outcomes = first.answer.written().unwrap().to_vec();
     assert_eq!(found.answer, Answer::Outcome(RecordedOutcome::Known(outcomes)));
     let place = |receipt: &Receipt| (receipt.epoch, receipt.index);
@@ -128,16 +108,10 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
         place(&first.receipt),
         "the receipt must name the position of the original write"
     );
-    assert!(
-        again.receipt.index > found.receipt.index,
-        "the retry must report a later index"
-    );
+    assert!(again.receipt.index > found.receipt.index, "the retry must report a later index");
     world.pass(500);
     let sums = world.checksums();
-    assert!(
-        sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]),
-        "the replicas differ: {sums:?}"
-    );
+    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
 }
 
 #[test]
@@ -149,22 +123,12 @@ fn an_async_failover_records_what_it_lost() {
     world.pass(200);
     // The backups never receive this write: the messages are lost with the primary.
     let request = group_request(write(vec![put("lost", "1")]));
-    world.iterate(
-        old,
-        Event::Request {
-            id: RequestId(9_999),
-            request,
-        },
-    );
+    world.iterate(old, Event::Request { id: RequestId(9_999), request });
     while let Some(done) = world.disks[&old].complete() {
         world.iterate(old, Event::BatchDone(done));
     }
     world.inbox.clear();
-    let lost = world
-        .replies
-        .remove(&9_999)
-        .expect("the primary must acknowledge the write alone")
-        .unwrap();
+    let lost = world.replies.remove(&9_999).expect("the primary must acknowledge the write alone").unwrap();
     world.crash(old);
     let new = world.primary();
     assert_eq!(world.read(new, "lost", Level::Session).0, None);
@@ -186,18 +150,11 @@ fn an_async_failover_records_what_it_lost() {
     world.until_in_sync(3);
     assert!(world.nodes[&old].certificates_version().1 > 0);
     let reported = world.nodes[&old].certificates().unwrap();
-    let entries: Vec<_> = reported
-        .iter()
-        .flat_map(|c| &c.diverged)
-        .flat_map(|d| &d.entries)
-        .collect();
+    let entries: Vec<_> = reported.iter().flat_map(|c| &c.diverged).flat_map(|d| &d.entries).collect();
     assert!(entries.iter().any(|e| e.position == seen), "{reported:?}");
     world.pass(500);
     let sums = world.checksums();
-    assert!(
-        sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]),
-        "the replicas differ: {sums:?}"
-    );
+    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
 }
 
 #[test]

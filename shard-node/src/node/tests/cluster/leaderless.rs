@@ -10,11 +10,8 @@ const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// Starts a group in which W and R are `quorum`, and waits until all replicas serve.
 fn group(quorum: u32, fsync: Fsync) -> World {
-    let mut world = World::new(KeyspaceOptions {
-        write_quorum: quorum,
-        read_quorum: quorum,
-        ..options(Mode::Leaderless, fsync)
-    });
+    let mut world =
+        World::new(KeyspaceOptions { write_quorum: quorum, read_quorum: quorum, ..options(Mode::Leaderless, fsync) });
     world.until_ready();
     world
 }
@@ -62,9 +59,7 @@ impl World {
     #[track_caller]
     fn siblings(&mut self, node: NodeId, key: &'static str) -> (Siblings, Receipt) {
         let answered = self.ask(node, get(key, Level::Session, vec![])).unwrap();
-        let Answer::Objects(mut objects) = answered.answer else {
-            panic!("expected objects")
-        };
+        let Answer::Objects(mut objects) = answered.answer else { panic!("expected objects") };
         (objects.remove(0), answered.receipt)
     }
 
@@ -110,19 +105,10 @@ fn coalesced_requests_and_scans_have_one_result_per_key() {
         world.ask(NodeId(2), request).unwrap().answer
     };
     let keys = ["c", "missing", "a"].map(Bytes::from).into();
-    let Answer::Objects(objects) = read(Query::Get { keys, coalesced: true }) else {
-        panic!("expected objects")
-    };
+    let Answer::Objects(objects) = read(Query::Get { keys, coalesced: true }) else { panic!("expected objects") };
     assert_eq!(objects.iter().map(|o| o.values.len()).collect::<Vec<_>>(), [1, 0, 1]);
-    let scan = Query::Scan {
-        start: "b".into(),
-        end: Bytes::new(),
-        limit: 0,
-        max_bytes: 0,
-    };
-    let Answer::ObjectRows { rows, next: None } = read(scan) else {
-        panic!("expected all rows")
-    };
+    let scan = Query::Scan { start: "b".into(), end: Bytes::new(), limit: 0, max_bytes: 0 };
+    let Answer::ObjectRows { rows, next: None } = read(scan) else { panic!("expected all rows") };
     assert_eq!(rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["b", "c"]);
 }
 
@@ -132,14 +118,8 @@ fn requests_that_need_a_log_or_exceed_a_limit_are_rejected() {
     let mut error = |operation| world.ask(NodeId(1), operation).unwrap_err();
     let linearizable = error(get("a", Level::Linearizable, vec![]));
     assert!(matches!(linearizable, RequestError::IllegalLevel { .. }));
-    let conditional = WriteOp {
-        condition: Condition::Absent,
-        ..put("a", "1")
-    };
-    assert!(matches!(
-        error(write(vec![conditional])),
-        RequestError::NotInMode { .. }
-    ));
+    let conditional = WriteOp { condition: Condition::Absent, ..put("a", "1") };
+    assert!(matches!(error(write(vec![conditional])), RequestError::NotInMode { .. }));
     assert!(matches!(error(write(vec![put("", "1")])), RequestError::Invalid { .. }));
     assert_eq!(world.nodes[&NodeId(1)].leaderless_records(GROUP).unwrap(), Some((0, 0)));
 }
@@ -276,11 +256,7 @@ fn an_older_copy_of_a_disk_gets_the_later_writes_and_revives_no_value() {
     let context = world.siblings(node, "deleted").0.context;
     world.store(node, WriteOp::new("deleted", Mutation::Delete).with_context(context));
     world.store(node, put("later", "1"));
-    world.until(|w| {
-        w.nodes
-            .values()
-            .all(|n| n.leaderless_records(GROUP).unwrap() == Some((1, 0)))
-    });
+    world.until(|w| w.nodes.values().all(|n| n.leaderless_records(GROUP).unwrap() == Some((1, 0))));
     world.crash(node);
     world.disks.insert(node, copy);
     world.inbox.push_back((node, Event::DiskVersion { recorded: 1 }));

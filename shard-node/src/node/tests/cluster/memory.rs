@@ -31,12 +31,7 @@ fn large_results_beyond_32_mib_in_one_iteration_are_throttled_and_small_ones_pas
     world.ask(NodeId(1), write(ops)).unwrap();
     // Gets have a lower limit of their own.
     let scan = |start: &'static str| {
-        let query = Query::Scan {
-            start: start.into(),
-            end: bytes::Bytes::new(),
-            limit: 1,
-            max_bytes: 1 << 20,
-        };
+        let query = Query::Scan { start: start.into(), end: bytes::Bytes::new(), limit: 1, max_bytes: 1 << 20 };
         Operation::Read(ReadRequest::new(Level::Eventual, query))
     };
     let (now, node) = (at(world.ms), world.nodes.get_mut(&NodeId(1)).unwrap());
@@ -47,10 +42,7 @@ fn large_results_beyond_32_mib_in_one_iteration_are_throttled_and_small_ones_pas
     }
     world.pass(20);
     let is_throttled = |id: &u64| matches!(world.replies[id], Err(RequestError::Throttled { .. }));
-    assert_eq!(
-        Vec::from_iter((1000..=1040).filter(is_throttled)),
-        Vec::from_iter(1032..1040)
-    );
+    assert_eq!(Vec::from_iter((1000..=1040).filter(is_throttled)), Vec::from_iter(1032..1040));
     assert!(world.ask(NodeId(1), scan("large")).is_ok());
 }
 
@@ -60,16 +52,11 @@ fn a_primary_keeps_at_most_32_mib_for_replicas_that_do_not_answer() {
     let primary = world.primary();
     world.until_in_sync(3);
     world.isolated = Some(primary);
-    let ids: Vec<u64> = (0..34)
-        .map(|_| world.begin(primary, write(vec![large("k", 1)])))
-        .collect();
+    let ids: Vec<u64> = (0..34).map(|_| world.begin(primary, write(vec![large("k", 1)]))).collect();
     let is_rejected = |id: &&u64| world.replies.get(*id) == Some(&Err(RequestError::Overloaded));
     assert!(ids.iter().filter(is_rejected).eq(&ids[32..]));
     let small = world.begin(primary, write(vec![put("k", "1")]));
-    assert!(
-        !world.replies.contains_key(&small),
-        "a small write must still enter the log"
-    );
+    assert!(!world.replies.contains_key(&small), "a small write must still enter the log");
 }
 
 #[test]
@@ -83,9 +70,7 @@ fn a_batch_that_leaves_too_many_siblings_in_place_is_rejected() {
     let rejected = world.ask(NodeId(1), write(vec![delete.clone(); 50])).unwrap_err();
     assert!(rejected.to_string().contains("siblings in place"), "{rejected}");
     let read = world.ask(NodeId(1), get("k", Level::Session, vec![])).unwrap();
-    let Answer::Objects(found) = read.answer else {
-        panic!("expected objects")
-    };
+    let Answer::Objects(found) = read.answer else { panic!("expected objects") };
     let replacing = delete.with_context(found[0].context.clone());
     assert!(world.ask(NodeId(1), write(vec![replacing; 50])).is_ok());
 }

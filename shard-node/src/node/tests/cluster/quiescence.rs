@@ -131,14 +131,8 @@ fn an_unhealthy_disk_ends_the_promises_of_its_node() {
 #[test]
 fn a_value_in_a_quiescent_group_expires_on_time() {
     let (mut world, primary) = World::quiescent(Mode::Sync);
-    let mutation = Mutation::Put {
-        value: "1".into(),
-        ttl: Some(Duration::from_secs(200)),
-    };
-    let expiring = WriteOp {
-        mutation,
-        ..put("short", "1")
-    };
+    let mutation = Mutation::Put { value: "1".into(), ttl: Some(Duration::from_secs(200)) };
+    let expiring = WriteOp { mutation, ..put("short", "1") };
     world.ask(primary, write(vec![expiring])).unwrap();
     world.pass(20_000);
     assert_eq!(world.quiescent_replicas(), 3);

@@ -40,19 +40,12 @@ fn a_rolling_restart_that_waits_for_readiness_keeps_the_group_writable() {
             waited += 20;
             assert!(waited < 30_000, "never ready: {:?}", world.configuration);
         }
-        assert_eq!(
-            world.in_sync().len(),
-            3,
-            "all nodes are ready, but not all replicas are in sync"
-        );
+        assert_eq!(world.in_sync().len(), 3, "all nodes are ready, but not all replicas are in sync");
         world.crash(victim);
         let primary = world.primary();
         world.ask(primary, write(vec![put("a", "1")])).unwrap();
         world.start(victim);
-        assert!(
-            world.readiness(victim).is_err(),
-            "{victim} is ready directly after its restart"
-        );
+        assert!(world.readiness(victim).is_err(), "{victim} is ready directly after its restart");
     }
 }
 

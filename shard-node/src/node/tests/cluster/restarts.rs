@@ -28,21 +28,13 @@ impl Scene {
     }
 
     fn before_last_write(mode: Mode, wait_after_restart: bool) -> Self {
-        let mut world = World::new(KeyspaceOptions {
-            wait_after_restart,
-            ..options(mode, Fsync::Always)
-        });
+        let mut world = World::new(KeyspaceOptions { wait_after_restart, ..options(mode, Fsync::Always) });
         let holder = world.primary();
         world.until_in_sync(3);
         let (reverted, lagging) = (NodeId(holder.0 % 3 + 1), NodeId((holder.0 + 1) % 3 + 1));
         world.crash(lagging);
         world.ask(holder, write(vec![put("k", "old")])).unwrap();
-        Self {
-            world,
-            holder,
-            reverted,
-            lagging,
-        }
+        Self { world, holder, reverted, lagging }
     }
 
     fn start_without_holder(&mut self) {
@@ -149,17 +141,12 @@ fn a_replica_waits_until_its_disk_version_is_checked() {
     for is_detected in [false, true] {
         let mut scene = Scene::new(Mode::Raft, false);
         let first_map = Event::Map(Arc::new(map(scene.world.options.clone())));
-        scene
-            .world
-            .start_with(scene.reverted, [Event::DiskVersionUnknown, first_map]);
+        scene.world.start_with(scene.reverted, [Event::DiskVersionUnknown, first_map]);
         scene.world.start(scene.lagging);
         scene.world.pass(10_000);
         assert!(!scene.has_primary());
         let recorded = u64::from(is_detected);
-        scene
-            .world
-            .inbox
-            .push_back((scene.reverted, Event::DiskVersion { recorded }));
+        scene.world.inbox.push_back((scene.reverted, Event::DiskVersion { recorded }));
         scene.world.pass(4_000);
         assert_eq!(scene.has_primary(), !is_detected);
     }
@@ -187,10 +174,7 @@ fn a_holder_that_was_replaced_certifies_the_write_before_its_data_is_deleted() {
         world.configuration = world.configuration.clone().stored_in(version);
         for node in &rest {
             let configuration = world.configuration.clone();
-            let event = Event::Configuration {
-                group: GROUP,
-                configuration,
-            };
+            let event = Event::Configuration { group: GROUP, configuration };
             world.inbox.push_back((*node, event));
         }
         world.pass(2_000);

@@ -51,14 +51,7 @@ fn write_of(key: &'static str, value: &'static str) -> KeyWrite {
 
 fn part(reads: &[&'static str], writes: &[(&'static str, &'static str)]) -> Part {
     Part {
-        reads: reads
-            .iter()
-            .map(|key| ReadCheck {
-                key: (*key).into(),
-                version: Version(0),
-                exists: false,
-            })
-            .collect(),
+        reads: reads.iter().map(|key| ReadCheck { key: (*key).into(), version: Version(0), exists: false }).collect(),
         conditions: Vec::new(),
         writes: writes.iter().map(|(key, value)| write_of(key, value)).collect(),
     }
@@ -113,10 +106,7 @@ fn commit(id: TransactionId) -> Operation {
 }
 
 fn abort(id: TransactionId) -> Operation {
-    let verdict = Verdict::Abort {
-        of: Some(fingerprint(id)),
-        cause: AbortCause::Client,
-    };
+    let verdict = Verdict::Abort { of: Some(fingerprint(id)), cause: AbortCause::Client };
     resolve(id, verdict)
 }
 
@@ -130,10 +120,7 @@ fn decide(id: TransactionId, cause: AbortCause) -> Operation {
 }
 
 fn committed(id: TransactionId) -> Decision {
-    Decision::Committed {
-        fingerprint: fingerprint(id),
-        parts: vec![yes(here(), 9), yes(elsewhere(), 9)],
-    }
+    Decision::Committed { fingerprint: fingerprint(id), parts: vec![yes(here(), 9), yes(elsewhere(), 9)] }
 }
 
 /// Replaces the votes of a prepare.
@@ -149,10 +136,7 @@ fn with_votes(prepare: Operation, votes: Vec<CommittedPart>) -> Operation {
 
 fn is_committed(result: Result<Answered, RequestError>) -> bool {
     let answer = answer_of(result);
-    matches!(
-        answer,
-        TransactionAnswer::Vote(Vote::Decided(Decision::Committed { .. }))
-    )
+    matches!(answer, TransactionAnswer::Vote(Vote::Decided(Decision::Committed { .. })))
 }
 
 fn list(limit: u32) -> Operation {
@@ -211,9 +195,7 @@ impl World {
             Operation::Transaction(operation) => operation,
             other => panic!("{other:?}"),
         };
-        asked
-            .map(|(node, call, to, asked)| (node, call, to, operation(asked)))
-            .collect()
+        asked.map(|(node, call, to, asked)| (node, call, to, operation(asked))).collect()
     }
 
     /// Answers a call with a fake response from the other group.
@@ -248,27 +230,17 @@ fn a_transaction_of_one_group_takes_one_round() {
     let answered = world.ask(primary, transaction.clone()).unwrap();
     assert!(answered.receipt.durable && answered.receipt.role == Role::Primary);
     let version = Version(answered.receipt.index.0);
-    let decision = Decision::Committed {
-        fingerprint: fingerprint(id),
-        parts: vec![CommittedPart::new(here(), version)],
-    };
+    let decision =
+        Decision::Committed { fingerprint: fingerprint(id), parts: vec![CommittedPart::new(here(), version)] };
     let vote = TransactionAnswer::Vote(Vote::Decided(decision.clone()));
     assert_eq!(answered.answer, Answer::Transaction(vote.clone()));
-    assert_eq!(
-        answer_of(world.ask(primary, transaction)),
-        vote,
-        "the repeated request must get the same vote"
-    );
+    assert_eq!(answer_of(world.ask(primary, transaction)), vote, "the repeated request must get the same vote");
     assert_eq!(world.value(primary, "b").as_deref(), Some("2"));
     world.pass(100);
     for node in (1..=3).map(NodeId) {
         let look_up = Operation::Transaction(TransactionOperation::LookUp(id));
         let state = TransactionAnswer::State(TransactionState::Decided(decision.clone()));
-        assert_eq!(
-            answer_of(world.ask(node, look_up)),
-            state,
-            "every replica must report the decision"
-        );
+        assert_eq!(answer_of(world.ask(node, look_up)), state, "every replica must report the decision");
     }
 }
 
@@ -285,27 +257,16 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
         with_votes(prepare(id, part(&[], &[("a", "1")])), vec![yes(here(), 1)]),
         Operation::Transaction(TransactionOperation::Resolve(vec![])),
         Operation::Transaction(TransactionOperation::Forget(vec![id, id])),
-        Operation::Transaction(TransactionOperation::Read {
-            begun_at_ms: id.begun_at_ms,
-            seen: None,
-            keys: vec![],
-        }),
+        Operation::Transaction(TransactionOperation::Read { begun_at_ms: id.begun_at_ms, seen: None, keys: vec![] }),
     ];
     for operation in invalid {
         assert_eq!(codes(&mut world, operation), "INVALID");
     }
     let old = TransactionId { begun_at_ms: 1, ..id };
     let read = |begun_at_ms| {
-        Operation::Transaction(TransactionOperation::Read {
-            begun_at_ms,
-            seen: None,
-            keys: vec!["a".into()],
-        })
+        Operation::Transaction(TransactionOperation::Read { begun_at_ms, seen: None, keys: vec!["a".into()] })
     };
-    assert_eq!(
-        codes(&mut world, transact(old, part(&[], &[("a", "1")]))),
-        "OUTCOME_EXPIRED"
-    );
+    assert_eq!(codes(&mut world, transact(old, part(&[], &[("a", "1")]))), "OUTCOME_EXPIRED");
     assert_eq!(codes(&mut world, read(1)), "OUTCOME_EXPIRED");
     assert_eq!(codes(&mut world, read(u64::MAX)), "INVALID");
     assert!(world.has_no_locks(primary));
@@ -326,10 +287,7 @@ fn a_resolve_larger_than_one_entry_is_split() {
         let writes = keys.map(|key| (key, value));
         assert!(is_prepared(world.ask(primary, prepare(*id, part(&[], &writes)))));
     }
-    let both = ids.map(|id| Resolution {
-        id,
-        verdict: Verdict::Commit(fingerprint(id)),
-    });
+    let both = ids.map(|id| Resolution { id, verdict: Verdict::Commit(fingerprint(id)) });
     let both = Operation::Transaction(TransactionOperation::Resolve(both.to_vec()));
     assert_eq!(world.ask(primary, both.clone()).unwrap_err(), RequestError::Overloaded);
     let again = answer_of(world.ask(primary, both));

@@ -31,10 +31,7 @@ fn a_majority_acknowledges_writes_and_elects_the_next_primary() {
         Observation::FirstAcknowledgement { phases, .. } => Some(*phases),
         _ => None,
     });
-    assert!(
-        phases.is_some_and(|phases| phases.detect >= Duration::from_secs(1)),
-        "{phases:?}"
-    );
+    assert!(phases.is_some_and(|phases| phases.detect >= Duration::from_secs(1)), "{phases:?}");
 }
 
 #[test]
@@ -48,11 +45,7 @@ fn a_replica_without_a_majority_rejects_requests_with_the_reason() {
     assert_eq!(lost.code(), "UNKNOWN", "the write was in the log: {lost}");
 
     world.pass(3_000);
-    let no_majority = RequestError::NoMajority {
-        group: GROUP,
-        have: 1,
-        need: 2,
-    };
+    let no_majority = RequestError::NoMajority { group: GROUP, have: 1, need: 2 };
     let refused = world.ask(primary, write(vec![put("a", "2")]));
     assert_eq!(refused, Err(no_majority.clone()));
     let refused = world.ask(primary, get("a", Level::Linearizable, vec![]));

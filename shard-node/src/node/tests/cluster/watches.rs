@@ -31,10 +31,7 @@ fn reported(answered: Answered) -> (Vec<Change>, Cursor) {
 impl Watch {
     /// A watch from the beginning of the group's log.
     fn new() -> Self {
-        Watch {
-            cursor: Cursor::default(),
-            reported: Vec::new(),
-        }
+        Watch { cursor: Cursor::default(), reported: Vec::new() }
     }
 
     /// Sends one poll to a node, which may reject it.
@@ -42,10 +39,7 @@ impl Watch {
         let answered = world.ask(node, step(Some(self.cursor), FRESH, wait_ms))?;
         let (changes, reached) = reported(answered);
         let count = changes.len();
-        assert!(
-            reached.position.index >= self.cursor.position.index,
-            "the cursor of a watch moved backwards"
-        );
+        assert!(reached.position.index >= self.cursor.position.index, "the cursor of a watch moved backwards");
         self.reported.extend(changes);
         self.cursor = reached;
         Ok(count)
@@ -78,9 +72,7 @@ fn every_replica_reports_the_same_changes() {
     let primary = world.primary();
     world.until_in_sync(3);
     for value in ["1", "2", "3"] {
-        world
-            .ask(primary, write(vec![put("a", value), put("b", value)]))
-            .unwrap();
+        world.ask(primary, write(vec![put("a", value), put("b", value)])).unwrap();
     }
     world.pass(300);
     let mut first: Option<Vec<Change>> = None;
@@ -104,23 +96,14 @@ fn a_waiting_poll_reports_a_write_at_once_and_an_empty_poll_proves_freshness() {
     world.pass(500);
     assert!(!world.replies.contains_key(&id.0), "the poll must wait for a change");
     let version = written(&world.ask(primary, write(vec![put("a", "1")])).unwrap());
-    let answered = world
-        .replies
-        .remove(&id.0)
-        .expect("the poll must be answered with the write")
-        .unwrap();
+    let answered = world.replies.remove(&id.0).expect("the poll must be answered with the write").unwrap();
     let (changes, reached) = reported(answered);
     assert_eq!((changes.len(), reached.position.index), (1, Index(version)));
 
     let backup = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
     world.pass(300);
     let answered = world.ask(backup, step(Some(reached), FRESH, 100)).unwrap();
-    assert!(
-        answered
-            .receipt
-            .staleness
-            .is_some_and(|bound| bound < Duration::from_secs(2))
-    );
+    assert!(answered.receipt.staleness.is_some_and(|bound| bound < Duration::from_secs(2)));
     assert_eq!(reported(answered), (vec![], reached));
     // With its peers down, the backup cannot prove a staleness bound. It must not answer that nothing has changed.
     for node in (1..=3).map(NodeId).filter(|node| *node != backup) {
@@ -129,10 +112,7 @@ fn a_waiting_poll_reports_a_write_at_once_and_an_empty_poll_proves_freshness() {
     world.pass(600);
     let level = Level::Bounded(Duration::from_millis(300));
     let refused = world.ask(backup, step(Some(reached), level, 100)).unwrap_err();
-    assert!(
-        matches!(refused.action(), ErrorAction::Redirect | ErrorAction::Retry),
-        "{refused:?}"
-    );
+    assert!(matches!(refused.action(), ErrorAction::Redirect | ErrorAction::Retry), "{refused:?}");
 }
 
 #[test]
@@ -182,11 +162,7 @@ fn a_watch_across_failovers_reports_each_write_exactly_once() {
         assert!(missed.is_empty(), "seed {seed}: missed {missed:?}");
         let certain = |change: &&Change| matches!(&change.kind, ChangeKind::Put(v) if v.value == "v");
         let invented = watch.reported.iter().filter(certain).count();
-        assert_eq!(
-            invented,
-            acknowledged.len(),
-            "seed {seed}: wrong number of reported writes"
-        );
+        assert_eq!(invented, acknowledged.len(), "seed {seed}: wrong number of reported writes");
     }
 }
 
@@ -218,10 +194,7 @@ fn a_watch_that_has_seen_a_lost_write_fails_with_history_lost() {
     world.ask(new, write(vec![put("b", "1")])).unwrap();
     watch.cursor = reached;
     let refused = watch.step(&mut world, new, 0).unwrap_err();
-    assert_eq!(
-        (refused.code(), refused.action()),
-        ("HISTORY_LOST", ErrorAction::FixRequest)
-    );
+    assert_eq!((refused.code(), refused.action()), ("HISTORY_LOST", ErrorAction::FixRequest));
     // A watch that has not seen the lost write can continue.
     watch.cursor = before;
     watch.catch_up(&mut world, new);
@@ -255,19 +228,12 @@ fn a_watch_behind_the_compacted_log_fails_with_compacted() {
         }
     }
     watch.catch_up(&mut world, primary);
-    assert_eq!(
-        watch.reported.len(),
-        25,
-        "a watched group must keep its log for slow watches"
-    );
+    assert_eq!(watch.reported.len(), 25, "a watched group must keep its log for slow watches");
     for n in 0..20 {
         world.ask(primary, write(vec![large(n)])).unwrap();
     }
     watch.cursor = began;
     compacted(watch.step(&mut world, primary, 0).unwrap_err());
     let log_bytes = NodeSettings::new(primary).watch_log_bytes as u64 / (1024 * 1024);
-    assert!(
-        log_bytes < 45,
-        "the test writes 45 MiB, which must exceed the log kept for watches ({log_bytes} MiB)"
-    );
+    assert!(log_bytes < 45, "the test writes 45 MiB, which must exceed the log kept for watches ({log_bytes} MiB)");
 }

@@ -35,19 +35,9 @@ fn listed_incarnation(disk: &MemoryDisk) {
         replicas: vec![ME, NodeId(2), NodeId(3)],
         ..GroupConfiguration::default()
     };
-    let state = HardState {
-        data: DataId(5),
-        configuration,
-        ..HardState::default()
-    };
+    let state = HardState { data: DataId(5), configuration, ..HardState::default() };
     let change = LogChange::HardState(state);
-    bench.effects(
-        0,
-        vec![
-            Effect::Write { id: WriteId(1), change },
-            append(2, 1, 1, &[put("a", "1")]),
-        ],
-    );
+    bench.effects(0, vec![Effect::Write { id: WriteId(1), change }, append(2, 1, 1, &[put("a", "1")])]);
     bench.sync(1);
     bench.node.close().unwrap();
     while disk.complete().is_some() {}
@@ -136,15 +126,9 @@ fn a_loss_certificate_is_kept_until_its_group_is_dropped() {
     while disk.complete().is_some() {}
     let mut bench = Bench::bare(disk);
     bench.handle(0, elsewhere(6));
-    assert_eq!(
-        bench.node.certificates().unwrap().len(),
-        1,
-        "the certificate must survive a restart"
-    );
+    assert_eq!(bench.node.certificates().unwrap().len(), 1, "the certificate must survive a restart");
     let mut dropped = map(options(Mode::Async, Fsync::Always));
-    dropped
-        .add_keyspace("later", options(Mode::Sync, Fsync::Always))
-        .unwrap();
+    dropped.add_keyspace("later", options(Mode::Sync, Fsync::Always)).unwrap();
     dropped.remove_keyspace("data").unwrap();
     bench.handle(1, Event::Map(Arc::new(dropped.with_version(MapVersion(7)))));
     sweep(&mut bench, 2);
@@ -170,13 +154,7 @@ fn incarnation_that_led(disk: &MemoryDisk) -> HardState {
         replicas: vec![ME, NodeId(2), NodeId(3)],
         ..GroupConfiguration::default()
     };
-    let state = HardState {
-        data: DataId(5),
-        configuration,
-        epoch: Epoch(1),
-        led: Epoch(1),
-        ..HardState::default()
-    };
+    let state = HardState { data: DataId(5), configuration, epoch: Epoch(1), led: Epoch(1), ..HardState::default() };
     incarnation(disk, Mode::Async, state)
 }
 
@@ -210,26 +188,16 @@ fn a_replaced_replica_reports_its_losses_before_it_is_removed() {
         bench.handle(ms, Event::Tick { disk_healthy: true });
         bench.iterate(ms);
     }
-    assert_eq!(
-        bench.node.status().replicas,
-        1,
-        "the replica must stay until it has reported its losses"
-    );
+    assert_eq!(bench.node.status().replicas, 1, "the replica must stay until it has reported its losses");
     assert_eq!(
         bench.node.readiness(at(20), true),
         Ok(()),
         "a replica that only reports losses must not affect readiness"
     );
-    let reported = HardState {
-        led: Epoch::ZERO,
-        ..led
-    };
+    let reported = HardState { led: Epoch::ZERO, ..led };
     let losses = LogChange::Diverged(divergence());
     let writes = [(1, losses), (2, LogChange::HardState(reported))];
-    let effect = |(id, change)| Effect::Write {
-        id: WriteId(id),
-        change,
-    };
+    let effect = |(id, change)| Effect::Write { id: WriteId(id), change };
     bench.effects(20, writes.into_iter().map(effect).collect());
     for ms in 21..30 {
         bench.handle(ms, Event::Tick { disk_healthy: true });
@@ -265,13 +233,7 @@ fn a_voter_stays_until_its_group_has_removed_it() {
         replicas_version: ConfigVersion(5),
         ..GroupConfiguration::default()
     };
-    let voter = HardState {
-        data: DataId(5),
-        configuration,
-        epoch: Epoch(1),
-        led: Epoch(1),
-        ..HardState::default()
-    };
+    let voter = HardState { data: DataId(5), configuration, epoch: Epoch(1), led: Epoch(1), ..HardState::default() };
     let voter = incarnation(&disk, Mode::Raft, voter);
     let mut bench = Bench::bare(disk);
     bench.handle(0, replaced(Mode::Raft, 6));
@@ -279,11 +241,7 @@ fn a_voter_stays_until_its_group_has_removed_it() {
         bench.handle(ms, Event::Tick { disk_healthy: true });
         bench.iterate(ms);
     }
-    assert_eq!(
-        bench.node.status().replicas,
-        1,
-        "the group may need this voter for a majority"
-    );
+    assert_eq!(bench.node.status().replicas, 1, "the group may need this voter for a majority");
     assert_eq!(restored(&bench), (DataId(5), vec![], Index(0)));
     let configuration = GroupConfiguration {
         version: voter.configuration.version.next(),
@@ -293,13 +251,7 @@ fn a_voter_stays_until_its_group_has_removed_it() {
         ..voter.configuration.clone()
     };
     let removed = LogChange::HardState(HardState { configuration, ..voter });
-    bench.effects(
-        20,
-        vec![Effect::Write {
-            id: WriteId(1),
-            change: removed,
-        }],
-    );
+    bench.effects(20, vec![Effect::Write { id: WriteId(1), change: removed }]);
     for ms in 21..30 {
         bench.handle(ms, Event::Tick { disk_healthy: true });
         bench.iterate(ms);

@@ -100,10 +100,7 @@ fn values_keep_their_time_to_live_between_groups_whose_times_differ_by_hours() {
     let due_ms = at(scene.world.ms).wall_ms + 600_000;
     let expect_expiry = |scene: &mut Scene, expected_ms: u64| {
         let (_, expires_at_ms) = scene.value(&key).expect("the value has expired early");
-        assert!(
-            expires_at_ms.abs_diff(expected_ms) < 1_000,
-            "{expires_at_ms} is not {expected_ms}"
-        );
+        assert!(expires_at_ms.abs_diff(expected_ms) < 1_000, "{expires_at_ms} is not {expected_ms}");
     };
     expect_expiry(&mut scene, due_ms + 2 * HOUR_MS);
 
@@ -113,10 +110,7 @@ fn values_keep_their_time_to_live_between_groups_whose_times_differ_by_hours() {
     let now = at(scene.world.ms);
     let times = scene.world.nodes.values().filter_map(|node| node.group_times(now.mono));
     let oldest_ms = times.map(|(oldest_ms, _)| oldest_ms).min().unwrap();
-    assert!(
-        oldest_ms > now.wall_ms + HOUR_MS,
-        "routers would issue expired ids once the source is removed"
-    );
+    assert!(oldest_ms > now.wall_ms + HOUR_MS, "routers would issue expired ids once the source is removed");
 
     scene.scale(1);
     scene.complete();

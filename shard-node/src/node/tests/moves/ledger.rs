@@ -21,9 +21,7 @@ impl Found {
         let text = |value: &Bytes| String::from_utf8(value.to_vec()).unwrap();
         match answer {
             Answer::Objects(objects) => Self {
-                values: (objects[0].values.iter())
-                    .map(|one| (text(&one.value), one.expires_at_ms))
-                    .collect(),
+                values: (objects[0].values.iter()).map(|one| (text(&one.value), one.expires_at_ms)).collect(),
                 context: objects[0].context.clone(),
             },
             other => panic!("{other:?}"),
@@ -33,10 +31,7 @@ impl Found {
 
 /// A read that sees every acknowledged write.
 pub(super) fn get(key: &str) -> Operation {
-    Operation::Read(ReadRequest::new(
-        Level::Session,
-        Query::get(vec![key.to_owned().into()]),
-    ))
+    Operation::Read(ReadRequest::new(Level::Session, Query::get(vec![key.to_owned().into()])))
 }
 
 enum Stage {
@@ -139,12 +134,7 @@ impl Client {
     /// Checks that the acknowledged write is present, and that no replaced value has returned.
     fn check(&self, found: &Found) {
         let values: BTreeSet<u64> = found.values.iter().map(|(value, _)| value.parse().unwrap()).collect();
-        let Self {
-            key,
-            acknowledged,
-            unknown,
-            ..
-        } = self;
+        let Self { key, acknowledged, unknown, .. } = self;
         let is_right = if self.is_counter {
             let least = acknowledged.unwrap_or(0);
             (least..=least + unknown.len() as u64).contains(&values.first().copied().unwrap_or(0))
@@ -152,9 +142,6 @@ impl Client {
             let is_known = |value: &u64| Some(*value) == *acknowledged || unknown.contains(value);
             values.iter().all(is_known) && (self.is_in_doubt || acknowledged.is_none_or(|last| values.contains(&last)))
         };
-        assert!(
-            is_right,
-            "{key} has {values:?}; acknowledged {acknowledged:?}, unknown {unknown:?}"
-        );
+        assert!(is_right, "{key} has {values:?}; acknowledged {acknowledged:?}, unknown {unknown:?}");
     }
 }

@@ -15,11 +15,7 @@ use std::time::Duration;
 
 pub(super) const NODES: u64 = 4;
 /// Small pages and few batches, so that a short run has several of each.
-const SETTINGS: Settings = Settings {
-    batch_slots: 300,
-    page_bytes: 300,
-    min_rate: 1 << 20,
-};
+const SETTINGS: Settings = Settings { batch_slots: 300, page_bytes: 300, min_rate: 1 << 20 };
 
 /// A driver and the effect that it waits for.
 struct RunningDriver {
@@ -141,11 +137,7 @@ impl World {
             } else if configuration.replicas.len() != replicas.len() {
                 let in_sync = configuration.in_sync.iter().filter(|one| replicas.contains(&one.node));
                 let in_sync = in_sync.copied().collect();
-                let changed = GroupConfiguration {
-                    replicas,
-                    in_sync,
-                    ..configuration
-                };
+                let changed = GroupConfiguration { replicas, in_sync, ..configuration };
                 self.store_configuration(*group, changed);
             }
         }
@@ -184,10 +176,7 @@ impl World {
     /// Starts a node. Its first map is `behind` versions old, and the newest one follows after 500 ms.
     pub(super) fn start(&mut self, id: NodeId, behind: u64) {
         let (backend, clean) = self.disks.entry(id).or_default().open(Arc::new(|_: BatchDone| {}));
-        let boot = Boot {
-            id: BootId(self.number()),
-            clean,
-        };
+        let boot = Boot { id: BootId(self.number()), clean };
         let mut drawn = boot.id.0 << 20;
         let entropy = move || {
             drawn += 1;
@@ -216,11 +205,7 @@ impl World {
             keyspace: KEYSPACE,
             group,
             map_version: map.version(),
-            deadline: if is_move {
-                CALL_TIMEOUT
-            } else {
-                Duration::from_millis(300)
-            },
+            deadline: if is_move { CALL_TIMEOUT } else { Duration::from_millis(300) },
             operation,
         };
         if is_move && self.happens(20) {
@@ -277,23 +262,14 @@ impl World {
                 }
             }
             Output::Reply { id, result } => assert!(self.replies.insert(id.0, result).is_none()),
-            Output::CompareAndSwap {
-                group,
-                attempt,
-                expected,
-                proposal,
-            } => {
+            Output::CompareAndSwap { group, attempt, expected, proposal } => {
                 let mut outcome: fn(_) -> _ = CasOutcome::Lost;
                 if expected == self.configurations[&group].store_version() {
                     self.store_configuration(group, proposal);
                     outcome = CasOutcome::Won;
                 }
                 let outcome = outcome(self.configurations[&group].clone());
-                let event = Event::CasOutcome {
-                    group,
-                    attempt,
-                    outcome,
-                };
+                let event = Event::CasOutcome { group, attempt, outcome };
                 self.send(from, 0, event);
             }
             Output::ReadConfiguration { group } => {
@@ -319,11 +295,7 @@ impl World {
 
     fn drive(&mut self) {
         let previous = self.driver.take();
-        let Some(assignment) = self
-            .keyspace()
-            .assignment()
-            .filter(|_| self.ms >= self.driver_returns_ms)
-        else {
+        let Some(assignment) = self.keyspace().assignment().filter(|_| self.ms >= self.driver_returns_ms) else {
             return;
         };
         let mut running = match previous.filter(|running| running.id == assignment.record.id) {
@@ -356,11 +328,7 @@ impl World {
                     self.change_map(|map| map.change_move(KEYSPACE, running.id, *round, change));
                 }
                 let stored = self.keyspace().assignment().filter(|now| now.record.id == running.id);
-                Some(if is_down {
-                    Input::StoreFailed
-                } else {
-                    Input::Stored(stored)
-                })
+                Some(if is_down { Input::StoreFailed } else { Input::Stored(stored) })
             }
             Effect::Call { to, operation } => match running.request.map(|id| self.replies.remove(&id)) {
                 Some(Some(Ok(answered))) => match answered.answer {

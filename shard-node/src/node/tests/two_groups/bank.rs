@@ -48,18 +48,12 @@ impl Bank {
         let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
         let info = NodeInfo::new("127.0.0.1:1");
         map.set_node(ME, info);
-        let options = KeyspaceOptions {
-            groups: 2,
-            ..KeyspaceOptions::of(Mode::Sync, 1)
-        };
+        let options = KeyspaceOptions { groups: 2, ..KeyspaceOptions::of(Mode::Sync, 1) };
         let keyspace = map.add_keyspace("bank", options).unwrap();
         let map = map.with_version(MapVersion(1));
         let configurations = map.groups_of(keyspace).map(|group| {
-            let configuration = GroupConfiguration {
-                version: ConfigVersion(1),
-                replicas: vec![ME],
-                ..Default::default()
-            };
+            let configuration =
+                GroupConfiguration { version: ConfigVersion(1), replicas: vec![ME], ..Default::default() };
             (group, configuration)
         });
         let configurations: BTreeMap<_, _> = configurations.collect();
@@ -69,10 +63,7 @@ impl Bank {
             let name = |what: &'static str| (0..).map(move |n| Bytes::from(format!("{what}-{n}")));
             memos.extend(name("memo").find(|key| owned(key)).map(|key| (group, key)));
             let keys = name("account").filter(owned);
-            accounts.extend(
-                keys.take(ACCOUNTS / 2)
-                    .map(|key| (key, Participant { keyspace, group })),
-            );
+            accounts.extend(keys.take(ACCOUNTS / 2).map(|key| (key, Participant { keyspace, group })));
         }
         Bank {
             ms: 10_000,
@@ -129,10 +120,7 @@ impl Bank {
             }
             self.pass(20);
         }
-        panic!(
-            "the node did not serve again after its restart: {:?}",
-            self.configurations
-        );
+        panic!("the node did not serve again after its restart: {:?}", self.configurations);
     }
 
     pub(super) fn serves(&self) -> bool {
@@ -171,22 +159,12 @@ impl Bank {
                     assert!(before.is_none(), "request {} was answered twice", id.0);
                 }
             },
-            Output::Call {
-                call,
-                to,
-                operation,
-                deadline,
-            } => {
+            Output::Call { call, to, operation, deadline } => {
                 let id = ASKED + call.0 + self.boots * 1_000_000;
                 self.calls.insert(id, call);
                 self.submit(id, to, operation, deadline);
             }
-            Output::CompareAndSwap {
-                group,
-                attempt,
-                expected,
-                mut proposal,
-            } => {
+            Output::CompareAndSwap { group, attempt, expected, mut proposal } => {
                 let known = self.configurations.get_mut(&group).unwrap();
                 let won = expected == known.version;
                 if won {
@@ -197,11 +175,7 @@ impl Bank {
                     true => CasOutcome::Won(known.clone()),
                     false => CasOutcome::Lost(known.clone()),
                 };
-                self.inbox.push_back(Event::CasOutcome {
-                    group,
-                    attempt,
-                    outcome,
-                });
+                self.inbox.push_back(Event::CasOutcome { group, attempt, outcome });
             }
             Output::ReadConfiguration { group } => {
                 let configuration = self.configurations[&group].clone();
@@ -214,13 +188,8 @@ impl Bank {
     }
 
     pub(super) fn submit(&mut self, id: u64, to: Participant, operation: Operation, deadline: Duration) {
-        let request = GroupRequest {
-            keyspace: to.keyspace,
-            group: to.group,
-            map_version: MapVersion(1),
-            deadline,
-            operation,
-        };
+        let request =
+            GroupRequest { keyspace: to.keyspace, group: to.group, map_version: MapVersion(1), deadline, operation };
         let id = RequestId(id);
         self.inbox.push_back(Event::Request { id, request });
     }
@@ -263,22 +232,14 @@ impl Bank {
         for group in self.groups() {
             let accounts = self.accounts.iter().filter(|(_, owner)| *owner == group);
             let keys: Vec<Bytes> = accounts.map(|(key, _)| key.clone()).collect();
-            let read = TransactionOperation::Read {
-                begun_at_ms,
-                seen: None,
-                keys: keys.clone(),
-            };
+            let read = TransactionOperation::Read { begun_at_ms, seen: None, keys: keys.clone() };
             let Ok(TransactionAnswer::Observations(seen)) = self.ask(group, read) else {
                 return None;
             };
             found.push((group, keys, seen.observed));
         }
         for (group, keys, observed) in &found {
-            let reads = keys
-                .iter()
-                .zip(observed)
-                .map(|(key, seen)| seen.check(key.clone()))
-                .collect();
+            let reads = keys.iter().zip(observed).map(|(key, seen)| seen.check(key.clone())).collect();
             let validate = TransactionOperation::Validate { begun_at_ms, reads };
             match self.ask(*group, validate) {
                 Ok(TransactionAnswer::Validation(Validation::Valid)) => {}

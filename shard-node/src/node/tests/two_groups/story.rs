@@ -91,16 +91,8 @@ impl Story {
         let memo = self.below(3) == 0;
         let amount = if memo { 0 } else { 1 + self.below(10) as i64 };
         let id = TransactionId::new(at(self.bank.ms).wall_ms, self.random.below(5), number);
-        let mut transfer = Transfer {
-            id,
-            from,
-            to,
-            amount,
-            memo,
-            waits: BTreeMap::new(),
-            step: Step::Deciding,
-            stalled_until: 0,
-        };
+        let mut transfer =
+            Transfer { id, from, to, amount, memo, waits: BTreeMap::new(), step: Step::Deciding, stalled_until: 0 };
         let booked = Booked { from, to, amount, memo };
         self.all.insert(id, booked);
         transfer.read(&mut self.bank);
@@ -122,16 +114,11 @@ impl Story {
         self.bank.pass(5_000);
         let status = |bank: &Bank| {
             let node = bank.node.as_ref().unwrap();
-            let groups: Vec<_> = node
-                .group_statuses(at(bank.ms))
-                .map(|group| group.transactions)
-                .collect();
+            let groups: Vec<_> = node.group_statuses(at(bank.ms)).map(|group| group.transactions).collect();
             groups
         };
         assert!(
-            status(&self.bank)
-                .iter()
-                .all(|group| group.in_doubt == 0 && group.locked_keys == 0 && group.waiting == 0),
+            status(&self.bank).iter().all(|group| group.in_doubt == 0 && group.locked_keys == 0 && group.waiting == 0),
             "{:?}",
             status(&self.bank)
         );
@@ -142,9 +129,7 @@ impl Story {
             let Booked { from, to, amount, memo } = booked;
             let home = self.bank.accounts[from].1;
             let state = self.bank.ask(home, TransactionOperation::LookUp(id)).unwrap();
-            let TransactionAnswer::State(state) = state else {
-                panic!("{state:?}")
-            };
+            let TransactionAnswer::State(state) = state else { panic!("{state:?}") };
             let parts = match &state {
                 TransactionState::Decided(Decision::Committed { parts, .. }) => Some(parts.clone()),
                 _ => None,
@@ -157,10 +142,7 @@ impl Story {
                 *last = last.clone().max((version, id.to_string()));
             }
             if let Some(reported) = self.reported.get(&id) {
-                assert_eq!(
-                    *reported, is_committed,
-                    "{id} was reported with another outcome: {state:?}"
-                );
+                assert_eq!(*reported, is_committed, "{id} was reported with another outcome: {state:?}");
             }
             if is_committed {
                 expected[from] -= amount;
@@ -176,21 +158,11 @@ impl Story {
                 seen: None,
                 keys: vec![self.bank.memos[&group.group].clone()],
             };
-            let Ok(TransactionAnswer::Observations(seen)) = self.bank.ask(group, read) else {
-                panic!()
-            };
-            let value = seen.observed[0]
-                .value
-                .as_ref()
-                .map(|found| found.value.clone())
-                .unwrap_or_default();
+            let Ok(TransactionAnswer::Observations(seen)) = self.bank.ask(group, read) else { panic!() };
+            let value = seen.observed[0].value.as_ref().map(|found| found.value.clone()).unwrap_or_default();
             let text = String::from_utf8(value.to_vec()).unwrap();
             let last = memos.remove(&group.group).unwrap_or_default();
-            assert_eq!(
-                (seen.observed[0].version, text),
-                last,
-                "the memo must be from the last committed transaction"
-            );
+            assert_eq!((seen.observed[0].version, text), last, "the memo must be from the last committed transaction");
         }
         (committed, self.audits)
     }
@@ -212,10 +184,7 @@ fn balances_stay_correct_when_coordinators_and_the_node_crash() {
         committed += more;
         audits += audited;
     }
-    assert!(
-        committed > 1_500 && audits > 500,
-        "{committed} commits, {audits} audits"
-    );
+    assert!(committed > 1_500 && audits > 500, "{committed} commits, {audits} audits");
 }
 
 /// For each planted bug, at least one of 300 seeded runs must fail.
@@ -247,8 +216,5 @@ fn the_balance_check_finds_planted_bugs() {
     });
     let _ = std::panic::take_hook();
     let missed: Vec<_> = bugs.iter().zip(found).filter(|(_, found)| found.is_none()).collect();
-    assert!(
-        missed.is_empty(),
-        "the balance check did not find these planted bugs: {missed:?}"
-    );
+    assert!(missed.is_empty(), "the balance check did not find these planted bugs: {missed:?}");
 }

@@ -33,10 +33,7 @@ pub(super) async fn run(
     options: &ScaleOptions,
 ) -> Result<Verdict> {
     let disk = disk_mb_per_second(sandbox.path(), options.copy_mb).context("cannot measure the disk")?;
-    let (keys, size) = (
-        2 * options.copy_mb * 1_000_000 / options.value_bytes,
-        options.value_bytes,
-    );
+    let (keys, size) = (2 * options.copy_mb * 1_000_000 / options.value_bytes, options.value_bytes);
     let keyspace = scenario::keyspace(&nodes.client, KEYSPACE, mode, REPLICAS, 1).await?;
     eprintln!("writing {keys} keys ...");
     fill(&keyspace, keys, size).await?;
@@ -44,9 +41,7 @@ pub(super) async fn run(
     sleep(options.baseline).await;
     let before = written_bytes(nodes);
     let scaled = moves::scale(nodes, options.request(2)).await?;
-    let written = written_bytes(nodes)
-        .zip(before)
-        .map(|(after, before)| after.saturating_sub(before) as f64 / 1e6);
+    let written = written_bytes(nodes).zip(before).map(|(after, before)| after.saturating_sub(before) as f64 / 1e6);
     eprintln!("checking ...");
     let wrong = wrong_rows(&keyspace, keys, size).await?;
 
@@ -54,11 +49,8 @@ pub(super) async fn run(
     let seconds = |until: Instant| (until - scaled.begun).as_secs_f64();
     let decided = scaled.decisions.first().zip(scaled.decisions.last());
     let ((copied, _), (switched, _)) = decided.context("no slot has moved")?;
-    let (copied, switched, cleaned) = (
-        (*copied - scaled.prepared).as_secs_f64(),
-        seconds(*switched),
-        seconds(scaled.ended),
-    );
+    let (copied, switched, cleaned) =
+        ((*copied - scaled.prepared).as_secs_f64(), seconds(*switched), seconds(scaled.ended));
     let limit = disk / WRITES_PER_BYTE;
     let until_copied = format!("{megabytes:.0} MB in {copied:.1} s, from the first page to the first decided batch");
     let whole = format!("all slots moved after {switched:.1} s, old keys deleted after {cleaned:.1} s");
@@ -86,9 +78,7 @@ pub(super) async fn run(
 fn written_bytes(processes: &Processes) -> Option<u64> {
     let of_process = |id: u32| {
         let counters = std::fs::read_to_string(format!("/proc/{id}/io")).ok()?;
-        counters
-            .lines()
-            .find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
+        counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
     };
     processes.nodes.iter().map(|node| of_process(node.server.pid())).sum()
 }

@@ -206,11 +206,7 @@ mod tests {
             ledger.change(key(1).as_bytes(), &value(1, *generation));
         }
         for &(number, generation) in rows {
-            let found = Versioned {
-                value: value(number, generation),
-                version: Version(versions[1]),
-                expires_at_ms: 0,
-            };
+            let found = Versioned { value: value(number, generation), version: Version(versions[1]), expires_at_ms: 0 };
             ledger.row(key(number as u64).as_bytes(), &found);
         }
         ledger.close();

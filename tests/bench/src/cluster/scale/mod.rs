@@ -76,12 +76,7 @@ pub(crate) struct ScaleOptions {
 
 impl ScaleOptions {
     fn request(&self, groups: u32) -> ScaleRequest {
-        ScaleRequest {
-            keyspace: KEYSPACE,
-            groups,
-            kill_every: self.kill_every,
-            time_limit: self.scale_limit,
-        }
+        ScaleRequest { keyspace: KEYSPACE, groups, kill_every: self.kill_every, time_limit: self.scale_limit }
     }
 }
 
@@ -94,14 +89,8 @@ pub(crate) struct Verdict {
 
 /// Runs the scenario [`SCALE`] or [`COPY`]. Stops all servers and removes their data before it returns.
 pub(crate) fn run(name: &str, plan: Plan, cluster: &ClusterOptions, options: &ScaleOptions) -> Result<Verdict> {
-    ensure!(
-        options.groups != options.scale_to,
-        "--scale-to must differ from --groups"
-    );
-    ensure!(
-        plan.mode.is_strict() || name == COPY,
-        "the scenario {SCALE} needs transactions; use another --mode"
-    );
+    ensure!(options.groups != options.scale_to, "--scale-to must differ from --groups");
+    ensure!(plan.mode.is_strict() || name == COPY, "the scenario {SCALE} needs transactions; use another --mode");
     with_processes(cluster, options.nodes, async |sandbox, processes| match name {
         COPY => copy::run(sandbox, processes, plan.mode, options).await,
         _ => under_load(processes, plan, options).await,

@@ -39,9 +39,7 @@ pub(super) struct Scaled {
 impl Scaled {
     /// All slots that have moved.
     pub(super) fn slots(&self) -> SlotSet {
-        self.decisions
-            .iter()
-            .fold(SlotSet::EMPTY, |all, (_, slots)| all | *slots)
+        self.decisions.iter().fold(SlotSet::EMPTY, |all, (_, slots)| all | *slots)
     }
 }
 
@@ -73,14 +71,7 @@ pub(super) async fn scale(processes: &mut Processes, request: ScaleRequest) -> R
         error = record => return Err(error),
         done = run => done?,
     };
-    Ok(Scaled {
-        begun,
-        prepared,
-        ended: Instant::now(),
-        decisions,
-        report: report(processes, request).await?,
-        kills,
-    })
+    Ok(Scaled { begun, prepared, ended: Instant::now(), decisions, report: report(processes, request).await?, kills })
 }
 
 async fn report(processes: &Processes, request: ScaleRequest) -> Result<ScaleReport> {
@@ -122,21 +113,14 @@ async fn supervise(processes: &mut Processes, request: ScaleRequest, begun: Inst
         if admin.show_keyspace(request.keyspace).await?.scaling.is_none() {
             let groups = admin.status(Some(request.keyspace)).await?.groups;
             let owners = groups.iter().filter(|group| group.slots > 0).count();
-            ensure!(
-                owners == request.groups as usize,
-                "the scale ended with {owners} groups"
-            );
+            ensure!(owners == request.groups as usize, "the scale ended with {owners} groups");
             return Ok(kills);
         }
         let now = Instant::now();
         if now >= next_print || now >= begun + request.time_limit {
             next_print = now + PRINT_EVERY;
             let (seconds, report) = (begun.elapsed().as_secs(), report(processes, request).await?);
-            eprintln!(
-                "  {:.0} % after {seconds} s: {:?}",
-                report.done * 100.0,
-                report.moves.first()
-            );
+            eprintln!("  {:.0} % after {seconds} s: {:?}", report.done * 100.0, report.moves.first());
         }
         if now >= begun + request.time_limit {
             bail!("the scale has not finished in time; raise --scale-limit if it makes progress");

@@ -22,10 +22,7 @@ pub(super) fn of_scale(name: &str, scaled: &Scaled, around: &[Range<Instant>], o
     let moved = format!("{} slots, {} primaries killed", scaled.slots().len(), scaled.kills);
     let (megabytes, pauses) = (report.bytes as f64 / 1e6, &report.pauses);
     let copied = format!("{} keys, {:.1} MB/s", report.keys, megabytes / seconds);
-    let (batches, longest) = (
-        format!("{} batches", pauses.count),
-        format!("max {:.0} ms", ms(pauses.max)),
-    );
+    let (batches, longest) = (format!("{} batches", pauses.count), format!("max {:.0} ms", ms(pauses.max)));
     let held = summary(held_writes(scaled, &observed.writes));
     let mut rows = vec![row("time", seconds, "s", moved)];
     // A killed node loses the figures of its drivers.
@@ -36,34 +33,19 @@ pub(super) fn of_scale(name: &str, scaled: &Scaled, around: &[Range<Instant>], o
             goal(row("slot pause, p99", ms(pauses.p99), "ms", longest), 150.0),
         ]);
     }
-    rows.push(goal(
-        row("held writes, p99", held.p99_us / 1e3, "ms", describe(&held)),
-        150.0,
-    ));
+    rows.push(goal(row("held writes, p99", held.p99_us / 1e3, "ms", describe(&held)), 150.0));
     let writes: Vec<Sample> = observed.writes.iter().map(|(_, sample)| *sample).collect();
     for (what, samples) in [("writes", &writes), ("transfers", &observed.transfers)] {
         let within = |period: &Range<Instant>| summary(samples.iter().filter(|s| period.contains(&s.scheduled)));
-        let (before, during, after) = (
-            within(&around[0]),
-            within(&(scaled.begun..scaled.ended)),
-            within(&around[1]),
-        );
+        let (before, during, after) = (within(&around[0]), within(&(scaled.begun..scaled.ended)), within(&around[1]));
         if during.answered == 0 {
             continue;
         }
         for (when, load) in [("before", &before), ("during", &during), ("after", &after)] {
-            rows.push(row(
-                &format!("{what} {when}, p99"),
-                load.p99_us / 1e3,
-                "ms",
-                describe(load),
-            ));
+            rows.push(row(&format!("{what} {when}, p99"), load.p99_us / 1e3, "ms", describe(load)));
         }
         let ratio = |of: fn(&Load) -> f64| 2.0 * of(&during) / (of(&before) + of(&after));
-        let detail = format!(
-            "to the mean of before and after; p50 {:.2} x",
-            ratio(|load| load.p50_us)
-        );
+        let detail = format!("to the mean of before and after; p50 {:.2} x", ratio(|load| load.p50_us));
         let slowdown = row(&format!("{what}, ratio of p99"), ratio(|load| load.p99_us), "x", detail);
         rows.push(goal(slowdown, 1.5));
     }
@@ -88,10 +70,7 @@ pub(super) fn ms(time: Duration) -> f64 {
 fn summary<'a>(samples: impl Iterator<Item = &'a Sample>) -> Load {
     let micros = samples.map(|sample| u32::try_from(sample.latency.as_micros()).unwrap_or(u32::MAX));
     let latencies: Vec<u32> = micros.collect();
-    let load = Load {
-        answered: latencies.len() as u64,
-        ..Load::default()
-    };
+    let load = Load { answered: latencies.len() as u64, ..Load::default() };
     with_latencies(load, latencies)
 }
 

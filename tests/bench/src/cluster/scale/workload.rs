@@ -129,12 +129,7 @@ impl Workload {
         observed.ledger.close();
         let report = linearizability::check(&history);
         observed.checked_operations = report.operations;
-        for example in report
-            .violations
-            .iter()
-            .map(ToString::to_string)
-            .chain(report.undecided)
-        {
+        for example in report.violations.iter().map(ToString::to_string).chain(report.undecided) {
             observed.ledger.violations.add(Violation::InvalidHistory, example);
         }
         Ok(observed)
@@ -230,11 +225,7 @@ async fn write(context: Rc<LoadContext>, scheduled: Instant) {
     let key = scenario::key(number);
     let slot = slot_of(key.as_bytes(), context.partitioning);
     match context.keyspace.put(key, next).only_if(condition).send().await {
-        Ok(written) => context
-            .observed
-            .borrow_mut()
-            .ledger
-            .end(number as usize, &written.outcome),
+        Ok(written) => context.observed.borrow_mut().ledger.end(number as usize, &written.outcome),
         Err(error) => context.failed("a write", &error),
     }
     context.observed.borrow_mut().writes.push((slot, sample(scheduled)));
@@ -248,10 +239,7 @@ async fn transfer(context: Rc<LoadContext>, scheduled: Instant) {
     let transactions = context.client.transactions().attempts(u32::MAX);
     let committed = transactions.run(async |t| -> Result<()> {
         let found = t.get_many([(name, account(from)), (name, account(to))]).await?;
-        let (had, has) = (
-            balance_or_zero(found[0].as_deref())?,
-            balance_or_zero(found[1].as_deref())?,
-        );
+        let (had, has) = (balance_or_zero(found[0].as_deref())?, balance_or_zero(found[1].as_deref())?);
         t.put(name, account(from), (had - 1).to_string());
         t.put(name, account(to), (has + 1).to_string());
         Ok(())

@@ -139,29 +139,12 @@ fn command(member: Member) -> Vec<String> {
         ]
         .map(str::to_owned)
         .to_vec(),
-        Member::Router(_) => [&["fulcrum-router"], &common[..]]
-            .concat()
-            .into_iter()
-            .map(str::to_owned)
-            .collect(),
+        Member::Router(_) => [&["fulcrum-router"], &common[..]].concat().into_iter().map(str::to_owned).collect(),
         Member::Node(node) => {
             let (number, zone) = (node.0.to_string(), format!("zone-{}", node.0));
             let (data, advertise) = (format!("{DATA}/data"), format!("{member}:{SERVICE_PORT}"));
-            let own = [
-                "--node",
-                &number,
-                "--zone",
-                &zone,
-                "--data-dir",
-                &data,
-                "--advertise",
-                &advertise,
-            ];
-            [&["fulcrum-shard-node"], &common[..], &own]
-                .concat()
-                .into_iter()
-                .map(str::to_owned)
-                .collect()
+            let own = ["--node", &number, "--zone", &zone, "--data-dir", &data, "--advertise", &advertise];
+            [&["fulcrum-shard-node"], &common[..], &own].concat().into_iter().map(str::to_owned).collect()
         }
     };
     words
@@ -172,19 +155,9 @@ mod tests {
     use super::*;
 
     fn made(small_disks: bool) -> Value {
-        let setup = Setup {
-            nodes: 3,
-            routers: 2,
-            image: "fulcrum:1".to_owned(),
-            etcd_image: "etcd:1".to_owned(),
-            small_disks,
-        };
-        document(
-            &setup,
-            "fulcrum-chaos-7",
-            Path::new("/folder"),
-            Path::new("/folder/failpoints"),
-        )
+        let setup =
+            Setup { nodes: 3, routers: 2, image: "fulcrum:1".to_owned(), etcd_image: "etcd:1".to_owned(), small_disks };
+        document(&setup, "fulcrum-chaos-7", Path::new("/folder"), Path::new("/folder/failpoints"))
     }
 
     #[test]
@@ -214,10 +187,7 @@ mod tests {
     #[test]
     fn the_machine_mounts_a_small_disk() {
         let made = made(true);
-        assert_eq!(
-            made["services"]["node-2-machine"]["volumes"],
-            json!(["node-2:/var/lib/fulcrum"])
-        );
+        assert_eq!(made["services"]["node-2-machine"]["volumes"], json!(["node-2:/var/lib/fulcrum"]));
         assert_eq!(made["volumes"]["node-2"]["driver_opts"]["type"], "tmpfs");
         assert!(made["volumes"]["etcd"].get("driver_opts").is_none());
     }

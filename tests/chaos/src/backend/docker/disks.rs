@@ -25,10 +25,7 @@ impl Docker {
 
     pub(super) async fn fill_disk(&self, node: NodeId) -> Result<()> {
         if !self.setup.small_disks {
-            bail!(
-                "cannot fill the disk of node-{}: it uses the disk of this machine",
-                node.0
-            );
+            bail!("cannot fill the disk of node-{}: it uses the disk of this machine", node.0);
         }
         self.on_disk(node, FILL).await?;
         Ok(())
@@ -58,10 +55,7 @@ impl Docker {
             bail!("cannot remove the disk of {member}: its machine mounts the small disk");
         }
         self.save_log(member).await?;
-        let (name, volume) = (
-            container(&self.project, &member.to_string()),
-            volume(&self.project, member),
-        );
+        let (name, volume) = (container(&self.project, &member.to_string()), volume(&self.project, member));
         self.engine.docker(&["rm", &name]).await?;
         self.engine.docker(&["volume", "rm", &volume]).await?;
         self.create(&[&member.to_string()]).await?;

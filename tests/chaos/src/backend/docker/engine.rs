@@ -124,21 +124,14 @@ impl Engine {
     /// The command fails. The error contains the command's standard error.
     pub async fn lines(&self, words: &[&str]) -> Answer<Vec<String>> {
         let said = self.docker(words).await?;
-        Ok(said
-            .lines()
-            .map(str::to_owned)
-            .filter(|line| !line.is_empty())
-            .collect())
+        Ok(said.lines().map(str::to_owned).filter(|line| !line.is_empty()).collect())
     }
 }
 
 /// Runs a program and returns its output. Fails if the program fails.
 pub(super) async fn call(program: &str, words: &[&str]) -> Answer<String> {
     let shown = || format!("{program} {}", words.join(" "));
-    let refused = |reason: String| DockerError::Refused {
-        command: shown(),
-        reason,
-    };
+    let refused = |reason: String| DockerError::Refused { command: shown(), reason };
     let running = Command::new(program)
         .args(words)
         .env("LC_ALL", "C")
@@ -161,9 +154,7 @@ pub(super) async fn call(program: &str, words: &[&str]) -> Answer<String> {
 /// Whether a program is on the path.
 pub(super) fn on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path)
-        .map(|folder: PathBuf| folder.join(program))
-        .any(|program| program.is_file())
+    std::env::split_paths(&path).map(|folder: PathBuf| folder.join(program)).any(|program| program.is_file())
 }
 
 #[cfg(test)]
@@ -178,25 +169,15 @@ mod tests {
             error.to_string().starts_with("ls /no/such/folder failed: ") && error.to_string().contains("No such file"),
             "{error}"
         );
-        assert!(matches!(
-            call("no-such-program", &[]).await.unwrap_err(),
-            DockerError::Refused { .. }
-        ));
+        assert!(matches!(call("no-such-program", &[]).await.unwrap_err(), DockerError::Refused { .. }));
         assert!(on_path("ls") && !on_path("no-such-program"));
     }
 
     #[test]
     fn errors_say_what_to_do() {
         let missing = DockerError::NoImage("fulcrum:0.1.0".to_owned(), "build it with `cargo xtask image`");
-        assert_eq!(
-            missing.to_string(),
-            "image fulcrum:0.1.0 not found; build it with `cargo xtask image`"
-        );
+        assert_eq!(missing.to_string(), "image fulcrum:0.1.0 not found; build it with `cargo xtask image`");
         assert!(DockerError::NoClient.to_string().contains("install"));
-        assert!(
-            DockerError::NoEngine("refused".to_owned())
-                .to_string()
-                .contains("start it")
-        );
+        assert!(DockerError::NoEngine("refused".to_owned()).to_string().contains("start it"));
     }
 }

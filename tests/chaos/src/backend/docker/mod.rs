@@ -103,12 +103,7 @@ impl Docker {
     /// # Errors
     /// A resource cannot be created. The error names the resource.
     pub async fn new(engine: Engine, setup: Setup, folder: Folder) -> Result<Self> {
-        engine
-            .has_image(
-                &setup.image,
-                "build it with `cargo xtask image`, or select another one with --image",
-            )
-            .await?;
+        engine.has_image(&setup.image, "build it with `cargo xtask image`, or select another one with --image").await?;
         let etcd = "build it with `cargo xtask compose images`, or select another one with --etcd-image";
         engine.has_image(&setup.etcd_image, etcd).await?;
         let failpoints = folder.failpoints_folder();
@@ -135,12 +130,7 @@ impl Docker {
     }
 
     async fn furnish(&mut self) -> Result<()> {
-        let document = document(
-            &self.setup,
-            &self.project,
-            self.folder.path(),
-            &self.folder.failpoints_folder(),
-        );
+        let document = document(&self.setup, &self.project, self.folder.path(), &self.folder.failpoints_folder());
         let file = self.file();
         std::fs::write(&file, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("cannot write {}", file.display()))?;
@@ -167,15 +157,10 @@ impl Docker {
         let name = container(&self.project, &machine(member));
         let shown = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
         let said = self.engine.docker(&["inspect", "--format", shown, &name]).await?;
-        let (pid, address) = said
-            .trim()
-            .split_once(' ')
-            .context("docker inspect returned no address of the machine")?;
+        let (pid, address) =
+            said.trim().split_once(' ').context("docker inspect returned no address of the machine")?;
         match pid.parse() {
-            Ok(pid) if pid > 0 && !address.is_empty() => Ok(MachineAddress {
-                address: address.to_owned(),
-                pid,
-            }),
+            Ok(pid) if pid > 0 && !address.is_empty() => Ok(MachineAddress { address: address.to_owned(), pid }),
             _ => bail!("the machine of {member} is not running; see `docker logs {name}`"),
         }
     }
@@ -277,10 +262,7 @@ impl Backend for Docker {
 
     async fn condition(&mut self, member: Member) -> Result<Condition> {
         let name = self.name_of(member);
-        let state = self
-            .engine
-            .docker(&["inspect", "--format", "{{.State.Status}}", &name])
-            .await?;
+        let state = self.engine.docker(&["inspect", "--format", "{{.State.Status}}", &name]).await?;
         Ok(match state.trim() {
             "paused" if self.answers(member).await? => Condition::Running,
             "paused" => Condition::Stopped,

@@ -39,9 +39,7 @@ pub(super) fn can_partition() -> Result<(), String> {
         return Err("blocking links between containers needs root".to_owned());
     }
     match ["nsenter", "iptables"].into_iter().find(|program| !on_path(program)) {
-        Some(missing) => Err(format!(
-            "blocking links between containers needs {missing}, which is not on the PATH"
-        )),
+        Some(missing) => Err(format!("blocking links between containers needs {missing}, which is not on the PATH")),
         None => Ok(()),
     }
 }
@@ -56,9 +54,7 @@ impl Network {
     }
 
     fn place(&self, member: Member) -> Result<&MachineAddress> {
-        self.places
-            .get(&member)
-            .with_context(|| format!("there is no machine for {member}"))
+        self.places.get(&member).with_context(|| format!("there is no machine for {member}"))
     }
 
     /// The command prefix that runs a command in a machine's network namespace.
@@ -76,18 +72,7 @@ impl Network {
 
     async fn rule(&self, what: &str, link: Link) -> Result<()> {
         let from = self.host(link.from)?;
-        let rule = [
-            what,
-            "INPUT",
-            "--source",
-            from,
-            "--match",
-            "comment",
-            "--comment",
-            MARK,
-            "--jump",
-            "DROP",
-        ];
+        let rule = [what, "INPUT", "--source", from, "--match", "comment", "--comment", MARK, "--jump", "DROP"];
         self.iptables(link.to, &rule).await.map(drop)
     }
 
@@ -143,9 +128,7 @@ impl Network {
 
 /// Returns the source addresses whose packets this tool's rules drop.
 fn sources(rules: &str) -> impl Iterator<Item = &str> {
-    let ours = rules
-        .lines()
-        .filter(|rule| rule.contains(MARK) && rule.ends_with("-j DROP"));
+    let ours = rules.lines().filter(|rule| rule.contains(MARK) && rule.ends_with("-j DROP"));
     ours.filter_map(|rule| {
         let source = rule.split_once(" -s ")?.1;
         let source = source.split(' ').next()?;

@@ -13,12 +13,8 @@ pub(super) struct Volume {
 impl Volume {
     /// Finds the volume of a persistent volume claim.
     pub(super) async fn of(release: &Release, claim: &str) -> Result<Self> {
-        let volume = release
-            .kubectl(&["get", "pvc", claim, "--output", "jsonpath={.spec.volumeName}"])
-            .await?;
-        let said = release
-            .kubectl(&["get", "pv", volume.trim(), "--output", "json"])
-            .await?;
+        let volume = release.kubectl(&["get", "pvc", claim, "--output", "jsonpath={.spec.volumeName}"]).await?;
+        let said = release.kubectl(&["get", "pv", volume.trim(), "--output", "json"]).await?;
         read(&serde_json::from_str(&said).context("cannot parse the description of a volume")?)
     }
 
@@ -44,15 +40,12 @@ impl Volume {
 /// from the provisioner of `kind`.
 fn read(volume: &Value) -> Result<Volume> {
     let spec = &volume["spec"];
-    let path = [&spec["local"]["path"], &spec["hostPath"]["path"]]
-        .into_iter()
-        .find_map(Value::as_str);
+    let path = [&spec["local"]["path"], &spec["hostPath"]["path"]].into_iter().find_map(Value::as_str);
     let machine = spec["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"][0].as_str();
     match (path, machine) {
-        (Some(path), Some(machine)) if path.len() > 1 => Ok(Volume {
-            machine: machine.to_owned(),
-            path: path.to_owned(),
-        }),
+        (Some(path), Some(machine)) if path.len() > 1 => {
+            Ok(Volume { machine: machine.to_owned(), path: path.to_owned() })
+        }
         _ => bail!(
             "the volume {} is not a directory on a machine; only such volumes are supported",
             volume["metadata"]["name"]

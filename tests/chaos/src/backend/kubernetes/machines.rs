@@ -23,11 +23,7 @@ pub(super) enum MachineState {
 }
 
 pub(super) async fn state(machine: &str) -> Result<MachineState> {
-    let said = output(
-        "docker",
-        &["container", "inspect", "--format", "{{.State.Status}}", machine],
-    )
-    .await?;
+    let said = output("docker", &["container", "inspect", "--format", "{{.State.Status}}", machine]).await?;
     Ok(match said.trim() {
         "running" => MachineState::Running,
         "paused" => MachineState::Paused,
@@ -86,13 +82,7 @@ pub(super) async fn empty(machine: &str) -> Result<()> {
     let mut command = Command::new("kubectl");
     let within = format!("--timeout={}s", EMPTIED_WITHIN.as_secs());
     command
-        .args([
-            "drain",
-            machine,
-            "--ignore-daemonsets",
-            "--delete-emptydir-data",
-            &within,
-        ])
+        .args(["drain", machine, "--ignore-daemonsets", "--delete-emptydir-data", &within])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .kill_on_drop(true);

@@ -153,10 +153,7 @@ impl Kubernetes {
                 made.claims.insert(*node, format!("data-{}", pod.name));
             }
         }
-        let settings = made
-            .release
-            .kubectl(&["get", "configmaps", "--output", "jsonpath={.items[*].data}"])
-            .await?;
+        let settings = made.release.kubectl(&["get", "configmaps", "--output", "jsonpath={.items[*].data}"]).await?;
         made.has_failpoints = settings.contains(FAILPOINTS_PATH);
         made.bring_probe().await?;
         made.open_routers(&pods).await?;
@@ -185,10 +182,7 @@ impl Kubernetes {
         }
         let pods = pods::list(&self.release).await?;
         for pod in pods.values().flatten() {
-            if let Some(process) = pods::process(pod)
-                .await?
-                .filter(|one| one.condition == Condition::Stopped)
-            {
+            if let Some(process) = pods::process(pod).await?.filter(|one| one.condition == Condition::Stopped) {
                 inside(pod.machine()?, "kill -CONT \"$1\"", &[&process.pid.to_string()]).await?;
             }
         }
@@ -217,10 +211,8 @@ impl Kubernetes {
     }
 
     async fn volume(&self, node: NodeId) -> Result<Volume> {
-        let claim = self
-            .claims
-            .get(&node)
-            .with_context(|| format!("node-{} has no persistent volume claim", node.0))?;
+        let claim =
+            self.claims.get(&node).with_context(|| format!("node-{} has no persistent volume claim", node.0))?;
         Volume::of(&self.release, claim).await
     }
 
@@ -237,11 +229,7 @@ impl Kubernetes {
     /// Whether a member answers a request from another machine.
     async fn answers(&self, member: Member, machine: &str) -> Result<bool> {
         let pods = pods::list(&self.release).await?;
-        let Some(address) = pods
-            .get(&member)
-            .and_then(|pods| pods.first())
-            .and_then(|pod| pod.address.clone())
-        else {
+        let Some(address) = pods.get(&member).and_then(|pods| pods.first()).and_then(|pod| pod.address.clone()) else {
             return Ok(false);
         };
         let other = self.machines.keys().find(|other| *other != machine);
@@ -277,10 +265,7 @@ impl Backend for Kubernetes {
         let until = now() + nanos(STARTS_WITHIN);
         while !self.processes.have_started(member, wanted).await? {
             if now() > until {
-                bail!(
-                    "{member} has not started after {} s; see its pod",
-                    STARTS_WITHIN.as_secs()
-                );
+                bail!("{member} has not started after {} s; see its pod", STARTS_WITHIN.as_secs());
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -306,11 +291,7 @@ impl Backend for Kubernetes {
         }
         let mut seen = BTreeSet::new();
         for pod in pods_of(&self.release, member).await? {
-            seen.extend(
-                pods::process(&pod)
-                    .await?
-                    .map(|process| process.condition == Condition::Running),
-            );
+            seen.extend(pods::process(&pod).await?.map(|process| process.condition == Condition::Running));
         }
         Ok(match (seen.contains(&true), seen.contains(&false)) {
             (true, _) => Condition::Running,
@@ -320,9 +301,7 @@ impl Backend for Kubernetes {
     }
 
     async fn ready(&mut self, member: Member) -> Result<(), String> {
-        let pods = pods_of(&self.release, member)
-            .await
-            .map_err(|error| format!("{error:#}"))?;
+        let pods = pods_of(&self.release, member).await.map_err(|error| format!("{error:#}"))?;
         let ready = pods.iter().filter(|pod| pod.ready && !pod.leaves).count();
         let wanted = self.numbers.get(&member).copied().unwrap_or(1);
         match ready == wanted {
@@ -426,11 +405,8 @@ impl Backend for Kubernetes {
             MachineFault::Pause => state == machines::MachineState::Paused,
             MachineFault::Restart => state == machines::MachineState::Down,
             MachineFault::Drain => {
-                let said = output(
-                    "kubectl",
-                    &["get", "node", &machine, "--output", "jsonpath={.spec.unschedulable}"],
-                )
-                .await?;
+                let said =
+                    output("kubectl", &["get", "node", &machine, "--output", "jsonpath={.spec.unschedulable}"]).await?;
                 said.trim() == "true"
             }
         };
@@ -458,11 +434,7 @@ impl Backend for Kubernetes {
             for pod in pods {
                 for (suffix, previous) in [("", "--previous=false"), (".previous", "--previous=true")] {
                     // A pod has no log if it never started, and no previous log if it never restarted.
-                    let log = self
-                        .release
-                        .kubectl(&["logs", &pod.name, previous])
-                        .await
-                        .unwrap_or_default();
+                    let log = self.release.kubectl(&["logs", &pod.name, previous]).await.unwrap_or_default();
                     let file = into.join(format!("{member}-{}{suffix}.log", pod.name));
                     std::fs::write(&file, log).with_context(|| format!("cannot write {}", file.display()))?;
                 }

@@ -62,11 +62,7 @@ impl Network {
 
     /// Restores links, on all machines concurrently.
     pub(super) async fn mend(&mut self, links: &[Link]) -> Result<()> {
-        let rules: BTreeSet<Rule> = links
-            .iter()
-            .filter_map(|link| self.partitioned.remove(link))
-            .flatten()
-            .collect();
+        let rules: BTreeSet<Rule> = links.iter().filter_map(|link| self.partitioned.remove(link)).flatten().collect();
         change("-D", &rules).await
     }
 
@@ -110,10 +106,7 @@ async fn change(how: &str, rules: &BTreeSet<Rule>) -> Result<()> {
     let mut lines: BTreeMap<&str, String> = BTreeMap::new();
     for Rule { machine, from, to } in rules {
         let line = format!("iptables -w {how} FORWARD -s {from} -d {to} -m comment --comment {COMMENT} -j DROP\n");
-        lines
-            .entry(machine)
-            .or_insert_with(|| "set -e\n".to_owned())
-            .push_str(&line);
+        lines.entry(machine).or_insert_with(|| "set -e\n".to_owned()).push_str(&line);
     }
     let all = lines.iter().map(|(machine, lines)| inside(machine, lines, &[]));
     try_join_all(all).await.map(drop)
@@ -152,32 +145,16 @@ mod tests {
         let node = Member::Node(NodeId(1));
         let pods = Pods::from([
             (node, vec![pod("n", "m1", "10.0.1.1")]),
-            (
-                Member::Etcd,
-                vec![pod("e0", "m1", "10.0.1.2"), pod("e1", "m2", "10.0.2.2")],
-            ),
+            (Member::Etcd, vec![pod("e0", "m1", "10.0.1.2"), pod("e1", "m2", "10.0.2.2")]),
         ]);
-        let link = Link {
-            from: node,
-            to: Member::Etcd,
-        };
+        let link = Link { from: node, to: Member::Etcd };
         let shown: Vec<String> = rules(link, &pods)
             .unwrap()
             .iter()
             .map(|rule| format!("{}: {} {}", rule.machine, rule.from, rule.to))
             .collect();
-        assert_eq!(
-            shown,
-            [
-                "m1: 10.0.1.1 10.0.1.2",
-                "m1: 10.0.1.1 10.0.2.2",
-                "m2: 10.0.1.1 10.0.2.2"
-            ]
-        );
-        let without_pod = Link {
-            from: node,
-            to: Member::Router(1),
-        };
+        assert_eq!(shown, ["m1: 10.0.1.1 10.0.1.2", "m1: 10.0.1.1 10.0.2.2", "m2: 10.0.1.1 10.0.2.2"]);
+        let without_pod = Link { from: node, to: Member::Router(1) };
         assert!(rules(without_pod, &pods).is_err());
     }
 }

@@ -23,9 +23,7 @@ pub(super) async fn open(release: &Release, machines: &BTreeMap<String, String>,
                     "two routers run on {machine}, so that clients cannot select one of them; install the release with router.spread=hard"
                 );
             }
-            let address = machines
-                .get(machine)
-                .with_context(|| format!("unknown machine {machine}"))?;
+            let address = machines.get(machine).with_context(|| format!("unknown machine {machine}"))?;
             routers.push(format!("{address}:{port}"));
         }
     }
@@ -54,31 +52,18 @@ async fn make(release: &Release, policy: &str) -> Result<String> {
             "ports": [{"name": "grpc", "port": 7400, "targetPort": "grpc", "protocol": "TCP"}]},
     });
     apply(release, &service).await?;
-    let port = release
-        .kubectl(&[
-            "get",
-            "service",
-            SERVICE,
-            "--output",
-            "jsonpath={.spec.ports[0].nodePort}",
-        ])
-        .await?;
+    let port = release.kubectl(&["get", "service", SERVICE, "--output", "jsonpath={.spec.ports[0].nodePort}"]).await?;
     Ok(port.trim().to_owned())
 }
 
 async fn apply(release: &Release, object: &Value) -> Result<()> {
     let file = std::env::temp_dir().join(format!("fulcrum-chaos-{}.json", std::process::id()));
     std::fs::write(&file, object.to_string()).with_context(|| format!("cannot write {}", file.display()))?;
-    let applied = release
-        .kubectl(&["apply", "--filename", &file.display().to_string()])
-        .await;
+    let applied = release.kubectl(&["apply", "--filename", &file.display().to_string()]).await;
     std::fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
     applied.map(drop)
 }
 
 pub(super) async fn close(release: &Release) -> Result<()> {
-    release
-        .kubectl(&["delete", "service", SERVICE, "--ignore-not-found"])
-        .await
-        .map(drop)
+    release.kubectl(&["delete", "service", SERVICE, "--ignore-not-found"]).await.map(drop)
 }

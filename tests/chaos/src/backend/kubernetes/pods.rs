@@ -86,15 +86,11 @@ pub(super) struct Pod {
 
 impl Pod {
     pub(super) fn machine(&self) -> Result<&str> {
-        self.machine
-            .as_deref()
-            .with_context(|| format!("{} is not scheduled on any machine", self.name))
+        self.machine.as_deref().with_context(|| format!("{} is not scheduled on any machine", self.name))
     }
 
     pub(super) fn address(&self) -> Result<&str> {
-        self.address
-            .as_deref()
-            .with_context(|| format!("{} has no address", self.name))
+        self.address.as_deref().with_context(|| format!("{} has no address", self.name))
     }
 }
 
@@ -104,9 +100,7 @@ pub(super) type Pods = BTreeMap<Member, Vec<Pod>>;
 /// Queries all pods of a release.
 pub(super) async fn list(release: &Release) -> Result<Pods> {
     let selector = format!("app.kubernetes.io/instance={}", release.name);
-    let said = release
-        .kubectl(&["get", "pods", "--selector", &selector, "--output", "json"])
-        .await?;
+    let said = release.kubectl(&["get", "pods", "--selector", &selector, "--output", "json"]).await?;
     read(&said)
 }
 
@@ -148,9 +142,7 @@ fn pod(raw: RawPod) -> Pod {
         uid: raw.metadata.uid,
         machine: raw.spec.node_name,
         address: raw.status.pod_ip,
-        container: container
-            .container_id
-            .and_then(|id| id.rsplit_once("//").map(|(_, id)| id.to_owned())),
+        container: container.container_id.and_then(|id| id.rsplit_once("//").map(|(_, id)| id.to_owned())),
         ready: raw.status.conditions.iter().any(ready),
         backs_off: waits.is_some_and(|reason| reason == "CrashLoopBackOff"),
         leaves: raw.metadata.deletion_timestamp.is_some(),
@@ -158,9 +150,7 @@ fn pod(raw: RawPod) -> Pod {
 }
 
 fn number(name: &str) -> Result<NodeId> {
-    let ordinal = name
-        .rsplit_once('-')
-        .and_then(|(_, ordinal)| ordinal.parse::<u64>().ok());
+    let ordinal = name.rsplit_once('-').and_then(|(_, ordinal)| ordinal.parse::<u64>().ok());
     let ordinal = ordinal.with_context(|| format!("the name of the pod {name} does not end with a number"))?;
     Ok(NodeId(ordinal + 1))
 }
@@ -192,17 +182,13 @@ fn first_of(said: &str) -> Result<Option<Process>> {
     let Some(line) = said.lines().next() else {
         return Ok(None);
     };
-    let (pid, state) = line
-        .split_once(' ')
-        .with_context(|| format!("cannot parse the process state: {line}"))?;
+    let (pid, state) = line.split_once(' ').with_context(|| format!("cannot parse the process state: {line}"))?;
     let condition = match state {
         "T" | "t" => Condition::Stopped,
         "Z" | "X" | "" => return Ok(None),
         _ => Condition::Running,
     };
-    let pid = pid
-        .parse()
-        .with_context(|| format!("cannot parse the process state: {line}"))?;
+    let pid = pid.parse().with_context(|| format!("cannot parse the process state: {line}"))?;
     Ok(Some(Process { pid, condition }))
 }
 
@@ -218,16 +204,7 @@ exec nsenter --target "${process#/proc/}" --net "$@""#;
 
 /// Returns the command prefix that runs a command in the network namespace of a pod.
 pub(super) fn in_network(pod: &Pod) -> Result<Vec<String>> {
-    let words = [
-        "docker",
-        "exec",
-        pod.machine()?,
-        "sh",
-        "-c",
-        IN_ITS_NETWORK,
-        "sh",
-        &pod.uid,
-    ];
+    let words = ["docker", "exec", pod.machine()?, "sh", "-c", IN_ITS_NETWORK, "sh", &pod.uid];
     Ok(words.map(str::to_owned).to_vec())
 }
 
@@ -280,11 +257,7 @@ mod tests {
             (router.name.as_str(), router.container.as_deref(), router.ready),
             ("f-router-b", Some("abc"), true)
         );
-        assert_eq!(
-            only(&pods, Member::Router(1)).unwrap().name,
-            "f-router-a",
-            "a terminating pod is ignored"
-        );
+        assert_eq!(only(&pods, Member::Router(1)).unwrap().name, "f-router-a", "a terminating pod is ignored");
         let node = only(&pods, Member::Node(NodeId(3))).unwrap();
         assert!(node.backs_off && !node.ready && node.address().is_err());
         assert!(only(&pods, Member::Node(NodeId(1))).is_err());

@@ -25,10 +25,7 @@ pub(super) struct ProcessControl {
 
 impl ProcessControl {
     pub(super) fn of(release: Release) -> Self {
-        Self {
-            release,
-            killed: BTreeMap::new(),
-        }
+        Self { release, killed: BTreeMap::new() }
     }
 
     /// Clears the record of killed members. Does not remove the taints from their machines.
@@ -39,9 +36,7 @@ impl ProcessControl {
     /// Terminates a member with SIGTERM by deleting its pods, like an eviction.
     pub(super) async fn terminate(&mut self, member: Member) -> Result<()> {
         let pods = self.hold(member).await?;
-        try_join_all(pods.iter().map(|pod| self.delete(pod, &[])))
-            .await
-            .map(drop)
+        try_join_all(pods.iter().map(|pod| self.delete(pod, &[]))).await.map(drop)
     }
 
     /// Allows a killed member to start.
@@ -73,11 +68,7 @@ impl ProcessControl {
     }
 
     pub(super) async fn untaint(machine: &str) -> Result<()> {
-        let keys = output(
-            "kubectl",
-            &["get", "node", machine, "--output", "jsonpath={.spec.taints[*].key}"],
-        )
-        .await?;
+        let keys = output("kubectl", &["get", "node", machine, "--output", "jsonpath={.spec.taints[*].key}"]).await?;
         if keys.split_whitespace().any(|key| key == TAINT) {
             output("kubectl", &["taint", "node", machine, &format!("{TAINT}-")]).await?;
         }
@@ -91,9 +82,7 @@ impl ProcessControl {
         }
         let pods = self.hold(member).await?;
         try_join_all(pods.iter().map(pods::kill_all)).await?;
-        let deleted = pods
-            .iter()
-            .map(|pod| self.delete(pod, &["--grace-period=0", "--force"]));
+        let deleted = pods.iter().map(|pod| self.delete(pod, &["--grace-period=0", "--force"]));
         try_join_all(deleted).await?;
         // Kill the processes again. The kubelet may have restarted them before it noticed that the pod was deleted.
         try_join_all(pods.iter().map(pods::kill_all)).await.map(drop)

@@ -21,17 +21,12 @@ pub(super) async fn run(release: &Release, like: Member) -> Result<()> {
         Member::Router(_) => ("deployment", "router"),
         Member::Etcd => bail!("cannot replace etcd: an upgrade does not restart it"),
     };
-    let selector = format!(
-        "app.kubernetes.io/instance={},app.kubernetes.io/component={component}",
-        release.name
-    );
+    let selector = format!("app.kubernetes.io/instance={},app.kubernetes.io/component={component}", release.name);
     let before = uids(release, &selector).await?;
     if before.is_empty() {
         bail!("the release {} has no {component}", release.name);
     }
-    release
-        .kubectl(&["rollout", "restart", kind, "--selector", &selector])
-        .await?;
+    release.kubectl(&["rollout", "restart", kind, "--selector", &selector]).await?;
     let until = now() + nanos(DONE_WITHIN);
     loop {
         let pods = pods::list(release).await?;
@@ -54,9 +49,7 @@ pub(super) async fn run(release: &Release, like: Member) -> Result<()> {
 /// Returns the uids of all pods, including terminating ones.
 async fn uids(release: &Release, selector: &str) -> Result<BTreeSet<String>> {
     let line = "jsonpath={range .items[*]}{.metadata.uid}{\"\\n\"}{end}";
-    let said = release
-        .kubectl(&["get", "pods", "--selector", selector, "--output", line])
-        .await?;
+    let said = release.kubectl(&["get", "pods", "--selector", selector, "--output", line]).await?;
     Ok(said.lines().map(str::to_owned).collect())
 }
 

@@ -71,24 +71,14 @@ pub(in crate::backend) async fn passage_by(
 /// Whether an attempt to connect from a namespace to the address `to` gets a response. A refusal counts as a response.
 pub(in crate::backend) async fn reaches(from: &[String], to: &str) -> Result<bool> {
     let own = std::env::current_exe().context("cannot determine the path of this program")?;
-    let reached = inside(&own, from, &["reach", to])?
-        .status()
-        .await
-        .context("cannot start the connection test")?;
+    let reached = inside(&own, from, &["reach", to])?.status().await.context("cannot start the connection test")?;
     Ok(reached.success())
 }
 
 fn inside(program: &Path, wrapped: &[String], arguments: &[&str]) -> Result<Command> {
-    let (first, others) = wrapped
-        .split_first()
-        .context("the command prefix for the namespace is empty")?;
+    let (first, others) = wrapped.split_first().context("the command prefix for the namespace is empty")?;
     let mut command = Command::new(first);
-    command
-        .args(others)
-        .arg(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .kill_on_drop(true);
+    command.args(others).arg(program).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     Ok(command)
 }
 
@@ -113,10 +103,7 @@ fn hear(at: SocketAddr, within: Duration) -> std::io::Result<()> {
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "runs in its own process, which does nothing else"
-)]
+#[expect(clippy::disallowed_methods, reason = "runs in its own process, which does nothing else")]
 fn say(to: SocketAddr) -> std::io::Result<()> {
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     for _ in 0..TIMES {

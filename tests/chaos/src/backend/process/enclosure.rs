@@ -27,20 +27,14 @@ pub fn refused() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("network namespaces need root".to_owned());
     }
-    let tried = Command::new("unshare")
-        .args(WALLS)
-        .args(["ip", "link", "set", "lo", "up"])
-        .stdin(Stdio::null())
-        .output();
+    let tried =
+        Command::new("unshare").args(WALLS).args(["ip", "link", "set", "lo", "up"]).stdin(Stdio::null()).output();
     match tried {
         Ok(output) if output.status.success() => None,
-        Ok(output) => Some(format!(
-            "cannot create network namespaces: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        )),
-        Err(error) => Some(format!(
-            "network namespaces need unshare (util-linux) and ip (iproute2): {error}"
-        )),
+        Ok(output) => {
+            Some(format!("cannot create network namespaces: {}", String::from_utf8_lossy(&output.stderr).trim()))
+        }
+        Err(error) => Some(format!("network namespaces need unshare (util-linux) and ip (iproute2): {error}")),
     }
 }
 
@@ -50,12 +44,7 @@ pub fn refused() -> Option<String> {
 /// The command could not be started.
 pub fn enter() -> Result<std::convert::Infallible> {
     let own = std::env::current_exe().context("cannot determine the path of this program")?;
-    let failed = Command::new("unshare")
-        .args(WALLS)
-        .arg(own)
-        .args(std::env::args_os().skip(1))
-        .env(INSIDE, "1")
-        .exec();
+    let failed = Command::new("unshare").args(WALLS).arg(own).args(std::env::args_os().skip(1)).env(INSIDE, "1").exec();
     Err(failed).context("cannot start unshare")
 }
 

@@ -47,10 +47,7 @@ impl Folder {
             let part = path.join(part);
             std::fs::create_dir_all(&part).with_context(|| format!("cannot create {}", part.display()))?;
         }
-        Ok(Self {
-            path,
-            _lock: Arc::new(lock),
-        })
+        Ok(Self { path, _lock: Arc::new(lock) })
     }
 
     pub(super) fn data(&self, member: Member) -> PathBuf {
@@ -208,11 +205,7 @@ impl StartedProcess {
         if matches!(fields.first(), Some(&("Z" | "X"))) {
             return None;
         }
-        Some(Self {
-            pid,
-            ticks: fields.get(19)?.parse().ok()?,
-            program: std::fs::read_link(folder.join("exe")).ok()?,
-        })
+        Some(Self { pid, ticks: fields.get(19)?.parse().ok()?, program: std::fs::read_link(folder.join("exe")).ok()? })
     }
 
     fn is_running(&self) -> bool {
@@ -237,16 +230,10 @@ mod tests {
     }
 
     #[test]
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "the test has no event loop, and waits at most 5 s"
-    )]
+    #[allow(clippy::disallowed_methods, reason = "the test has no event loop, and waits at most 5 s")]
     fn sweep_removes_only_the_remains_of_ended_commands() {
         let parent = tempfile::tempdir().unwrap();
-        let (alive, dead) = (
-            Folder::make(parent.path()).unwrap(),
-            Folder::make(parent.path()).unwrap(),
-        );
+        let (alive, dead) = (Folder::make(parent.path()).unwrap(), Folder::make(parent.path()).unwrap());
         assert_ne!(alive.path, dead.path);
         let (mut kept, mut left) = (sleeping(), sleeping());
         for (folder, child) in [(&alive, &kept), (&dead, &left)] {
@@ -265,10 +252,7 @@ mod tests {
         }
         assert!(alive.path.exists() && !path.exists());
         assert!(!left.wait().unwrap().success(), "the remaining process was killed");
-        assert!(
-            kept.try_wait().unwrap().is_none(),
-            "the process of a running command was not killed"
-        );
+        assert!(kept.try_wait().unwrap().is_none(), "the process of a running command was not killed");
         kept.kill().unwrap();
         kept.wait().unwrap();
         alive.remove().unwrap();
@@ -279,14 +263,8 @@ mod tests {
     fn a_process_is_identified_by_its_program_and_start_time() {
         let mut child = sleeping();
         let seen = StartedProcess::seen(i32::try_from(child.id()).unwrap()).unwrap();
-        let other = StartedProcess {
-            program: "/bin/cat".into(),
-            ..seen.clone()
-        };
-        let later = StartedProcess {
-            ticks: seen.ticks + 1,
-            ..seen.clone()
-        };
+        let other = StartedProcess { program: "/bin/cat".into(), ..seen.clone() };
+        let later = StartedProcess { ticks: seen.ticks + 1, ..seen.clone() };
         assert!(seen.is_running() && !other.is_running() && !later.is_running());
         other.kill();
         assert!(child.try_wait().unwrap().is_none());

@@ -139,19 +139,13 @@ impl Members {
         let Some(child) = self.children.get_mut(&member) else {
             return Ok(Condition::Gone);
         };
-        if child
-            .try_wait()
-            .with_context(|| format!("cannot check the process of {member}"))?
-            .is_some()
-        {
+        if child.try_wait().with_context(|| format!("cannot check the process of {member}"))?.is_some() {
             self.children.remove(&member);
             return Ok(Condition::Gone);
         }
         let pid = self.pid(member)?;
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let state = stat
-            .rsplit_once(')')
-            .and_then(|(_, rest)| rest.split_whitespace().next());
+        let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().next());
         Ok(match state {
             Some("T" | "t") => Condition::Stopped,
             Some("Z" | "X") | None => Condition::Gone,
@@ -241,17 +235,12 @@ pub(super) fn takes_data(file: &Path, chunk: usize) -> Result<bool> {
     // A failed write can leave a partial file, so always remove it.
     let removed = std::fs::remove_file(&attempt);
     match written {
-        Ok(()) => removed
-            .map(|()| true)
-            .with_context(|| format!("cannot remove {}", attempt.display())),
+        Ok(()) => removed.map(|()| true).with_context(|| format!("cannot remove {}", attempt.display())),
         Err(error) if is_full(&error) => Ok(false),
         Err(error) => Err(error).with_context(|| format!("cannot write {}", attempt.display())),
     }
 }
 
 fn is_full(error: &std::io::Error) -> bool {
-    matches!(
-        error.kind(),
-        std::io::ErrorKind::StorageFull | std::io::ErrorKind::WriteZero
-    )
+    matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::WriteZero)
 }

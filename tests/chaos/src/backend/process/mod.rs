@@ -79,12 +79,7 @@ impl Processes {
             Links::Proxies => Network::Proxies(Proxies::make(&all).await?),
         };
         let members = Members::new(&setup, &folder);
-        let mut made = Self {
-            setup,
-            members,
-            network,
-            folder,
-        };
+        let mut made = Self { setup, members, network, folder };
         if made.setup.small_disks {
             for node in 1..=made.setup.nodes {
                 made.mount_disk(NodeId(node)).await?;
@@ -254,10 +249,7 @@ impl Backend for Processes {
     async fn fill(&mut self, node: NodeId) -> Result<()> {
         let file = self.filler(node);
         if !self.setup.small_disks {
-            bail!(
-                "cannot fill the disk of node-{}: it uses the disk of this machine",
-                node.0
-            );
+            bail!("cannot fill the disk of node-{}: it uses the disk of this machine", node.0);
         }
         members::fill(&file, CHUNK)
     }

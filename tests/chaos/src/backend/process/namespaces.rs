@@ -30,10 +30,7 @@ pub(super) struct Namespaces {
 
 impl Namespaces {
     pub(super) async fn make(members: &[Member]) -> Result<Self> {
-        let mut made = Self {
-            numbers: BTreeMap::new(),
-            partitioned: BTreeSet::new(),
-        };
+        let mut made = Self { numbers: BTreeMap::new(), partitioned: BTreeSet::new() };
         let all = async {
             for (number, member) in (1_u8..=250).zip(members) {
                 made.numbers.insert(*member, number);
@@ -60,9 +57,7 @@ impl Namespaces {
         let (near, far) = (format!("10.77.{number}.1/30"), format!("10.77.{number}.2/30"));
         let gateway = format!("10.77.{number}.1");
         command("ip", &["netns", "add", &name]).await?;
-        let pair = [
-            "link", "add", &outside, "type", "veth", "peer", "name", "eth0", "netns", &name,
-        ];
+        let pair = ["link", "add", &outside, "type", "veth", "peer", "name", "eth0", "netns", &name];
         command("ip", &pair).await?;
         command("ip", &["address", "add", &near, "dev", &outside]).await?;
         command("ip", &["link", "set", &outside, "up"]).await?;
@@ -134,17 +129,7 @@ impl Namespaces {
         let number = self.numbers.get(&link.from);
         let by = outside(*number.with_context(|| format!("unknown member {}", link.from))?);
         let to = self.host(link.to);
-        let rule = [
-            "rule",
-            what,
-            "preference",
-            PREFERENCE,
-            "iif",
-            &by,
-            "to",
-            &to,
-            "blackhole",
-        ];
+        let rule = ["rule", what, "preference", PREFERENCE, "iif", &by, "to", &to, "blackhole"];
         command("ip", &rule).await
     }
 

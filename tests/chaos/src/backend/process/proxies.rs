@@ -69,27 +69,17 @@ impl Proxies {
         let mut fronts = BTreeMap::new();
         let mut members_ports = Vec::new();
         for member in members {
-            let proxy = TcpListener::bind(("127.0.0.1", 0))
-                .await
-                .context("cannot open the port of a proxy")?;
+            let proxy = TcpListener::bind(("127.0.0.1", 0)).await.context("cannot open the port of a proxy")?;
             let front = proxy.local_addr()?;
             let ports = [reserved()?, reserved()?, reserved()?];
             let addresses = [ports[0].address()?, ports[1].address()?, ports[2].address()?];
             members_ports.extend(ports);
-            let member_proxy = MemberProxy {
-                member: *member,
-                back: addresses[0],
-                front,
-                pids: pids.clone(),
-                gates: gates.clone(),
-            };
+            let member_proxy =
+                MemberProxy { member: *member, back: addresses[0], front, pids: pids.clone(), gates: gates.clone() };
             serving.spawn(member_proxy.serve(proxy));
             fronts.insert(*member, (front, addresses));
         }
-        let etcd = fronts
-            .get(&Member::Etcd)
-            .map(|(front, _)| *front)
-            .context("the cluster has no etcd")?;
+        let etcd = fronts.get(&Member::Etcd).map(|(front, _)| *front).context("the cluster has no etcd")?;
         let address = |(member, (front, [listens, probed, peers])): (&Member, &(SocketAddr, [SocketAddr; 3]))| {
             let probed = match member {
                 Member::Etcd => listens,
@@ -171,10 +161,7 @@ impl Proxies {
 }
 
 impl LinkState {
-    const OPEN: LinkState = LinkState {
-        partitioned: false,
-        delay: Duration::ZERO,
-    };
+    const OPEN: LinkState = LinkState { partitioned: false, delay: Duration::ZERO };
 }
 
 fn reserved() -> Result<ReservedPort> {
@@ -226,14 +213,8 @@ impl MemberProxy {
     /// `None` if the caller is a client, because client traffic is never blocked or delayed.
     fn links(&self, caller: Option<Member>) -> Option<[Arc<LinkControl>; 2]> {
         let other = caller?;
-        let there = Link {
-            from: other,
-            to: self.member,
-        };
-        let back = Link {
-            from: self.member,
-            to: other,
-        };
+        let there = Link { from: other, to: self.member };
+        let back = Link { from: self.member, to: other };
         Some([gate(&self.gates, there), gate(&self.gates, back)])
     }
 }
@@ -307,8 +288,7 @@ impl LinkControl {
         }
         let took = u64::try_from(came.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.transit.store(took, Ordering::SeqCst);
-        self.passed
-            .fetch_add(u64::try_from(bytes).unwrap_or(u64::MAX), Ordering::SeqCst);
+        self.passed.fetch_add(u64::try_from(bytes).unwrap_or(u64::MAX), Ordering::SeqCst);
     }
 }
 
@@ -346,14 +326,8 @@ mod tests {
     use fulcrum_types::NodeId;
 
     const NODE: Member = Member::Node(NodeId(1));
-    const THERE: Link = Link {
-        from: Member::Etcd,
-        to: NODE,
-    };
-    const BACK: Link = Link {
-        from: NODE,
-        to: Member::Etcd,
-    };
+    const THERE: Link = Link { from: Member::Etcd, to: NODE };
+    const BACK: Link = Link { from: NODE, to: Member::Etcd };
 
     async fn hears(stream: &mut TcpStream, word: &[u8]) -> bool {
         let mut heard = vec![0; word.len()];
@@ -384,10 +358,7 @@ mod tests {
         assert!(hears(&mut caller, b"back").await, "the other direction is open");
         assert_eq!(proxies.passage(THERE).await.unwrap(), ObservedLink::Closed);
         proxies.mend(THERE);
-        assert!(
-            hears(&mut called, b"two").await,
-            "blocked data arrives after the link is restored"
-        );
+        assert!(hears(&mut called, b"two").await, "blocked data arrives after the link is restored");
     }
 
     #[tokio::test]

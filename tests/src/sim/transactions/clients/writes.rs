@@ -9,11 +9,7 @@ impl Client {
             return ClientAction::Done;
         };
         match open.job.clone() {
-            Job::Lists {
-                touched,
-                tested,
-                consistent,
-            } => {
+            Job::Lists { touched, tested, consistent } => {
                 let appends: Vec<bool> = touched.iter().map(|(_, append)| *append).collect();
                 self.has_read_lists(now, seen, &appends, tested, consistent)
             }
@@ -47,13 +43,7 @@ impl Client {
                 Err(reason) => return ClientAction::Broken(reason),
             }
         }
-        let Some(ActiveTransaction {
-            ticket: Ticket::Lists(ticket),
-            items,
-            job,
-            ..
-        }) = &self.open
-        else {
+        let Some(ActiveTransaction { ticket: Ticket::Lists(ticket), items, job, .. }) = &self.open else {
             return ClientAction::Done;
         };
         for ((item, list), observed) in items.iter().zip(&lists).zip(seen) {

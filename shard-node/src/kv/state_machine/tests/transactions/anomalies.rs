@@ -8,11 +8,7 @@ fn dirty_write() {
     let mut groups = [Bench::new(Limits::default()), Bench::new(Limits::default())];
     assert_eq!(groups[0].prepare(id(1), part().put("x", "1")), prepared(1));
     assert_eq!(groups[1].prepare(id(2), part().put("y", "2")), prepared(1));
-    assert_eq!(
-        groups[1].prepare(id(1), part().put("y", "1")),
-        blocked(id(2)),
-        "the older transaction must wait"
-    );
+    assert_eq!(groups[1].prepare(id(1), part().put("y", "1")), blocked(id(2)), "the older transaction must wait");
     let conflict = refused(AbortCause::Conflict { with: id(1) });
     assert_eq!(
         groups[0].prepare(id(2), part().put("x", "2")),
@@ -37,12 +33,7 @@ fn dirty_read() {
     bench.write(T, None, put("x", "old"));
     bench.prepare(id(1), part().put("x", "dirty"));
     assert_eq!(bench.get("x").unwrap().0, "old");
-    assert_eq!(
-        bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap().rows[0]
-            .1
-            .value,
-        "old"
-    );
+    assert_eq!(bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap().rows[0].1.value, "old");
     bench.abort(id(1));
     assert_eq!(bench.get("x"), Some(("old".into(), 1)));
 }
@@ -57,10 +48,7 @@ fn lost_update() {
     assert_eq!(bench.transact(T, id(2), add("12")), blocked(id(1)));
     bench.commit(id(1));
     let cause = AbortCause::ReadInvalidated { group: GROUP, read: 0 };
-    assert_eq!(
-        bench.transact(T, id(2), add("12")),
-        voted(Vote::Decided(Decision::Aborted(cause)))
-    );
+    assert_eq!(bench.transact(T, id(2), add("12")), voted(Vote::Decided(Decision::Aborted(cause))));
     assert_eq!(bench.get("x").unwrap().0, "11");
 }
 
@@ -96,10 +84,7 @@ fn write_skew() {
     assert_eq!(groups[1].prepare(id(2), part().put("y", "off")), conflict);
     // The same anomaly within one group, where the first transaction commits before the second one starts.
     let mut bench = Bench::new(Limits::default());
-    assert_eq!(
-        bench.transact(T, id(1), part().read("y", 0).put("x", "off")),
-        one_group_commit(id(1), 1)
-    );
+    assert_eq!(bench.transact(T, id(1), part().read("y", 0).put("x", "off")), one_group_commit(id(1), 1));
     let cause = AbortCause::ReadInvalidated { group: GROUP, read: 0 };
     assert_eq!(
         bench.transact(T, id(2), part().read("x", 0).put("y", "off")),
@@ -149,14 +134,7 @@ fn long_fork() {
 #[test]
 fn phantoms_are_possible_unless_a_key_represents_the_range() {
     let mut bench = Bench::new(Limits::default());
-    assert!(
-        bench
-            .machine
-            .scan(&bench.store, b"r/", b"r0", 10, 1000, None)
-            .unwrap()
-            .rows
-            .is_empty()
-    );
+    assert!(bench.machine.scan(&bench.store, b"r/", b"r0", 10, 1000, None).unwrap().rows.is_empty());
     bench.transact(T, id(1), part().put("r/new", "1"));
     assert_eq!(
         bench.transact(T, id(2), part().put("sum", "0")),
@@ -182,19 +160,12 @@ fn a_write_and_delete_after_the_read_abort_the_transaction() {
     assert_eq!(gone, 2);
     let absent = |version| {
         let mut wanted = part().put("y", "1");
-        wanted.0.reads.push(ReadCheck {
-            key: "x".into(),
-            version: Version(version),
-            exists: false,
-        });
+        wanted.0.reads.push(ReadCheck { key: "x".into(), version: Version(version), exists: false });
         wanted
     };
     assert_eq!(bench.transact(T, id(1), absent(gone)), one_group_commit(id(1), 3));
     bench.write(T, None, put("x", "2"));
     bench.write(T, None, delete("x"));
     let cause = AbortCause::ReadInvalidated { group: GROUP, read: 0 };
-    assert_eq!(
-        bench.transact(T, id(2), absent(gone)),
-        voted(Vote::Decided(Decision::Aborted(cause)))
-    );
+    assert_eq!(bench.transact(T, id(2), absent(gone)), voted(Vote::Decided(Decision::Aborted(cause))));
 }

@@ -29,21 +29,10 @@ fn a_one_group_transaction_that_fails_a_check_stays_aborted() {
     let aborted = voted(Vote::Decided(Decision::Aborted(cause)));
     assert_eq!(bench.transact(T, id(1), stale.clone()), aborted);
     bench.write(T, None, delete("a"));
-    assert_eq!(
-        bench.transact(T, id(1), stale),
-        aborted,
-        "the abort is final, although the check would now succeed"
-    );
+    assert_eq!(bench.transact(T, id(1), stale), aborted, "the abort is final, although the check would now succeed");
     let failing = part().only_if("a", Condition::Exists).put("b", "2");
-    let cause = AbortCause::ConditionFailed {
-        group: GROUP,
-        condition: 0,
-        current: None,
-    };
-    assert_eq!(
-        bench.transact(T, id(2), failing),
-        voted(Vote::Decided(Decision::Aborted(cause)))
-    );
+    let cause = AbortCause::ConditionFailed { group: GROUP, condition: 0, current: None };
+    assert_eq!(bench.transact(T, id(2), failing), voted(Vote::Decided(Decision::Aborted(cause))));
     assert_eq!(bench.get("b"), None);
 }
 
@@ -75,27 +64,10 @@ fn prepared_writes_are_invisible_until_the_commit() {
     let intent = bench.machine.intent_on(&bench.store, b"b").unwrap().unwrap();
     assert_eq!((intent.id, intent.home), (id(1), elsewhere()));
     assert_eq!(intent.becomes.version, Version(2));
-    assert_eq!(
-        bench.prepare(id(1), wanted.clone()),
-        prepared(2),
-        "a repeated prepare must return the same version"
-    );
+    assert_eq!(bench.prepare(id(1), wanted.clone()), prepared(2), "a repeated prepare must return the same version");
     assert_eq!(bench.commit(id(1)), Resolved::Now);
-    assert_eq!(
-        bench.get("a"),
-        Some(("2".into(), 2)),
-        "the version must be the index of the prepare"
-    );
-    assert_eq!(
-        bench
-            .machine
-            .observe(&bench.store, &"c".into())
-            .unwrap()
-            .value
-            .unwrap()
-            .expires_at_ms,
-        T + 500
-    );
+    assert_eq!(bench.get("a"), Some(("2".into(), 2)), "the version must be the index of the prepare");
+    assert_eq!(bench.machine.observe(&bench.store, &"c".into()).unwrap().value.unwrap().expires_at_ms, T + 500);
     assert!(!bench.machine.holds_locks());
     assert_eq!(bench.count(StateKind::Intent), 0);
     assert_eq!(bench.commit(id(1)), Resolved::Before);
@@ -130,11 +102,7 @@ fn a_rejected_prepare_stays_rejected() {
     bench.write(T, None, put("a", "1"));
     assert_eq!(bench.prepare(id(1), wanted), rejected);
     let failing = part().only_if("a", Condition::Absent).put("b", "1");
-    let rejected = refused(AbortCause::ConditionFailed {
-        group: GROUP,
-        condition: 0,
-        current: Some(Version(2)),
-    });
+    let rejected = refused(AbortCause::ConditionFailed { group: GROUP, condition: 0, current: Some(Version(2)) });
     assert_eq!(bench.prepare(id(2), failing), rejected);
     assert!(!bench.machine.holds_locks());
 }
@@ -144,11 +112,7 @@ fn the_first_decision_of_the_home_group_wins() {
     let mut bench = Bench::new(Limits::default());
     let wanted = part().put("a", "1");
     assert_eq!(bench.prepare_home(id(1), wanted.clone()), commits(id(1), 1));
-    assert_eq!(
-        bench.get("a"),
-        Some(("1".into(), 1)),
-        "the commit applies the writes at once"
-    );
+    assert_eq!(bench.get("a"), Some(("1".into(), 1)), "the commit applies the writes at once");
     assert!(!bench.machine.holds_locks());
     assert_eq!(
         bench.decide(T, id(1), AbortCause::Operator),
@@ -156,27 +120,12 @@ fn the_first_decision_of_the_home_group_wins() {
         "a later abort request must return the commit"
     );
     bench.write(T, None, put("a", "2"));
-    assert_eq!(
-        bench.prepare_home(id(1), wanted),
-        commits(id(1), 1),
-        "a repeated prepare"
-    );
-    assert_eq!(
-        bench.get("a"),
-        Some(("2".into(), 3)),
-        "a repeated prepare must not write the key again"
-    );
+    assert_eq!(bench.prepare_home(id(1), wanted), commits(id(1), 1), "a repeated prepare");
+    assert_eq!(bench.get("a"), Some(("2".into(), 3)), "a repeated prepare must not write the key again");
 
     let aborted = reported_aborted(AbortCause::Operator);
-    assert_eq!(
-        bench.decide(T, id(2), AbortCause::Operator),
-        aborted,
-        "the transaction is unknown"
-    );
-    assert_eq!(
-        bench.prepare_home(id(2), part().put("b", "1")),
-        refused(AbortCause::Operator)
-    );
+    assert_eq!(bench.decide(T, id(2), AbortCause::Operator), aborted, "the transaction is unknown");
+    assert_eq!(bench.prepare_home(id(2), part().put("b", "1")), refused(AbortCause::Operator));
     assert_eq!(bench.decide(T, id(2), AbortCause::Client), aborted);
     assert_eq!(bench.get("b"), None);
 }
@@ -214,16 +163,9 @@ fn only_the_home_group_decides() {
     bench.prepare(id(1), part().put("a", "1"));
     assert_eq!(bench.decide(T, id(1), AbortCause::Client), not_here);
     assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), not_here);
-    assert!(
-        bench.machine.promise_to(id(1)).is_some(),
-        "the transaction must stay prepared"
-    );
+    assert!(bench.machine.promise_to(id(1)).is_some(), "the transaction must stay prepared");
     bench.commit(id(1));
-    assert_eq!(
-        bench.decide(T, id(1), AbortCause::Client),
-        not_here,
-        "only the home group knows the decision"
-    );
+    assert_eq!(bench.decide(T, id(1), AbortCause::Client), not_here, "only the home group knows the decision");
     assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), not_here);
 }
 
@@ -234,11 +176,7 @@ fn a_participant_rejects_a_decide_request_without_a_fingerprint() {
     let (home, abort) = (elsewhere(), AbortCause::Operator);
     let not_here = ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id: id(1), home });
     assert_eq!(bench.decide_of(T, id(1), None, abort), not_here);
-    assert_eq!(
-        bench.commit(id(1)),
-        Resolved::Now,
-        "the transaction must still be prepared"
-    );
+    assert_eq!(bench.commit(id(1)), Resolved::Now, "the transaction must still be prepared");
     assert_eq!(bench.decide_of(T, id(1), None, abort), not_here);
     assert_eq!(bench.get("a"), Some(("1".into(), 1)));
 }
@@ -267,17 +205,11 @@ fn a_participant_reports_another_transaction_with_the_same_id_as_not_prepared() 
 fn an_abort_of_another_transaction_with_the_same_id_changes_nothing() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
-    assert_eq!(
-        bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))),
-        Resolved::Nothing
-    );
+    assert_eq!(bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))), Resolved::Nothing);
     assert!(bench.machine.promise_to(id(1)).is_some());
     bench.commit(id(1));
     bench.events();
-    assert_eq!(
-        bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))),
-        Resolved::Before
-    );
+    assert_eq!(bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))), Resolved::Before);
     assert_eq!(bench.events(), [], "the abort concerns another transaction");
     bench.prepare(id(2), part().put("a", "2"));
     assert_eq!(
@@ -296,10 +228,7 @@ fn a_commit_of_another_transaction_with_the_same_id_drops_the_prepared_one() {
     assert_eq!(bench.get("a"), None);
     assert_eq!(bench.commit(id(1)), Resolved::Before, "the marker must remain");
     assert_eq!(bench.get("a"), None);
-    assert_eq!(
-        bench.prepare(id(1), part().put("a", "1")),
-        refused(AbortCause::NotPrepared { group: GROUP })
-    );
+    assert_eq!(bench.prepare(id(1), part().put("a", "1")), refused(AbortCause::NotPrepared { group: GROUP }));
 }
 
 #[test]
@@ -316,10 +245,7 @@ fn an_abort_after_a_commit_changes_nothing_and_is_reported() {
 #[test]
 fn transactions_that_are_too_old_or_in_the_future_are_rejected() {
     let spread = 2 * MAX_AGE;
-    let mut bench = Bench::new(Limits {
-        spread: Duration::from_millis(spread),
-        ..Limits::default()
-    });
+    let mut bench = Bench::new(Limits { spread: Duration::from_millis(spread), ..Limits::default() });
     let (past, future) = (T + MAX_AGE + 2, T - spread);
     let old = ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired);
     let early = ApplyOutcome::Rejected(ApplyRejection::TransactionOfTheFuture);
@@ -344,16 +270,8 @@ fn a_transaction_past_the_maximum_age_cannot_commit() {
     assert_eq!(bench.prepare_with(past, request, None), old);
     assert_eq!(bench.get("a"), None);
     let expired = reported_aborted(AbortCause::Expired);
-    assert_eq!(
-        bench.decide(past, id(1), AbortCause::Client),
-        expired,
-        "no other cause would be certain"
-    );
-    assert_eq!(
-        bench.count(StateKind::Transaction),
-        0,
-        "an expired transaction needs no record"
-    );
+    assert_eq!(bench.decide(past, id(1), AbortCause::Client), expired, "no other cause would be certain");
+    assert_eq!(bench.count(StateKind::Transaction), 0, "an expired transaction needs no record");
 }
 
 #[test]
@@ -370,11 +288,7 @@ fn a_blocked_write_changes_nothing_and_stores_no_outcome() {
     assert_eq!(bench.count(StateKind::Outcome), 0);
     assert_eq!(bench.write(T, None, put("free", "y")), applied(5, false));
     bench.abort(id(1));
-    assert_eq!(
-        bench.write(T, twice, put("a", "x")),
-        applied(7, false),
-        "the idempotency key must still be usable"
-    );
+    assert_eq!(bench.write(T, twice, put("a", "x")), applied(7, false), "the idempotency key must still be usable");
 }
 
 #[test]
@@ -391,20 +305,12 @@ fn older_transactions_wait_and_younger_ones_are_aborted() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(5), part().put("a", "1"));
     assert_eq!(bench.prepare(id(3), part().put("a", "2").put("b", "2")), blocked(id(5)));
-    assert_eq!(
-        bench.count(StateKind::Transaction),
-        1,
-        "a blocked prepare must leave no record"
-    );
+    assert_eq!(bench.count(StateKind::Transaction), 1, "a blocked prepare must leave no record");
     let conflict = refused(AbortCause::Conflict { with: id(5) });
     assert_eq!(bench.prepare(id(7), part().read("a", 0)), conflict);
     let mut again = prepare_at(id(8), elsewhere(), part().put("a", "3"));
     again.priority = Priority(id(2));
-    assert_eq!(
-        bench.prepare_with(T, again, None),
-        blocked(id(5)),
-        "a later attempt has the priority of the first"
-    );
+    assert_eq!(bench.prepare_with(T, again, None), blocked(id(5)), "a later attempt has the priority of the first");
     assert_eq!(
         bench.transact(T, id(9), part().put("a", "3")),
         blocked(id(5)),
@@ -432,20 +338,13 @@ fn readers_share_a_lock_and_give_way_to_an_older_writer() {
 
 #[test]
 fn the_number_of_prepared_transactions_is_limited() {
-    let limits = Limits {
-        prepared: 2,
-        ..Limits::default()
-    };
+    let limits = Limits { prepared: 2, ..Limits::default() };
     let mut bench = Bench::new(limits);
     bench.prepare(id(1), part().put("a", "1"));
     bench.prepare(id(2), part().put("b", "1"));
     let full = ApplyOutcome::Rejected(ApplyRejection::TooManyPrepared);
     assert_eq!(bench.prepare(id(3), part().put("c", "1")), full);
-    assert_eq!(
-        bench.prepare(id(1), part().put("a", "1")),
-        prepared(1),
-        "a repeated prepare does not count again"
-    );
+    assert_eq!(bench.prepare(id(1), part().put("a", "1")), prepared(1), "a repeated prepare does not count again");
     bench.abort(id(1));
     assert_eq!(bench.prepare(id(3), part().put("c", "1")), prepared(6));
     assert_eq!(
@@ -463,21 +362,12 @@ fn each_command_reports_its_transaction_events() {
     assert_eq!(bench.events(), [E::Prepared(id(1))]);
     bench.commit(id(1));
     let (released, committed) = (id(1), true);
-    assert_eq!(
-        bench.events(),
-        [E::Released {
-            id: released,
-            committed
-        }]
-    );
+    assert_eq!(bench.events(), [E::Released { id: released, committed }]);
     bench.prepare_home(id(2), part().put("a", "2"));
     let id = id(2);
     assert_eq!(bench.events(), [E::Committed(id), E::Unresolved(id)]);
     assert_eq!(bench.machine.unresolved().count(), 1);
-    assert_eq!(
-        bench.command(T, Command::Forget(vec![id])),
-        ApplyOutcome::Transaction(TransactionAnswer::Done)
-    );
+    assert_eq!(bench.command(T, Command::Forget(vec![id])), ApplyOutcome::Transaction(TransactionAnswer::Done));
     assert_eq!(bench.events(), [E::Forgotten(id)]);
     assert_eq!(bench.machine.unresolved().count(), 0);
 }

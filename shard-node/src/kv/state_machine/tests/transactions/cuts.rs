@@ -8,10 +8,7 @@ const CUT: CutId = CutId(70);
 const PAUSE: Duration = Duration::from_millis(100);
 
 fn paused(index: u64, time: u64) -> ApplyOutcome {
-    ApplyOutcome::Cut(CutAnswer::Paused(CutPoint {
-        position: LogPosition::new(1, index),
-        time: ReplicatedTime(time),
-    }))
+    ApplyOutcome::Cut(CutAnswer::Paused(CutPoint { position: LogPosition::new(1, index), time: ReplicatedTime(time) }))
 }
 
 const LAPSED: ApplyOutcome = ApplyOutcome::Cut(CutAnswer::Lapsed);
@@ -30,24 +27,12 @@ impl Bench {
     fn page(&self, start: &'static str, max_bytes: usize) -> CutPage {
         let machine = &self.machine;
         let (at, start) = (machine.time(), start.as_bytes());
-        page(
-            &self.store,
-            GROUP,
-            machine.generation,
-            Default::default(),
-            at,
-            start,
-            max_bytes,
-        )
-        .unwrap()
+        page(&self.store, GROUP, machine.generation, Default::default(), at, start, max_bytes).unwrap()
     }
 }
 
 fn bench() -> Bench {
-    Bench::new(Limits {
-        max_transaction_age: Duration::from_millis(MAX_AGE),
-        ..Limits::default()
-    })
+    Bench::new(Limits { max_transaction_age: Duration::from_millis(MAX_AGE), ..Limits::default() })
 }
 
 #[test]
@@ -65,17 +50,11 @@ fn a_paused_group_rejects_only_prepares_and_commits() {
     assert_eq!(bench.prepare(id(1), part().put("a", "1")), prepared(1));
     assert_eq!(bench.commit(id(1)), Resolved::Now);
     assert_eq!(bench.abort(id(2)), Resolved::Now);
-    assert_eq!(
-        bench.decide(T, id(6), AbortCause::Abandoned),
-        reported_aborted(AbortCause::Abandoned)
-    );
+    assert_eq!(bench.decide(T, id(6), AbortCause::Abandoned), reported_aborted(AbortCause::Abandoned));
     assert_eq!(bench.write(T, None, put("c", "2")), applied(11, false));
     assert_eq!(bench.resume(T, CUT), paused(3, T));
     assert_eq!(bench.prepare(id(3), part().put("d", "1")), prepared(13));
-    assert_eq!(
-        bench.transact(T, id(5), part().put("e", "1")),
-        one_group_commit(id(5), 14)
-    );
+    assert_eq!(bench.transact(T, id(5), part().put("e", "1")), one_group_commit(id(5), 14));
 }
 
 #[test]
@@ -83,10 +62,7 @@ fn a_pause_ends_by_replicated_time_and_resume_reports_it() {
     let mut bench = bench();
     assert_eq!(bench.pause(T, CUT), paused(1, T));
     assert_eq!(bench.transact(T + 100, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
-    assert_eq!(
-        bench.transact(T + 101, id(1), part().put("a", "1")),
-        one_group_commit(id(1), 3)
-    );
+    assert_eq!(bench.transact(T + 101, id(1), part().put("a", "1")), one_group_commit(id(1), 3));
     assert_eq!(bench.resume(T + 101, CUT), LAPSED);
     assert_eq!(bench.resume(T + 101, CutId(5)), LAPSED);
     // A repeated `Pause` does not start a new pause.
@@ -107,15 +83,9 @@ fn repeated_steps_of_a_cut_return_the_first_result() {
     assert_eq!(bench.command(T + 600, Command::Cut(CutStep::Keep { id: CUT })), DONE);
     assert_eq!(bench.command(T + 600, Command::Cut(CutStep::End { id: CUT })), DONE);
     assert_eq!(bench.transact(T + 600, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
-    assert_eq!(
-        bench.command(T + 600, Command::Cut(CutStep::End { id: CutId(71) })),
-        DONE
-    );
+    assert_eq!(bench.command(T + 600, Command::Cut(CutStep::End { id: CutId(71) })), DONE);
     assert_eq!(bench.resume(T + 600, CutId(71)), LAPSED);
-    assert_eq!(
-        bench.transact(T + 600, id(1), part().put("a", "1")),
-        one_group_commit(id(1), 13)
-    );
+    assert_eq!(bench.transact(T + 600, id(1), part().put("a", "1")), one_group_commit(id(1), 13));
 }
 
 /// The steps of two backups interleave, and the group keeps only the record of the last cut. The group must never
@@ -135,11 +105,7 @@ fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     // The first backup has resumed this group, but not yet all other groups. The second backup may now pause this
     // group, which replaces the first backup's record.
     assert_eq!(bench.pause(T, OTHER), paused(7, T));
-    assert_eq!(
-        bench.resume(T, CUT),
-        LAPSED,
-        "the record of the first pause was replaced"
-    );
+    assert_eq!(bench.resume(T, CUT), LAPSED, "the record of the first pause was replaced");
     assert_eq!(bench.command(T, end(CUT)), DONE);
     assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.pause(T, CUT), PAUSED_FOR_BACKUP);
@@ -149,10 +115,7 @@ fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     assert_eq!(bench.pause(T + 1, CUT), paused(13, T + 1));
     assert_eq!(bench.resume(T + 1, OTHER), LAPSED);
     assert_eq!(bench.resume(T + 1, CUT), paused(13, T + 1));
-    assert_eq!(
-        bench.transact(T + 1, id(1), part().put("a", "1")),
-        one_group_commit(id(1), 16)
-    );
+    assert_eq!(bench.transact(T + 1, id(1), part().put("a", "1")), one_group_commit(id(1), 16));
 }
 
 /// The pause of the first backup times out before another backup pauses the group.
@@ -188,10 +151,7 @@ fn pages_contain_each_value_and_intent_once() {
             assert_eq!((intent.id, intent.home), (id(1), elsewhere()));
             assert_eq!(intent.fingerprint, fingerprint(id(1)));
             let becomes = intent.becomes.as_ref();
-            (
-                &intent.key[..],
-                becomes.map(|value| (&value.value[..], value.expires_at_ms)),
-            )
+            (&intent.key[..], becomes.map(|value| (&value.value[..], value.expires_at_ms)))
         })
         .collect();
     let b = (&b"b"[..], Some((&b"2"[..], 0)));
@@ -203,16 +163,7 @@ fn pages_contain_each_value_and_intent_once() {
     let (mut together, mut start, mut pages) = (CutPage::default(), Bytes::new(), 0);
     loop {
         let machine = &bench.machine;
-        let one = page(
-            &bench.store,
-            GROUP,
-            machine.generation,
-            Default::default(),
-            machine.time(),
-            &start,
-            1,
-        )
-        .unwrap();
+        let one = page(&bench.store, GROUP, machine.generation, Default::default(), machine.time(), &start, 1).unwrap();
         together.rows.extend(one.rows);
         together.intents.extend(one.intents);
         pages += 1;
@@ -221,11 +172,7 @@ fn pages_contain_each_value_and_intent_once() {
             None => break,
         }
     }
-    assert_eq!(
-        (together, pages),
-        (whole, 7),
-        "each key must have its own page, even a tombstone"
-    );
+    assert_eq!((together, pages), (whole, 7), "each key must have its own page, even a tombstone");
 }
 
 #[test]

@@ -17,10 +17,7 @@ fn a_sweep_does_not_scan_before_the_next_due_record() {
     bench.apply(T + MAX_AGE + 9, Payload::Noop).unwrap();
     assert_eq!(bench.count(StateKind::Transaction), 0, "the due record must be removed");
     assert_eq!(bench.count(StateKind::TransactionDue), 1);
-    assert!(
-        bench.store.get(Space::State, &behind).unwrap().is_some(),
-        "the sweep scanned before the due record"
-    );
+    assert!(bench.store.get(Space::State, &behind).unwrap().is_some(), "the sweep scanned before the due record");
 }
 
 #[test]
@@ -32,21 +29,12 @@ fn transaction_markers_are_removed_after_the_maximum_age() {
     bench.decide(T, id(3), AbortCause::Client);
     bench.prepare(id(4), part().read("none", 9));
     bench.prepare(id(5), part().put("b", "1"));
-    assert_eq!(
-        (
-            bench.count(StateKind::Transaction),
-            bench.count(StateKind::TransactionDue)
-        ),
-        (5, 4)
-    );
+    assert_eq!((bench.count(StateKind::Transaction), bench.count(StateKind::TransactionDue)), (5, 4));
     bench.apply(T + MAX_AGE + 1, Payload::Noop).unwrap();
     assert_eq!(bench.count(StateKind::Transaction), 5);
     bench.apply(T + MAX_AGE + 9, Payload::Noop).unwrap();
     assert_eq!(
-        (
-            bench.count(StateKind::Transaction),
-            bench.count(StateKind::TransactionDue)
-        ),
+        (bench.count(StateKind::Transaction), bench.count(StateKind::TransactionDue)),
         (1, 0),
         "a prepared transaction must stay until its decision"
     );
@@ -57,20 +45,14 @@ fn transaction_markers_are_removed_after_the_maximum_age() {
 
 #[test]
 fn a_commit_record_is_kept_until_all_participants_have_resolved_it() {
-    let limits = Limits {
-        retention: Duration::from_secs(60),
-        ..Limits::default()
-    };
+    let limits = Limits { retention: Duration::from_secs(60), ..Limits::default() };
     let mut bench = Bench::new(limits);
     bench.prepare_home(id(1), part().put("a", "1"));
     bench.transact(T, id(2), part().put("b", "1"));
     bench.apply(T + 60_001, Payload::Noop).unwrap();
     assert_eq!(bench.count(StateKind::Transaction), 1, "an unresolved commit must stay");
     let state = |bench: &Bench, id| bench.machine.state_of(&bench.store, id).unwrap();
-    assert_eq!(
-        state(&bench, id(1)),
-        Some(TransactionState::Decided(committed(id(1), 1)))
-    );
+    assert_eq!(state(&bench, id(1)), Some(TransactionState::Decided(committed(id(1), 1))));
     assert_eq!(state(&bench, id(2)), Some(TransactionState::Expired));
     bench.command(T + 60_001, Command::Forget(vec![id(1)]));
     bench.apply(T + 60_001, Payload::Noop).unwrap();
@@ -138,13 +120,7 @@ fn expired_records_are_removed_after_a_restart() {
     bench.transact(T, id(2), part().put("a", "1"));
     bench.reopen();
     bench.apply(T + 3_700_000, Payload::Noop).unwrap();
-    assert_eq!(
-        (
-            bench.count(StateKind::Transaction),
-            bench.count(StateKind::TransactionDue)
-        ),
-        (0, 0)
-    );
+    assert_eq!((bench.count(StateKind::Transaction), bench.count(StateKind::TransactionDue)), (0, 0));
 }
 
 #[test]
@@ -231,10 +207,7 @@ fn any_command(random: &mut Random, time: u64) -> Command {
                 part: wanted.0,
             }),
         },
-        1 | 2 => Command::Prepare {
-            request: Box::new(prepare_at(id, home, wanted)),
-            give_way: None,
-        },
+        1 | 2 => Command::Prepare { request: Box::new(prepare_at(id, home, wanted)), give_way: None },
         3 => Command::Decide(Decide {
             id,
             fingerprint: any_fingerprint(random, id),
@@ -290,8 +263,5 @@ fn check_locks(bench: &Bench) {
             assert_eq!(machine.intent_on(&bench.store, key).unwrap().unwrap().id, id);
         }
     }
-    assert_eq!(
-        machine.holds_locks(),
-        machine.prepared().any(|(_, prepared)| prepared.keys() > 0)
-    );
+    assert_eq!(machine.holds_locks(), machine.prepared().any(|(_, prepared)| prepared.keys() > 0));
 }

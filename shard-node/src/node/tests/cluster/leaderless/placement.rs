@@ -115,10 +115,7 @@ fn a_replica_that_was_removed_and_added_while_down_copies_the_data_again() {
     world.place(&NODES[1..]);
     world.until_ready();
     let context = world.siblings(NodeId(2), "deleted").0.context;
-    world.store(
-        NodeId(2),
-        WriteOp::new("deleted", Mutation::Delete).with_context(context),
-    );
+    world.store(NodeId(2), WriteOp::new("deleted", Mutation::Delete).with_context(context));
     world.store(NodeId(2), put("later", "1"));
     world.pass(90_000);
     world.place(&NODES);

@@ -31,34 +31,17 @@ fn a_participant_asks_the_home_when_its_in_doubt_timeout_ends() {
     world.pass(900);
     assert!(world.calls().is_empty(), "the in-doubt timeout has not ended");
     let calls = until_called(&mut world, 300);
-    let [(node, call, to, operation)] = &calls[..] else {
-        panic!("{calls:?}")
-    };
+    let [(node, call, to, operation)] = &calls[..] else { panic!("{calls:?}") };
     assert_eq!((*node, *to, operation), (primary, elsewhere(), &abort_request(id)));
     world.other_is_silent(*node, *call);
     let again = until_called(&mut world, 400);
-    assert_eq!(
-        again[0].3,
-        abort_request(id),
-        "the participant must repeat an unanswered call"
-    );
+    assert_eq!(again[0].3, abort_request(id), "the participant must repeat an unanswered call");
     world.other_answers(primary, again[0].1, TransactionAnswer::Decision(committed(id)));
     world.pass(20);
-    assert_eq!(
-        world.value(primary, "a").as_deref(),
-        Some("1"),
-        "the recorded commit must win over the abort request"
-    );
+    assert_eq!(world.value(primary, "a").as_deref(), Some("1"), "the recorded commit must win over the abort request");
     assert!(world.has_no_locks(primary));
     let own = |(_, fact): &(NodeId, Observation)| {
-        matches!(
-            fact,
-            Observation::TransactionResolved {
-                on_its_own: true,
-                committed: true,
-                ..
-            }
-        )
+        matches!(fact, Observation::TransactionResolved { on_its_own: true, committed: true, .. })
     };
     assert!(world.observed.iter().any(own));
     world.pass(2000);
@@ -73,10 +56,7 @@ fn heartbeats_extend_the_in_doubt_timeout_up_to_a_maximum() {
     let heartbeat = Operation::Transaction(TransactionOperation::Heartbeat(vec![id]));
     for _ in 0..7 {
         world.pass(500);
-        assert_eq!(
-            answer_of(world.ask(primary, heartbeat.clone())),
-            TransactionAnswer::Done
-        );
+        assert_eq!(answer_of(world.ask(primary, heartbeat.clone())), TransactionAnswer::Done);
         assert!(world.calls().is_empty());
     }
     let info = world.pending(primary);
@@ -86,10 +66,7 @@ fn heartbeats_extend_the_in_doubt_timeout_up_to_a_maximum() {
     let calls = until_called(&mut world, 700);
     assert_eq!(calls[0].3, abort_request(id));
     let backup = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
-    let refused = world.ask(
-        backup,
-        Operation::Transaction(TransactionOperation::Heartbeat(vec![id])),
-    );
+    let refused = world.ask(backup, Operation::Transaction(TransactionOperation::Heartbeat(vec![id])));
     assert_eq!(refused.unwrap_err().code(), "NOT_PRIMARY");
 }
 
@@ -132,14 +109,9 @@ fn a_commit_after_a_recorded_abort_fails() {
 fn an_abort_overtakes_a_commit_that_waits_for_a_lock() {
     let (mut world, primary) = World::settled();
     let [old, young] = [world.id(1), world.id(2)];
-    assert!(is_prepared(
-        world.ask(primary, prepare(young, part(&[], &[("a", "1")])))
-    ));
+    assert!(is_prepared(world.ask(primary, prepare(young, part(&[], &[("a", "1")])))));
     let waiting = world.begin(primary, commit_here(old, part(&[], &[("a", "2")])));
-    assert!(
-        world.is_waiting(waiting),
-        "the older transaction must wait for the lock"
-    );
+    assert!(world.is_waiting(waiting), "the older transaction must wait for the lock");
     world.ask(primary, decide(old, AbortCause::Abandoned)).unwrap();
     world.ask(primary, commit(young)).unwrap();
     let reply = world.reply(waiting).expect("the released lock must wake the request");
@@ -155,10 +127,7 @@ fn the_home_group_resolves_participants_after_a_coordinator_failure() {
     assert!(is_committed(world.ask(old, commit_here(id, part(&[], &[("a", "1")])))));
     assert_eq!(world.value(old, "a").as_deref(), Some("1"));
     world.pass(1800);
-    assert!(
-        world.calls().is_empty(),
-        "the home group must first wait for the coordinator"
-    );
+    assert!(world.calls().is_empty(), "the home group must first wait for the coordinator");
     let reported = until_called(&mut world, 400);
     let verdict = Verdict::Commit(fingerprint(id));
     let expected = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
@@ -168,11 +137,7 @@ fn the_home_group_resolves_participants_after_a_coordinator_failure() {
     let new = world.primary();
     world.calls();
     let reported = until_called(&mut world, 2600);
-    assert_eq!(
-        (reported[0].0, &reported[0].3),
-        (new, &expected),
-        "the new primary must send the resolve, too"
-    );
+    assert_eq!((reported[0].0, &reported[0].3), (new, &expected), "the new primary must send the resolve, too");
     assert_eq!(world.pending(new)[0].pending, Pending::Unresolved);
     world.other_answers(new, reported[0].1, TransactionAnswer::Resolved(vec![Resolved::Before]));
     world.pass(100);
@@ -222,10 +187,7 @@ fn a_limited_list_contains_transactions_in_doubt_first() {
 #[test]
 fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
     let (mut world, primary) = World::settled();
-    let other = Participant {
-        group: GroupId(78),
-        ..elsewhere()
-    };
+    let other = Participant { group: GroupId(78), ..elsewhere() };
     for n in 0..300 {
         let key: &'static str = Box::leak(format!("k{n}").into_boxed_str());
         let promise = prepare(world.id(n), part(&[], &[(key, "1")]));

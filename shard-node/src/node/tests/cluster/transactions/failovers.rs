@@ -12,25 +12,16 @@ fn prepared_transactions_survive_a_failover_and_a_rebuilt_replica() {
     let blocked = world.begin(new, write(vec![put("a", "x")]));
     let reader = world.begin(new, write(vec![put("r", "x")]));
     world.pass(100);
-    assert!(
-        world.is_waiting(blocked) && world.is_waiting(reader),
-        "both keys must still be locked"
-    );
+    assert!(world.is_waiting(blocked) && world.is_waiting(reader), "both keys must still be locked");
     world.disks.insert(old, MemoryDisk::new());
     world.start(old);
     world.until_in_sync(3);
     let info = world.pending(new);
     assert_eq!((info[0].id, info[0].pending, info[0].keys), (id, Pending::InDoubt, 2));
-    assert_eq!(
-        answer_of(world.ask(new, commit(id))),
-        TransactionAnswer::Resolved(vec![Resolved::Now])
-    );
+    assert_eq!(answer_of(world.ask(new, commit(id))), TransactionAnswer::Resolved(vec![Resolved::Now]));
     world.pass(500);
     let sums = world.checksums();
-    assert!(
-        sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]),
-        "the replicas differ: {sums:?}"
-    );
+    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
     assert!(world.has_no_locks(new));
 }
 
@@ -46,19 +37,12 @@ fn a_primary_below_min_in_sync_resolves_but_does_not_prepare() {
     let refused = world.ask(primary, prepare(other, part(&[], &[("b", "1")])));
     assert_eq!(refused.unwrap_err().code(), "NOT_ENOUGH_REPLICAS");
     let refused = world.ask(primary, commit_here(other, part(&[], &[("b", "1")])));
-    assert_eq!(
-        refused.unwrap_err().code(),
-        "NOT_ENOUGH_REPLICAS",
-        "a primary below min_in_sync must not commit"
-    );
+    assert_eq!(refused.unwrap_err().code(), "NOT_ENOUGH_REPLICAS", "a primary below min_in_sync must not commit");
     let aborted = Decision::Aborted(AbortCause::Operator);
     assert_eq!(
         answer_of(world.ask(primary, decide(other, AbortCause::Operator))),
         TransactionAnswer::Decision(aborted)
     );
-    assert_eq!(
-        answer_of(world.ask(primary, commit(id))),
-        TransactionAnswer::Resolved(vec![Resolved::Now])
-    );
+    assert_eq!(answer_of(world.ask(primary, commit(id))), TransactionAnswer::Resolved(vec![Resolved::Now]));
     assert_eq!(world.value(primary, "a").as_deref(), Some("1"));
 }

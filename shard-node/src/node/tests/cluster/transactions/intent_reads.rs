@@ -13,10 +13,9 @@ fn values(result: Result<Answered, RequestError>) -> Vec<Option<String>> {
     let text = |value: Bytes| String::from_utf8(value.to_vec()).unwrap();
     match result.unwrap().answer {
         Answer::Values(values) => values.into_iter().map(|v| v.map(|v| text(v.value))).collect(),
-        Answer::Rows { rows, .. } => rows
-            .into_iter()
-            .map(|(key, v)| Some(format!("{}={}", text(key), text(v.value))))
-            .collect(),
+        Answer::Rows { rows, .. } => {
+            rows.into_iter().map(|(key, v)| Some(format!("{}={}", text(key), text(v.value)))).collect()
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -40,9 +39,7 @@ fn key_with_intent() -> (World, NodeId, TransactionId, Index) {
 /// call.
 fn looked_up(world: &mut World, id: TransactionId) -> (NodeId, CallId) {
     let calls = world.calls();
-    let [(node, call, to, operation)] = &calls[..] else {
-        panic!("{calls:?}")
-    };
+    let [(node, call, to, operation)] = &calls[..] else { panic!("{calls:?}") };
     assert_eq!((*to, operation), (elsewhere(), &TransactionOperation::LookUp(id)));
     (*node, *call)
 }
@@ -56,9 +53,7 @@ fn a_committed_intent_is_read_before_it_is_resolved() {
     let state = TransactionState::Decided(committed(id));
     world.other_answers(node, call, TransactionAnswer::State(state));
     let answered = world.reply(read).unwrap().unwrap();
-    let Answer::Values(found) = &answered.answer else {
-        panic!()
-    };
+    let Answer::Values(found) = &answered.answer else { panic!() };
     assert_eq!(
         found[0].as_ref().unwrap().version,
         Version(version.0),
@@ -66,10 +61,7 @@ fn a_committed_intent_is_read_before_it_is_resolved() {
     );
     assert_eq!(values(Ok(answered)), one("new"));
     world.pass(20);
-    assert!(
-        world.has_no_locks(primary),
-        "a primary that learns a decision must resolve the transaction"
-    );
+    assert!(world.has_no_locks(primary), "a primary that learns a decision must resolve the transaction");
     assert_eq!(values(world.ask(primary, linearizable("a"))), one("new"));
     assert!(world.calls().is_empty());
 }
@@ -112,11 +104,7 @@ fn a_read_ignores_a_decision_with_another_fingerprint() {
 #[test]
 fn an_aborted_or_unknown_transaction_leaves_the_old_value() {
     let aborted = TransactionState::Decided(Decision::Aborted(AbortCause::Client));
-    for (state, resolves) in [
-        (TransactionState::NotSeen, false),
-        (TransactionState::Expired, true),
-        (aborted, true),
-    ] {
+    for (state, resolves) in [(TransactionState::NotSeen, false), (TransactionState::Expired, true), (aborted, true)] {
         let (mut world, primary, id, _) = key_with_intent();
         let read = world.begin(primary, linearizable("a"));
         let (node, call) = looked_up(&mut world, id);
@@ -132,10 +120,7 @@ fn a_commit_with_another_fingerprint_counts_as_an_abort() {
     let (mut world, primary, id, _) = key_with_intent();
     let read = world.begin(primary, linearizable("a"));
     let (node, call) = looked_up(&mut world, id);
-    let other = Decision::Committed {
-        fingerprint: Fingerprint(5),
-        parts: vec![],
-    };
+    let other = Decision::Committed { fingerprint: Fingerprint(5), parts: vec![] };
     world.other_answers(node, call, TransactionAnswer::State(TransactionState::Decided(other)));
     assert_eq!(values(world.reply(read).unwrap()), one("old"));
     world.pass(20);
@@ -170,10 +155,7 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
             level,
             acceptable: vec![],
             seen: None,
-            query: Query::Get {
-                keys: keys.map(Bytes::from).to_vec(),
-                coalesced: true,
-            },
+            query: Query::Get { keys: keys.map(Bytes::from).to_vec(), coalesced: true },
             quorum: 0,
             seen_clock: Default::default(),
         })
@@ -190,10 +172,7 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
 #[test]
 fn only_levels_that_require_the_latest_value_look_up_intents() {
     let (mut world, primary, id, prepared) = key_with_intent();
-    assert_eq!(
-        values(world.ask(primary, get("a", Level::Eventual, vec![]))),
-        one("old")
-    );
+    assert_eq!(values(world.ask(primary, get("a", Level::Eventual, vec![]))), one("old"));
     let session = |index| {
         let query = Query::get(vec!["a".into()]);
         let epoch = Epoch(1);
@@ -228,11 +207,7 @@ fn a_backup_looks_up_intents_for_bounded_reads() {
     let read = world.begin(backup, get("a", Level::Bounded(Duration::from_secs(5)), vec![]));
     let (node, call) = looked_up(&mut world, id);
     assert_eq!(node, backup);
-    world.other_answers(
-        node,
-        call,
-        TransactionAnswer::State(TransactionState::Decided(committed(id))),
-    );
+    world.other_answers(node, call, TransactionAnswer::State(TransactionState::Decided(committed(id))));
     assert_eq!(values(world.reply(read).unwrap()), one("new"));
 }
 
@@ -242,11 +217,7 @@ fn a_read_keeps_waiting_if_the_other_group_has_only_prepared() {
     let read = world.begin(primary, linearizable("a"));
     let (node, call) = looked_up(&mut world, id);
     let home = here();
-    world.other_answers(
-        node,
-        call,
-        TransactionAnswer::State(TransactionState::Promised { home }),
-    );
+    world.other_answers(node, call, TransactionAnswer::State(TransactionState::Promised { home }));
     assert!(world.is_waiting(read), "the transaction may still commit");
     world.pass(20);
     let (node, call) = looked_up(&mut world, id);
@@ -261,10 +232,7 @@ fn concurrent_reads_share_a_call_and_later_ones_do_not() {
     let mut requests = Vec::new();
     for request in [501, 502] {
         let request_of = group_request(linearizable("a"));
-        let event = Event::Request {
-            id: RequestId(request),
-            request: request_of,
-        };
+        let event = Event::Request { id: RequestId(request), request: request_of };
         let now = at(world.ms);
         world.nodes.get_mut(&primary).unwrap().handle(now, event);
         requests.push(request);
@@ -277,10 +245,7 @@ fn concurrent_reads_share_a_call_and_later_ones_do_not() {
     assert_ne!(call, later_call);
     world.other_answers(node, call, TransactionAnswer::State(TransactionState::NotSeen));
     assert!(requests.iter().all(|request| !world.is_waiting(*request)));
-    assert!(
-        world.is_waiting(later),
-        "a read must not use a lookup that was sent before the read began"
-    );
+    assert!(world.is_waiting(later), "a read must not use a lookup that was sent before the read began");
 }
 
 #[test]
@@ -289,26 +254,16 @@ fn a_transaction_can_read_a_group_that_was_idle_for_90_seconds() {
     world.pass(90_000);
     let read = |begun_at_ms| {
         let (seen, keys) = (None, vec!["a".into()]);
-        Operation::Transaction(TransactionOperation::Read {
-            begun_at_ms,
-            seen,
-            keys,
-        })
+        Operation::Transaction(TransactionOperation::Read { begun_at_ms, seen, keys })
     };
     let now = world.id(1).begun_at_ms;
-    assert!(
-        world.ask(primary, read(now)).is_ok(),
-        "the replicated time of an idle group may lag behind"
-    );
+    assert!(world.ask(primary, read(now)).is_ok(), "the replicated time of an idle group may lag behind");
     let spread = u64::try_from(MAX_GROUP_TIME_SPREAD.as_millis()).unwrap();
     assert!(
         world.ask(primary, read(now + spread)).is_ok(),
         "the time of another group may be ahead by the allowed spread"
     );
-    assert_eq!(
-        world.ask(primary, read(now + spread + 1)).unwrap_err().code(),
-        "INVALID"
-    );
+    assert_eq!(world.ask(primary, read(now + spread + 1)).unwrap_err().code(), "INVALID");
 }
 
 #[test]
@@ -323,9 +278,7 @@ fn validation_reports_intents_before_outdated_reads() {
     let read = world.begin(primary, observe.clone());
     let (node, call) = looked_up(&mut world, id);
     world.other_answers(node, call, TransactionAnswer::State(TransactionState::NotSeen));
-    let TransactionAnswer::Observations(seen) = answer_of(world.reply(read).unwrap()) else {
-        panic!()
-    };
+    let TransactionAnswer::Observations(seen) = answer_of(world.reply(read).unwrap()) else { panic!() };
     assert!(seen.met_intents);
     assert_eq!(seen.observed[0].value.as_ref().unwrap().value, "old");
     assert_eq!(seen.observed[1], Observed::default());
@@ -340,15 +293,8 @@ fn validation_reports_intents_before_outdated_reads() {
         }
     };
     let home = elsewhere();
-    assert_eq!(
-        validated(&mut world, &reads),
-        Validation::Intents(vec![IntentSeen { id, home }])
-    );
-    let outdated = ReadCheck {
-        version: Version(1),
-        exists: true,
-        ..reads[1].clone()
-    };
+    assert_eq!(validated(&mut world, &reads), Validation::Intents(vec![IntentSeen { id, home }]));
+    let outdated = ReadCheck { version: Version(1), exists: true, ..reads[1].clone() };
     assert_eq!(
         validated(&mut world, &[outdated, reads[0].clone()]),
         Validation::Intents(vec![IntentSeen { id, home }]),
@@ -358,8 +304,6 @@ fn validation_reports_intents_before_outdated_reads() {
     assert_eq!(validated(&mut world, &reads), Validation::Valid);
     world.ask(primary, write(vec![put("none", "1")])).unwrap();
     assert_eq!(validated(&mut world, &reads), Validation::Invalidated { read: 1 });
-    let TransactionAnswer::Observations(seen) = answer_of(world.ask(primary, observe)) else {
-        panic!()
-    };
+    let TransactionAnswer::Observations(seen) = answer_of(world.ask(primary, observe)) else { panic!() };
     assert!(!seen.met_intents);
 }

@@ -18,10 +18,7 @@ fn writes_wait_for_a_lock_and_continue_in_the_order_of_arrival() {
         Some(Ok(answered)) => answered.receipt.index,
         other => panic!("{other:?}"),
     });
-    assert!(
-        versions[0] < versions[1],
-        "the writes must be applied in the order of arrival"
-    );
+    assert!(versions[0] < versions[1], "the writes must be applied in the order of arrival");
     assert_eq!(world.value(primary, "a").as_deref(), Some("3"));
     let waits: Vec<_> = world
         .observed
@@ -85,27 +82,14 @@ fn prepares_follow_wait_die() {
     let ids: Vec<TransactionId> = (0..10).map(|n| world.id(n)).collect();
     let wanted = || part(&[], &[("a", "x")]);
     assert!(is_prepared(world.ask(primary, prepare(ids[9], wanted()))));
-    let dies = world.ask(
-        primary,
-        prepare(
-            TransactionId {
-                sequence: Sequence(10),
-                ..ids[9]
-            },
-            wanted(),
-        ),
-    );
+    let dies = world.ask(primary, prepare(TransactionId { sequence: Sequence(10), ..ids[9] }, wanted()));
     let conflict = AbortCause::Conflict { with: ids[9] };
     assert_eq!(answer_of(dies), TransactionAnswer::Vote(Vote::Refused(conflict)));
-    let waiting: Vec<u64> = [4, 2, 6]
-        .map(|n| world.begin(primary, prepare(ids[n], wanted())))
-        .to_vec();
+    let waiting: Vec<u64> = [4, 2, 6].map(|n| world.begin(primary, prepare(ids[n], wanted()))).to_vec();
     assert!(waiting.iter().all(|request| world.is_waiting(*request)));
     for (holder, next) in [(9, 2), (6, 0), (4, 1)] {
         world.ask(primary, abort(ids[holder])).unwrap();
-        let reply = world
-            .reply(waiting[next])
-            .expect("the youngest waiting prepare must get the lock");
+        let reply = world.reply(waiting[next]).expect("the youngest waiting prepare must get the lock");
         assert!(is_prepared(reply));
     }
     world.ask(primary, commit(ids[2])).unwrap();
@@ -116,9 +100,7 @@ fn prepares_follow_wait_die() {
 fn both_copies_of_a_repeated_prepare_are_answered() {
     let (mut world, primary) = World::settled();
     let [young, old] = [world.id(2), world.id(1)];
-    assert!(is_prepared(
-        world.ask(primary, prepare(young, part(&[], &[("a", "x")])))
-    ));
+    assert!(is_prepared(world.ask(primary, prepare(young, part(&[], &[("a", "x")])))));
     let twice = [(); 2].map(|()| world.begin(primary, prepare(old, part(&[], &[("a", "y")]))));
     assert!(twice.iter().all(|request| world.is_waiting(*request)));
     world.ask(primary, abort(young)).unwrap();
@@ -131,9 +113,7 @@ fn both_copies_of_a_repeated_prepare_are_answered() {
 fn a_new_reader_is_aborted_if_an_older_writer_waits() {
     let (mut world, primary) = World::settled();
     let ids: Vec<TransactionId> = (0..4).map(|n| world.id(n)).collect();
-    assert!(is_prepared(
-        world.ask(primary, prepare(ids[1], part(&["a"], &[("b", "1")])))
-    ));
+    assert!(is_prepared(world.ask(primary, prepare(ids[1], part(&["a"], &[("b", "1")])))));
     let writer = world.begin(primary, prepare(ids[0], part(&[], &[("a", "x")])));
     assert!(world.is_waiting(writer));
     let reader = world.ask(primary, prepare(ids[2], part(&["a"], &[("c", "1")])));
@@ -171,14 +151,9 @@ fn a_plain_write_is_not_starved_by_overlapping_readers() {
             break;
         }
     }
-    assert!(
-        matches!(world.reply(writer), Some(Ok(_))),
-        "the write was starved by readers"
-    );
+    assert!(matches!(world.reply(writer), Some(Ok(_))), "the write was starved by readers");
     assert!(aborted_readers > 0, "no reader was aborted for the write");
-    assert!(is_prepared(
-        world.ask(primary, prepare(world.id(20), part(&[], &[("a", "2")])))
-    ));
+    assert!(is_prepared(world.ask(primary, prepare(world.id(20), part(&[], &[("a", "2")])))));
 }
 
 /// A prepare that is older than all lock holders must not be aborted in favour of a waiting plain write. Its
@@ -208,9 +183,7 @@ fn a_transaction_older_than_the_lock_holders_is_not_aborted_for_a_plain_write() 
 fn a_rejected_prepare_passes_the_lock_to_the_next_waiter() {
     let (mut world, primary) = World::settled();
     let ids: Vec<TransactionId> = (0..4).map(|n| world.id(n)).collect();
-    assert!(is_prepared(
-        world.ask(primary, prepare(ids[3], part(&[], &[("a", "x")])))
-    ));
+    assert!(is_prepared(world.ask(primary, prepare(ids[3], part(&[], &[("a", "x")])))));
     let old = world.begin(primary, prepare(ids[0], part(&[], &[("a", "old")])));
     // This prepare's read is invalidated while it waits, so the prepare will be refused.
     let doomed = world.begin(primary, prepare(ids[1], part(&["b"], &[("a", "young")])));
@@ -221,26 +194,19 @@ fn a_rejected_prepare_passes_the_lock_to_the_next_waiter() {
     let reply = world.reply(doomed).expect("the younger prepare must be woken first");
     assert_eq!(answer_of(reply), TransactionAnswer::Vote(Vote::Refused(invalidated)));
     world.pass(20);
-    assert!(is_prepared(
-        world.reply(old).expect("the older prepare must be woken next")
-    ));
+    assert!(is_prepared(world.reply(old).expect("the older prepare must be woken next")));
 }
 
 #[test]
 fn a_prepare_that_was_aborted_while_it_waited_is_rejected() {
     let (mut world, primary) = World::settled();
     let [young, old] = [world.id(2), world.id(1)];
-    assert!(is_prepared(
-        world.ask(primary, prepare(young, part(&[], &[("a", "x")])))
-    ));
+    assert!(is_prepared(world.ask(primary, prepare(young, part(&[], &[("a", "x")])))));
     let waiting = world.begin(primary, prepare(old, part(&[], &[("a", "y")])));
     world.ask(primary, abort(old)).unwrap();
     world.ask(primary, abort(young)).unwrap();
     let reply = world.reply(waiting).expect("the released lock must wake the request");
-    assert_eq!(
-        answer_of(reply),
-        TransactionAnswer::Vote(Vote::Refused(AbortCause::Client))
-    );
+    assert_eq!(answer_of(reply), TransactionAnswer::Vote(Vote::Refused(AbortCause::Client)));
     assert!(world.has_no_locks(primary));
 }
 
@@ -267,10 +233,7 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
                     open.push((request, None));
                 }
                 3..=6 => {
-                    let id = TransactionId {
-                        sequence: Sequence(random.below(1_000) * 1_000 + step),
-                        ..world.id(0)
-                    };
+                    let id = TransactionId { sequence: Sequence(random.below(1_000) * 1_000 + step), ..world.id(0) };
                     let wanted = match other == key {
                         true => part(&[], &[(key, "t")]),
                         false => part(&[], &[(key, "t"), (other, "t")]),
@@ -298,10 +261,7 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
             }
         }
         let waited = |(_, fact): &&(NodeId, Observation)| matches!(fact, Observation::LockWaited { .. });
-        assert!(
-            world.observed.iter().filter(waited).count() > 20,
-            "seed {seed}: too little contention"
-        );
+        assert!(world.observed.iter().filter(waited).count() > 20, "seed {seed}: too little contention");
         world.pass(700);
         world.until_in_sync(3);
         primary = world.primary();
@@ -315,11 +275,7 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
             }
             world.pass(100);
         }
-        assert!(
-            world.has_no_locks(primary),
-            "seed {seed}: locks are left: {:?}",
-            world.pending(primary)
-        );
+        assert!(world.has_no_locks(primary), "seed {seed}: locks are left: {:?}", world.pending(primary));
         let unanswered: Vec<_> = open.iter().filter(|(request, _)| world.is_waiting(*request)).collect();
         assert!(
             unanswered.len() <= 20,
@@ -328,9 +284,6 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
         assert!(world.ask(primary, write(vec![put("a", "free")])).is_ok());
         world.pass(500);
         let sums = world.checksums();
-        assert!(
-            sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]),
-            "the replicas differ: {sums:?}"
-        );
+        assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
     }
 }

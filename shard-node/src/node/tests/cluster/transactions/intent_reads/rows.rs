@@ -11,21 +11,14 @@ fn scans_return_committed_intents_in_their_range() {
     let mut wanted = part(&[], &[("a1", "new"), ("c", "new")]);
     wanted.writes.push(KeyWrite::new("b", Mutation::Delete));
     assert!(is_prepared(world.ask(primary, prepare(id, wanted))));
-    assert!(is_prepared(
-        world.ask(primary, prepare(undecided, part(&[], &[("d", "new")])))
-    ));
+    assert!(is_prepared(world.ask(primary, prepare(undecided, part(&[], &[("d", "new")])))));
     let scan = |limit| {
         Operation::Read(ReadRequest {
             slots: None,
             level: Level::Linearizable,
             acceptable: vec![],
             seen: None,
-            query: Query::Scan {
-                start: Bytes::new(),
-                end: Bytes::new(),
-                limit,
-                max_bytes: 0,
-            },
+            query: Query::Scan { start: Bytes::new(), end: Bytes::new(), limit, max_bytes: 0 },
             quorum: 0,
             seen_clock: Default::default(),
         })
@@ -45,13 +38,7 @@ fn scans_return_committed_intents_in_their_range() {
     };
     let row = |row: &str| Some(row.to_owned());
     let answered = look(2);
-    let Ok(Answered {
-        answer: Answer::Rows { next, .. },
-        ..
-    }) = &answered
-    else {
-        panic!()
-    };
+    let Ok(Answered { answer: Answer::Rows { next, .. }, .. }) = &answered else { panic!() };
     assert!(next.is_some());
     assert_eq!(values(answered), [row("a=old"), row("a1=new")]);
 }
@@ -63,12 +50,7 @@ fn current() -> Operation {
         level: Level::Linearizable,
         acceptable: vec![],
         seen: None,
-        query: Query::Current {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            limit: 0,
-            max_bytes: 0,
-        },
+        query: Query::Current { start: Bytes::new(), end: Bytes::new(), limit: 0, max_bytes: 0 },
         quorum: 0,
         seen_clock: Default::default(),
     })
@@ -82,10 +64,7 @@ fn the_first_rows_of_a_watch_wait_until_a_committed_transaction_is_resolved() {
     let state = TransactionState::Decided(committed(id));
     world.other_answers(node, call, TransactionAnswer::State(state));
     world.pass(20);
-    let answered = world
-        .reply(read)
-        .expect("the primary must resolve the committed transaction")
-        .unwrap();
+    let answered = world.reply(read).expect("the primary must resolve the committed transaction").unwrap();
     let at = answered.receipt.position();
     assert_eq!(values(Ok(answered)), [Some("a=new".to_owned())]);
     // The log contains no changes after the position at which these rows were read.
@@ -96,9 +75,7 @@ fn the_first_rows_of_a_watch_wait_until_a_committed_transaction_is_resolved() {
         wait: Duration::ZERO,
     });
     let behind = Operation::Read(ReadRequest::new(Level::Linearizable, query));
-    let Answer::Changes { changes, .. } = world.ask(primary, behind).unwrap().answer else {
-        panic!()
-    };
+    let Answer::Changes { changes, .. } = world.ask(primary, behind).unwrap().answer else { panic!() };
     assert_eq!(changes, []);
 }
 
