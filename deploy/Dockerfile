@@ -14,7 +14,7 @@ FROM ${BUILDER} AS build
 WORKDIR /source
 COPY . .
 RUN if [ -d prebuilt ]; then cp -r prebuilt /programs; else \
-      cargo build --release --locked --package fulcrum-services --package fulcrum-cli --bins \
+      cargo build --release --locked --bin fulcrum --bin fulcrum-shard-node --bin fulcrum-router --bin fulcrum-coordinator \
       && mkdir /programs \
       && for program in fulcrum fulcrum-shard-node fulcrum-router fulcrum-coordinator; do \
            cp "target/release/$program" /programs/ || exit 1; \

@@ -205,7 +205,7 @@ pub fn value_from(text: &str, encoding: Encoding) -> Result<Bytes, CliError> {
         return value.map(Bytes::from).map_err(|why| CliError::usage("invalid value", why));
     }
     let mut read = Vec::new();
-    let limit = 4 * fulcrum_common::limits::MAX_VALUE_BYTES as u64;
+    let limit = 4 * fulcrum_cluster::limits::MAX_VALUE_BYTES as u64;
     let result = io::stdin().lock().take(limit).read_to_end(&mut read);
     result.map_err(|error| CliError::file("cannot read standard input", error))?;
     if encoding == Encoding::Text {

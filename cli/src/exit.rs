@@ -1,7 +1,7 @@
 //! How a command ends: a stable exit code for scripts, and a message that says what failed, why, and what to do.
 
 use fulcrum_client::Error;
-use fulcrum_common::error::StartError;
+use fulcrum_metadata::error::StartError;
 use fulcrum_types::{AbortCause, ErrorAction, RequestError};
 use serde_json::{Value, json};
 use std::fmt;

@@ -1,7 +1,7 @@
 //! `--trace`: traces the command. The command is the root span, and all its requests belong to the same trace.
 
 use crate::context::{CommandResult, note};
-use fulcrum_common::trace::{self, Failed, Span, SpanSide};
+use fulcrum_api::trace::{self, Failed, Span, SpanSide};
 use fulcrum_types::TraceContext;
 use std::sync::OnceLock;
 

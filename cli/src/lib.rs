@@ -43,7 +43,7 @@ use args::{Cli, Command, Global, Output};
 use clap::Parser;
 use context::{CommandResult, Context, note};
 use exit::{CliError, Exit};
-use fulcrum_common::telemetry::{self, TelemetryConfig};
+use fulcrum_server::telemetry::{self, TelemetryConfig};
 use render::Paint;
 use std::process::ExitCode;
 

@@ -8,8 +8,8 @@
 
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
+use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
-use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_types::{Conflicts, ErrorAction, Level, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

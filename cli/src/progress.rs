@@ -1,7 +1,7 @@
 //! Progress display for long operations: a bar on a terminal, otherwise a plain line every few seconds.
 
 use crate::render::{count, rate};
-use fulcrum_common::clock::{Clock, SystemClock};
+use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::io::{self, IsTerminal, Write};

@@ -1,9 +1,9 @@
 //! Maps the groups' answers back to the client's request.
 //! Groups identify a key by its position in their own part of the request.
 
-use fulcrum_common::ClusterMap;
-use fulcrum_common::key::validate_key;
-use fulcrum_common::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_cluster::key::validate_key;
+use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyCondition, KeyWrite, NamedKey,

@@ -7,10 +7,12 @@ use crate::event_loop::EventLoop;
 use crate::metrics::Metrics;
 use crate::plan::plan;
 use crate::slot_history::SlotHistory;
-use fulcrum_common::budget::Account;
-use fulcrum_common::limits::MAX_TRANSACTION_AGE;
-use fulcrum_common::routing::{GroupClient, RoutingTable};
-use fulcrum_common::{Clock, ClusterMap};
+use fulcrum_api::Clock;
+use fulcrum_api::budget::Account;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
+use fulcrum_server::routing::GroupClient;
 use fulcrum_two_phase::{Options, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
     CommitOutcome, CommitRequest, Committed, GroupId, Participant, Receipt, RequestError, SessionToken, TraceContext,

@@ -4,9 +4,9 @@ use crate::event::{ClientRequest, Event};
 use crate::metrics::Metrics;
 use crate::traces::Traces;
 use foldhash::fast::RandomState;
-use fulcrum_common::budget::Account;
-use fulcrum_common::routing::{GroupCall, GroupClient};
-use fulcrum_common::trace::Span;
+use fulcrum_api::budget::Account;
+use fulcrum_api::trace::Span;
+use fulcrum_server::routing::{GroupCall, GroupClient};
 use fulcrum_two_phase::{CallId, Effect, Ended, Input, Observation, Reply, RequestId, Status};
 use fulcrum_types::{Answered, Mono, Operation, Participant, RequestError, TransactionOperation};
 use std::collections::HashMap;
@@ -154,7 +154,7 @@ impl Effects {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::metrics::Metrics as Registry;
+    use fulcrum_server::metrics::Metrics as Registry;
     use std::time::Duration;
 
     /// A fake group client that never responds.

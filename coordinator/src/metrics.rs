@@ -1,6 +1,6 @@
 //! Metrics of a coordinator. Each service has its own registry, so that several can run in one process.
 
-use fulcrum_common::metrics::{LATENCY_BUCKETS, MetricError, Metrics as Registry};
+use fulcrum_server::metrics::{LATENCY_BUCKETS, MetricError, Metrics as Registry};
 use fulcrum_two_phase::{Ended, Observation, Status};
 use prometheus::{Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts};
 

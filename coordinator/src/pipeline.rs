@@ -6,13 +6,13 @@
 //! continues at another server.
 
 use crate::service::{TransactionsService, begin};
-use fulcrum_common::auth::Caller;
-use fulcrum_common::limits;
-use fulcrum_common::listener::Batches;
-use fulcrum_common::wire::batch::{BatchBuilder, TransactionPipelineRequest, TransactionPipelineResponse};
-use fulcrum_common::wire::v1::transaction_answer::Answer;
-use fulcrum_common::wire::v1::transaction_call::Call;
-use fulcrum_common::wire::{self, status, v1};
+use fulcrum_api::wire::batch::{BatchBuilder, TransactionPipelineRequest, TransactionPipelineResponse};
+use fulcrum_api::wire::v1::transaction_answer::Answer;
+use fulcrum_api::wire::v1::transaction_call::Call;
+use fulcrum_api::wire::{self, status, v1};
+use fulcrum_cluster::limits;
+use fulcrum_server::auth::Caller;
+use fulcrum_server::listener::Batches;
 use fulcrum_types::RequestError;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};

@@ -1,9 +1,9 @@
 //! Splits a client's request by group into a plan. No other module applies the cluster map to a transaction.
 
 use bytes::Bytes;
-use fulcrum_common::key::{validate_key, validate_value};
-use fulcrum_common::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
-use fulcrum_common::{ClusterMap, Keyspace};
+use fulcrum_cluster::key::{validate_key, validate_value};
+use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
     CommitRequest, Condition, Fingerprint, GroupId, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, Mutation, Part,
@@ -205,12 +205,12 @@ fn invalid(reason: String) -> RequestError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
     use fulcrum_two_phase::Shape;
     use fulcrum_types::{ErrorAction, Mode, NodeId, TransactionId, Version};
 
     fn map() -> ClusterMap {
-        let mut map = ClusterMap::new(ClusterId::random());
+        let mut map = ClusterMap::new(ClusterId::of_number(1));
         for node in 1..=3 {
             map.set_node(NodeId(node), NodeInfo::new(format!("127.0.0.1:{node}")));
         }

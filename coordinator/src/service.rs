@@ -2,17 +2,17 @@
 
 use crate::coordinator::Coordinator;
 use crate::pipeline;
-use fulcrum_common::audit::Audit;
-use fulcrum_common::auth::{Caller, Verb};
-use fulcrum_common::budget::Account;
-use fulcrum_common::lifecycle::Lifecycle;
-use fulcrum_common::limits::MAX_MESSAGE_BYTES;
-use fulcrum_common::listener::StreamMessages;
-use fulcrum_common::trace::{self, Span, SpanSide};
-use fulcrum_common::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
-use fulcrum_common::wire::rights::Needs;
-use fulcrum_common::wire::v1::transactions_server::{Transactions, TransactionsServer};
-use fulcrum_common::wire::{self, status, timeout, v1};
+use fulcrum_api::budget::Account;
+use fulcrum_api::trace::{self, Span, SpanSide};
+use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
+use fulcrum_api::wire::v1::transactions_server::{Transactions, TransactionsServer};
+use fulcrum_api::wire::{self, status, timeout, v1};
+use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_server::audit::Audit;
+use fulcrum_server::auth::needs::Needs;
+use fulcrum_server::auth::{Caller, Verb};
+use fulcrum_server::lifecycle::Lifecycle;
+use fulcrum_server::listener::StreamMessages;
 use fulcrum_types::{CommitRequest, OutcomeRequest, RequestError, ResolveRequest, TraceContext, TransactionRead};
 use futures::stream::BoxStream;
 use prost::Message;
@@ -39,7 +39,7 @@ pub struct TransactionsService {
 
 impl TransactionsService {
     /// Creates the service. Its streams end when `lifecycle` stops.
-    /// Serve it behind an [`AuthenticationCheck`](fulcrum_common::auth::AuthenticationCheck), which authenticates the
+    /// Serve it behind an [`AuthenticationCheck`](fulcrum_server::auth::AuthenticationCheck), which authenticates the
     /// callers.
     #[must_use]
     pub fn new(coordinator: Coordinator, audit: Audit, default_deadline: Duration, lifecycle: Lifecycle) -> Self {

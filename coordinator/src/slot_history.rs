@@ -1,7 +1,7 @@
 //! Tracks when slots last moved. A repeated commit can be mapped to the recorded decision only if its keys are still in
 //! the groups that wrote them.
 
-use fulcrum_common::ClusterMap;
+use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{CommitRequest, MapVersion, MoveId};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

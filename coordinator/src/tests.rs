@@ -5,10 +5,12 @@ mod slot_moves;
 use crate::{Bounds, Coordinator, Metrics};
 use async_trait::async_trait;
 use bytes::Bytes;
-use fulcrum_common::auth::Caller;
-use fulcrum_common::metrics::Metrics as Registry;
-use fulcrum_common::routing::{GroupClient, RoutingTable};
-use fulcrum_common::{Clock, ClusterId, ClusterMap, KeyspaceOptions, NodeInfo, SystemClock};
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
+use fulcrum_server::auth::Caller;
+use fulcrum_server::metrics::Metrics as Registry;
+use fulcrum_server::routing::GroupClient;
 use fulcrum_types::*;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -136,7 +138,7 @@ impl GroupClient for FakeGroups {
 }
 
 fn map() -> ClusterMap {
-    let mut map = ClusterMap::new(ClusterId::random());
+    let mut map = ClusterMap::new(ClusterId::of_number(1));
     let node = NodeInfo::new("127.0.0.1:1");
     map.set_node(NodeId(1), node);
     for (name, mode) in [("orders", Mode::Sync), ("cache", Mode::Async)] {

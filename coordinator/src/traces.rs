@@ -6,7 +6,7 @@
 
 use crate::event::Wanted;
 use foldhash::fast::RandomState;
-use fulcrum_common::trace::{self, Span, SpanSide};
+use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_two_phase::{Reply, RequestId};
 use fulcrum_types::{Mono, Participant, RequestError, TraceContext, TransactionId, TransactionOperation};
 use std::collections::HashMap;

@@ -1,9 +1,9 @@
 //! Continues the changes that `fulcrum keyspace alter` has begun, and ends seals whose driver has stopped. Every router
 //! does this, so a change survives the crash of a router.
 
-use fulcrum_common::metadata::{ClusterStore, StoreError};
-use fulcrum_common::routing::RoutingTable;
-use fulcrum_common::{ClusterMap, Keyspace};
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_types::{KeyspaceId, MoveChange, MoveId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,8 +62,10 @@ async fn end_old_seals(store: &ClusterStore, map: &ClusterMap, known: &Seals) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::map::ClusterId;
-    use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
+    use fulcrum_api::ManualClock;
+    use fulcrum_cluster::map::ClusterId;
+    use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+    use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_types::{Mode, NodeId, Traffic};
 
     #[tokio::test(start_paused = true)]

@@ -16,16 +16,17 @@ mod reader;
 
 use crate::admin::{invalid, store_error};
 use crate::service::unexpected;
-use fulcrum_common::audit::{Audit, AuditedCall};
-use fulcrum_common::auth::Verb;
-use fulcrum_common::budget::Account;
-use fulcrum_common::entropy::random_u64;
-use fulcrum_common::limits::MAX_CLUSTER_GROUPS;
-use fulcrum_common::metadata::ClusterStore;
-use fulcrum_common::routing::{GroupClient, RoutingTable};
-use fulcrum_common::wire::backup::{cut_from_wire, points_to_wire};
-use fulcrum_common::wire::{Malformed, map, status, v1};
-use fulcrum_common::{ClusterMap, Keyspace};
+use fulcrum_api::budget::Account;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_api::wire::backup::{cut_from_wire, points_to_wire};
+use fulcrum_api::wire::{Malformed, map, status, v1};
+use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
+use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_metadata::ClusterStore;
+use fulcrum_server::audit::{Audit, AuditedCall};
+use fulcrum_server::auth::Verb;
+use fulcrum_server::routing::GroupClient;
 use fulcrum_two_phase::cut::{Asks, Cutting, NotCut, is_partition};
 use fulcrum_types::{
     Answer, Cut, CutAnswer, CutId, CutOperation, CutPoint, CutStep, GroupId, Operation, Participant, RequestError,

@@ -8,12 +8,12 @@ use crate::dispatch::{Dispatch, RoutedRequest};
 use crate::requests;
 use crate::service::{KvService, map_read, map_seen, unexpected, written};
 use bytes::Bytes;
-use fulcrum_common::Keyspace;
-use fulcrum_common::key::{bytes_of, validate_batch};
-use fulcrum_common::routing::{ReadConsistency, understood};
-use fulcrum_common::wire::batch_get::BatchGetCollector;
-use fulcrum_common::wire::kv::KeyValues;
-use fulcrum_common::wire::v1;
+use fulcrum_api::wire::batch_get::BatchGetCollector;
+use fulcrum_api::wire::kv::KeyValues;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{bytes_of, validate_batch};
+use fulcrum_server::routing::{ReadConsistency, understood};
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
     WriteRequest,
@@ -173,7 +173,7 @@ pub(crate) async fn write(
 mod tests {
     use super::*;
     use crate::dispatch::tests::{dispatch, earlier_owner};
-    use fulcrum_common::map::SlotTable;
+    use fulcrum_cluster::map::SlotTable;
     use fulcrum_types::Mutation;
     use std::sync::Mutex;
     use std::time::Duration;

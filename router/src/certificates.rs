@@ -14,10 +14,9 @@
 //! - A planned transfer of the primary role opens no certificate. A record that reports no loss does not create a
 //!   certificate either.
 
-use fulcrum_common::wire::internal::{
-    CertificatesResponse, EpochNote, GroupMember, ReplicaVersionBases, epoch_note::Note,
-};
-use fulcrum_common::wire::v1::failover_report_response::Certificate;
+use fulcrum_api::wire::internal::epoch_note::Note;
+use fulcrum_api::wire::internal::{CertificatesResponse, EpochNote, GroupMember, ReplicaVersionBases};
+use fulcrum_api::wire::v1::failover_report_response::Certificate;
 use fulcrum_types::{Epoch, LossReports, Member};
 use std::collections::BTreeMap;
 
@@ -186,8 +185,8 @@ fn fill(certificate: &mut Certificate, record: Certificate) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::wire::internal::epoch_note::EpochNeverLed;
-    use fulcrum_common::wire::v1::LogPosition;
+    use fulcrum_api::wire::internal::epoch_note::EpochNeverLed;
+    use fulcrum_api::wire::v1::LogPosition;
 
     /// A record of the lost entries of `old_epoch`.
     fn record(old_epoch: u64, new_epoch: u64, extent_known: bool, lost: u64) -> Certificate {

@@ -1,11 +1,12 @@
 //! Configuration of a router.
 
-use fulcrum_common::audit::AuditConfig;
-use fulcrum_common::auth::AuthConfig;
-use fulcrum_common::config::{ConfigError, Validate, check_deadline, check_listen, check_most, check_ports, duration};
-use fulcrum_common::listener::ConnectionsConfig;
-use fulcrum_common::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
-use fulcrum_common::tls::TlsConfig;
+use fulcrum_api::config::{ConfigError, Validate, duration};
+use fulcrum_server::audit::AuditConfig;
+use fulcrum_server::auth::AuthConfig;
+use fulcrum_server::config::{check_deadline, check_listen, check_most, check_ports};
+use fulcrum_server::listener::ConnectionsConfig;
+use fulcrum_server::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
+use fulcrum_server::tls::TlsConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::time::Duration;

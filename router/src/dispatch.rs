@@ -8,18 +8,16 @@
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::metrics::{CompletedRequest, Metrics};
 use crate::proof::{self, Violation};
-use fulcrum_common::Keyspace;
-use fulcrum_common::budget::Account;
-use fulcrum_common::fair_queue::{FairQueue, Ticket, reply_cost};
-use fulcrum_common::key::{LimitError, validate_keys, validate_writes};
-use fulcrum_common::limits::MAX_KEY_BYTES;
-use fulcrum_common::log_rate_limiter::LogRateLimiter;
-use fulcrum_common::routing::{
-    AttemptError, Attempts, Backends, InFlightRequest, RequestKind, RequestOwner, RoutedRequestRef, RoutingTable,
-    RoutingView, has_moved, requires_split, understood,
-};
-use fulcrum_common::trace::{self, Span};
-use fulcrum_common::wire::shard::Reply;
+use fulcrum_api::budget::Account;
+use fulcrum_api::routing::{AttemptError, Attempts, RequestKind, RoutingTable, RoutingView, has_moved, requires_split};
+use fulcrum_api::trace::{self, Span};
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
+use fulcrum_cluster::limits::MAX_KEY_BYTES;
+use fulcrum_server::fair_queue::{FairQueue, Ticket, reply_cost};
+use fulcrum_server::log_rate_limiter::LogRateLimiter;
+use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
 use fulcrum_types::{
     Answered, GroupId, KeyspaceId, Mode, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError,
     Selection, SessionToken, Slot, TraceContext, WriteRequest,

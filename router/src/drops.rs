@@ -11,10 +11,11 @@
 //!    their ids to the map's `drained` list. A participant that is still in doubt and finds its home group in that list
 //!    knows that the transaction was not committed, and aborts it.
 
-use fulcrum_common::ClusterMap;
-use fulcrum_common::entropy::random_u64;
-use fulcrum_common::metadata::{ClusterStore, StoreError};
-use fulcrum_common::routing::{GroupClient, RoutingTable};
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::{ClusterStore, StoreError};
+use fulcrum_server::routing::GroupClient;
 use fulcrum_types::{
     Answer, CutAnswer, CutId, CutOperation, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER, Participant,
     Pending, RequestError, TransactionAnswer, TransactionOperation,
@@ -149,8 +150,10 @@ impl KeyspaceDrops {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::map::ClusterId;
-    use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, NodeInfo, SystemClock};
+    use fulcrum_api::SystemClock;
+    use fulcrum_cluster::map::ClusterId;
+    use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+    use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_types::{Answered, Mode, NodeId};
 
     struct SilentGroups;

@@ -3,9 +3,9 @@
 //! Path of a request:
 //!
 //! - `service` decodes it and determines its deadline.
-//! - `dispatch` finds the group in the [view](fulcrum_common::routing::RoutingView) and sends the request to a replica
+//! - `dispatch` finds the group in the [view](fulcrum_api::routing::RoutingView) and sends the request to a replica
 //!   that can serve the requested level. After an error, it follows the retry policy in `routing::Attempts`.
-//! - The streams of [`fulcrum_common::routing`] carry the request in batches, one long-lived stream per shard-node.
+//! - The streams of [`fulcrum_server::routing`] carry the request in batches, one long-lived stream per shard-node.
 //! - `proof` checks that the receipt of the response proves the requested guarantees.
 //!
 //! Other modules:
@@ -25,6 +25,7 @@
 //! The router caches no values and keeps no state that a restart would lose.
 
 pub mod config;
+pub mod console;
 
 pub mod server;
 

@@ -8,10 +8,10 @@
 
 use crate::certificates::ReportAssembler;
 use crate::metrics::Metrics;
-use fulcrum_common::ClusterMap;
-use fulcrum_common::metadata::{ClusterStore, Revision, StoreError};
-use fulcrum_common::wire::internal::{CertificatesResponse, GroupLosses};
-use fulcrum_common::wire::v1::failover_report_response::Certificate;
+use fulcrum_api::wire::internal::{CertificatesResponse, GroupLosses};
+use fulcrum_api::wire::v1::failover_report_response::Certificate;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::{ClusterStore, Revision, StoreError};
 use fulcrum_types::{GroupId, KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -206,8 +206,10 @@ fn extend<T: Clone, I: Ord>(list: &mut Vec<T>, more: &[T], identity: impl Fn(&T)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::map::{ClusterId, UnreadableKeyspace};
-    use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
+    use fulcrum_api::ManualClock;
+    use fulcrum_cluster::map::{ClusterId, UnreadableKeyspace};
+    use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+    use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_types::{Mode, NodeId};
     use std::sync::Arc;
     use std::time::Duration;

@@ -3,10 +3,10 @@
 use crate::dispatch::MetricLabels;
 use crate::proof::ViolationReason;
 use foldhash::fast::RandomState;
-use fulcrum_common::ClusterMap;
-use fulcrum_common::metrics::{LATENCY_BUCKETS, MetricError, Metrics as Registry};
-use fulcrum_common::routing::RequestKind;
-use fulcrum_common::wire::shard::Reply;
+use fulcrum_api::routing::RequestKind;
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_server::metrics::{LATENCY_BUCKETS, MetricError, Metrics as Registry};
 use fulcrum_types::{GroupId, KeyspaceId, Level, RequestError};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 use std::collections::HashMap;

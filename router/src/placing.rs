@@ -4,9 +4,9 @@
 //! metadata store alone. It therefore shows under-replicated groups even while no shard-node runs placement.
 
 use crate::admin::{AdminService, invalid, store_error};
-use fulcrum_common::wire::v1;
-use fulcrum_common::wire::v1::status_response::{Node, Placement, placement};
-use fulcrum_placement::{ClusterState, PlacementTimeouts, assess};
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::status_response::{Node, Placement, placement};
+use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 use tonic::Status;

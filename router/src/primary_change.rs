@@ -6,9 +6,9 @@
 //! progress.
 
 use crate::admin::{AdminService, ShardClient, timed};
-use fulcrum_common::routing::{Primary, RoutingView};
-use fulcrum_common::wire::status::error_to_status;
-use fulcrum_common::wire::{internal, v1};
+use fulcrum_api::routing::{Primary, RoutingView};
+use fulcrum_api::wire::status::error_to_status;
+use fulcrum_api::wire::{internal, v1};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};

@@ -16,11 +16,11 @@
 
 use crate::dispatch::RoutedRequest;
 use bytes::Bytes;
-use fulcrum_common::KeyspaceOptions;
-use fulcrum_common::routing::RoutingTable;
-use fulcrum_common::wire::Malformed;
-use fulcrum_common::wire::claims::{Claims, receipt_of};
-use fulcrum_common::wire::shard::Reply;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_api::wire::Malformed;
+use fulcrum_api::wire::claims::{Claims, receipt_of};
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{GroupId, Index, Level, LogPosition, Mode, NodeId, Operation, ReadRequest, Role, StalenessBasis};
 use std::fmt;
 

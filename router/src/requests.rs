@@ -1,10 +1,11 @@
 //! Converts requests of the public API into requests to one group, using a view of the cluster.
 
 use crate::dispatch::RoutedRequest;
-use fulcrum_common::Keyspace;
-use fulcrum_common::routing::{ReadConsistency, RequestKind, RoutingView};
-use fulcrum_common::wire::kv::SingleKeyWrite;
-use fulcrum_common::wire::v1;
+use fulcrum_api::routing::{RequestKind, RoutingView};
+use fulcrum_api::wire::kv::SingleKeyWrite;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_server::routing::ReadConsistency;
 use fulcrum_types::{GroupId, Level, Operation, Query, RequestError};
 use std::sync::Arc;
 use tokio::time::Instant;

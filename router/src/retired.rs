@@ -10,7 +10,7 @@
 
 use crate::drops::{DropError, KeyspaceDrops};
 use crate::losses::LossLedger;
-use fulcrum_common::Keyspace;
+use fulcrum_cluster::Keyspace;
 use fulcrum_types::{GroupId, Participant};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,12 +66,15 @@ async fn remove(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::map::ClusterId;
-    use fulcrum_common::metadata::{ClusterStore, Revision};
-    use fulcrum_common::routing::{GroupClient, RoutingTable};
-    use fulcrum_common::wire::internal::GroupLosses;
-    use fulcrum_common::wire::v1::failover_report_response::Certificate;
-    use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
+    use fulcrum_api::ManualClock;
+    use fulcrum_api::routing::RoutingTable;
+    use fulcrum_api::wire::internal::GroupLosses;
+    use fulcrum_api::wire::v1::failover_report_response::Certificate;
+    use fulcrum_cluster::map::ClusterId;
+    use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+    use fulcrum_metadata::EmbeddedMetadata;
+    use fulcrum_metadata::{ClusterStore, Revision};
+    use fulcrum_server::routing::GroupClient;
     use fulcrum_types::{Answered, Mode, MoveChange, MoveId, NodeId, Operation, RequestError, Traffic};
 
     struct SilentGroups;

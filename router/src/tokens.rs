@@ -2,10 +2,12 @@
 //! of it by watching the metadata store.
 
 use crate::admin::{AdminService, invalid, store_error};
-use fulcrum_common::auth::text::Secret;
-use fulcrum_common::auth::{Grant, TokenId, TokenRecord};
-use fulcrum_common::entropy::random_u64;
-use fulcrum_common::wire::{status, v1};
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::secret::Secret;
+use fulcrum_api::secret::TokenId;
+use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::rights::Grant;
+use fulcrum_metadata::TokenRecord;
 use fulcrum_types::RequestError;
 use tonic::{Response, Status};
 

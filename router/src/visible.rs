@@ -1,9 +1,10 @@
 //! Filters information about the cluster by the caller's rights. Keyspaces that the caller may not read are hidden.
 //! Nodes are visible to every caller with a read right.
 
-use fulcrum_common::ClusterMap;
-use fulcrum_common::auth::{Caller, Scope};
-use fulcrum_common::wire::{status, v1};
+use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_cluster::rights::Scope;
+use fulcrum_server::auth::Caller;
 use fulcrum_types::{GroupId, Right};
 use std::collections::BTreeSet;
 use tonic::{Request, Status};

@@ -6,7 +6,7 @@
 //! The last line of the output is the size of the directory on disk.
 
 use bytes::Bytes;
-use fulcrum_common::clock::{Clock, SystemClock};
+use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_replication::LogChange;
 use fulcrum_shard_node::state_machine::{Limits, StateMachine, encode_writes};
 use fulcrum_shard_node::storage::{

@@ -13,14 +13,16 @@ use crate::event::Event;
 use crate::inbox::Inbox;
 use crate::metrics::{NodeMetrics, PlacementMetrics};
 use crate::placement::Placer;
-use fulcrum_common::auth::{Guard, TokenTable};
-use fulcrum_common::metadata::{GuardedMetadata, NodeLease, Peers};
-use fulcrum_common::routing::{Backends, RoutingTable};
-use fulcrum_common::tls::Dialer;
-use fulcrum_common::{
-    CasResult, Clock, ClusterEvent, ClusterId, ClusterMap, ClusterStore, Metadata, NodeInfo, StoreError,
-};
+use fulcrum_api::Clock;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_metadata::TokenTable;
+use fulcrum_metadata::{CasResult, ClusterEvent, ClusterStore, Metadata, StoreError};
+use fulcrum_metadata::{GuardedMetadata, NodeLease, Peers};
 use fulcrum_replication::{CasId, CasOutcome};
+use fulcrum_server::auth::Guard;
+use fulcrum_server::routing::Backends;
+use fulcrum_server::tls::Dialer;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, NodeId};
 use futures::future::OptionFuture;
 use futures::{FutureExt, StreamExt};
@@ -109,7 +111,7 @@ impl Cluster {
         let (disk_version, disk_versions) = watch::channel(0);
         let recorder = record_disk_versions(store.clone(), membership.node, deadline, disk_versions, metrics.clone());
         let caller = Caller { store: store.clone(), deadline, inbox: inbox.clone(), metrics };
-        let peers = Peers { dialer: placing.dialer.clone(), secret: followers.guard.to_show(), seeds: Vec::new() };
+        let peers = Peers { dial: placing.dialer.to_function(), secret: followers.guard.to_show(), seeds: Vec::new() };
         let exchange = metadata.guarded().map(|guarded| guarded.follow_peers(peers, |_| {}));
         let opener = Opener {
             metadata: metadata.clone(),

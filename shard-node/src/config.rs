@@ -5,13 +5,14 @@
 
 use crate::inbox::Bounds;
 use crate::memory::{MEMORY_MIN, MemoryShares, default_memory};
-use fulcrum_common::ClusterId;
-use fulcrum_common::auth::AuthConfig;
-use fulcrum_common::config::{ConfigError, Validate, check_ports, duration, invalid};
-use fulcrum_common::listener::ConnectionsConfig;
-use fulcrum_common::memory::{ByteSize, check_setting};
-use fulcrum_common::tls::TlsConfig;
+use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
+use fulcrum_cluster::ClusterId;
 use fulcrum_replication::SlowLimits;
+use fulcrum_server::auth::AuthConfig;
+use fulcrum_server::config::check_ports;
+use fulcrum_server::listener::ConnectionsConfig;
+use fulcrum_server::memory::{ByteSize, check_setting};
+use fulcrum_server::tls::TlsConfig;
 use fulcrum_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -166,7 +167,7 @@ impl Default for LimitsConfig {
             outstanding_per_stream: 8_192,
             queued_peer_messages: 16_384,
             queued_bytes_per_peer: 32 * 1024 * 1024,
-            move_rate_min: ByteSize(fulcrum_slot_move::Settings::default().min_rate),
+            move_rate_min: ByteSize(fulcrum_replication::slot_move::Settings::default().min_rate),
         }
     }
 }
@@ -321,7 +322,7 @@ impl Validate for TimesConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::config::{Overrides, load_from};
+    use fulcrum_server::config::{Overrides, load_from};
 
     fn rejects(change: impl FnOnce(&mut ShardNodeConfig), words: &[&str]) {
         let mut config = ShardNodeConfig::default();

@@ -6,7 +6,7 @@
 
 use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, Reader, RecordIter, StorageError};
 use bytes::Bytes;
-use fulcrum_common::Clock;
+use fulcrum_api::Clock;
 use fulcrum_types::{GroupId, Mono};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -216,7 +216,7 @@ pub(crate) fn notifier(
 mod tests {
     use super::*;
     use crate::storage::MemoryDisk;
-    use fulcrum_common::ManualClock;
+    use fulcrum_api::ManualClock;
     use fulcrum_types::Now;
 
     fn watch(clock: &Arc<ManualClock>, directory: &Path) -> Arc<DiskWatch> {

@@ -5,7 +5,7 @@
 //! and clock. Both drive the same [`crate::node::Node`].
 
 use crate::storage::BatchDone;
-use fulcrum_common::map::ClusterMap;
+use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::{CasId, CasOutcome, Message, TransferId};
 use fulcrum_types::{
     AbortCause, Answered, ConfigVersion, Epoch, GroupConfiguration, GroupId, GroupRequest, Index, LogPosition, NodeId,

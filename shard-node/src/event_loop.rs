@@ -17,7 +17,7 @@ use crate::metrics::{NodeMetrics, RequestLabels};
 use crate::node::{GroupStatus, Node, NodeStatus};
 use crate::storage::{BatchDone, Certificate, StorageError};
 use crate::transport::Network;
-use fulcrum_common::Clock;
+use fulcrum_api::Clock;
 use fulcrum_types::{BootId, GroupId, Mono, NodeId, Now, Operation};
 use std::collections::BTreeMap;
 use std::sync::Arc;

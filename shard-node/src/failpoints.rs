@@ -17,7 +17,7 @@
 //! the data may be on disk although the fsync reported a failure.
 
 use crate::storage::{BatchDone, Notifier, StorageError};
-use fulcrum_common::Clock;
+use fulcrum_api::Clock;
 use fulcrum_types::Now;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -221,7 +221,7 @@ impl Clock for JumpingClock {
 mod tests {
     use super::*;
     use crate::storage::BatchId;
-    use fulcrum_common::ManualClock;
+    use fulcrum_api::ManualClock;
     use fulcrum_types::Mono;
     use std::sync::mpsc::channel;
     use tempfile::TempDir;

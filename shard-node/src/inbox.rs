@@ -12,8 +12,8 @@
 use crate::event::{Event, RequestId};
 use crate::event_loop::Inquiry;
 use crate::traces::Traced;
-use fulcrum_common::fair_queue::{FairQueue, Ticket};
 use fulcrum_replication::Message;
+use fulcrum_server::fair_queue::{FairQueue, Ticket};
 use fulcrum_types::{Answered, GroupId, GroupRequest, Mono, NodeId, RequestError, TraceContext};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

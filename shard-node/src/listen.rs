@@ -2,15 +2,15 @@
 
 use crate::service::{KvService, ServiceContext, ShardService};
 use crate::transport::{MAX_PEER_MESSAGE_BYTES, PeerService};
-use fulcrum_common::auth::{AuthenticationCheck, Guard};
-use fulcrum_common::limits::MAX_MESSAGE_BYTES;
-use fulcrum_common::listener::{self, ConnectionLimits, ConnectionsConfig, DeadlineLayer, Health, MemoryLayer};
-use fulcrum_common::metadata::MetadataPeerService;
-use fulcrum_common::tls::{Acceptor, OnlyServices, connections};
-use fulcrum_common::wire::internal::metadata_peer_server::MetadataPeerServer;
-use fulcrum_common::wire::internal::peer_server::PeerServer;
-use fulcrum_common::wire::internal::shard_server::ShardServer;
-use fulcrum_common::wire::v1::kv_server::KvServer;
+use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeerServer;
+use fulcrum_api::wire::internal::peer_server::PeerServer;
+use fulcrum_api::wire::internal::shard_server::ShardServer;
+use fulcrum_api::wire::v1::kv_server::KvServer;
+use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_metadata::MetadataPeerService;
+use fulcrum_server::auth::{AuthenticationCheck, Guard};
+use fulcrum_server::listener::{self, ConnectionLimits, ConnectionsConfig, DeadlineLayer, Health, MemoryLayer};
+use fulcrum_server::tls::{Acceptor, OnlyServices, connections};
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

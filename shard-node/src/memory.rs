@@ -1,7 +1,7 @@
 //! Divides the setting `memory` among the parts of a node that keep data in memory.
 
 use crate::storage::DiskOptions;
-use fulcrum_common::memory::{ByteSize, REQUEST_MEMORY_MIN, available};
+use fulcrum_server::memory::{ByteSize, REQUEST_MEMORY_MIN, available};
 
 const MIB: u64 = 1024 * 1024;
 

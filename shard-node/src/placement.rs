@@ -10,11 +10,13 @@
 //! for the sizes and request rates of their replicas.
 
 use crate::metrics::PlacementMetrics;
-use fulcrum_common::metadata::{Leader, NodeLease, PlacementView, Replacement};
-use fulcrum_common::routing::{Backends, RoutingTable};
-use fulcrum_common::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
-use fulcrum_common::{Clock, ClusterStore, StoreError};
-use fulcrum_placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
+use fulcrum_api::Clock;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
+use fulcrum_cluster::placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
+use fulcrum_metadata::{ClusterStore, StoreError};
+use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement};
+use fulcrum_server::routing::Backends;
 use fulcrum_types::{GroupId, Mono, NodeId, Traffic};
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -16,17 +16,21 @@ use crate::service::{RequestBudgets, ServiceContext};
 use crate::slot_moves::{MoveRunner, ScaleReports};
 use crate::storage::{DataDirectoryOwner, DiskBackend, StorageError, Store};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
-use fulcrum_common::auth::{Guard, Internal};
-use fulcrum_common::entropy::random_u64;
-use fulcrum_common::listener::ConnectionLimits;
-use fulcrum_common::metadata::register_metrics;
-use fulcrum_common::metrics_server::{MetricsServer, Readiness};
-use fulcrum_common::routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient};
-use fulcrum_common::sockets::ReservedPort;
-use fulcrum_common::tls::{Dialer, Port, Tls};
-use fulcrum_common::{Clock, ClusterId, ClusterMap, Metadata, NodeInfo, StartError};
+use fulcrum_api::Clock;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_api::secret::Internal;
+use fulcrum_api::sockets::ReservedPort;
+use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_metadata::{Metadata, StartError};
 use fulcrum_replication::Replica;
 use fulcrum_replication::ordered::OrderedReplica;
+use fulcrum_server::auth::Guard;
+use fulcrum_server::listener::ConnectionLimits;
+use fulcrum_server::metrics::register_metadata;
+use fulcrum_server::metrics_server::{MetricsServer, Readiness};
+use fulcrum_server::routing::{Backends, GroupClient, StreamedGroupClient};
+use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_types::{BootId, Mode, NodeId, Role};
 use std::sync::Arc;
 use std::time::Duration;
@@ -301,7 +305,7 @@ async fn start(
         dialer: dialer.clone(),
         metrics: PlacementMetrics::new(metrics.served())?,
     };
-    register_metrics(metadata.clone(), metrics.served())?;
+    register_metadata(metadata.clone(), metrics.served())?;
     let guarded = metadata.guarded();
     let cluster = Cluster::start(
         metadata,

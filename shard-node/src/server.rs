@@ -12,10 +12,11 @@
 use crate::config::ShardNodeConfig;
 use crate::runtime::{NodeRuntime, Others};
 use crate::transport::Network;
-use fulcrum_common::config::Validate;
-use fulcrum_common::lifecycle::ServiceThread;
-use fulcrum_common::routing::GroupClient;
-use fulcrum_common::{Clock, Metadata, StartError};
+use fulcrum_api::Clock;
+use fulcrum_api::config::Validate;
+use fulcrum_metadata::{Metadata, StartError};
+use fulcrum_server::lifecycle::ServiceThread;
+use fulcrum_server::routing::GroupClient;
 use fulcrum_types::NodeId;
 use prometheus::Registry;
 use std::net::SocketAddr;

@@ -12,9 +12,9 @@ use crate::{etcd, process};
 /// # Errors
 /// A program cannot be started, or the selected scenario needs etcd and etcd is missing.
 pub(crate) fn run(flags: &[String]) -> Result<u8> {
-    // Build both packages in one command, so that the dependencies compile only once. Separate builds could select
+    // Build all programs in one command, so that the dependencies compile only once. Separate builds could select
     // different features.
-    let mut build = cargo(&["build", "--locked", "--release", "-p", "fulcrum-bench", "-p", "fulcrum-services"]);
+    let mut build = cargo(&["build", "--locked", "--release", "--workspace"]);
     for program in ["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"] {
         build.args(["--bin", program]);
     }

@@ -21,15 +21,15 @@ pub(crate) struct Binary {
     features: &'static [&'static str],
 }
 
-const SIM: Binary = Binary { package: "fulcrum-tests", name: "sim", profile: None, features: &[] };
+const SIM: Binary = Binary { package: "fulcrum-sim", name: "sim", profile: None, features: &[] };
 pub(crate) const CONFORMANCE: Binary =
-    Binary { package: "fulcrum-tests", name: "conformance", profile: None, features: &[] };
+    Binary { package: "fulcrum-sim", name: "conformance", profile: None, features: &[] };
 pub(crate) const MUTANTS: Binary =
-    Binary { package: "fulcrum-tests", name: "mutants", profile: None, features: &["planted-bugs"] };
+    Binary { package: "fulcrum-sim", name: "mutants", profile: None, features: &["planted-bugs"] };
 
 /// Cargo arguments for the single build that all steps of `cargo xtask test` share. The build contains the planted
 /// bugs, which are inactive until a test selects one.
-const ALL_TESTS: [&str; 5] = ["test", "--workspace", "--locked", "--features", "fulcrum-tests/planted-bugs"];
+const ALL_TESTS: [&str; 5] = ["test", "--workspace", "--locked", "--features", "fulcrum-sim/planted-bugs"];
 
 /// `cargo xtask test`
 pub(crate) fn test(seeds: u64) -> Result<u8> {

@@ -4,12 +4,12 @@
 //! collector drops or changes a span. This command installs the collectors with pip, and `deploy/otel/relay.py` runs
 //! them. `.ci/run` does not run this command.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::{Args, Subcommand};
 
 use crate::deploy::python;
 use crate::process;
-use crate::workspace::{cargo, root};
+use crate::workspace::{cargo, programs, root};
 
 /// Exit code if Python is missing.
 const NO_PYTHON: u8 = 3;
@@ -44,9 +44,6 @@ pub(crate) fn run(args: &TracesArgs) -> Result<u8> {
     let Some(python) = python::ensure_or_say(&folder, &root().join("deploy/otel/requirements.txt"))? else {
         return Ok(NO_PYTHON);
     };
-    // The tests start `fulcrum`, which is built only as an example of this package.
-    if process::run(&mut cargo(&["build", "-p", "fulcrum-services", "--examples"]))? != 0 {
-        bail!("cannot build the programs that the tests start");
-    }
-    process::run(cargo(&["test", "-p", "fulcrum-services", "--test", "traces"]).env(VARIABLE, python))
+    programs(false)?;
+    process::run(cargo(&["test", "-p", "fulcrum-end-to-end", "--test", "traces"]).env(VARIABLE, python))
 }

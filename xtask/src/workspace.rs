@@ -56,7 +56,8 @@ fn describes_package(name: &str) -> bool {
 
 /// Packages that are always built together. Cargo derives dependency features from the set of packages in a build, so a
 /// different set would recompile most dependencies.
-const BUILT_TOGETHER: [&str; 3] = ["fulcrum-services", "fulcrum-cli", "fulcrum-chaos"];
+const BUILT_TOGETHER: [&str; 5] =
+    ["fulcrum-shard-node", "fulcrum-router", "fulcrum-coordinator", "fulcrum-cli", "fulcrum-chaos"];
 
 /// Builds all programs and returns their folder.
 pub(crate) fn programs(release: bool) -> Result<PathBuf> {

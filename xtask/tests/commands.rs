@@ -61,14 +61,14 @@ fn signal(child: &Child, signal: Signal) {
 fn flags_and_exit_codes_pass_through() {
     let mut xtask = Xtask::new(&["sim", "--seeds", "5", "--start", "7"]).env("FAKE_CARGO_EXIT", "7");
     assert_eq!(xtask.output().status.code(), Some(7));
-    assert_eq!(xtask.calls(), ["run --quiet --locked --package fulcrum-tests --bin sim -- --seeds 5 --start 7"]);
+    assert_eq!(xtask.calls(), ["run --quiet --locked --package fulcrum-sim --bin sim -- --seeds 5 --start 7"]);
 }
 
 #[test]
 fn benchmarks_run_after_one_release_build_with_the_services() {
     let mut xtask = Xtask::new(&["bench", "--json"]).env("FULCRUM_ETCD", FAKE_CARGO);
     assert_eq!(xtask.output().status.code(), Some(0));
-    let build = "build --locked --release -p fulcrum-bench -p fulcrum-services \
+    let build = "build --locked --release --workspace \
                  --bin fulcrum-bench --bin fulcrum-shard-node --bin fulcrum-router";
     assert_eq!(xtask.calls(), [build, "--json"]);
 }

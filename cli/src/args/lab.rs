@@ -2,7 +2,7 @@
 
 use super::LabCommand;
 use clap::Args;
-use fulcrum_common::config::duration;
+use fulcrum_api::config::duration;
 use std::net::SocketAddr;
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use super::positive;
 use clap::{Args, Subcommand};
-use fulcrum_common::config::duration;
+use fulcrum_api::config::duration;
 use std::time::Duration;
 
 /// Subcommands of `fulcrum node`.

@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
-use fulcrum_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use std::io::{self, Read, Write};
 
 /// First bytes of every data file.

@@ -1,7 +1,7 @@
 //! The manifest of a backup. It describes the backup and lists all its data files.
 
-use fulcrum_common::config::duration;
-use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec};
+use fulcrum_api::config::duration;
+use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec};
 use fulcrum_types::Mode;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -10,7 +10,7 @@ use super::writer::{BackupWriter, GroupWriter};
 use super::{KeyValueRecord, file};
 use bytes::Bytes;
 use file::Damage;
-use fulcrum_common::keyspace::KeyspaceOptions;
+use fulcrum_cluster::keyspace::KeyspaceOptions;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -99,7 +99,7 @@ fn names_it(problems: &[Problem], name: &str) -> bool {
 
 #[test]
 fn the_largest_block_is_readable_if_it_does_not_compress() {
-    use fulcrum_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+    use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
     let noise = |bytes: usize| {
         let hashes = (0..bytes / 8).map(|number| xxhash_rust::xxh3::xxh3_64(&(bytes + number).to_le_bytes()));
         Bytes::from_iter(hashes.flat_map(u64::to_le_bytes))

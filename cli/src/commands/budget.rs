@@ -4,7 +4,7 @@ use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Paint, Table, span};
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
-use fulcrum_common::failover_budget::{FailoverPauses, Wait, failover_budget};
+use fulcrum_cluster::failover_budget::{FailoverPauses, Wait, failover_budget};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -142,7 +142,7 @@ fn as_json(keyspace: &KeyspaceInfo, pauses: Option<FailoverPauses>) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::KeyspaceOptions;
+    use fulcrum_cluster::KeyspaceOptions;
     use fulcrum_types::{KeyspaceId, Mode};
 
     const PAUSES: FailoverPauses = FailoverPauses { first: Duration::from_secs(2), longest: Duration::from_secs(30) };

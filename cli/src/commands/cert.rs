@@ -7,8 +7,9 @@ use crate::args::{CertCommand, CertDevArgs};
 use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
 use crate::output_file;
-use fulcrum_common::tls::{TlsConfig, check_server_name};
-use fulcrum_common::{Clock, SystemClock};
+use fulcrum_api::tls::check_server_name;
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_server::tls::TlsConfig;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     date_time_ymd,

@@ -3,8 +3,8 @@
 use crate::args::{PlacementCommand, PlacementSetArgs};
 use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
+use fulcrum_api::config::duration;
 use fulcrum_client::{PlacementChange, PlacementSettings};
-use fulcrum_common::config::duration;
 use serde_json::{Value, json};
 use std::time::Duration;
 

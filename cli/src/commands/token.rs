@@ -4,9 +4,9 @@ use crate::args::{Generated, TokenCommand, TokenCreateArgs};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Table, span, visible};
+use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
+use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Error, Grant, TokenInfo};
-use fulcrum_common::auth::text::{INTERNAL, ROOT, Secret};
-use fulcrum_common::{Clock, SystemClock};
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use crate::exit::{CliError, Exit};
 use crate::progress::ProgressDisplay;
 use crate::render::span;
 use fulcrum_client::{Admin, ClusterStatus, Error, FailoverReport};
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

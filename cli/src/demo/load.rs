@@ -7,9 +7,9 @@
 use super::plan::{DEADLINE, Series, keyspace_of};
 use crate::workload::{KeyChooser, KeyDistribution, Mix, Rng, WorkloadOperation};
 use bytes::Bytes;
+use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, Seen, ValueId};
 use fulcrum_client::{Client, Error, GetResult, Keyspace, RequestError, Session, WriteResult};
-use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_types::{ClientId, GroupId, Index, NodeId, Receipt, Versioned};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

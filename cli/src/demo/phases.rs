@@ -1,6 +1,6 @@
 //! Durations of the failover phases, read from the nodes' Prometheus metrics.
 
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

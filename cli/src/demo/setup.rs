@@ -9,7 +9,7 @@ use crate::progress::ProgressDisplay;
 use crate::records::KeyValueRecord;
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
 use fulcrum_client::{Client, Error, KeyspaceSpec, WriteOutcome};
-use fulcrum_common::ClusterMap;
+use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{ClientId, GroupId, Index, KeyspaceId, Mode, Receipt};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -2,7 +2,7 @@
 
 use super::{Format, KeyValueRecord, LineError};
 use flate2::read::MultiGzDecoder;
-use fulcrum_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -3,9 +3,9 @@
 
 use fulcrum_cli::commands::cert::config_of;
 use fulcrum_client::{Client, Config, KeyspaceSpec, Tls};
-use fulcrum_common::metrics::Metrics;
-use fulcrum_common::tls::{ClientCertificates, Tls as Encryption, TlsConfig};
-use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_server::metrics::Metrics;
+use fulcrum_server::tls::{ClientCertificates, Tls as Encryption, TlsConfig};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;

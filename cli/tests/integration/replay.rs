@@ -2,7 +2,7 @@
 //! them, except to keys that have newer writes.
 
 use fulcrum_client::{Certificate, Client, Config, Keyspace, KeyspaceSpec};
-use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_types::{GroupId, Level, NodeId};
 use std::process::{Command, Output};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Restores unusual states with the real binary, and checks that versions never go back.
 
 use crate::support::{DevProcess, fulcrum, text};
-use fulcrum_common::clock::{Clock, SystemClock};
-use fulcrum_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_api::clock::{Clock, SystemClock};
+use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_types::{Now, Version};
 use std::sync::Arc;
 

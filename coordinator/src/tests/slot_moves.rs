@@ -1,8 +1,8 @@
 //! Tests of requests that meet a moved slot.
 
 use super::*;
-use fulcrum_common::map::ScaleRequest;
-use fulcrum_common::routing::has_moved;
+use fulcrum_api::routing::has_moved;
+use fulcrum_cluster::map::ScaleRequest;
 
 /// Fake groups that serve only their keys in `newest`. The first call installs that map at the coordinator.
 struct MovedGroups {
@@ -41,7 +41,7 @@ fn start(known: ClusterMap, newest: ClusterMap, committed: Option<Vec<CommittedP
 
 /// An earlier version of [`map`], in which the keyspace has fewer groups.
 fn earlier_map(groups: u32) -> ClusterMap {
-    let mut map = ClusterMap::new(ClusterId::random());
+    let mut map = ClusterMap::new(ClusterId::of_number(1));
     map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
     let options = KeyspaceOptions { groups, ..KeyspaceOptions::of(Mode::Sync, 1) };
     map.add_keyspace("orders", options).unwrap();

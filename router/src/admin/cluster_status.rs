@@ -1,8 +1,8 @@
 //! Builds the response of `Status` from the reports of the shard-nodes, ordered by node and by group.
 
-use fulcrum_common::Keyspace;
-use fulcrum_common::routing::RoutingView;
-use fulcrum_common::wire::{internal, v1};
+use fulcrum_api::routing::RoutingView;
+use fulcrum_api::wire::{internal, v1};
+use fulcrum_cluster::Keyspace;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ pub(crate) fn status_response(
 
 fn node_line(
     id: NodeId,
-    info: &fulcrum_common::NodeInfo,
+    info: &fulcrum_cluster::NodeInfo,
     answer: Option<&Result<internal::NodeStatusResponse, String>>,
 ) -> v1::status_response::Node {
     let mut node = v1::status_response::Node {
@@ -76,7 +76,7 @@ fn node_line(
 fn group_line(
     view: &RoutingView,
     id: GroupId,
-    group: &fulcrum_common::ShardGroup,
+    group: &fulcrum_cluster::ShardGroup,
     answers: &BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>,
 ) -> v1::status_response::Group {
     let keyspace = view.map.keyspace(group.keyspace);

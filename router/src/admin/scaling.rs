@@ -1,11 +1,11 @@
 //! Starts and cancels scales, and reports their progress from the cluster map and the reports of the shard-nodes.
 
 use super::{AdminService, invalid, late, store_error};
-use fulcrum_common::keyspace::{PlannedMove, Scale};
-use fulcrum_common::routing::RoutingView;
-use fulcrum_common::wire::v1::list_moves_response::{Move, Pauses, Report};
-use fulcrum_common::wire::{internal, map, v1};
-use fulcrum_common::{Keyspace, MapError};
+use fulcrum_api::routing::RoutingView;
+use fulcrum_api::wire::v1::list_moves_response::{Move, Pauses, Report};
+use fulcrum_api::wire::{internal, map, v1};
+use fulcrum_cluster::keyspace::{PlannedMove, Scale};
+use fulcrum_cluster::{Keyspace, MapError};
 use fulcrum_types::{GroupId, NodeId, SlotMove, Traffic};
 use futures::future::join_all;
 use internal::node_status_response::Replica;
@@ -199,9 +199,9 @@ fn pauses(mut micros: Vec<u64>) -> Pauses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::map::ScaleRequest;
-    use fulcrum_common::routing::Primary;
-    use fulcrum_common::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
+    use fulcrum_api::routing::Primary;
+    use fulcrum_cluster::map::ScaleRequest;
+    use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
     use fulcrum_types::{Epoch, Mode};
     use internal::node_status_response as node;
     use std::sync::Arc;

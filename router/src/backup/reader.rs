@@ -1,9 +1,10 @@
 //! Reads the pinned snapshots of a cut.
 
 use super::{CutPageSender, READ_WITHIN, ask, name_of, to_status};
-use fulcrum_common::limits::MAX_TRANSACTION_KEYS;
-use fulcrum_common::routing::{GroupClient, RoutingTable};
-use fulcrum_common::wire::v1;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
+use fulcrum_server::routing::GroupClient;
 use fulcrum_two_phase::cut::{Unsettled, Verdicts};
 use fulcrum_types::{Cut, CutAnswer, CutId, CutOperation, CutPage, CutPoint, Participant, RequestError, SlotSet};
 use std::sync::Arc;

@@ -1,9 +1,11 @@
 //! Tests of cuts with fake groups that answer, return errors or do not respond.
 
 use super::*;
-use fulcrum_common::audit::AuditConfig;
-use fulcrum_common::map::ClusterId;
-use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, NodeInfo, SystemClock};
+use fulcrum_api::SystemClock;
+use fulcrum_cluster::map::ClusterId;
+use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+use fulcrum_metadata::EmbeddedMetadata;
+use fulcrum_server::audit::AuditConfig;
 use fulcrum_types::{
     Answered, CutIntent, CutPage, Epoch, Fingerprint, Index, Level, MapVersion, Mode, NodeId, Receipt, Role, SlotSet,
     StalenessBasis, TransactionId,
@@ -249,7 +251,7 @@ async fn a_cut_can_be_ended_by_its_id_alone() {
     let lossy = KeyspaceOptions::of(Mode::Async, 1);
     service.store.create_keyspace("stock", lossy).await.unwrap();
     let mut request = Request::new(v1::EndCutRequest { cut: Some(v1::Cut { id: 78, ..v1::Cut::default() }) });
-    request.extensions_mut().insert(fulcrum_common::auth::Caller::anyone());
+    request.extensions_mut().insert(fulcrum_server::auth::Caller::anyone());
     service.end(request).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     let map = service.store.load_map().await.unwrap();

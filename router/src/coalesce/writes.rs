@@ -6,9 +6,9 @@ use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::requests;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_common::Keyspace;
-use fulcrum_common::key::bytes_of;
-use fulcrum_common::wire::batch::PassthroughKind;
+use fulcrum_api::wire::batch::PassthroughKind;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::bytes_of;
 use fulcrum_types::{GroupId, IdempotencyKey, LogPosition, Operation, SessionToken, WriteOp, WriteRequest};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -169,7 +169,7 @@ impl WriteCoalescer {
 mod tests {
     use super::*;
     use crate::coalesce::testing::keyspace;
-    use fulcrum_common::SystemClock;
+    use fulcrum_api::SystemClock;
     use fulcrum_types::{ClientId, Mutation, Sequence};
     use std::time::Duration;
 

@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::requests;
-use fulcrum_common::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use fulcrum_common::map::{ClusterId, ClusterMap};
-use fulcrum_common::{KeyspaceOptions, NodeInfo, SystemClock};
+use fulcrum_api::SystemClock;
+use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_cluster::map::{ClusterId, ClusterMap};
+use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
 use fulcrum_types::{Condition, Level, LogPosition, MapVersion, Mutation, WriteOp};
 
 pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
@@ -13,7 +14,7 @@ pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     map.set_node(NodeId(1), NodeInfo { address, zone: None });
     map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     let keyspace = map.keyspace_by_name("k").unwrap().clone();
-    let metrics = Metrics::new(&fulcrum_common::metrics::Metrics::default()).unwrap();
+    let metrics = Metrics::new(&fulcrum_server::metrics::Metrics::default()).unwrap();
     let table = Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))));
     let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
     (Arc::new(Dispatch::new(table, Backends::default(), key_issuer, metrics, in_flight_max)), keyspace)

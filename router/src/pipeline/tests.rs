@@ -3,9 +3,9 @@
 use super::*;
 use crate::dispatch::tests::dispatch;
 use crate::watch::WatchLimiter;
-use fulcrum_common::SystemClock;
-use fulcrum_common::lifecycle::Lifecycle;
-use fulcrum_common::routing::ClusterClock;
+use fulcrum_api::SystemClock;
+use fulcrum_server::lifecycle::Lifecycle;
+use fulcrum_server::routing::ClusterClock;
 
 fn service() -> KvService {
     let dispatch = dispatch(9).0;
@@ -34,14 +34,14 @@ fn take_in(service: &KvService, outbox: &Arc<Outbox>) {
 
 #[tokio::test]
 async fn a_read_with_an_oversized_session_clock_is_rejected() {
-    use fulcrum_common::limits::MAX_CLOCK_ACTORS;
+    use fulcrum_cluster::limits::MAX_CLOCK_ACTORS;
     let view = service().dispatch.table.view();
     let keyspace = view.map.keyspace_by_name("k").unwrap();
     let decode = |actors| {
         let dots = vec![v1::Dot::default(); actors];
         let session = Some(v1::SessionToken { clocks: [(1, v1::VersionVector { dots })].into(), ..Default::default() });
         let options = v1::ReadOptions { session, ..Default::default() };
-        fulcrum_common::routing::ReadConsistency::decode(keyspace, Some(options))
+        fulcrum_server::routing::ReadConsistency::decode(keyspace, Some(options))
     };
     assert!(decode(MAX_CLOCK_ACTORS).is_ok());
     assert_eq!(decode(MAX_CLOCK_ACTORS + 1).unwrap_err().code(), "INVALID");

@@ -5,13 +5,15 @@ use crate::dispatch::Dispatch;
 use crate::key_issuer::KeyIssuer;
 use crate::metrics::Metrics;
 use crate::requests;
-use fulcrum_common::map::{ClusterId, ClusterMap};
-use fulcrum_common::routing::{Backends, RequestKind, RoutingTable};
-use fulcrum_common::wire::batch::{About, BatchBuilder, RequestBatch, ResponseBatch};
-use fulcrum_common::wire::internal::shard_server::{Shard, ShardServer};
-use fulcrum_common::wire::shard::request_from_wire;
-use fulcrum_common::wire::{internal, v1};
-use fulcrum_common::{Keyspace, KeyspaceOptions, NodeInfo, SystemClock};
+use fulcrum_api::SystemClock;
+use fulcrum_api::routing::{RequestKind, RoutingTable};
+use fulcrum_api::wire::batch::{About, BatchBuilder, RequestBatch, ResponseBatch};
+use fulcrum_api::wire::internal::shard_server::{Shard, ShardServer};
+use fulcrum_api::wire::shard::request_from_wire;
+use fulcrum_api::wire::{internal, v1};
+use fulcrum_cluster::map::{ClusterId, ClusterMap};
+use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
+use fulcrum_server::routing::Backends;
 use fulcrum_types::{
     Answer, Answered, Epoch, MapVersion, Mode, Mutation, Query, Receipt, RecordedOutcome, RequestError, WriteOp,
     WriteRequest,
@@ -480,7 +482,7 @@ async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (R
     let server = tonic::transport::Server::builder().add_service(node);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    let registry = fulcrum_common::metrics::Metrics::default();
+    let registry = fulcrum_server::metrics::Metrics::default();
     let dispatch = Arc::new(Dispatch::new(
         Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1))))),
         Backends::default(),

@@ -8,7 +8,7 @@
 //! keys of large rows first, and reads only those that it needs next.
 
 use bytes::Bytes;
-use fulcrum_common::wire::kv::KeyValues;
+use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_types::{GroupId, SlotSet};
 use prost::Message;
 use std::cmp::Reverse;

@@ -23,7 +23,7 @@ use super::follow::{GroupWatcher, OwnershipEntry, WatchPage};
 use crate::scan::{after_prefix, successor};
 use crate::service::unexpected;
 use bytes::Bytes;
-use fulcrum_common::wire::kv::KeyValues;
+use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_types::{
     Answer, Cursor, Level, LogPosition, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet,
     Versioned,

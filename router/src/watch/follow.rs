@@ -11,10 +11,10 @@
 use super::request;
 use crate::dispatch::Dispatch;
 use crate::service::unexpected;
-use fulcrum_common::Keyspace;
-use fulcrum_common::routing::understood;
-use fulcrum_common::wire::types::micros;
-use fulcrum_common::wire::v1;
+use fulcrum_api::wire::types::micros;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_server::routing::understood;
 use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, OwnershipChange, Query,
     ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, WatchFrontier, WatchPosition,

@@ -7,7 +7,7 @@ use super::follow::FRESH;
 use super::request;
 use crate::service::{KvService, unexpected};
 use bytes::Bytes;
-use fulcrum_common::{ClusterMap, Keyspace};
+use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_types::{
     Answer, ChangesQuery, GroupId, Level, MapVersion, MoveId, Query, ReadRequest, RequestError, Selection, SlotSet,
     TraceContext, WatchPosition, WatchToken,
@@ -148,8 +148,8 @@ impl NewWatch<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::map::ClusterId;
-    use fulcrum_common::{KeyspaceOptions, NodeInfo};
+    use fulcrum_cluster::map::ClusterId;
+    use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_types::{Mode, NodeId};
 
     /// Resumes a watch of a keyspace with the groups 1 and 2. Group 3 belongs to another keyspace.
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn the_token_of_one_key_resumes_no_watch_of_other_keys() {
-        let slot = fulcrum_common::slot_of(b"a", KeyspaceOptions::of(Mode::Sync, 1).partitioning());
+        let slot = fulcrum_cluster::slot_of(b"a", KeyspaceOptions::of(Mode::Sync, 1).partitioning());
         let token = format!("w1;0;1=1.5,2=1.6;{}", slot.0);
         assert!(resume(&token, &Selection::Key("a".into())).is_ok());
         for other in [Selection::Key("b".into()), Selection::All] {

@@ -9,10 +9,11 @@
 //! that no replica acknowledges an entry before it is on disk.
 //!
 //! [`ordered`] implements the modes `sync`, `async`, `raft` and `paxos`. [`leaderless`] implements the mode of that name.
-//! It has no log, and therefore its own contract.
+//! It has no log, and therefore its own contract. [`slot_move`] moves slots between groups.
 
 pub mod contract;
 pub mod leaderless;
 pub mod ordered;
+pub mod slot_move;
 
 pub use contract::*;

@@ -3,7 +3,7 @@
 mod script;
 mod world;
 
-use fulcrum_core_testing::golden::Stories;
+use fulcrum_test_support::golden::Stories;
 use script::Script;
 
 fn stories() -> Stories {

@@ -5,8 +5,8 @@
 #[allow(dead_code, reason = "this test uses a part of the world")]
 mod world;
 
-use fulcrum_core_testing::Rng;
 use fulcrum_replication::Options;
+use fulcrum_test_support::Rng;
 use fulcrum_types::{GroupId, Index, Mode, NodeId};
 use world::World;
 

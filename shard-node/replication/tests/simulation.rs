@@ -14,10 +14,10 @@ mod undetected_faults;
 mod voting_faults;
 mod world;
 
-use fulcrum_core_testing::Rng;
 #[cfg(feature = "planted-bugs")]
 use fulcrum_replication::ordered::planted::Bug;
 use fulcrum_replication::{Input, LogChange, Options, ReadWanted};
+use fulcrum_test_support::Rng;
 use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Index, LogPosition, Member, Mode, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -455,7 +455,7 @@ impl Simulation {
 }
 
 /// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
-/// the protocol core. The simulation of whole nodes (`tests/mutants.txt`) or a golden script finds them.
+/// the protocol core. The simulation of whole nodes (`tests/sim/mutants.txt`) or a golden script finds them.
 #[cfg(feature = "planted-bugs")]
 const TOO_RARE: [Bug; 15] = [
     // The simulation misses this bug, because a restarted replica still waits longer than `grace` before it campaigns.

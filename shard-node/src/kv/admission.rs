@@ -9,8 +9,8 @@ use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_common::key::{validate_key, validate_keys, validate_writes};
-use fulcrum_common::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
+use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
+use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
 use fulcrum_types::{
     GroupRequest, LogPosition, Mono, Now, Operation, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest,
 };

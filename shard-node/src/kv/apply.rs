@@ -8,7 +8,7 @@ use crate::kv::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine, T
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use crate::storage::{Generation, StorageError};
-use fulcrum_common::keyspace::Keyspace;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_types::{GroupId, Index, LogPosition, Now, RequestError};
 
 /// A replica stops applying entries after this much work in one iteration of the event loop. A small write counts 2 to

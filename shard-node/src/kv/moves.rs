@@ -13,7 +13,7 @@ use crate::kv::state_machine::{ApplyOutcome, Command, StateMachine, check_record
 use crate::log::{ReplicaFault, ReplicatedLog};
 use crate::node::NodeContext;
 use crate::storage::Durability;
-use fulcrum_common::record::command::encode_move;
+use fulcrum_cluster::record::command::encode_move;
 use fulcrum_types::{
     Answer, ChangesQuery, Mono, MoveAnswer, MoveOperation, MoveRequest, MoveState, MoveStep, Now, Query, RequestError,
     Selection, Slot, SlotSet,

@@ -4,7 +4,7 @@ use super::intent_reads::FoundIntents;
 use crate::event::RequestId;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_common::budget::Share;
+use fulcrum_api::budget::Share;
 use fulcrum_replication::ReadPermit;
 use fulcrum_types::{
     Answer, IdempotencyKey, Index, Level, LogPosition, Mode, Mono, MoveId, Pull, Query, ReadCheck, RequestError, Role,

@@ -18,7 +18,7 @@ use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use crate::storage::BYTES_PER_WORK;
 use bytes::Bytes;
-use fulcrum_common::limits::MAX_BATCH_BYTES;
+use fulcrum_cluster::limits::MAX_BATCH_BYTES;
 use fulcrum_replication::{Answered as Permitted, ReadError, ReadId, ReadPermit, ReadWanted};
 use fulcrum_types::{
     Answer, Answered, Index, Level, LogPosition, Mono, Now, Query, RecordedOutcome, RequestError, StalenessBasis,

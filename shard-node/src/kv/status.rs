@@ -4,7 +4,7 @@ use super::KeyValueService;
 use crate::event::RequestId;
 use crate::kv::state_machine::StateMachine;
 use crate::node::{GroupStatus, TransactionsStatus};
-use fulcrum_common::keyspace::Keyspace;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Idle, Status};
 use fulcrum_types::{LogPosition, Mono, NodeId, Now, ReplicatedTime, Role};
 use std::sync::Arc;

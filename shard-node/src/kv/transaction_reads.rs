@@ -9,8 +9,8 @@ use crate::kv::state_machine::ApplyRejection;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
-use fulcrum_common::key::validate_key;
-use fulcrum_common::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::key::validate_key;
+use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_types::{
     Answer, IntentSeen, Level, LogPosition, Mono, Now, Observations, Pending, ReadCheck, ReplicatedTime, RequestError,
     TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionState, Validation,

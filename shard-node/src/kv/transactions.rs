@@ -10,8 +10,8 @@ use crate::kv::state_machine::Command;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
-use fulcrum_common::key::{validate_key, validate_value};
-use fulcrum_common::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::key::{validate_key, validate_value};
+use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_replication::Proposal;
 use fulcrum_types::{
     Answer, Answered, Condition, Mono, Mutation, Now, Part, Participant, PrepareRequest, RequestError, Resolution,

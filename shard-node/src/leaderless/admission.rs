@@ -8,9 +8,9 @@ use crate::kv::scan_bounds;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
-use fulcrum_common::budget::{Budget, Share};
-use fulcrum_common::key::{validate_keys, validate_writes};
-use fulcrum_common::limits::LARGE_BYTES;
+use fulcrum_api::budget::{Budget, Share};
+use fulcrum_cluster::key::{validate_keys, validate_writes};
+use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_replication::leaderless::{self, Input, Reply};
 use fulcrum_types::{
     Answer, Answered, Epoch, Fsync, GroupRequest, Index, Level, Mode, Mono, MoveAnswer, Now, Operation, Query,

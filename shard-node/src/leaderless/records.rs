@@ -10,7 +10,7 @@ use crate::storage::{
     Generation, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
 use bytes::Bytes;
-use fulcrum_common::keyspace::Keyspace;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
 use fulcrum_types::{GroupId, Slot};
 

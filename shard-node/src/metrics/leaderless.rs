@@ -4,7 +4,7 @@ use super::Maker;
 use super::refresh::gauge;
 use crate::event::Observation;
 use crate::node::GroupStatus;
-use fulcrum_common::metrics::{MetricError, Metrics};
+use fulcrum_server::metrics::{MetricError, Metrics};
 use prometheus::{GaugeVec, HistogramVec, IntCounterVec, IntGaugeVec};
 
 const SIBLING_BUCKETS: &[f64] = &[2.0, 4.0, 8.0, 16.0, 32.0, 64.0];

@@ -1,7 +1,7 @@
 //! Prometheus metrics of placement. The gauges are zero on all nodes except the one where placement is active.
 
-use fulcrum_common::metrics::{MetricError, Metrics};
-use fulcrum_placement::{Assessment, Placement};
+use fulcrum_cluster::placement::{Assessment, Placement};
+use fulcrum_server::metrics::{MetricError, Metrics};
 use prometheus::{IntCounterVec, IntGauge};
 
 pub(crate) struct PlacementMetrics {

@@ -1,8 +1,8 @@
 //! Request metrics. The histogram of each keyspace and request type is looked up only once and then cached.
 
 use super::NodeMetrics;
-use fulcrum_common::ClusterMap;
-use fulcrum_common::metrics::UNKNOWN_KEYSPACE;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_server::metrics::UNKNOWN_KEYSPACE;
 use fulcrum_types::{Answered, GroupId, GroupRequest, KeyspaceId, Mode, Operation, Query, RequestError};
 use prometheus::Histogram;
 use std::collections::BTreeMap;

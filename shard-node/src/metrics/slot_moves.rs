@@ -1,7 +1,7 @@
 //! Prometheus metrics of the slot moves that this node drives.
 
-use fulcrum_common::metrics::{LATENCY_BUCKETS, MetricError, Metrics};
-use fulcrum_slot_move::Progress;
+use fulcrum_replication::slot_move::Progress;
+use fulcrum_server::metrics::{LATENCY_BUCKETS, MetricError, Metrics};
 use prometheus::{Histogram, IntCounter, IntGauge};
 use std::time::Duration;
 

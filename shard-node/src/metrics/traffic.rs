@@ -1,7 +1,7 @@
 //! Gauges of the request rates on this node, per keyspace and for its hottest slots.
 
 use crate::node::GroupStatus;
-use fulcrum_common::metrics::{MetricError, Metrics};
+use fulcrum_server::metrics::{MetricError, Metrics};
 use fulcrum_types::{Rate, Traffic};
 use prometheus::IntGaugeVec;
 use prometheus::core::Collector;

@@ -6,7 +6,7 @@ use crate::kv::{Forgotten, KeyValueService, Tick};
 use crate::leaderless::LeaderlessService;
 use crate::log::ReplicaFault;
 use crate::storage::BatchId;
-use fulcrum_common::keyspace::Keyspace;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
 use fulcrum_types::{Answered, GroupRequest, NodeId, Now, RequestError};
 use std::sync::Arc;

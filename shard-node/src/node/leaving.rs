@@ -28,7 +28,7 @@ use super::Node;
 use crate::event::Observation;
 use crate::leaderless::LeaderlessService;
 use crate::storage::{GroupStore, Kept, RemovalCursor};
-use fulcrum_common::map::ClusterMap;
+use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::HardState;
 use fulcrum_types::{DataId, Epoch, GroupId, Member, Now};
 

@@ -17,7 +17,7 @@ use crate::kv::{KeyValueService, open_machine};
 use crate::leaderless::LeaderlessService;
 use crate::log::{LogStart, ReplicaFault, ReplicatedLog};
 use crate::storage::{GroupStore, OpenedGroup, dropped_tail};
-use fulcrum_common::keyspace::Keyspace;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::Start;
 use fulcrum_types::{DataId, Fsync, GroupId, Now};
 use std::sync::Arc;

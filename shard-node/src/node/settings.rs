@@ -1,6 +1,6 @@
 //! Node settings, and the protocol core options derived from them and from the keyspace options.
 
-use fulcrum_common::keyspace::{CAMPAIGN_INTERVAL, Keyspace, RATE_DRIFT_PPM};
+use fulcrum_cluster::keyspace::{CAMPAIGN_INTERVAL, Keyspace, RATE_DRIFT_PPM};
 use fulcrum_replication::{Options, SlowLimits, leaderless};
 use fulcrum_types::{Conflicts, GroupId, NodeId};
 use std::time::Duration;

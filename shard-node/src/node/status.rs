@@ -8,7 +8,7 @@ use crate::kv::state_machine::VersionBases;
 use crate::leaderless::LeaderlessService;
 use crate::storage::{Certificate, Space, StorageError, certificates};
 use bytes::Bytes;
-use fulcrum_common::failover_budget::FailoverPauses;
+use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
 use fulcrum_types::{

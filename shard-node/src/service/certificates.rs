@@ -2,8 +2,8 @@
 
 use crate::kv::state_machine::{Command, VersionBases};
 use crate::storage::{Certificate, EpochNeverLed, Opening};
-use fulcrum_common::wire::internal;
-use fulcrum_common::wire::v1::failover_report_response as report;
+use fulcrum_api::wire::internal;
+use fulcrum_api::wire::v1::failover_report_response as report;
 use fulcrum_types::{Entry, Epoch, LogPosition, Member, NodeId, Payload};
 
 /// Converts one certificate into several parts: one for its `Opening`, then one for each record of diverged entries.

@@ -1,11 +1,11 @@
 //! Converts requests of the public API to group requests, and responses back.
 
 use bytes::Bytes;
-use fulcrum_common::key::{bytes_of, validate_batch};
-use fulcrum_common::routing::ReadConsistency;
-use fulcrum_common::wire::kv::{KeyValues, SingleKeyWrite};
-use fulcrum_common::wire::v1;
-use fulcrum_common::{ClusterMap, Keyspace};
+use fulcrum_api::wire::kv::{KeyValues, SingleKeyWrite};
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::key::{bytes_of, validate_batch};
+use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_server::routing::ReadConsistency;
 use fulcrum_types::{
     Answer, Answered, GroupId, GroupRequest, IdempotencyKey, LogPosition, MapVersion, Operation, Query,
     RecordedOutcome, RequestError, SessionToken, WriteOp, WriteRequest,
@@ -206,7 +206,7 @@ pub(super) fn outcomes(answered: Answered) -> PartAnswer<v1::batch_write_respons
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
     use fulcrum_types::ReadRequest;
     use fulcrum_types::{MapVersion, Mode, NodeId};
 
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn a_node_without_a_map_does_not_deny_that_a_keyspace_exists() {
         let frame = Frame {
-            map: Arc::new(ClusterMap::new(fulcrum_common::ClusterId::new("test").unwrap())),
+            map: Arc::new(ClusterMap::new(fulcrum_cluster::ClusterId::new("test").unwrap())),
             deadline: Duration::from_secs(1),
         };
         assert_eq!(frame.keyspace("orders").err(), Some(RequestError::NotReady));

@@ -4,9 +4,9 @@
 //! accepts requests only while the client reads responses. A client that stops reading therefore uses no more memory
 //! than its outstanding responses need.
 
-use fulcrum_common::listener::Batches;
-use fulcrum_common::wire::Malformed;
-use fulcrum_common::wire::batch::{Batch, BatchBuilder};
+use fulcrum_api::wire::Malformed;
+use fulcrum_api::wire::batch::{Batch, BatchBuilder};
+use fulcrum_server::listener::Batches;
 use fulcrum_types::RequestError;
 use futures::{Stream, StreamExt};
 use prost::Message;
@@ -156,8 +156,8 @@ impl<In: Message + Default, A: StreamResponse> Stream for Duplex<In, A> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::wire::batch::{PassthroughKind, PipelineResponse};
-    use fulcrum_common::wire::v1;
+    use fulcrum_api::wire::batch::{PassthroughKind, PipelineResponse};
+    use fulcrum_api::wire::v1;
     use std::future::poll_fn;
 
     fn answer(id: u64) -> v1::PipelineAnswer {
@@ -191,7 +191,7 @@ mod tests {
     #[tokio::test]
     async fn a_response_that_exceeds_a_message_becomes_an_error() {
         let outbox = Outbox::new();
-        let oversized = vec![0; fulcrum_common::limits::MAX_MESSAGE_BYTES].into();
+        let oversized = vec![0; fulcrum_cluster::limits::MAX_MESSAGE_BYTES].into();
         outbox.deliver(&answer(1));
         outbox.fill(2, |batch| batch.push_encoded(2, PassthroughKind::Get, &oversized));
         assert!(outbox.unsent_bytes() < 1000);

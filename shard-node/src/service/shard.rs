@@ -12,17 +12,17 @@ use crate::failover_history::PastFailover;
 use crate::inbox::Notice;
 use crate::node::{GroupStatus, NodeStatus};
 use crate::slot_moves::ScaleProgress;
-use fulcrum_common::limits::LARGE_BYTES;
-use fulcrum_common::listener::StreamMessages;
-use fulcrum_common::wire::batch::{About, RequestBatch};
-use fulcrum_common::wire::internal;
-use fulcrum_common::wire::kv::KeyValues;
-use fulcrum_common::wire::shard::{operation_errors, request_from_wire, response_to_wire};
-use fulcrum_common::wire::status::error_to_status;
-use fulcrum_common::wire::trace;
-use fulcrum_common::wire::types::{micros, millis};
-use fulcrum_common::wire::v1;
+use fulcrum_api::wire::batch::{About, RequestBatch};
+use fulcrum_api::wire::internal;
+use fulcrum_api::wire::kv::KeyValues;
+use fulcrum_api::wire::shard::{operation_errors, request_from_wire, response_to_wire};
+use fulcrum_api::wire::status::error_to_status;
+use fulcrum_api::wire::trace;
+use fulcrum_api::wire::types::{micros, millis};
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_replication::PeerStatus;
+use fulcrum_server::listener::StreamMessages;
 use fulcrum_types::{
     Answer, Answered, GroupId, GroupRequest, KeyspaceId, Mono, NodeId, RequestError, Role, WriteOutcome,
 };

@@ -6,8 +6,8 @@
 use super::ServiceContext;
 use crate::event::RequestId;
 use crate::inbox::Inbox;
-use fulcrum_common::budget::{Account, Budget, Charge, Share, UNRESERVED_BYTES};
-use fulcrum_common::limits::{LARGE_BYTES, MAX_VALUE_BYTES};
+use fulcrum_api::budget::{Account, Budget, Charge, Share, UNRESERVED_BYTES};
+use fulcrum_cluster::limits::{LARGE_BYTES, MAX_VALUE_BYTES};
 use fulcrum_types::{Answered, GroupRequest, KeyspaceId, Mono, Operation, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;

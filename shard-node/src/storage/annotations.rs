@@ -10,7 +10,7 @@ use super::keys::annotation_key;
 use super::record::{seal, unseal};
 use super::store::Store;
 use bytes::{Buf, BufMut, Bytes};
-use fulcrum_common::record::Malformed;
+use fulcrum_cluster::record::Malformed;
 use fulcrum_types::{GroupId, Index};
 use std::collections::BTreeMap;
 

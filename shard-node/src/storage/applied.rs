@@ -6,8 +6,8 @@
 use super::backend::{Reader, Space};
 use super::error::StorageError;
 use super::keys::{Generation, StateKind, state_key};
-use fulcrum_common::record::log::get_position;
-use fulcrum_common::record::{Decoder, Malformed};
+use fulcrum_cluster::record::log::get_position;
+use fulcrum_cluster::record::{Decoder, Malformed};
 use fulcrum_types::{GroupId, LogPosition, ReplicatedTime};
 
 /// The last entry that a state has applied.

@@ -8,7 +8,7 @@ use super::directory::Directory;
 use super::error::StorageError;
 use super::record::{seal, unseal};
 use bytes::Bytes;
-use fulcrum_common::record::{Decoder, Malformed, get_list, put_list, put_varint};
+use fulcrum_cluster::record::{Decoder, Malformed, get_list, put_list, put_varint};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;

@@ -3,11 +3,11 @@
 use super::certificates::{EpochNeverLed, Opening};
 use super::record::{seal, unseal};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::log::{
+use fulcrum_cluster::record::log::{
     get_configuration, get_entry, get_epoch_starts, get_member, get_position, put_configuration, put_entry,
     put_epoch_starts, put_member, put_position,
 };
-use fulcrum_common::record::{Decoder, Malformed, get_list, get_option, put_list, put_option, put_varint};
+use fulcrum_cluster::record::{Decoder, Malformed, get_list, get_option, put_list, put_option, put_varint};
 use fulcrum_replication::contract::{Divergence, HardState};
 use fulcrum_types::{DataId, Entry, Epoch, Index, LogPosition, Member, NodeId, ReplicatedTime};
 

@@ -11,7 +11,8 @@
 
 use super::backend::Space;
 use super::error::StorageError;
-use fulcrum_common::{durable_file, entropy};
+use fulcrum_api::entropy;
+use fulcrum_metadata::durable_file;
 use fulcrum_types::NodeId;
 use std::fmt::Display;
 use std::fs::{self, File, TryLockError};

@@ -12,7 +12,7 @@ use super::error::StorageError;
 use super::record::{seal, unseal};
 use super::store::Store;
 use bytes::Bytes;
-use fulcrum_common::record::{Decoder, put_varint};
+use fulcrum_cluster::record::{Decoder, put_varint};
 
 /// Key of the disk version record. It is shorter than the 8-byte group id that starts every group's keys, so the node
 /// never deletes it as a leftover of a removed group. It sorts after all group records, because group ids begin with

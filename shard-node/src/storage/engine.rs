@@ -11,7 +11,7 @@ use super::error::StorageError;
 use super::pace::Urgency;
 use crate::disk::DiskSpace;
 use bytes::Bytes;
-use fulcrum_common::open_files;
+use fulcrum_server::open_files;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::CompressionPolicy;
 use lsm_tree::merge::Merger;

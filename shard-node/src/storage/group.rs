@@ -84,7 +84,7 @@ impl GroupStore {
     /// [`StorageError::Corrupt`] concerns only this replica. Call [`GroupStore::reset`] and rebuild the replica with a
     /// new data id.
     pub fn open(store: &Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
-        let corrupt = |reason: fulcrum_common::record::Malformed| corrupt(group, Index::ZERO, reason);
+        let corrupt = |reason: fulcrum_cluster::record::Malformed| corrupt(group, Index::ZERO, reason);
         let meta = |field| store.get(Space::Meta, &meta_key(group, field));
         let mut hard_state = read_hard_state(store, group)?;
         let (position, time) =

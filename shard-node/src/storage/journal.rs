@@ -29,7 +29,7 @@ use super::directory::Directory;
 use super::error::StorageError;
 use super::watermark::Watermark;
 use bytes::{Buf, BufMut, Bytes};
-use fulcrum_common::record::{Decoder, Malformed, put_bytes};
+use fulcrum_cluster::record::{Decoder, Malformed, put_bytes};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;

@@ -3,7 +3,7 @@
 //! The replicas of a group receive the same writes, so their nodes begin the same work at the same moment. At full
 //! speed, that work delays every request for seconds. It therefore runs in short slices until it becomes urgent.
 
-use fulcrum_common::clock::{Clock, SystemClock};
+use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use std::sync::Arc;

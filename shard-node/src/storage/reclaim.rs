@@ -19,7 +19,7 @@ use super::engine::Engine;
 use super::error::StorageError;
 use super::pace::Urgency;
 use bytes::Bytes;
-use fulcrum_common::clock::{Clock, SystemClock};
+use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,7 @@
 //! Format of records on disk: version, checksum and content.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::Malformed;
+use fulcrum_cluster::record::Malformed;
 
 /// Version of the record format.
 const FORMAT: u8 = 1;

@@ -16,7 +16,7 @@ use super::keys::{self, Generation, STATE_PREFIX, StateKind, generation_range, s
 use super::record::{seal, unseal};
 use super::store::{Store, StoreSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::{Decoder, Malformed, put_bytes};
+use fulcrum_cluster::record::{Decoder, Malformed, put_bytes};
 use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::GroupId;
 

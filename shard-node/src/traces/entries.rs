@@ -2,8 +2,8 @@
 //! acknowledges it as durable.
 
 use super::{ACK_TIMEOUT, FOLLOWED, Piece, Traced};
-use fulcrum_common::clock::Anchor;
-use fulcrum_common::trace::{self, SpanSide};
+use fulcrum_api::clock::Anchor;
+use fulcrum_api::trace::{self, SpanSide};
 use fulcrum_types::{Epoch, GroupId, Index, Mono, TraceContext};
 use std::collections::BTreeMap;
 

@@ -5,10 +5,10 @@ use super::{ACK_TIMEOUT, FOLLOWED, Piece};
 use crate::event::RequestId;
 use crate::node::Node;
 use crate::storage::{BatchDone, BatchId};
-use fulcrum_common::clock::Anchor;
-use fulcrum_common::trace::{self, Failed, FinishedSpan, SpanSide, Value};
-use fulcrum_common::wire::internal::TracedEntry;
-use fulcrum_common::wire::trace::to_wire;
+use fulcrum_api::clock::Anchor;
+use fulcrum_api::trace::{self, Failed, FinishedSpan, SpanSide, Value};
+use fulcrum_api::wire::internal::TracedEntry;
+use fulcrum_api::wire::trace::to_wire;
 use fulcrum_types::{
     Answered, GroupId, GroupRequest, Index, LogPosition, Mono, NodeId, Operation, Query, Receipt, RequestError,
     TraceContext,

@@ -1,7 +1,7 @@
 //! Traces of reads and of entries from a primary.
 
 use super::*;
-use fulcrum_common::trace::{Recorder, Sink};
+use fulcrum_api::trace::{Recorder, Sink};
 use fulcrum_replication::ordered::HeartbeatClocks;
 use fulcrum_replication::{Header, Message};
 use fulcrum_types::{

@@ -7,10 +7,10 @@
 use super::message::message_from_wire;
 use super::{LocalPeer, Network};
 use crate::inbox::{FromPeer, Inbox};
-use fulcrum_common::wire::internal::peer_batch::Hello;
-use fulcrum_common::wire::internal::peer_server::Peer;
-use fulcrum_common::wire::internal::{LinkClosed, PeerBatch};
-use fulcrum_common::wire::trace;
+use fulcrum_api::wire::internal::peer_batch::Hello;
+use fulcrum_api::wire::internal::peer_server::Peer;
+use fulcrum_api::wire::internal::{LinkClosed, PeerBatch};
+use fulcrum_api::wire::trace;
 use fulcrum_types::{BootId, Index, NodeId};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -116,7 +116,7 @@ impl PeerService {
             Ok(FromPeer { from, group, message, traced })
         });
         let messages = decoded
-            .collect::<Result<Vec<_>, fulcrum_common::wire::Malformed>>()
+            .collect::<Result<Vec<_>, fulcrum_api::wire::Malformed>>()
             .map_err(|malformed| Status::invalid_argument(malformed.to_string()))?;
         if self.network.connects(from, self.local.node) {
             self.inbox.receive(messages.into_iter());

@@ -2,12 +2,12 @@
 
 use super::queue::{Batches, Outgoing};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
-use fulcrum_common::ClusterMap;
-use fulcrum_common::auth::Internal;
-use fulcrum_common::tls::Dialer;
-use fulcrum_common::wire::internal::PeerBatch;
-use fulcrum_common::wire::internal::peer_batch::Hello;
-use fulcrum_common::wire::internal::peer_client::PeerClient;
+use fulcrum_api::secret::Internal;
+use fulcrum_api::wire::internal::PeerBatch;
+use fulcrum_api::wire::internal::peer_batch::Hello;
+use fulcrum_api::wire::internal::peer_client::PeerClient;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_server::tls::Dialer;
 use fulcrum_types::NodeId;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Replication messages. The envelope is protobuf, and the body has its own compact encoding.
 //!
-//! A body consists of `version, tag, fields`, in the encoding of [`fulcrum_common::record`]. An entry adds only a few
+//! A body consists of `version, tag, fields`, in the encoding of [`fulcrum_cluster::record`]. An entry adds only a few
 //! bytes to its payload, and the decoded payload shares the memory of the received message.
 //!
 //! A node rejects bodies of any other version, with an error that names both versions.
@@ -9,12 +9,12 @@
 //! It never allocates more than a small multiple of the input's size.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::log::{
+use fulcrum_api::wire::{Malformed, internal};
+use fulcrum_cluster::record::log::{
     get_configuration, get_entry, get_epoch_starts, get_position, put_configuration, put_entry, put_epoch_starts,
     put_position,
 };
-use fulcrum_common::record::{self, Decoder, get_list, get_option, put_bytes, put_list, put_option, put_varint};
-use fulcrum_common::wire::{Malformed, internal};
+use fulcrum_cluster::record::{self, Decoder, get_list, get_option, put_bytes, put_list, put_option, put_varint};
 use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
 use fulcrum_replication::{Header, IdleState, Message, NodeHeartbeat, SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::{BootId, ConfigVersion, DataId, Entry, Epoch, GroupId, Index, LogPosition, Mono, ReplicatedTime};

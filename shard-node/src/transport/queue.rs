@@ -6,7 +6,7 @@
 
 use super::MAX_PEER_MESSAGE_BYTES;
 use bytes::Bytes;
-use fulcrum_common::wire::internal::{PeerBatch, PeerMessage};
+use fulcrum_api::wire::internal::{PeerBatch, PeerMessage};
 use futures::Stream;
 use prost::Message;
 use std::collections::VecDeque;
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn the_restored_siblings_of_all_replicas_fit_into_a_message() {
         let queue = Outgoing::new(1 << 20);
-        let writers = fulcrum_common::keyspace::MAX_REPLICATION_FACTOR as usize + 1;
+        let writers = fulcrum_cluster::keyspace::MAX_REPLICATION_FACTOR as usize + 1;
         queue.push(message(1, writers * (15 << 20)));
         assert_eq!((queue.depth().messages, queue.depth().dropped), (1, 0));
     }

@@ -2,13 +2,13 @@
 
 use crate::support::{Cluster, channel, get, put, scrape, wait_for};
 use bytes::Bytes;
-use fulcrum_common::KeyspaceOptions;
-use fulcrum_common::wire::batch::{BatchBuilder, PipelineRequest};
-use fulcrum_common::wire::internal::shard_client::ShardClient;
-use fulcrum_common::wire::internal::{self, CertificatesRequest, HandOverRequest};
-use fulcrum_common::wire::shard::{Reply, push_request, response_from_wire};
-use fulcrum_common::wire::status::error_from_status;
-use fulcrum_common::wire::v1;
+use fulcrum_api::wire::batch::{BatchBuilder, PipelineRequest};
+use fulcrum_api::wire::internal::shard_client::ShardClient;
+use fulcrum_api::wire::internal::{self, CertificatesRequest, HandOverRequest};
+use fulcrum_api::wire::shard::{Reply, push_request, response_from_wire};
+use fulcrum_api::wire::status::error_from_status;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{
     Answer, GroupId, GroupRequest, KeyspaceId, Level, MapVersion, Mode, Operation, Query, ReadRequest, RequestError,
 };

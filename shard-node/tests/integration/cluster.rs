@@ -1,8 +1,8 @@
 //! End-to-end tests of shard-nodes in one process, with real sockets and disks.
 
 use crate::support::{Cluster, get, put, wait_for};
-use fulcrum_common::KeyspaceOptions;
-use fulcrum_common::wire::v1;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::Mode;
 use std::time::Duration;
 use tokio::time::Instant;

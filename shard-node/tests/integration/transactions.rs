@@ -3,11 +3,12 @@
 
 use crate::support::{Cluster, channel, scrape, wait_for};
 use async_trait::async_trait;
-use fulcrum_common::routing::GroupClient;
-use fulcrum_common::wire::batch::BatchBuilder;
-use fulcrum_common::wire::internal::shard_client::ShardClient;
-use fulcrum_common::wire::shard::{Reply, push_request, response_from_wire};
-use fulcrum_common::{Clock, KeyspaceOptions, SystemClock};
+use fulcrum_api::wire::batch::BatchBuilder;
+use fulcrum_api::wire::internal::shard_client::ShardClient;
+use fulcrum_api::wire::shard::{Reply, push_request, response_from_wire};
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_server::routing::GroupClient;
 use fulcrum_shard_node::ShardNode;
 use fulcrum_types::*;
 use std::sync::{Arc, Mutex};

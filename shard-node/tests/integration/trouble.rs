@@ -1,11 +1,13 @@
 //! Tests of failed starts and invalid input. Each must cause a specific error and no damage.
 
 use crate::support::{Cluster, channel};
-use fulcrum_common::sockets::ReservedPort;
-use fulcrum_common::wire::internal::peer_batch::Hello;
-use fulcrum_common::wire::internal::peer_client::PeerClient;
-use fulcrum_common::wire::internal::{PeerBatch, PeerMessage};
-use fulcrum_common::{Clock, KeyspaceOptions, StartError, SystemClock};
+use fulcrum_api::sockets::ReservedPort;
+use fulcrum_api::wire::internal::peer_batch::Hello;
+use fulcrum_api::wire::internal::peer_client::PeerClient;
+use fulcrum_api::wire::internal::{PeerBatch, PeerMessage};
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_metadata::StartError;
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
 use fulcrum_types::{Mode, Now};
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Reads metrics of shard-nodes and routers from `/metrics`, like Prometheus.
 
 use anyhow::{Context, Result};
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_lab::local_cluster::LocalCluster;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

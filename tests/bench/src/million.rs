@@ -10,8 +10,8 @@ use crate::scenario::{self, FEW_KEYS};
 use crate::unary::UnaryKeyspace;
 use anyhow::{Context, Result};
 use fulcrum_client::{Client, Keyspace};
-use fulcrum_common::memory::ByteSize;
-use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_server::memory::ByteSize;
 use std::time::Duration;
 use tokio::time::Instant;
 

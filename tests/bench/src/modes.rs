@@ -9,7 +9,7 @@ use crate::scenario::{self, CALLERS};
 use crate::unary::UnaryKeyspace;
 use anyhow::{Context, Result};
 use fulcrum_client::{Client, Mode};
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_lab::local_cluster::LocalCluster;
 
 const MODES: [Mode; 3] = [Mode::Sync, Mode::Raft, Mode::Paxos];
 const GROUPS: u32 = 8;

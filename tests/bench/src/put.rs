@@ -9,7 +9,7 @@ use crate::scenario::{self, CALLERS, FEW_KEYS};
 use crate::unary::UnaryKeyspace;
 use anyhow::{Result, ensure};
 use fulcrum_client::{Client, Keyspace, PendingResponse, Pipeline, WriteResult};
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_lab::local_cluster::LocalCluster;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;

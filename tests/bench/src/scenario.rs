@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Client, Config, Error, Keyspace, KeyspaceSpec, Mode, Mutation, WriteOp};
-use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
+use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

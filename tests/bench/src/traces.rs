@@ -20,7 +20,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use collector::Collector;
 use fulcrum_client::{Client, Mode};
-use fulcrum_common::telemetry::{self, TelemetryConfig};
+use fulcrum_server::telemetry::{self, TelemetryConfig};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;

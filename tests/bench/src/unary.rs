@@ -6,8 +6,8 @@
 use crate::scenario::{self, VALUE_BYTES};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use fulcrum_common::wire::v1;
-use fulcrum_common::wire::v1::kv_client::KvClient;
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::kv_client::KvClient;
 use std::net::SocketAddr;
 use tonic::transport::{Channel, Endpoint};
 

@@ -3,7 +3,7 @@
 use crate::scenario::{ALL, Scenario};
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
-use fulcrum_common::config::duration;
+use fulcrum_api::config::duration;
 use fulcrum_types::Mode;
 use std::net::SocketAddr;
 use std::path::PathBuf;

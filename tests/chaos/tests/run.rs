@@ -16,10 +16,10 @@ const WITHIN: Duration = Duration::from_secs(60);
 
 /// The directory with the programs of the services.
 fn programs() -> PathBuf {
-    let programs = Path::new(CHAOS).with_file_name("examples");
+    let programs = Path::new(CHAOS).with_file_name("");
     assert!(
         programs.join("fulcrum-shard-node").exists(),
-        "{} is missing; build it with `cargo test -p fulcrum-chaos`, without `--test`",
+        "{} is missing; build it with `cargo build`",
         programs.display()
     );
     programs
@@ -27,7 +27,7 @@ fn programs() -> PathBuf {
 
 #[test]
 fn after_the_crash_of_a_primary_all_guarantees_hold() {
-    let Some(etcd) = fulcrum_metadata_etcd::testing::program() else {
+    let Some(etcd) = fulcrum_metadata::etcd::testing::program() else {
         return;
     };
     let folder = tempfile::tempdir().unwrap();
@@ -59,7 +59,7 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
 
 #[tokio::test]
 async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblings() {
-    let Some(etcd) = fulcrum_metadata_etcd::testing::program() else {
+    let Some(etcd) = fulcrum_metadata::etcd::testing::program() else {
         return;
     };
     let folder = tempfile::tempdir().unwrap();

@@ -38,8 +38,8 @@ fn registered(tree: &Tree) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let services = tree.sources().filter(|(path, _)| !CLIENTS.iter().any(|folder| path.starts_with(folder)));
     for (path, source) in services {
-        // The files of a folder `metrics` share the prefix in its `mod.rs`.
-        let parent = path.rsplit_once("/metrics/").map(|(crate_src, _)| read(&format!("{crate_src}/metrics/mod.rs")));
+        // The files of a folder `metrics` share the prefix in `metrics.rs`.
+        let parent = path.rsplit_once("/metrics/").map(|(crate_src, _)| read(&format!("{crate_src}/metrics.rs")));
         let source = format!("{source}{}", parent.unwrap_or_default());
         let (mut literals, mut prefixes) = (BTreeSet::new(), BTreeSet::from([""]));
         for (at, _) in source.match_indices('"') {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use crate::workspace::{Metadata, Package, entries_of, root};
 
 /// The crates of the workspace that contain the programs.
-const PROGRAM_CRATES: [&str; 2] = ["fulcrum-cli", "fulcrum-services"];
+const PROGRAM_CRATES: [&str; 4] = ["fulcrum-cli", "fulcrum-shard-node", "fulcrum-router", "fulcrum-coordinator"];
 /// Lowercase name prefixes of licence and notice files.
 const FILE_NAMES: [&str; 5] = ["licen", "unlicen", "copying", "copyright", "notice"];
 

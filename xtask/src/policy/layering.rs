@@ -12,8 +12,7 @@ use anyhow::{Context, Result};
 
 use crate::workspace::{Metadata, Package};
 
-const PURE: [&str; 5] =
-    ["fulcrum-types", "fulcrum-replication", "fulcrum-placement", "fulcrum-two-phase", "fulcrum-slot-move"];
+const PURE: [&str; 4] = ["fulcrum-types", "fulcrum-cluster", "fulcrum-replication", "fulcrum-two-phase"];
 
 /// Crates with a runtime, a transport, a clock, randomness or I/O.
 #[rustfmt::skip]
@@ -24,39 +23,22 @@ const IMPURE_CRATES: [&str; 30] = [
 ];
 
 /// The workspace crates that a crate may depend on. A crate that is not listed may depend on all.
-const LAYERS: [(&str, &[&str]); 11] = [
+const LAYERS: [(&str, &[&str]); 8] = [
     ("fulcrum-types", &[]),
     ("fulcrum-replication", &["fulcrum-types"]),
     ("fulcrum-two-phase", &["fulcrum-types"]),
-    ("fulcrum-slot-move", &["fulcrum-types"]),
-    ("fulcrum-placement", &["fulcrum-types"]),
-    ("fulcrum-common", &["fulcrum-types", "fulcrum-replication", "fulcrum-placement"]),
-    ("fulcrum-metadata-etcd", &["fulcrum-types", "fulcrum-common"]),
-    (
-        "fulcrum-shard-node",
-        &["fulcrum-types", "fulcrum-common", "fulcrum-replication", "fulcrum-placement", "fulcrum-slot-move"],
-    ),
-    ("fulcrum-coordinator", &["fulcrum-types", "fulcrum-common", "fulcrum-two-phase"]),
-    (
-        "fulcrum-router",
-        &[
-            "fulcrum-types",
-            "fulcrum-common",
-            "fulcrum-replication",
-            "fulcrum-placement",
-            "fulcrum-two-phase",
-            "fulcrum-coordinator",
-        ],
-    ),
-    ("fulcrum-client", &["fulcrum-types", "fulcrum-common", "fulcrum-replication", "fulcrum-placement"]),
+    ("fulcrum-cluster", &["fulcrum-types"]),
+    ("fulcrum-api", &["fulcrum-types", "fulcrum-cluster"]),
+    ("fulcrum-client", &["fulcrum-types", "fulcrum-cluster", "fulcrum-api"]),
+    ("fulcrum-metadata", &["fulcrum-types", "fulcrum-cluster", "fulcrum-api"]),
+    ("fulcrum-server", &["fulcrum-types", "fulcrum-cluster", "fulcrum-api", "fulcrum-metadata"]),
 ];
 
 /// The crate with the controls that break a cluster.
 const LAB: &str = "fulcrum-lab";
 
 /// The crates of production processes. They may not depend on [`LAB`], directly or through other crates.
-const PRODUCTION: [&str; 5] =
-    ["fulcrum-services", "fulcrum-router", "fulcrum-console", "fulcrum-coordinator", "fulcrum-shard-node"];
+const PRODUCTION: [&str; 3] = ["fulcrum-router", "fulcrum-coordinator", "fulcrum-shard-node"];
 
 pub(super) fn check(metadata: &Metadata) -> Result<Vec<String>> {
     let mut found = layers(metadata);
@@ -176,12 +158,12 @@ mod tests {
 
     #[test]
     fn finds_the_lab_in_a_production_service_but_allows_it_in_the_command_line() {
-        let packages = ["fulcrum-services", "fulcrum-cli", LAB].map(|name| package(name, None, None));
+        let packages = ["fulcrum-router", "fulcrum-cli", LAB].map(|name| package(name, None, None));
         let found = |kind| {
-            let edges = [("fulcrum-cli", LAB, None), ("fulcrum-services", "fulcrum-cli", kind)];
+            let edges = [("fulcrum-cli", LAB, None), ("fulcrum-router", "fulcrum-cli", kind)];
             lab_in_production(&tree(packages.to_vec(), &edges))
         };
-        let path = "fulcrum-services -> fulcrum-cli -> fulcrum-lab";
+        let path = "fulcrum-router -> fulcrum-cli -> fulcrum-lab";
         assert_eq!(found(None), [format!("a production service may not contain the controls of the lab ({path})")]);
         assert_eq!(found(Some("dev")), [""; 0]);
     }

@@ -8,7 +8,7 @@ use crate::script::{ScriptCommand, ScriptEncodings, Verb, parse};
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{ConditionFailed, Error, Transaction, TransactionResult};
-use fulcrum_common::limits::MAX_TRANSACTION_BYTES;
+use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
 use serde_json::{Map, Value, json};
 use std::io::Read;
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fulcrum_checker::bank::Account as Opened;
 use fulcrum_checker::transactions::TransactionKey;
 use fulcrum_client::Client;
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_types::{GroupId, Mode};
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use crate::demo::story::Story;
 use crate::exit::{CliError, Exit};
 use crate::progress::ProgressDisplay;
 use fulcrum_client::{Client, InDoubt, ListInDoubt, TransactionId};
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_types::NodeId;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -9,7 +9,7 @@ use super::object::Object;
 use super::records::{Sender, decode};
 use super::{Input, MemoryStore, Options, RequestId, Start, Store, Table};
 use bytes::Bytes;
-use fulcrum_core_testing::Rng;
+use fulcrum_test_support::Rng;
 use fulcrum_types::{
     Conflicts, DataId, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, Slot, VersionVector, WriteOp, WriteRequest,
 };

@@ -4,8 +4,8 @@
 use crate::ledger::{Key, Write, Writes};
 use crate::world::{Outcome, STEP_MS, World, options};
 use bytes::Bytes;
-use fulcrum_core_testing::Rng;
 use fulcrum_replication::leaderless::{MemoryStore, Reply, RequestId};
+use fulcrum_test_support::Rng;
 use fulcrum_types::{
     Answer, Conflicts, DataId, Level, Mutation, NodeId, Query, ReadRequest, RequestError, Siblings, VersionVector,
     WriteOp, WriteOutcome, WriteRequest,

@@ -1,10 +1,10 @@
 //! Leaderless cores with simulated disks, clocks, network and metadata store.
 
 use bytes::Bytes;
-use fulcrum_core_testing::Rng;
 use fulcrum_replication::leaderless::{
     Core, Effect, Input, MemoryStore, Message, Object, Options, Reply, RequestId, Start, Table,
 };
+use fulcrum_test_support::Rng;
 use fulcrum_types::{
     ConfigVersion, Conflicts, DataId, GroupConfiguration, GroupId, Member, Mono, NodeId, Now, ReadRequest,
     RequestError, Sibling, WriteId, WriteRequest,

@@ -31,8 +31,8 @@
 //! `silently` as the last word of a command hides its output.
 
 use crate::world::{Metadata, World, show};
-use fulcrum_core_testing::golden;
 use fulcrum_replication::{Input, Options, PeerStatus, ReadWanted};
+use fulcrum_test_support::golden;
 use fulcrum_types::{Epoch, GroupId, Index, LogPosition, Mode, NodeId, ReplicatedTime};
 use std::time::Duration;
 

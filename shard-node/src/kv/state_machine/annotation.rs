@@ -6,8 +6,8 @@
 
 use super::value::ValueRecord;
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::slot_move::{get_ownership_change, put_ownership_change};
-use fulcrum_common::record::{Decoder, Malformed, get_option, put_bytes, put_option, put_varint};
+use fulcrum_cluster::record::slot_move::{get_ownership_change, put_ownership_change};
+use fulcrum_cluster::record::{Decoder, Malformed, get_option, put_bytes, put_option, put_varint};
 use fulcrum_types::{OwnershipChange, Version};
 
 /// The annotation of one entry.

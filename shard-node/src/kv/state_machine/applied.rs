@@ -3,8 +3,8 @@
 
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, read_applied, state_key};
 use bytes::BytesMut;
-use fulcrum_common::record::log::put_position;
-use fulcrum_common::record::{Decoder, Malformed, put_varint};
+use fulcrum_cluster::record::log::put_position;
+use fulcrum_cluster::record::{Decoder, Malformed, put_varint};
 use fulcrum_types::{DataSize, GroupId, LogPosition, ReplicatedTime};
 
 /// The last applied entry, and the size of the state after it.

@@ -22,9 +22,9 @@ use crate::storage::{
     Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::key::{Partitioning, slot_of};
-use fulcrum_common::record::log::{get_position, put_position};
-use fulcrum_common::record::{Decoder, Malformed, put_varint};
+use fulcrum_cluster::key::{Partitioning, slot_of};
+use fulcrum_cluster::record::log::{get_position, put_position};
+use fulcrum_cluster::record::{Decoder, Malformed, put_varint};
 use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, ReplicatedTime};
 use std::iter::Peekable;
 

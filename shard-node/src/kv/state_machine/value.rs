@@ -8,7 +8,7 @@ use super::damaged;
 use super::retry::Place;
 use crate::storage::{Reader, Space, StateKind, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::{Decoder, Malformed, decode_with, encode_with, put_varint};
+use fulcrum_cluster::record::{Decoder, Malformed, decode_with, encode_with, put_varint};
 use fulcrum_types::{DataSize, ReplicatedTime, Version, Versioned};
 
 const VALUE: u8 = 1;

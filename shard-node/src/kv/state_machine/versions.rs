@@ -6,7 +6,7 @@
 //! Versions must stay below [`Version::bound_at`] of the current time, because a restore starts there.
 
 use bytes::BytesMut;
-use fulcrum_common::record::{Decoder, Malformed, get_list, put_list, put_varint};
+use fulcrum_cluster::record::{Decoder, Malformed, get_list, put_list, put_varint};
 use fulcrum_types::{Index, ReplicatedTime, Version};
 
 /// Least and most by which the base rises more than it must. The later batches of the same move then rarely need

@@ -4,7 +4,7 @@ use super::retry::{Recorded, Seen};
 use super::value::{Content, Summary, ValueRecord};
 use super::{ApplyOutcome, ApplyRejection, Moment, StateMachine};
 use crate::storage::{StorageError, Store};
-use fulcrum_common::key::slot_of;
+use fulcrum_cluster::key::slot_of;
 use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, WriteOp, WriteOutcome};
 use std::collections::{BTreeMap, VecDeque};
 

@@ -12,7 +12,7 @@ use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use crate::storage::{BatchId, Durability, Reader, Space, StateKind, state_key};
 use bytes::{BufMut, Bytes};
-use fulcrum_common::record::{Decoder, Malformed, decode_with, encode_with, put_bytes, put_varint};
+use fulcrum_cluster::record::{Decoder, Malformed, decode_with, encode_with, put_bytes, put_varint};
 use fulcrum_replication::Header;
 use fulcrum_replication::leaderless::Clock;
 use fulcrum_replication::ordered::Body;

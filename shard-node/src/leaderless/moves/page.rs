@@ -1,8 +1,8 @@
 //! The records of a page between two leaderless groups, and the limit for the work of one step.
 
 use bytes::{Bytes, BytesMut};
-use fulcrum_common::keyspace::Keyspace;
-use fulcrum_common::record::{Decoder, Malformed, get_list, get_option, put_bytes, put_list, put_option, put_varint};
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_cluster::record::{Decoder, Malformed, get_list, get_option, put_bytes, put_list, put_option, put_varint};
 use fulcrum_replication::leaderless::{Imported, Request, Table};
 use fulcrum_types::{DataId, Dot, Sibling, Slot};
 

@@ -4,7 +4,7 @@ use super::page::{position, slot_of, split_position};
 use crate::kv::state_machine::{TOUCHED_PREFIX, touched_end, touched_key};
 use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Buf, Bytes};
-use fulcrum_common::keyspace::Keyspace;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::Table;
 use fulcrum_types::{GroupId, Slot, SlotSet, Version};
 

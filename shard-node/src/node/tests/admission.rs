@@ -3,7 +3,7 @@
 use super::fake::*;
 use crate::event::{Event, RequestId};
 use bytes::Bytes;
-use fulcrum_common::keyspace::KeyspaceOptions;
+use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_replication::Input;
 use fulcrum_types::*;
 use std::time::Duration;

@@ -17,7 +17,7 @@ use super::fake::{GROUP, KEYSPACE, at, get, map, options, put, write};
 use crate::event::{CallId, Event, FailoverPhases, Observation, Output, RequestId};
 use crate::node::{Boot, Node, NodeSettings};
 use crate::storage::{BatchDone, MemoryDisk, Store};
-use fulcrum_common::keyspace::KeyspaceOptions;
+use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_replication::CasOutcome;
 use fulcrum_types::*;
 use std::collections::{BTreeMap, VecDeque};

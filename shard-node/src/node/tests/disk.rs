@@ -5,7 +5,7 @@ mod leaving;
 use super::fake::*;
 use crate::event::{Event, Observation, Output};
 use crate::storage::{MemoryDisk, StorageError};
-use fulcrum_common::map::{ClusterMap, NodeInfo};
+use fulcrum_cluster::map::{ClusterMap, NodeInfo};
 use fulcrum_replication::{Divergence, Effect, HardState, Input, LogChange};
 use fulcrum_types::*;
 use std::sync::Arc;

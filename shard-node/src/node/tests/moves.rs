@@ -6,9 +6,9 @@ mod world;
 
 use super::fake::{KEYSPACE, at};
 use bytes::Bytes;
-use fulcrum_common::keyspace::KeyspaceOptions;
-use fulcrum_common::map::ScaleRequest;
-use fulcrum_slot_move::Effect;
+use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_cluster::map::ScaleRequest;
+use fulcrum_replication::slot_move::Effect;
 use fulcrum_types::*;
 use ledger::{Client, Found, get};
 use world::{NODES, World};

@@ -2,7 +2,7 @@
 
 use super::fake::*;
 use crate::event::{Event, RequestId};
-use fulcrum_common::record::command::encode_move;
+use fulcrum_cluster::record::command::encode_move;
 use fulcrum_replication::{Answered as Permitted, Effect, Input, LogChange, ReadId, ReadPermit};
 use fulcrum_types::*;
 use std::sync::Mutex;
@@ -160,7 +160,7 @@ fn cancelled_and_expired_polls_are_removed() {
 #[test]
 fn a_watch_cannot_start_at_a_key_of_another_group() {
     let mut bench =
-        Bench::new(fulcrum_common::keyspace::KeyspaceOptions { groups: 8, ..options(Mode::Sync, Fsync::Always) });
+        Bench::new(fulcrum_cluster::keyspace::KeyspaceOptions { groups: 8, ..options(Mode::Sync, Fsync::Always) });
     let mut refused = 0;
     for key in ["a", "b", "c", "d", "e"] {
         let query = Query::Changes(ChangesQuery {

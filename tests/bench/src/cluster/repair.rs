@@ -11,8 +11,9 @@ use crate::scenario::{self, VALUE_BYTES};
 use crate::{Plan, metrics};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_client::{Level, Mode};
-use fulcrum_common::wire::v1::{self, kv_client::KvClient};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 

@@ -11,8 +11,8 @@ use crate::kv::state_machine::value::{Content, Summary, ValueRecord};
 use crate::kv::state_machine::{Moment, StateMachine, damaged};
 use crate::storage::{StorageError, Store};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::slot_move::put_optional_bytes;
-use fulcrum_common::record::{Decoder, Malformed, get_option, put_bytes};
+use fulcrum_cluster::record::slot_move::put_optional_bytes;
+use fulcrum_cluster::record::{Decoder, Malformed, get_option, put_bytes};
 use fulcrum_types::{Index, MovePage};
 
 /// A record in a page.

@@ -7,8 +7,8 @@ use super::ownership::Task;
 use crate::kv::state_machine::StateMachine;
 use crate::storage::{Space, StateKind, Store, state_key};
 use bytes::Bytes;
-use fulcrum_common::record::transaction::{get_id, put_id};
-use fulcrum_common::record::{Decoder, Malformed, encode_with, put_varint};
+use fulcrum_cluster::record::transaction::{get_id, put_id};
+use fulcrum_cluster::record::{Decoder, Malformed, encode_with, put_varint};
 use fulcrum_types::{ClientId, Index, Slot, TransactionId};
 
 /// The first bytes of the list's keys. No slot has this number.

@@ -4,11 +4,11 @@ use crate::kv::state_machine::retry::Place;
 use crate::kv::state_machine::{VersionBases, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::log::{get_position, put_position};
-use fulcrum_common::record::slot_move::{
+use fulcrum_cluster::record::log::{get_position, put_position};
+use fulcrum_cluster::record::slot_move::{
     get_adoption, get_seal, get_slots, put_adoption, put_optional_bytes, put_seal, put_slots,
 };
-use fulcrum_common::record::{
+use fulcrum_cluster::record::{
     Decoder, Malformed, decode_with, encode_with, get_option, put_bytes, put_option, put_varint,
 };
 use fulcrum_types::{Adoption, Index, LogPosition, MoveId, ReplicatedTime, Seal, SlotSet};

@@ -17,7 +17,7 @@ use crate::storage::{
     BYTES_PER_WORK, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
 use bytes::{Bytes, BytesMut};
-use fulcrum_common::record::{Decoder, Malformed, decode_with};
+use fulcrum_cluster::record::{Decoder, Malformed, decode_with};
 use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
 use std::ops::ControlFlow;
 

@@ -7,7 +7,7 @@ use super::record::{Recorded, get_outcomes, put_outcomes, slot_bit};
 use crate::kv::state_machine::StateMachine;
 use crate::storage::{StorageError, Store};
 use bytes::BytesMut;
-use fulcrum_common::record::{
+use fulcrum_cluster::record::{
     Decoder, Malformed, decode_with, encode_with, get_option, put_bytes, put_option, put_varint,
 };
 use fulcrum_types::{ClientId, ReplicatedTime, SlotSet};

@@ -1,8 +1,8 @@
 //! The records of the retry table, and their encoding.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::slot_move::{get_slot, put_slot};
-use fulcrum_common::record::{Decoder, Malformed, encode_with, get_option, put_option, put_signed, put_varint};
+use fulcrum_cluster::record::slot_move::{get_slot, put_slot};
+use fulcrum_cluster::record::{Decoder, Malformed, encode_with, get_option, put_option, put_signed, put_varint};
 use fulcrum_types::{Index, Slot, Version, WriteOutcome};
 use std::ops::Range;
 

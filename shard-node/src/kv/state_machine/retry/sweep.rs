@@ -10,7 +10,7 @@ use crate::kv::state_machine::moves::Listed;
 use crate::kv::state_machine::{StateMachine, damaged, millis};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store};
 use bytes::Bytes;
-use fulcrum_common::record::{Decoder, decode_with};
+use fulcrum_cluster::record::{Decoder, decode_with};
 use fulcrum_types::{ClientId, Index, ReplicatedTime};
 
 impl StateMachine {

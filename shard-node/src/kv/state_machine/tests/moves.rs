@@ -1,7 +1,7 @@
 //! Slot moves between two state machines.
 
 use super::*;
-use fulcrum_common::key::slot_of;
+use fulcrum_cluster::key::slot_of;
 use fulcrum_types::{
     AbortCause, Decide, Decision, Fingerprint, KeyWrite, MoveId, MoveOperation, MovePage, MoveRequest, MoveStep, Part,
     PrepareRequest, Priority, Pull, Resolution, Seal, SlotSet, Transact, Verdict, Vote,

@@ -1,6 +1,6 @@
 //! Transaction ids in keys of the state.
 
-use fulcrum_common::record::{Decoder, Malformed};
+use fulcrum_cluster::record::{Decoder, Malformed};
 use fulcrum_types::TransactionId;
 
 /// Length of a transaction id in a key, in bytes.

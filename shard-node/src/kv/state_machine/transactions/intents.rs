@@ -10,7 +10,7 @@ use crate::kv::state_machine::value::{Content, ValueRecord};
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::Decoder;
+use fulcrum_cluster::record::Decoder;
 use fulcrum_types::{
     Fingerprint, KeyWrite, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId, Version, Versioned,
 };

@@ -11,8 +11,8 @@ use super::record::{Committed, TransactionRecord};
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{Bytes, BytesMut};
-use fulcrum_common::record::transaction::{get_id, put_id};
-use fulcrum_common::record::{Decoder, Malformed, put_bytes};
+use fulcrum_cluster::record::transaction::{get_id, put_id};
+use fulcrum_cluster::record::{Decoder, Malformed, put_bytes};
 use fulcrum_types::{SlotSet, TransactionId};
 
 /// How a transaction ended in a group. The record is never `Prepared`.

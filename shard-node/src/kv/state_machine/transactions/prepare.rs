@@ -12,7 +12,7 @@ use crate::bugs::Bug;
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection, StateMachine};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
-use fulcrum_common::record::command::writes_of;
+use fulcrum_cluster::record::command::writes_of;
 use fulcrum_types::{
     AbortCause, CommittedPart, Decision, Part, Participant, PrepareRequest, Priority, Transact, TransactionId, Vote,
     WriteOp,

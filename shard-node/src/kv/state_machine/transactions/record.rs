@@ -1,11 +1,11 @@
 //! Transaction records. Each group that a transaction touches stores one record for that transaction.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::transaction::{
+use fulcrum_cluster::record::transaction::{
     get_cause, get_fingerprint, get_id, get_participant, get_parts, put_cause, put_fingerprint, put_id,
     put_participant, put_parts,
 };
-use fulcrum_common::record::{Decoder, Malformed, get_list, put_bytes, put_list, put_varint};
+use fulcrum_cluster::record::{Decoder, Malformed, get_list, put_bytes, put_list, put_varint};
 use fulcrum_types::{AbortCause, CommittedPart, Decision, Fingerprint, Participant, Priority, Version};
 
 /// State of a transaction in this group. `Committed` and `Aborted` occur only in the home group.

@@ -8,7 +8,7 @@ use crate::kv::state_machine::due::{Due, due};
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
-use fulcrum_common::record::Decoder;
+use fulcrum_cluster::record::Decoder;
 use fulcrum_types::{ReplicatedTime, TransactionId};
 
 impl StateMachine {

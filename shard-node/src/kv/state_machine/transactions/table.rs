@@ -9,7 +9,7 @@ use crate::kv::state_machine::retry::Place;
 use crate::kv::state_machine::value::ValueRecord;
 use crate::storage::{Reader, Space, StateKind, StorageError, state_range};
 use bytes::Bytes;
-use fulcrum_common::record::Decoder;
+use fulcrum_cluster::record::Decoder;
 use fulcrum_types::{AbortCause, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! A replica restarts without a write that it has acknowledged, while the only other holder is down.
 
 use super::*;
-use fulcrum_common::map::NodeInfo;
+use fulcrum_cluster::map::NodeInfo;
 
 const MODES: [Mode; 3] = [Mode::Sync, Mode::Raft, Mode::Paxos];
 

@@ -84,7 +84,7 @@ fn the_data_of_an_unreadable_keyspace_is_kept() {
     let readable = |version| map(options(Mode::Sync, Fsync::Always)).with_version(MapVersion(version));
     let unreadable = |version| {
         let mut map = readable(version);
-        let keyspace = fulcrum_common::map::UnreadableKeyspace {
+        let keyspace = fulcrum_cluster::map::UnreadableKeyspace {
             name: "data".into(),
             reason: "damaged".into(),
             groups: Vec::new(),

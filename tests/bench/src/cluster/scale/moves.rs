@@ -2,9 +2,9 @@
 
 use crate::cluster::processes::Processes;
 use anyhow::{Context, Result, bail, ensure};
+use fulcrum_api::wire::{map, v1};
 use fulcrum_client::{GroupId, GroupStatus, NodeId, ScaleReport};
-use fulcrum_common::SlotTable;
-use fulcrum_common::wire::{map, v1};
+use fulcrum_cluster::SlotTable;
 use fulcrum_types::{SLOTS, Slot, SlotSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

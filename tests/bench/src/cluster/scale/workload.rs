@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use fulcrum_checker::{Call, ClientLog, History, Outcome, Seen, ValueId, linearizability};
 use fulcrum_client::{ChangeKind, Client, Condition, Error, Keyspace, Level, Range, Version, WatchEvent, WatchEvents};
-use fulcrum_common::{Partitioning, slot_of};
+use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{ClientId, Index, Slot};
 use futures::TryStreamExt;
 use std::cell::{Cell, RefCell};

@@ -12,7 +12,7 @@
 use super::super::{Link, Member, ObservedLink};
 use super::members::Address;
 use anyhow::{Context, Result};
-use fulcrum_common::sockets::ReservedPort;
+use fulcrum_api::sockets::ReservedPort;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! Replicas of a leaderless group that placement adds and removes.
 
 use super::*;
-use fulcrum_common::map::ClusterMap;
+use fulcrum_cluster::map::ClusterMap;
 
 const NEW: NodeId = NodeId(4);
 

@@ -3,7 +3,7 @@
 mod rows;
 
 use super::*;
-use fulcrum_common::limits::MAX_GROUP_TIME_SPREAD;
+use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
 
 fn linearizable(key: &'static str) -> Operation {
     get(key, Level::Linearizable, vec![])

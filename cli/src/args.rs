@@ -1,0 +1,441 @@
+//! Command-line definition. The doc comments of arguments and commands are the `--help` texts.
+//!
+//! This module has the global options and the types that several commands share. The submodules group the commands by
+//! topic.
+
+mod backup;
+mod cert;
+mod cluster;
+mod files;
+mod keys;
+mod lab;
+mod placement;
+mod processes;
+mod scenarios;
+mod token;
+mod txn;
+
+pub use backup::{BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
+pub use cert::{CertCommand, CertDevArgs};
+pub use cluster::{
+    FailoverCommand, KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceScaleArgs, MetadataCommand,
+    MoveCommand, ReplayArgs, StatusArgs,
+};
+pub use files::{ExportArgs, ImportArgs};
+pub use keys::{CasArgs, CausalArgs, DeleteArgs, GetArgs, IncrementArgs, OutcomeArgs, PutArgs, ScanArgs, WatchArgs};
+pub use lab::{LabArgs, TradeoffArgs};
+pub use placement::{NodeCommand, PlacementCommand, PlacementSetArgs};
+pub use processes::{BenchArgs, DemoArgs, DevArgs};
+pub use scenarios::{LabCommand, LabRunArgs};
+pub use token::{Generated, TokenCommand, TokenCreateArgs};
+pub use txn::{TxnCommand, TxnListArgs, TxnResolveArgs, TxnRunArgs, TxnShowArgs, TxnState};
+
+use crate::exit::EXIT_CODES;
+use crate::value::Encoding;
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap_complete::Shell;
+use fulcrum_api::config::duration;
+use fulcrum_types::Level;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Display order of rarely used options. `--help` shows them after the other options of a command.
+const LAST: usize = 100;
+
+fn positive(text: &str) -> Result<Duration, String> {
+    match duration::parse(text)? {
+        Duration::ZERO => Err("must be longer than 0".to_owned()),
+        time => Ok(time),
+    }
+}
+
+/// Heading of the global options for tokens and encryption.
+const SECURITY: &str = "Global options for security";
+
+/// End of `fulcrum --help`.
+const FIRST_STEPS: &str = "\
+First steps, after `fulcrum dev` in another terminal:
+  fulcrum keyspace create users
+  fulcrum put users alice 1
+  fulcrum get users alice
+
+`fulcrum COMMAND --help` shows the options of a command and an example.";
+
+/// Fulcrum: a sharded, replicated, transactional key-value store. Each response states the consistency that it
+/// achieved.
+#[derive(Debug, Parser)]
+#[command(
+    name = "fulcrum",
+    version,
+    after_help = [FIRST_STEPS, EXIT_CODES].join("\n\n"),
+    propagate_version = true,
+    disable_help_subcommand = true
+)]
+pub struct Cli {
+    /// Options common to all commands.
+    #[command(flatten)]
+    pub global: Global,
+    /// The command to run.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// Options common to all commands. `--help` shows them after the command's own options.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct Global {
+    /// Router addresses, separated by commas. They are tried in this order
+    #[arg(
+        long,
+        global = true,
+        env = "FULCRUM_ROUTER",
+        default_value = "127.0.0.1:7400",
+        value_name = "ADDR",
+        value_delimiter = ','
+    )]
+    pub router: Vec<String>,
+    /// Output format: table (text for people) or json (for scripts, also for errors)
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_enum,
+        default_value_t = Output::Table,
+        value_name = "FORMAT",
+        hide_possible_values = true
+    )]
+    pub output: Output,
+    /// Print receipts. With -vv, also print log output
+    #[arg(short, long, global = true, action = clap::ArgAction::Count)]
+    pub verbose: u8,
+    /// Maximum time for a request, including all retries
+    #[arg(long, global = true, default_value = "5s", value_parser = positive, value_name = "TIME")]
+    pub deadline: Duration,
+    /// Session file, created if missing. Reads never return state older than what this session has seen
+    #[arg(long, global = true, value_name = "FILE")]
+    pub session: Option<PathBuf>,
+    /// Trace the requests of this command, send the spans to this OpenTelemetry collector, and print the trace id
+    #[arg(long, global = true, env = "FULCRUM_TRACE", value_name = "URL")]
+    pub trace: Option<String>,
+    /// File that contains the authentication token. It is read again when it changes [default: the token in
+    /// FULCRUM_TOKEN]
+    #[arg(long, global = true, env = "FULCRUM_TOKEN_FILE", value_name = "FILE", help_heading = SECURITY)]
+    pub token_file: Option<PathBuf>,
+    /// Send the token to other machines over unencrypted connections, where others can intercept it
+    #[arg(long, global = true, help_heading = SECURITY)]
+    pub token_in_clear: bool,
+    /// Encrypt connections and accept only servers with a certificate from this authority (PEM)
+    #[arg(long, global = true, env = "FULCRUM_TLS_CA", value_name = "FILE", help_heading = SECURITY)]
+    pub tls_ca: Option<PathBuf>,
+    /// Client certificate for servers that require one (PEM)
+    #[arg(long, global = true, env = "FULCRUM_TLS_CERT", value_name = "FILE", help_heading = SECURITY)]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key of the client certificate (PEM)
+    #[arg(long, global = true, env = "FULCRUM_TLS_KEY", value_name = "FILE", help_heading = SECURITY)]
+    pub tls_key: Option<PathBuf>,
+    /// Name in the servers' certificates [default: the host in the router address]
+    #[arg(long, global = true, env = "FULCRUM_TLS_SERVER_NAME", value_name = "NAME", help_heading = SECURITY)]
+    pub tls_server_name: Option<String>,
+}
+
+/// Output format of results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Output {
+    /// Human-readable text
+    Table,
+    /// JSON for scripts, including errors
+    Json,
+}
+
+/// Consistency level of reads.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ReadArgs {
+    /// linearizable, bounded:500ms, session or eventual [default: the keyspace's default level]
+    #[arg(long)]
+    pub level: Option<Level>,
+    /// Weaker level to accept if the requested one cannot be served (may be repeated, preferred level first)
+    #[arg(long, value_name = "LEVEL")]
+    pub accept: Vec<Level>,
+    /// Leaderless keyspaces: merge the values of this many replicas [default: 1 for eventual reads, otherwise the
+    /// keyspace's read quorum]
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..))]
+    pub read_quorum: Option<u32>,
+}
+
+/// Text encoding of values.
+#[derive(Clone, Copy, Debug, Default, Args)]
+#[group(multiple = false)]
+pub struct EncodingArgs {
+    /// Values are hexadecimal
+    #[arg(long, display_order = LAST)]
+    hex: bool,
+    /// Values are base64
+    #[arg(long, display_order = LAST)]
+    base64: bool,
+}
+
+impl EncodingArgs {
+    /// Returns the selected encoding. The default is plain text.
+    #[must_use]
+    pub fn encoding(self) -> Encoding {
+        match (self.hex, self.base64) {
+            (true, _) => Encoding::Hex,
+            (_, true) => Encoding::Base64,
+            _ => Encoding::Text,
+        }
+    }
+}
+
+/// A key and its keyspace.
+#[derive(Clone, Debug, Args)]
+pub struct KeyArgs {
+    /// Name of the keyspace
+    pub keyspace: String,
+    /// The key
+    pub key: String,
+    /// The key is hexadecimal
+    #[arg(long, display_order = LAST)]
+    pub hex_key: bool,
+}
+
+/// The commands of `fulcrum`. `--help` lists them in this order.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Run a demonstration: a cluster in this process, real data, a crash, and a check of every guarantee (about a
+    /// minute)
+    #[command(
+        after_help = "Example:\n  fulcrum demo --duration 15s\n\n-v also prints every check and the failover phases."
+    )]
+    Demo(DemoArgs),
+    /// Run a whole cluster in this process until stopped
+    #[command(after_help = "Example:\n  fulcrum dev --nodes 5 --data-dir ./data")]
+    Dev(DevArgs),
+    /// Run a cluster in this process, with a web page on which you kill nodes, cut links and play scenarios
+    #[command(after_help = "Examples:\n  fulcrum lab --nodes 5\n  fulcrum lab run lose-a-write")]
+    Lab(LabArgs),
+    /// Measure latency, availability, staleness and lost writes of every mode under faults (about 40 s)
+    #[command(after_help = "Example:\n  fulcrum tradeoff -o json")]
+    Tradeoff(TradeoffArgs),
+    /// Create, list, show, alter, scale and drop keyspaces
+    #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
+    Keyspace(KeyspaceCommand),
+    /// Read a key
+    ///
+    /// A key of a leaderless keyspace can have siblings: several values that were written concurrently. The command
+    /// then prints all of them, shows how to replace them, and exits with code 10.
+    #[command(after_help = "Example:\n  fulcrum get users alice --level bounded:500ms")]
+    Get(GetArgs),
+    /// Write a key
+    #[command(after_help = "Examples:\n  fulcrum put users alice 1 --ttl 30m\n  fulcrum put carts alice pears --blind")]
+    Put(PutArgs),
+    /// Delete a key
+    #[command(after_help = "Example:\n  fulcrum delete users alice")]
+    Delete(DeleteArgs),
+    /// Write a key only if a condition holds (compare-and-set)
+    #[command(after_help = "Example:\n  fulcrum cas users alice 2 --expect 1")]
+    Cas(CasArgs),
+    /// Add a number to a counter, and print the new value
+    ///
+    /// A counter is a decimal 64-bit integer. A key without a value counts as 0. A leaderless keyspace must have been
+    /// created with `--conflicts counter`. There, the printed value can lack concurrent increments, and a repeated
+    /// increment is applied again.
+    #[command(after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5")]
+    Increment(IncrementArgs),
+    /// Read keys in order
+    #[command(after_help = "Example:\n  fulcrum scan users --prefix a --limit 20")]
+    Scan(ScanArgs),
+    /// Print changes until stopped. Each change is printed once, in the log order of its shard group
+    #[command(after_help = "Example:\n  fulcrum watch users --prefix a --include-current")]
+    Watch(WatchArgs),
+    /// Run transactions, and list, show or resolve unfinished ones
+    #[command(subcommand, after_help = "Example:\n  fulcrum txn run -e 'if users alice exists' -e 'put users bob 1'")]
+    Txn(TxnCommand),
+    /// Look up the outcome of a write after its response was lost
+    #[command(after_help = "Example:\n  fulcrum outcome users alice --client 7 --sequence 1 --issued-at 1764073860123")]
+    Outcome(OutcomeArgs),
+    /// Import records from a file in tab-separated or JSON Lines format, optionally compressed with gzip
+    #[command(after_help = "Example:\n  fulcrum import users users.tsv.gz")]
+    Import(ImportArgs),
+    /// Export all records to a file that `import` can read
+    #[command(after_help = "Example:\n  fulcrum export users users.tsv.gz")]
+    Export(ExportArgs),
+    /// Create, verify and restore consistent backups of all keyspaces
+    #[command(subcommand, after_help = "Example:\n  fulcrum backup create ./backup")]
+    Backup(BackupCommand),
+    /// Show nodes and groups: epochs, primaries, in-sync sets, lag
+    #[command(after_help = "Example:\n  fulcrum status users")]
+    Status(StatusArgs),
+    /// Show the progress of the slot moves that `keyspace scale` started
+    #[command(subcommand, after_help = "Example:\n  fulcrum move list")]
+    Move(MoveCommand),
+    /// Drain or remove a node
+    #[command(subcommand, after_help = "Example:\n  fulcrum node drain n2")]
+    Node(NodeCommand),
+    /// Show or change when replicas are rebuilt on other nodes and when primaries are rebalanced
+    #[command(subcommand, after_help = "Example:\n  fulcrum placement show")]
+    Placement(PlacementCommand),
+    /// Report failovers, replay lost writes, and change primaries by hand
+    #[command(subcommand, after_help = "Example:\n  fulcrum failover report")]
+    Failover(FailoverCommand),
+    /// Repair the metadata store after it was restored from a snapshot
+    #[command(subcommand, after_help = "Example:\n  fulcrum metadata repair")]
+    Metadata(MetadataCommand),
+    /// Create, list, change and revoke authentication tokens
+    #[command(subcommand, after_help = "Example:\n  fulcrum token create app --right users:write")]
+    Token(TokenCommand),
+    /// Create certificates for development and tests
+    #[command(subcommand, after_help = "Example:\n  fulcrum cert dev --dir ./certs")]
+    Cert(CertCommand),
+    /// Run a benchmark: YCSB workloads A to F
+    #[command(after_help = "Example:\n  fulcrum bench --workload B --clients 16 --duration 30s")]
+    Bench(BenchArgs),
+    /// Print the completion script for a shell
+    #[command(after_help = "Example:\n  fulcrum completions bash")]
+    Completions {
+        /// The shell
+        shell: Shell,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::Rng;
+    use clap::CommandFactory;
+
+    #[test]
+    fn the_definition_of_the_command_line_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    /// Splits an example into arguments. Single quotes enclose whole arguments.
+    fn arguments(example: &str) -> Vec<&str> {
+        let parts = example.split('\'').enumerate();
+        let arguments = parts.flat_map(|(number, part)| match number % 2 {
+            0 => part.split_whitespace().collect(),
+            _ => vec![part],
+        });
+        arguments.collect()
+    }
+
+    #[test]
+    fn the_help_of_every_command_has_a_valid_example() {
+        let root = Cli::command();
+        let mut commands = vec![&root];
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands());
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let examples: Vec<&str> = help.lines().filter(|line| line.starts_with("  fulcrum ")).collect();
+            assert!(!examples.is_empty(), "{}", command.get_name());
+            for example in examples {
+                let parsed = Cli::try_parse_from(arguments(example));
+                assert!(parsed.is_ok(), "{example}: {parsed:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_help_shows_global_options_after_those_of_the_command() {
+        let help = Cli::try_parse_from(["fulcrum", "get", "--help"]).unwrap_err().to_string();
+        let place = |text: &str| help.find(text).unwrap_or_else(|| panic!("{text} is missing in:\n{help}"));
+        assert!(place("--level") < place("Global options:"), "{help}");
+        assert!(place("Global options:") < place("--router"), "{help}");
+        assert!(place("--router") < place("Global options for security:"), "{help}");
+        assert!(place("Global options for security:") < place("--tls-ca"), "{help}");
+        assert!(place("--tls-ca") < place("Example:"), "{help}");
+    }
+
+    #[test]
+    fn options_and_arguments_are_parsed() {
+        let line = "fulcrum get --level bounded:250ms --accept eventual users k1 -o json --router a:1,b:2";
+        let cli = Cli::try_parse_from(line.split(' ')).unwrap();
+        assert_eq!(cli.global.router, ["a:1", "b:2"]);
+        assert_eq!(cli.global.output, Output::Json);
+        let Command::Get(get) = cli.command else { panic!("expected the command `get`") };
+        assert_eq!(get.read.level, Some(Level::Bounded(Duration::from_millis(250))));
+        assert_eq!(get.read.accept, [Level::Eventual]);
+    }
+
+    #[test]
+    fn invalid_command_lines_are_rejected() {
+        for line in [
+            "fulcrum",
+            "fulcrum get k",
+            "fulcrum get k x --hex --base64",
+            "fulcrum get k x --level strong",
+            "fulcrum cas k x new",
+            "fulcrum cas k x new --expect a --expect-absent",
+            "fulcrum scan k --prefix a --start b",
+            "fulcrum watch k key --prefix a",
+            "fulcrum watch k --from w1;0; --include-current",
+            "fulcrum watch k --from nonsense",
+            "fulcrum put k x v --ttl 0s",
+            "fulcrum put k x v --context 0a --blind",
+            "fulcrum put k x v --context xyz",
+            "fulcrum delete k x --write-quorum 0",
+            "fulcrum increment k x 1.5",
+            "fulcrum bench --workload Z",
+            "fulcrum demo --nodes 2",
+            "fulcrum dev --listen nowhere",
+            "fulcrum lab --nodes 2",
+            "fulcrum lab --data-dir d",
+            "fulcrum tradeoff --duration 1s",
+            "fulcrum outcome k --client 1 --sequence 1 --issued-at 1",
+            "fulcrum keyspace scale k",
+            "fulcrum keyspace scale k --groups 2 --cancel",
+            "fulcrum node drain",
+            "fulcrum placement set",
+            "fulcrum placement set --rebuild-after 0s",
+            "fulcrum txn run",
+            "fulcrum txn run script -e x",
+            "fulcrum txn list --state lost",
+            "fulcrum txn show 1-2",
+            "fulcrum txn show 1-2-3 --key k",
+            "fulcrum txn resolve 1-2-3 --yes",
+            "fulcrum backup",
+            "fulcrum backup create",
+            "fulcrum backup create d --rate 0",
+            "fulcrum backup restore d --as orders",
+            "fulcrum backup restore d --as =new",
+        ] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn random_words_do_not_panic() {
+        const WORDS: [&str; 26] = [
+            "get",
+            "put",
+            "cas",
+            "scan",
+            "import",
+            "bench",
+            "demo",
+            "-",
+            "--",
+            "-o",
+            "json",
+            "--level",
+            "bounded:",
+            "bounded:9s",
+            "--ttl",
+            "99999999999999999999h",
+            "--hex",
+            "",
+            "é\u{0}",
+            "--expect",
+            "keyspace",
+            "-vvv",
+            "txn",
+            "run",
+            "-e",
+            "1-2-3",
+        ];
+        let mut rng = Rng::new(5);
+        for _ in 0..3_000 {
+            let words = (0..rng.below(9)).map(|_| WORDS[rng.below(26) as usize]).collect::<Vec<_>>();
+            let _ = Cli::try_parse_from(std::iter::once("fulcrum").chain(words));
+        }
+    }
+}

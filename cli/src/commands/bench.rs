@@ -1,0 +1,130 @@
+//! `fulcrum bench`: runs YCSB workloads against a running cluster.
+//!
+//! The load is a closed loop: each client waits for a response before it sends the next request. With
+//! `--pipeline DEPTH`, each client keeps that many operations in flight on one stream. Latencies cover only successful
+//! operations. Errors are counted by code. The reported staleness is the bound in the receipts.
+//!
+//! There is no open-loop mode. A saturated cluster therefore shows lower latencies here than it would under open-loop
+//! load.
+
+mod report;
+mod worker;
+
+use crate::args::BenchArgs;
+use crate::context::{CommandResult, Context, note, print};
+use crate::exit::{CliError, Exit};
+use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
+use crate::progress::ProgressDisplay;
+use crate::records::KeyValueRecord;
+use crate::render::{number_of, rate, span};
+use crate::workload::{KeyChooser, Rng, key_name};
+use fulcrum_api::clock::{Clock, SystemClock};
+use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, RequestError, Session};
+use report::BenchReport;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use worker::{BenchPlan, BenchWorker, Measurements};
+
+/// Runs a benchmark.
+pub async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
+    let client = context.client().await?;
+    let default_level = prepare(&client, args).await?;
+    let keyspace = client.keyspace(&args.keyspace);
+    if !args.skip_load {
+        fill(&keyspace, args).await?;
+    }
+    let report = measure(&client, args, args.read.level.unwrap_or(default_level)).await?;
+    match context.json() {
+        true => context.print_json(&report.as_json(args))?,
+        false => print(&report.render(args, context.paint))?,
+    }
+    Ok(if report.answered() == 0 { Exit::Failed } else { Exit::Ok })
+}
+
+/// Creates the keyspace if it is missing. Returns its default consistency level.
+async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
+    let admin = client.admin();
+    let info = match admin.show_keyspace(&args.keyspace).await {
+        Err(Error::Request(RequestError::UnknownKeyspace { .. })) if !args.skip_load => {
+            note(&format!("creating keyspace '{}' ({})", args.keyspace, args.mode));
+            let spec = KeyspaceSpec { mode: Some(args.mode.name().to_owned()), ..KeyspaceSpec::default() };
+            admin.create_keyspace(&args.keyspace, spec).await
+        }
+        other => other,
+    };
+    let info = info.map_err(|error| CliError::client(format!("cannot use keyspace '{}'", args.keyspace), &error))?;
+    Ok(info.options.default_level)
+}
+
+async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
+    let (sender, source) = mpsc::channel(4096);
+    let (records, size, seed) = (args.records, value_size(args), args.seed);
+    let feeding = tokio::spawn(async move {
+        let mut rng = Rng::stream(seed, u64::MAX);
+        for record in 0..records {
+            let record = KeyValueRecord { key: key_name(record), value: rng.text(size).into(), expires_at_ms: 0 };
+            if sender.send(NumberedRecord { line: 0, record }).await.is_err() {
+                return;
+            }
+        }
+    });
+    let progress = Arc::new(ProgressDisplay::start("load", Some(records)));
+    let shown = Arc::clone(&progress);
+    let observe = move |attempt: &BatchAttempt<'_>| {
+        if attempt.answer.is_ok() {
+            shown.add(attempt.records.len() as u64);
+        }
+    };
+    let options = LoadOptions { batch: 256, parallel: 8, values: LoadedValues::Single };
+    let loaded = load(keyspace, source, options, observe, |_| true).await;
+    feeding.abort();
+    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
+    if let Some(refused) = loaded.refused.first() {
+        return Err(CliError::client("cannot load the records", &refused.error));
+    }
+    let speed = rate(loaded.written, took);
+    note(&format!("loaded {} in {} ({speed}/s)", number_of(loaded.written, "record"), span(took)));
+    Ok(())
+}
+
+fn value_size(args: &BenchArgs) -> usize {
+    usize::try_from(args.value_size).unwrap_or(0)
+}
+
+async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<BenchReport, CliError> {
+    let choice = args.distribution.unwrap_or(args.workload.usual_choice());
+    let began = SystemClock.now().mono;
+    let plan = Arc::new(BenchPlan {
+        mix: args.workload,
+        chooser: KeyChooser::new(choice, args.records),
+        records: AtomicU64::new(args.records),
+        value_size: value_size(args),
+        until: began + args.duration,
+        read: args.read.clone(),
+    });
+    let progress = ProgressDisplay::start("bench", None);
+    let mut workers = JoinSet::new();
+    for number in 0..args.clients {
+        let pipeline = args.pipeline.map(|_| client.pipeline());
+        for lane in 0..args.pipeline.unwrap_or(1) {
+            let keyspace = client.keyspace(&args.keyspace);
+            let keyspace = match level {
+                Level::Session => keyspace.in_session(&Session::new()),
+                _ => keyspace,
+            };
+            let rng = Rng::stream(args.seed, number << 16 | lane);
+            workers.spawn(BenchWorker::new(Arc::clone(&plan), keyspace, pipeline.clone(), rng).run());
+        }
+    }
+    let mut total = Measurements::new();
+    while let Some(ended) = workers.join_next().await {
+        let measurements = ended.map_err(|error| CliError::file("a benchmark client failed", error))?;
+        progress.add(measurements.operations());
+        total.merge(&measurements);
+    }
+    progress.finish();
+    let took = SystemClock.now().mono.since(began);
+    Ok(BenchReport { measurements: total, took, choice })
+}

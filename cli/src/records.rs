@@ -1,0 +1,180 @@
+//! Files of records for `fulcrum import` and `fulcrum export`.
+//!
+//! There are two formats with one record per line:
+//!
+//! - Tab-separated: `key<TAB>value`. Backslashes and control characters are escaped, so any bytes are allowed.
+//! - JSON Lines: `{"key":"k","value":"v"}`, with `key_base64` and `value_base64` for bytes that are not text.
+//!
+//! In both formats, `expires_at_ms` marks values that expire. Input can be compressed with gzip, which the reader
+//! detects from the first bytes. The reader reports a malformed line with its number and the reason, and continues with
+//! the next line. Written files read back byte for byte.
+
+mod json_lines;
+mod reader;
+mod tsv;
+mod writer;
+
+pub use reader::{ReadError, RecordReader};
+pub use writer::RecordWriter;
+
+use bytes::Bytes;
+use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use std::path::Path;
+use std::str::FromStr;
+use thiserror::Error;
+
+/// A record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyValueRecord {
+    /// The key.
+    pub key: Bytes,
+    /// The value.
+    pub value: Bytes,
+    /// Expiry time in milliseconds since the Unix epoch. 0 means never.
+    pub expires_at_ms: u64,
+}
+
+impl KeyValueRecord {
+    /// Returns the size of key and value in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        (self.key.len() + self.value.len()) as u64
+    }
+
+    /// Returns whether the record has expired at this time.
+    #[must_use]
+    pub fn is_over(&self, now_ms: u64) -> bool {
+        self.expires_at_ms != 0 && self.expires_at_ms <= now_ms
+    }
+
+    fn checked(key: Vec<u8>, value: Vec<u8>, expires_at_ms: u64) -> Result<Self, String> {
+        if key.is_empty() {
+            return Err("the key is empty".to_owned());
+        }
+        if key.len() > MAX_KEY_BYTES {
+            return Err(format!("the key has {} bytes; at most {MAX_KEY_BYTES} are allowed", key.len()));
+        }
+        if value.len() > MAX_VALUE_BYTES {
+            return Err(format!("the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed", value.len()));
+        }
+        Ok(KeyValueRecord { key: key.into(), value: value.into(), expires_at_ms })
+    }
+}
+
+/// A malformed line.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("line {line}: {reason}")]
+pub struct LineError {
+    /// Line number, starting at 1.
+    pub line: u64,
+    /// What is wrong with the line.
+    pub reason: String,
+}
+
+/// Format of a file of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Tab-separated: `key<TAB>value`.
+    Tsv,
+    /// One JSON object per line.
+    JsonLines,
+}
+
+impl Format {
+    /// Returns the format that the file name indicates. A final `.gz` is ignored.
+    #[must_use]
+    pub fn of_name(path: &Path) -> Option<Self> {
+        let name = path.file_name()?.to_str()?.to_ascii_lowercase();
+        let name = name.strip_suffix(".gz").unwrap_or(&name);
+        match name.rsplit_once('.')?.1 {
+            "tsv" | "tab" => Some(Format::Tsv),
+            "jsonl" | "ndjson" | "json" => Some(Format::JsonLines),
+            _ => None,
+        }
+    }
+
+    fn parse(self, line: &[u8]) -> Result<KeyValueRecord, String> {
+        match self {
+            Format::Tsv => tsv::parse(line),
+            Format::JsonLines => json_lines::parse(line),
+        }
+    }
+
+    fn write(self, record: &KeyValueRecord, line: &mut Vec<u8>) {
+        match self {
+            Format::Tsv => tsv::write(record, line),
+            Format::JsonLines => json_lines::write(record, line),
+        }
+    }
+}
+
+impl FromStr for Format {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "tsv" => Ok(Format::Tsv),
+            "jsonl" => Ok(Format::JsonLines),
+            other => Err(format!("unknown format '{other}': use tsv or jsonl")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::Rng;
+
+    #[test]
+    fn the_file_name_determines_the_format() {
+        let of = |name: &str| Format::of_name(Path::new(name));
+        assert_eq!(of("data/characters.tsv.gz"), Some(Format::Tsv));
+        assert_eq!(of("x.JSONL"), Some(Format::JsonLines));
+        assert_eq!(of("x.ndjson.gz"), Some(Format::JsonLines));
+        assert_eq!(of("x.csv"), None);
+        assert_eq!(of("tsv"), None);
+        assert_eq!(of("-"), None);
+    }
+
+    #[test]
+    fn written_records_read_back_unchanged() {
+        let mut rng = Rng::new(42);
+        for length in 1..300 {
+            let mut bytes = |length| -> Vec<u8> { (0..length).map(|_| rng.next_u64() as u8).collect() };
+            let expires_at_ms = length as u64 % 3 * 1_766_000_000_123;
+            let record = KeyValueRecord::checked(bytes(length), bytes(length * 2), expires_at_ms).unwrap();
+            for format in [Format::Tsv, Format::JsonLines] {
+                let mut line = Vec::new();
+                format.write(&record, &mut line);
+                assert!(!line.contains(&b'\n'));
+                assert_eq!(format.parse(&line).as_ref(), Ok(&record));
+            }
+        }
+    }
+
+    #[test]
+    fn random_lines_do_not_panic() {
+        let mut rng = Rng::new(43);
+        const PIECES: [&[u8]; 12] =
+            [b"{", b"}", b"\"key\"", b":", b"\"", b"\\", b"\t", b"value_base64", b",", b"u12", b"\xff", b"1"];
+        for _ in 0..5_000 {
+            let mut line = Vec::new();
+            for _ in 0..rng.below(12) {
+                line.extend_from_slice(PIECES[rng.below(12) as usize]);
+            }
+            for format in [Format::Tsv, Format::JsonLines] {
+                if let Ok(record) = format.parse(&line) {
+                    assert!(!record.key.is_empty());
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn size_errors_state_the_limit() {
+        let error = |key: usize, value: usize| KeyValueRecord::checked(vec![b'k'; key], vec![0; value], 0).unwrap_err();
+        assert_eq!(error(0, 1), "the key is empty");
+        assert!(error(MAX_KEY_BYTES + 1, 0).contains("at most 4096"));
+        assert!(error(1, MAX_VALUE_BYTES + 1).contains("at most 1048576"));
+    }
+}

@@ -1,0 +1,351 @@
+//! Parser for the scripts of `fulcrum txn run`, with one command per line. `fulcrum txn run --help` describes the
+//! syntax.
+//!
+//! Errors name the line, the column and the reason. The parser must not panic on any input. The language has no
+//! variables, arithmetic or branches. Programs that need them can use the client library, which runs closures as
+//! transactions.
+
+mod words;
+
+use crate::value::Encoding;
+use bytes::Bytes;
+use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_types::{Condition, Version};
+use std::fmt;
+use words::{Word, words};
+
+/// A line of a script.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScriptCommand {
+    /// The keyspace.
+    pub keyspace: String,
+    /// The key.
+    pub key: Bytes,
+    /// What to do with the key.
+    pub verb: Verb,
+}
+
+/// The operation of a line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verb {
+    /// Read and print the value.
+    Get,
+    /// Write this value.
+    Put(Bytes),
+    /// Delete the key.
+    Delete,
+    /// Commit the transaction only if this condition holds.
+    If(Condition),
+}
+
+/// Encodings of keys and values in a script.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ScriptEncodings {
+    /// Encoding of keys.
+    pub keys: Encoding,
+    /// Encoding of values.
+    pub values: Encoding,
+}
+
+/// An error in a script, with its position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScriptError {
+    /// Line number, starting at 1.
+    pub line: usize,
+    /// Column in characters, starting at 1.
+    pub column: usize,
+    /// What is wrong, and what would be correct.
+    pub reason: String,
+}
+
+impl fmt::Display for ScriptError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "line {}, column {}: {}", self.line, self.column, self.reason)
+    }
+}
+
+/// An error within a line.
+#[derive(Debug)]
+struct SyntaxError {
+    column: usize,
+    reason: String,
+}
+
+impl SyntaxError {
+    fn at(column: usize, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        SyntaxError { column, reason }
+    }
+}
+
+/// Parses a script.
+///
+/// # Errors
+/// The first error in the script. A script without commands is also an error.
+pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptCommand>, ScriptError> {
+    let mut commands = Vec::new();
+    let mut line = 0;
+    for bytes in source.split(|byte| *byte == b'\n') {
+        line += 1;
+        let read = text(bytes).and_then(words).and_then(|words| command(words, encodings));
+        match read {
+            Ok(command) => commands.extend(command),
+            Err(SyntaxError { column, reason }) => return Err(ScriptError { line, column, reason }),
+        }
+    }
+    if commands.is_empty() {
+        return Err(ScriptError {
+            line,
+            column: 1,
+            reason: "no command: a script needs at least one get, put, delete or if".to_owned(),
+        });
+    }
+    Ok(commands)
+}
+
+fn text(line: &[u8]) -> Result<&str, SyntaxError> {
+    std::str::from_utf8(line).map_err(|error| {
+        let valid = line.get(..error.valid_up_to()).unwrap_or_default();
+        let column = String::from_utf8_lossy(valid).chars().count() + 1;
+        SyntaxError::at(
+            column,
+            "not UTF-8: encode binary keys with --hex-key, and binary values with --hex or --base64",
+        )
+    })
+}
+
+fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<ScriptCommand>, SyntaxError> {
+    let mut words = words;
+    let Some(verb) = words.next() else { return Ok(None) };
+    const VERBS: &str = "use get, put, delete or if";
+    if !matches!(verb.text.as_str(), "get" | "put" | "delete" | "if") {
+        return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", shown(&verb.text))));
+    }
+    let keyspace = words.need("the keyspace")?.text;
+    let key = key(&words.need("the key")?, encodings)?;
+    let verb = match verb.text.as_str() {
+        "get" => Verb::Get,
+        "put" => Verb::Put(value(&words.need("the value")?, encodings)?),
+        "delete" => Verb::Delete,
+        _ => Verb::If(condition(&mut words, encodings)?),
+    };
+    words.end()?;
+    Ok(Some(ScriptCommand { keyspace, key, verb }))
+}
+
+const CONDITIONS: &str = "`exists`, `absent`, `= VALUE` or `version = N`";
+
+fn condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condition, SyntaxError> {
+    let word = words.need(CONDITIONS)?;
+    match word.text.as_str() {
+        "exists" => Ok(Condition::Exists),
+        "absent" => Ok(Condition::Absent),
+        "=" => Ok(Condition::ValueIs(value(&words.need("the value")?, encodings)?)),
+        "version" => {
+            let sign = words.need("= and the version")?;
+            if sign.text != "=" {
+                return Err(SyntaxError::at(sign.column, "expected =, as in version = 7"));
+            }
+            let number = words.need("the version")?;
+            let version = number.text.parse().map_err(|_| {
+                let reason = format!("invalid version '{}': a version is a number", shown(&number.text));
+                SyntaxError::at(number.column, reason)
+            })?;
+            Ok(Condition::VersionIs(Version(version)))
+        }
+        other => {
+            let reason =
+                format!("unknown condition '{}': use {CONDITIONS}; put a space before and after `=`", shown(other));
+            Err(SyntaxError::at(word.column, reason))
+        }
+    }
+}
+
+fn key(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
+    let key =
+        encodings.keys.decode(&word.text).map_err(|why| SyntaxError::at(word.column, format!("the key is {why}")))?;
+    match key.len() {
+        0 => Err(SyntaxError::at(word.column, "the key is empty")),
+        length if length > MAX_KEY_BYTES => {
+            let reason = format!("the key has {length} bytes; at most {MAX_KEY_BYTES} are allowed");
+            Err(SyntaxError::at(word.column, reason))
+        }
+        _ => Ok(key.into()),
+    }
+}
+
+fn value(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
+    let value = encodings.values.decode(&word.text);
+    let value = value.map_err(|why| SyntaxError::at(word.column, format!("the value is {why}")))?;
+    if value.len() > MAX_VALUE_BYTES {
+        let reason = format!("the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed", value.len());
+        return Err(SyntaxError::at(word.column, reason));
+    }
+    Ok(value.into())
+}
+
+/// Returns the start of a word, escaped for use in an error message.
+fn shown(word: &str) -> String {
+    const LONGEST: usize = 24;
+    let dots = if word.chars().nth(LONGEST).is_some() { "..." } else { "" };
+    let begin: String = word.chars().take(LONGEST).collect();
+    format!("{}{dots}", begin.escape_debug())
+}
+
+/// The words of a line that are not parsed yet.
+struct LineWords {
+    words: std::vec::IntoIter<Word>,
+    /// Column after the last word, for errors about missing words.
+    end: usize,
+}
+
+impl LineWords {
+    fn next(&mut self) -> Option<Word> {
+        self.words.next()
+    }
+
+    fn need(&mut self, what: &str) -> Result<Word, SyntaxError> {
+        let end = self.end;
+        self.words.next().ok_or_else(|| SyntaxError::at(end, format!("unexpected end of line: expected {what}")))
+    }
+
+    fn end(&mut self) -> Result<(), SyntaxError> {
+        match self.words.next() {
+            None => Ok(()),
+            Some(word) => {
+                let reason = format!("unexpected '{}': quote any text that contains spaces", shown(&word.text));
+                Err(SyntaxError::at(word.column, reason))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::Rng;
+
+    fn read(source: &str) -> Result<Vec<ScriptCommand>, ScriptError> {
+        parse(source.as_bytes(), ScriptEncodings::default())
+    }
+
+    fn one(keyspace: &str, key: &str, verb: Verb) -> ScriptCommand {
+        ScriptCommand { keyspace: keyspace.to_owned(), key: key.to_owned().into(), verb }
+    }
+
+    #[test]
+    fn every_command_is_parsed() {
+        let script = "\
+            # an order\n\
+            get stock apples\r\n\
+            \n\
+            if stock apples = 1   # the last one\n\
+            if orders 'order 7' absent\n\
+            if stock pears exists\n\
+            if stock pears version = 12\n\
+            \tdelete stock apples\n\
+            put orders 'order 7' \"2\\tapples \\\"red\\\"\\\\\"\n\
+            put orders a#1 ''";
+        assert_eq!(
+            read(script).unwrap(),
+            [
+                one("stock", "apples", Verb::Get),
+                one("stock", "apples", Verb::If(Condition::ValueIs("1".into()))),
+                one("orders", "order 7", Verb::If(Condition::Absent)),
+                one("stock", "pears", Verb::If(Condition::Exists)),
+                one("stock", "pears", Verb::If(Condition::VersionIs(Version(12)))),
+                one("stock", "apples", Verb::Delete),
+                one("orders", "order 7", Verb::Put("2\tapples \"red\"\\".into())),
+                one("orders", "a#1", Verb::Put("".into())),
+            ]
+        );
+    }
+
+    #[test]
+    fn keys_and_values_may_be_encoded() {
+        let encodings = ScriptEncodings { keys: Encoding::Hex, values: Encoding::Base64 };
+        let read = parse(b"put k ff00 Zm9v", encodings).unwrap();
+        assert_eq!((read[0].key.as_ref(), &read[0].verb), ([0xff, 0].as_slice(), &Verb::Put("foo".into())));
+        let wrong = parse(b"get k ff00\nput k f Zm9v", encodings).unwrap_err();
+        assert_eq!((wrong.line, wrong.column), (2, 7), "{wrong}");
+    }
+
+    #[test]
+    fn errors_state_line_column_and_reason() {
+        for (source, line, column, says) in [
+            ("", 1, 1, "no command"),
+            ("# nothing\n\n", 3, 1, "no command"),
+            ("get k a\nfetch k a", 2, 1, "unknown command 'fetch'"),
+            ("get", 1, 4, "expected the keyspace"),
+            ("get k  # a", 1, 6, "expected the key"),
+            ("get k a b", 1, 9, "unexpected 'b'"),
+            ("put k a", 1, 8, "expected the value"),
+            ("put k a two words", 1, 13, "unexpected 'words'"),
+            ("if k a", 1, 7, "`exists`, `absent`"),
+            ("if k a =", 1, 9, "expected the value"),
+            ("if k a =1", 1, 8, "put a space before and after `=`"),
+            ("if k a version 7", 1, 16, "expected ="),
+            ("if k a version = seven", 1, 18, "invalid version 'seven'"),
+            ("if k a version = -1", 1, 18, "invalid version"),
+            ("get k ''", 1, 7, "the key is empty"),
+            ("get k 'a", 1, 7, "is not closed"),
+            ("get é \"a", 1, 7, "is not closed"),
+            ("get k \"a\\q\"", 1, 9, "unknown escape"),
+            ("get k \"a\\", 1, 7, "is not closed"),
+            ("get k 'a'b", 1, 10, "a space"),
+            ("get k a'b", 1, 8, "quote"),
+        ] {
+            let wrong = read(source).unwrap_err();
+            assert_eq!((wrong.line, wrong.column), (line, column), "{source:?}: {wrong}");
+            assert!(wrong.reason.contains(says), "{source:?}: {wrong}");
+        }
+        let wrong = parse(b"get k a\nget \xc3\xa9 \xff", ScriptEncodings::default()).unwrap_err();
+        assert_eq!((wrong.line, wrong.column), (2, 7), "{wrong}");
+        let long = format!("get k {}", "k".repeat(MAX_KEY_BYTES + 1));
+        assert!(read(&long).unwrap_err().reason.contains("4096"));
+    }
+
+    #[test]
+    fn random_bytes_and_random_words_do_not_panic() {
+        const WORDS: [&str; 20] = [
+            "get", "put", "delete", "if", "k", "a", "=", "version", "exists", "absent", "'", "\"", "\\", "#", " ",
+            "\t", "\n", "é", "7", "''",
+        ];
+        let mut rng = Rng::new(11);
+        for round in 0..20_000 {
+            let length = rng.below(40);
+            let source: Vec<u8> = if round % 2 == 0 {
+                (0..length).map(|_| rng.next_u64() as u8).collect()
+            } else {
+                let word = |_| format!("{} ", WORDS[rng.below(20) as usize]);
+                (0..length).map(word).collect::<String>().into_bytes()
+            };
+            let lines = source.split(|byte| *byte == b'\n').count();
+            if let Err(wrong) = parse(&source, ScriptEncodings::default()) {
+                let line = source.split(|byte| *byte == b'\n').nth(wrong.line - 1).unwrap_or_default();
+                let within = String::from_utf8_lossy(line).chars().count() + 1;
+                assert!(wrong.line <= lines && (1..=within).contains(&wrong.column), "{source:?}: {wrong}");
+            }
+        }
+    }
+
+    /// Any text in double quotes reads back unchanged.
+    #[test]
+    fn quoted_words_read_back() {
+        let mut rng = Rng::new(12);
+        for _ in 0..5_000 {
+            let length = 1 + rng.below(12) as usize;
+            let value: String = (0..length).map(|_| char::from(rng.next_u64() as u8)).collect();
+            let mut quoted = String::from("put k a \"");
+            for letter in value.chars() {
+                match letter {
+                    '\\' | '"' => quoted.extend(['\\', letter]),
+                    '\n' => quoted.push_str("\\n"),
+                    other => quoted.push(other),
+                }
+            }
+            let read = read(&(quoted + "\"")).unwrap();
+            assert_eq!(read[0].verb, Verb::Put(value.into()));
+        }
+    }
+}

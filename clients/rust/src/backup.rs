@@ -1,0 +1,174 @@
+//! Consistent cuts: the state of all groups of a cluster at one moment. Backups are read from them.
+//!
+//! A cut is created once. Replicas keep the cut for 60 s after its creation or after the last [`Cut::keep`]. Any router
+//! can read the cut's pages, starting at any key. If a stream breaks, the client opens a new one and continues.
+
+use crate::admin::{KeyspaceInfo, keyspace};
+use crate::client::Client;
+use crate::error::Error;
+use crate::pages::Pages;
+use crate::retry::Retries;
+use crate::rpc;
+use crate::scan::Row;
+use bytes::Bytes;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::wire::{Malformed, v1};
+use fulcrum_types::{CutId, GroupId, KeyspaceId, LogPosition, MapVersion};
+
+/// A consistent cut through all groups. Each transaction is either completely included or completely excluded. Created
+/// by [`Client::cut`].
+#[derive(Clone)]
+pub struct Cut {
+    client: Client,
+    wire: v1::Cut,
+    /// Name of the cluster.
+    pub cluster_id: String,
+    /// Version of the cluster map with which the cut was made.
+    pub map_version: MapVersion,
+    /// The requested keyspaces.
+    pub keyspaces: Vec<KeyspaceInfo>,
+    /// The groups of these keyspaces that owned slots at the cut.
+    pub groups: Vec<CutGroup>,
+}
+
+/// The position of a cut in one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CutGroup {
+    /// The group's keyspace.
+    pub keyspace: KeyspaceId,
+    /// The group.
+    pub group: GroupId,
+    /// Last entry that is included in the cut.
+    pub position: LogPosition,
+    /// Replicated time of the last entry in the cut, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+}
+
+impl Client {
+    /// Creates a consistent cut through all groups of the given keyspaces, or of all keyspaces if the list is empty.
+    /// Transactions pause while the cut is made, usually for some milliseconds.
+    ///
+    /// # Errors
+    /// A group has no primary, or a group resumed its transactions before the cut was complete. No cut remains, and the
+    /// caller can try again. If the response was lost
+    /// ([`RequestError::Unknown`](fulcrum_types::RequestError::Unknown)), a cut may exist, and the replicas discard it
+    /// within 60 s.
+    pub async fn cut(&self, keyspaces: &[String]) -> Result<Cut, Error> {
+        self.cut_as(CutId(random_u64()), keyspaces).await
+    }
+
+    /// Same as [`Client::cut`], but the caller supplies the id, which must be random. A caller that gives up or loses
+    /// the response can release the cut with this id ([`Client::end_cut`]). An id can be used only once. If
+    /// slots move during the cut, the router cuts again with another id. If that response is lost, the cut expires.
+    ///
+    /// # Errors
+    /// See [`Client::cut`].
+    pub async fn cut_as(&self, name: CutId, keyspaces: &[String]) -> Result<Cut, Error> {
+        let request = v1::BeginCutRequest { keyspaces: keyspaces.to_vec(), id: name.0 };
+        // Do not retry here: each attempt pauses all groups. The caller that makes the backup limits the number of
+        // attempts.
+        let inner = &self.inner;
+        let made = inner.call_router(request, inner.until(None), Retries::once()).await;
+        let wire = made.map_err(|final_error| final_error.error())?;
+        Cut::new(self.clone(), wire)
+    }
+
+    /// Releases a cut by its id and notifies all groups. Use this method if the response to the cut request never
+    /// arrived.
+    ///
+    /// # Errors
+    /// No router can be reached. The replicas then discard the cut within 60 s.
+    pub async fn end_cut(&self, name: CutId) -> Result<(), Error> {
+        let cut = Some(v1::Cut { id: name.0, ..v1::Cut::default() });
+        self.admin().call(v1::EndCutRequest { cut }).await.map(drop)
+    }
+}
+
+impl Cut {
+    fn new(client: Client, wire: v1::Cut) -> Result<Self, Error> {
+        let keyspaces: Vec<KeyspaceInfo> = wire.keyspaces.iter().cloned().map(keyspace).collect::<Result<_, _>>()?;
+        let asked =
+            |group: &&v1::cut::Group| keyspaces.iter().any(|keyspace| keyspace.groups.contains(&GroupId(group.id)));
+        let group = |group: &v1::cut::Group| {
+            Ok(CutGroup {
+                keyspace: KeyspaceId(group.keyspace),
+                group: GroupId(group.id),
+                position: group.at.ok_or_else(|| Malformed::missing("cut.group.at"))?.into(),
+                time_ms: group.time_ms,
+            })
+        };
+        let groups = wire.groups.iter().filter(asked).map(group);
+        Ok(Self {
+            groups: groups.collect::<Result<_, Malformed>>()?,
+            cluster_id: wire.cluster_id.clone(),
+            map_version: MapVersion(wire.map_version),
+            keyspaces,
+            client,
+            wire,
+        })
+    }
+
+    /// The id of the cut as text, for messages and logs.
+    #[must_use]
+    pub fn name(&self) -> String {
+        CutId(self.wire.id).to_string()
+    }
+
+    /// Reads one group in key order, starting at `start`.
+    #[must_use]
+    pub fn pages(&self, group: GroupId, start: Bytes) -> CutPages {
+        CutPages { pages: Pages::new(self.client.inner.until(None)), cut: self.clone(), group, start: Some(start) }
+    }
+
+    /// Extends the lifetime of the cut to 60 s from now.
+    ///
+    /// # Errors
+    /// A group cannot be reached.
+    pub async fn keep(&self) -> Result<(), Error> {
+        let cut = Some(self.wire.clone());
+        self.client.admin().call(v1::KeepCutRequest { cut }).await.map(drop)
+    }
+
+    /// Releases the cut. Replicas that cannot be notified discard it after 60 s.
+    ///
+    /// # Errors
+    /// No router can be reached.
+    pub async fn end(&self) -> Result<(), Error> {
+        let cut = Some(self.wire.clone());
+        self.client.admin().call(v1::EndCutRequest { cut }).await.map(drop)
+    }
+}
+
+/// Reads one group of a cut, page by page.
+pub struct CutPages {
+    cut: Cut,
+    group: GroupId,
+    /// First key of the next page. `None` after the last page.
+    start: Option<Bytes>,
+    pages: Pages<v1::CutPage>,
+}
+
+impl CutPages {
+    /// Returns the next rows, or `None` after the last page. A page may be empty. The deadline limits the wait for each
+    /// page.
+    ///
+    /// # Errors
+    /// No reachable replica of the group still has the cut.
+    pub async fn next(&mut self) -> Result<Option<Vec<Row>>, Error> {
+        let Some(start) = &self.start else {
+            return Ok(None);
+        };
+        let inner = &self.cut.client.inner;
+        self.pages.renew(inner.until(None));
+        let open = |router, _| {
+            let request =
+                v1::ReadCutRequest { cut: Some(self.cut.wire.clone()), group: self.group.0, start: start.clone() };
+            async move { rpc::backup(router).read(request).await }
+        };
+        let page = self.pages.next(inner, open).await?;
+        let rows = page.rows.into_iter().map(|row| Row::from_wire(row.key, row.value));
+        let rows = rows.collect::<Result<_, Malformed>>()?;
+        self.start = page.next;
+        Ok(Some(rows))
+    }
+}

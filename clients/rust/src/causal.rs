@@ -1,0 +1,297 @@
+//! Causal contexts for the writes whose caller supplies none.
+//!
+//! Before its first write to a keyspace, the client asks whether the keyspace is leaderless. If so, a write carries the
+//! last context that the client has seen for its key. Without a known context, the client reads the key first.
+//!
+//! A keyspace of the other kind can replace a dropped one under the same name. The next receipt reveals that.
+
+use crate::client::ClientInner;
+use crate::error::Error;
+use crate::keyspace::Keyspace;
+use crate::retry::FinalError;
+use bytes::Bytes;
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::pipeline_op::Op;
+use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_types::{Feature, Level, Mode, Receipt, RequestError, WriteOp, WriteOutcome};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+
+/// Approximate size of one generation of known contexts. A keyspace has two generations.
+const GENERATION_BYTES: usize = 8 * 1024 * 1024;
+/// Approximate memory of one known context, in addition to its bytes and those of its key.
+const ENTRY_BYTES: usize = 96;
+/// The client forgets all keyspaces when it knows this many. Existing handles keep their contexts.
+const KEYSPACES_MAX: usize = 1024;
+
+/// The known contexts of each keyspace, by name.
+#[derive(Default)]
+pub(crate) struct KnownKeyspaces(Mutex<HashMap<String, Arc<KnownContexts>>>);
+
+impl KnownKeyspaces {
+    pub(crate) fn contexts_of(&self, name: &str) -> Arc<KnownContexts> {
+        let mut keyspaces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = keyspaces.get(name) {
+            return known.clone();
+        }
+        if keyspaces.len() >= KEYSPACES_MAX {
+            keyspaces.clear();
+        }
+        keyspaces.entry(name.to_owned()).or_default().clone()
+    }
+}
+
+/// The last context of recently used keys of one keyspace. Forgetting a context only costs a read.
+#[derive(Default)]
+pub(crate) struct KnownContexts {
+    /// Set when the client has learned the next two fields.
+    has_mode: OnceCell<()>,
+    is_leaderless: AtomicBool,
+    /// The opposite of [`KeyspaceOptions::recognises_late_attempts`].
+    misses_late_attempts: AtomicBool,
+    generations: Mutex<Generations>,
+}
+
+#[derive(Default)]
+struct Generations {
+    young: HashMap<Box<[u8]>, Box<[u8]>>,
+    old: HashMap<Box<[u8]>, Box<[u8]>>,
+    /// Bytes added to `young`, including entries that were removed since.
+    added: usize,
+}
+
+impl Generations {
+    fn take(&mut self, key: &[u8]) -> Option<Box<[u8]>> {
+        self.young.remove(key).or_else(|| self.old.remove(key))
+    }
+
+    /// Stores copies, because a slice of a response would keep the whole response in memory.
+    fn insert(&mut self, key: &[u8], context: &[u8]) {
+        self.old.remove(key);
+        self.young.insert(key.into(), context.into());
+        self.added += key.len() + context.len() + ENTRY_BYTES;
+        if self.added > GENERATION_BYTES {
+            (self.old, self.added) = (std::mem::take(&mut self.young), 0);
+        }
+    }
+}
+
+impl KnownContexts {
+    /// Whether the keyspace was leaderless in the last response.
+    pub(crate) fn is_leaderless(&self) -> bool {
+        self.is_leaderless.load(Ordering::Relaxed)
+    }
+
+    /// Like [`KeyspaceOptions::may_repeat`], by what the client knows. The client never repeats a write without an
+    /// idempotency key, so it omits the key of all other writes.
+    pub(crate) fn may_repeat(&self, op: &WriteOp) -> bool {
+        match op.is_increment() {
+            true => !self.is_leaderless(),
+            false => !self.misses_late_attempts.load(Ordering::Relaxed) || op.is_restore(),
+        }
+    }
+
+    pub(crate) fn observe_mode(&self, mode: Mode) {
+        if self.is_leaderless() == mode.is_ordered() {
+            self.is_leaderless.store(!mode.is_ordered(), Ordering::Relaxed);
+            // A receipt lacks the options of a leaderless keyspace, so assume the worst ones.
+            self.misses_late_attempts.store(!mode.is_ordered(), Ordering::Relaxed);
+            *self.generations() = Generations::default();
+        }
+        if mode.is_ordered() && !self.has_mode.initialized() {
+            // This fails only if another task sets the cell.
+            let _ = self.has_mode.set(());
+        }
+    }
+
+    /// Removes and returns the context of a key. The write that follows makes it obsolete, even if its response is
+    /// lost.
+    pub(crate) fn take(&self, key: &[u8]) -> Option<Bytes> {
+        let context = self.is_leaderless().then(|| self.generations().take(key))?;
+        context.map(Bytes::from)
+    }
+
+    /// Stores the context of a get. A read below `session` can be older than the client's last write of the key. A
+    /// write with its context would then become a sibling of that write.
+    pub(crate) fn observe_read(&self, key: &[u8], context: &[u8], receipt: &Receipt) {
+        match receipt.achieved {
+            _ if receipt.mode.is_ordered() => {}
+            Level::Session => self.generations().insert(key, context),
+            _ => self.forget_other(key, context),
+        }
+    }
+
+    /// Forgets the context of a key unless it equals `seen`.
+    pub(crate) fn forget_other(&self, key: &[u8], seen: &[u8]) {
+        if !self.is_leaderless() {
+            return;
+        }
+        let mut generations = self.generations();
+        let known = generations.young.get(key).or_else(|| generations.old.get(key));
+        if known.is_some_and(|known| **known != *seen) {
+            generations.take(key);
+        }
+    }
+
+    /// Stores the context of a write that replaced all values. After any other write, the next one reads the key first,
+    /// so that siblings do not accumulate.
+    pub(crate) fn observe_write(&self, key: &[u8], is_put: bool, outcome: &WriteOutcome) {
+        let WriteOutcome::Stored { context, siblings } = outcome else {
+            return;
+        };
+        match *siblings == u32::from(is_put) {
+            true => self.generations().insert(key, context),
+            false => drop(self.generations().take(key)),
+        }
+    }
+
+    fn generations(&self) -> MutexGuard<'_, Generations> {
+        self.generations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether a write failed because the client chose an outdated context. Such a write was not applied.
+pub(crate) fn is_wrong_guess(error: &RequestError) -> bool {
+    matches!(error, RequestError::TooManySiblings | RequestError::NotInMode { feature: Feature::CausalContexts, .. })
+}
+
+/// Fails if a leaderless keyspace has stored a put or delete that the client sent for an ordered one.
+pub(crate) fn check_ordered(receipt: &Receipt) -> Result<(), Error> {
+    if receipt.mode.is_ordered() {
+        return Ok(());
+    }
+    let reason = "the keyspace was created again as leaderless; the write was stored without a causal context, so it may \
+                  have replaced nothing; repeat the write";
+    Err(Error::Request(RequestError::Unfinished { reason: reason.into() }))
+}
+
+impl Keyspace {
+    /// Whether the keyspace is leaderless. Asks a router unless the client knows the mode.
+    pub(crate) async fn is_leaderless(&self, until: Instant) -> Result<bool, Error> {
+        let known = &self.options.contexts;
+        if !known.has_mode.initialized() {
+            // The box keeps the future of all later writes small.
+            let asked = Box::pin(known.has_mode.get_or_try_init(|| self.learn_mode(until)));
+            match tokio::time::timeout_at(until, asked).await {
+                // If the keyspace is missing or forbidden, the write itself gets the right error.
+                Ok(Ok(()) | Err(FinalError::Rejected(_))) => {}
+                Ok(Err(failure)) => return Err(failure.error()),
+                Err(_) => return Err(Error::Request(RequestError::DeadlineExceeded)),
+            }
+        }
+        Ok(known.is_leaderless())
+    }
+
+    async fn learn_mode(&self, until: Instant) -> Result<(), FinalError> {
+        let inner = &self.client.inner;
+        let options = match inner.smart.as_ref().and_then(|smart| smart.options_of(&self.name)) {
+            Some(options) => Some(options),
+            None => {
+                let name = self.name.clone();
+                let found = inner.call(v1::GetKeyspaceRequest { name }, until).await?;
+                found.options.and_then(|options| KeyspaceOptions::try_from(options).ok())
+            }
+        };
+        if let Some(options) = options {
+            let known = &self.options.contexts;
+            known.is_leaderless.store(!options.mode.is_ordered(), Ordering::Relaxed);
+            known.misses_late_attempts.store(!options.recognises_late_attempts(), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+/// Options of the read that precedes a write. It accepts `eventual`, because a write may need fewer replicas than a
+/// `session` read.
+pub(crate) fn context_read(session: Option<v1::SessionToken>) -> v1::ReadOptions {
+    v1::ReadOptions {
+        consistency: Some(Level::Session.into()),
+        acceptable: vec![Level::Eventual.into()],
+        session,
+        read_quorum: 0,
+    }
+}
+
+impl ClientInner {
+    /// Sends a put, delete or increment as it is.
+    pub(crate) async fn call_write(&self, op: &Op, until: Instant) -> Result<v1::WriteResponse, FinalError> {
+        match op {
+            Op::Put(put) => self.call_borrowed(put, until).await,
+            Op::Delete(delete) => self.call_borrowed(delete, until).await,
+            Op::Increment(increment) => self.call_borrowed(increment, until).await,
+            Op::Get(_) => Err(FinalError::Rejected(RequestError::Invalid {
+                reason: "internal error: a get was handled as a write".into(),
+            })),
+        }
+    }
+
+    /// Reads the context of a put or delete, and then sends the write with it.
+    pub(crate) async fn write_unguessed(&self, mut op: Op, until: Instant) -> Result<v1::WriteResponse, FinalError> {
+        let (keyspace, key, session, context) = match &mut op {
+            Op::Put(put) => (&put.keyspace, &put.key, &put.session, &mut put.context),
+            Op::Delete(delete) => (&delete.keyspace, &delete.key, &delete.session, &mut delete.context),
+            Op::Increment(_) | Op::Get(_) => return self.call_write(&op, until).await,
+        };
+        let get = v1::GetRequest {
+            keyspace: keyspace.clone(),
+            key: key.clone(),
+            options: Some(context_read(session.clone())),
+        };
+        *context = self.call(get, until).await?.context;
+        self.call_write(&op, until).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn leaderless() -> KnownContexts {
+        let known = KnownContexts::default();
+        known.observe_mode(Mode::Leaderless);
+        known
+    }
+
+    fn stored(context: &'static str, siblings: u32) -> WriteOutcome {
+        let context = context.into();
+        WriteOutcome::Stored { context, siblings }
+    }
+
+    #[test]
+    fn only_a_write_that_replaced_all_values_leaves_its_context() {
+        let known = leaderless();
+        for (is_put, siblings, is_kept) in [(true, 1, true), (true, 2, false), (false, 0, true), (false, 1, false)] {
+            known.observe_write(b"k", true, &stored("old", 1));
+            known.observe_write(b"k", is_put, &stored("new", siblings));
+            assert_eq!(known.take(b"k"), is_kept.then(|| "new".into()), "{is_put} {siblings}");
+            assert_eq!(known.take(b"k"), None, "a context is used once");
+        }
+    }
+
+    #[test]
+    fn another_context_or_mode_removes_a_known_context() {
+        let known = leaderless();
+        for key in [b"a", b"b", b"c"] {
+            known.observe_write(key, true, &stored("1", 1));
+        }
+        known.forget_other(b"a", b"1");
+        known.forget_other(b"b", b"2");
+        assert_eq!((known.take(b"a"), known.take(b"b")), (Some("1".into()), None));
+        known.observe_mode(Mode::Raft);
+        known.observe_mode(Mode::Leaderless);
+        assert_eq!(known.take(b"c"), None);
+    }
+
+    #[test]
+    fn the_oldest_contexts_are_forgotten_at_the_size_limit() {
+        let mut generations = Generations::default();
+        for key in 0..40_u8 {
+            generations.insert(&[key], &vec![0; GENERATION_BYTES / 8]);
+        }
+        assert!(generations.young.len() + generations.old.len() <= 16);
+        assert!(generations.take(&[0]).is_none() && generations.take(&[39]).is_some());
+    }
+}

@@ -1,0 +1,212 @@
+//! Client configuration.
+
+use crate::error::Error;
+use crate::token::Token;
+use crate::transport::Transport;
+use fulcrum_api::tls::{ClientFiles, ClientTls};
+use fulcrum_types::TraceContext;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Addresses of the routers, timeouts, encryption and token.
+///
+/// ```
+/// use fulcrum_client::Config;
+/// use std::time::Duration;
+///
+/// let config = Config::new("http://127.0.0.1:7400")
+///     .or("http://127.0.0.1:7500")
+///     .deadline(Duration::from_secs(2));
+/// assert_eq!(config.routers().len(), 2);
+/// ```
+#[derive(Clone, Debug)]
+pub struct Config {
+    routers: Vec<String>,
+    deadline: Duration,
+    connect_timeout: Duration,
+    pub(crate) trace_parent: Option<fn() -> Option<TraceContext>>,
+    token: Option<Token>,
+    token_in_clear: bool,
+    tls: Option<Arc<ClientTls>>,
+}
+
+/// TLS settings: the authority that the client trusts and, optionally, the client's own certificate. All files are in
+/// PEM format. They are read again for every new connection.
+///
+/// ```no_run
+/// use fulcrum_client::{Config, Tls};
+///
+/// # fn main() -> Result<(), fulcrum_client::Error> {
+/// let config = Config::new("localhost:7400").tls(Tls::by("ca.pem").certificate("client.pem", "client.key"))?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Tls(ClientFiles);
+
+impl Tls {
+    /// Trusts servers whose certificates were issued by this authority.
+    #[must_use]
+    pub fn by(authority: impl Into<PathBuf>) -> Self {
+        Self(ClientFiles { ca: authority.into(), identity: None, server_name: None })
+    }
+
+    /// Presents this certificate to servers that request one.
+    #[must_use]
+    pub fn certificate(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.0.identity = Some((certificate.into(), key.into()));
+        self
+    }
+
+    /// Expects this name in the server's certificate, instead of the host in the address.
+    #[must_use]
+    pub fn server_name(mut self, name: impl Into<String>) -> Self {
+        self.0.server_name = Some(name.into());
+        self
+    }
+}
+
+impl Config {
+    /// Creates a configuration with one router. The address is `http://host:port`, `https://host:port` for encryption,
+    /// or `host:port`.
+    #[must_use]
+    pub fn new(router: impl Into<String>) -> Self {
+        Self {
+            routers: vec![router.into()],
+            deadline: DEADLINE,
+            connect_timeout: CONNECT_TIMEOUT,
+            trace_parent: None,
+            token: None,
+            token_in_clear: false,
+            tls: None,
+        }
+    }
+
+    /// Encrypts all connections, including those to shard-nodes. The client never falls back to plain text and rejects
+    /// addresses that begin with `http://`.
+    ///
+    /// # Errors
+    /// A file cannot be read or has invalid contents, or the certificate has expired.
+    pub fn tls(mut self, tls: Tls) -> Result<Self, Error> {
+        let opened = ClientTls::open(tls.0).map_err(|error| Error::Config { reason: error.to_string() })?;
+        self.tls = Some(Arc::new(opened));
+        Ok(self)
+    }
+
+    /// Adds a router. The client uses it if the previous ones cannot be reached.
+    #[must_use]
+    pub fn or(mut self, router: impl Into<String>) -> Self {
+        self.routers.push(router.into());
+        self
+    }
+
+    /// Default time limit for one request, including all its retries. Default: 5 s.
+    #[must_use]
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = deadline;
+        self
+    }
+
+    /// Time limit for one attempt to connect. Default: 1 s.
+    #[must_use]
+    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.connect_timeout = timeout;
+        self
+    }
+
+    /// Makes requests part of the caller's trace. The client calls `current` once per request. `current` returns the
+    /// caller's span, if its trace is recorded. See `current_span` (feature `tracing-opentelemetry`). Without this
+    /// setting, requests do not join a trace.
+    #[must_use]
+    pub fn trace_parent(mut self, current: fn() -> Option<TraceContext>) -> Self {
+        self.trace_parent = Some(current);
+        self
+    }
+
+    /// Sends this token with every call. Over unencrypted connections, the token is sent only to loopback addresses:
+    /// see [`Config::token_in_clear`].
+    #[must_use]
+    pub fn token(mut self, token: Token) -> Self {
+        self.token = Some(token);
+        self
+    }
+
+    /// Allows sending the token to other machines over unencrypted connections. Anyone with access to the network
+    /// traffic can then steal it.
+    #[must_use]
+    pub fn token_in_clear(mut self, allowed: bool) -> Self {
+        self.token_in_clear = allowed;
+        self
+    }
+
+    /// The configured routers, in the order in which they are tried.
+    #[must_use]
+    pub fn routers(&self) -> &[String] {
+        &self.routers
+    }
+
+    pub(crate) fn default_deadline(&self) -> Duration {
+        self.deadline
+    }
+
+    /// Creates a transport to `address`. The transport connects on first use, and reconnects whenever the connection
+    /// has broken.
+    pub(crate) fn transport(&self, address: &str) -> Result<Transport, Error> {
+        let address = match (address.contains("://"), &self.tls) {
+            (true, _) => address.to_owned(),
+            (false, Some(_)) => format!("https://{address}"),
+            (false, None) => format!("http://{address}"),
+        };
+        let transport = Transport::new(&address, self.connect_timeout, self.tls.clone())?;
+        match &self.token {
+            None => Ok(transport),
+            Some(token) if self.token_in_clear || !transport.is_overheard() => Ok(transport.showing(token.clone())),
+            Some(_) => Err(Error::Config {
+                reason: format!(
+                    "refusing to send the token to {address} over an unencrypted connection; use TLS or a loopback \
+                     address, or allow this with `Config::token_in_clear` or `--token-in-clear`"
+                ),
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scheme_is_optional() {
+        let config = Config::new("127.0.0.1:1").or("http://[::1]:2");
+        for router in config.routers() {
+            assert!(config.transport(router).is_ok(), "{router}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_sent_unencrypted_only_over_loopback() {
+        let token = Token::new(&format!("fulcrum_00000000000000ff_{}", "0".repeat(64))).unwrap();
+        let config = Config::new("").token(token);
+        for here in ["http://127.0.0.1:1", "http://[::1]:1", "http://localhost:1", "http://127.8.9.1:1"] {
+            assert!(config.transport(here).is_ok(), "{here}");
+        }
+        for elsewhere in ["http://10.0.0.1:1", "http://db.example:1", "http://localhost.example:1", "http://[::2]:1"] {
+            let error = config.transport(elsewhere).unwrap_err().to_string();
+            assert!(error.contains("token_in_clear") && error.contains(elsewhere), "{error}");
+            assert!(config.clone().token_in_clear(true).transport(elsewhere).is_ok());
+            assert!(Config::new("").transport(elsewhere).is_ok(), "without a token, any address is allowed");
+        }
+    }
+
+    #[test]
+    fn the_error_names_the_invalid_address() {
+        for invalid in ["not an address", "https://127.0.0.1:1", "/path"] {
+            let error = Config::new("").transport(invalid).unwrap_err();
+            assert!(error.to_string().contains(invalid), "{error}");
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Client errors, and what the caller should do about them.
+
+use crate::answer::SiblingsResult;
+use crate::identity::IdempotencyKeyGuard;
+use crate::transaction::UnfinishedTransaction;
+use bytes::Bytes;
+use fulcrum_api::wire::Malformed;
+use fulcrum_types::{ErrorAction, IdempotencyKey, RequestError};
+use std::fmt;
+use std::sync::Arc;
+use thiserror::Error;
+
+/// Why a request failed. [`Error::action`] says what to do.
+#[derive(Clone, Debug, Error)]
+pub enum Error {
+    /// A server or the client rejected the request. Nothing was applied, unless the error is [`RequestError::Unknown`].
+    #[error("{0}")]
+    Request(RequestError),
+    /// A get found siblings: several values that were written concurrently to a key of a leaderless keyspace.
+    #[error("the key has {} siblings; merge them with `update`, or write one value with their context", .0.values.len())]
+    Conflict(Box<SiblingsResult>),
+    /// The outcome of a write is unknown. Look it up with [`crate::Client::outcome`], or read the key if the keyspace
+    /// is leaderless.
+    #[error("the write may have been applied ({reason}); {} before you retry it", .write.advice())]
+    Unknown {
+        /// Reason of the last failure.
+        reason: String,
+        /// Identifies the write when the caller looks up its outcome.
+        write: UnfinishedWrite,
+    },
+    /// The deadline passed and the outcome of a transaction is unknown. Look it up with
+    /// [`crate::Client::transaction_outcome`].
+    #[error("no complete response for transaction {} ({reason}); it may have committed, so look up its outcome before you run it again", .transaction.id())]
+    UnknownTransaction {
+        /// Reason of the last failure.
+        reason: String,
+        /// Identifies the transaction when the caller looks up its outcome.
+        transaction: UnfinishedTransaction,
+    },
+    /// Every attempt of a transaction was aborted, and the deadline or the attempt limit was reached. Nothing was
+    /// applied.
+    #[error(
+        "gave up at attempt {attempts} ({last}); the transaction was not applied; retry it later or with a longer deadline"
+    )]
+    GaveUp {
+        /// Number of attempts.
+        attempts: u32,
+        /// Error of the last attempt.
+        last: RequestError,
+    },
+    /// No router answered.
+    #[error(
+        "no router responded ({reason}); the request was not applied; check the router address, or start a local cluster with `fulcrum dev`"
+    )]
+    Unreachable {
+        /// The routers that were tried, and why they failed.
+        reason: String,
+    },
+    /// The client is configured or used incorrectly.
+    #[error("{reason}")]
+    Config {
+        /// What is wrong and how to fix it.
+        reason: String,
+    },
+    /// The client cannot decode the server's response. The server has another version, or is not a Fulcrum server.
+    #[error("cannot decode the server's response ({0}); check that client and server versions match")]
+    Answer(#[from] Malformed),
+}
+
+impl Error {
+    /// What the caller should do about this error.
+    #[must_use]
+    pub fn action(&self) -> ErrorAction {
+        match self {
+            Error::Request(error) => error.action(),
+            Error::Unknown { .. } | Error::UnknownTransaction { .. } => ErrorAction::CheckOutcome,
+            Error::GaveUp { .. } => ErrorAction::RestartTransaction,
+            Error::Unreachable { .. } => ErrorAction::Retry,
+            Error::Config { .. } | Error::Conflict(_) => ErrorAction::FixRequest,
+            Error::Answer(_) => ErrorAction::Operator,
+        }
+    }
+
+    /// Short stable name for scripts and metrics, as used in the wire protocol.
+    #[must_use]
+    pub fn code(&self) -> &'static str {
+        match self {
+            Error::Request(error) | Error::GaveUp { last: error, .. } => error.code(),
+            Error::Unknown { .. } | Error::UnknownTransaction { .. } => "UNKNOWN",
+            Error::Unreachable { .. } => "UNREACHABLE",
+            Error::Conflict(_) => "CONFLICT",
+            Error::Config { .. } => "CONFIG",
+            Error::Answer(_) => "ANSWER",
+        }
+    }
+
+    /// The typed error of the server, if there is one.
+    #[must_use]
+    pub fn request_error(&self) -> Option<&RequestError> {
+        match self {
+            Error::Request(error) | Error::GaveUp { last: error, .. } => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Whether it is certain that nothing was applied.
+    #[must_use]
+    pub fn nothing_applied(&self) -> bool {
+        match self {
+            Error::Request(error) => error.action() != ErrorAction::CheckOutcome,
+            Error::Unknown { .. } | Error::UnknownTransaction { .. } | Error::Answer(_) => false,
+            Error::GaveUp { .. } | Error::Unreachable { .. } | Error::Config { .. } | Error::Conflict(_) => true,
+        }
+    }
+}
+
+/// A write whose outcome is unknown. While this object exists, the client's low-water mark does not pass the write. The
+/// servers therefore keep its outcome, up to the keyspace's idempotency retention.
+#[derive(Clone)]
+pub struct UnfinishedWrite {
+    pub(crate) keyspace: String,
+    pub(crate) key: Bytes,
+    pub(crate) key_guard: Arc<IdempotencyKeyGuard>,
+    pub(crate) is_leaderless: bool,
+}
+
+impl UnfinishedWrite {
+    /// Refers to another process's write by its recorded idempotency key. This object does not make the servers keep
+    /// the outcome, so the outcome may have expired.
+    #[must_use]
+    pub fn of(keyspace: impl Into<String>, key: Bytes, idempotency: IdempotencyKey) -> Self {
+        Self {
+            keyspace: keyspace.into(),
+            key,
+            key_guard: Arc::new(IdempotencyKeyGuard::elsewhere(idempotency)),
+            is_leaderless: false,
+        }
+    }
+
+    /// False if the client knows that the keyspace is leaderless. Such a keyspace stores no outcomes.
+    #[must_use]
+    pub fn can_be_looked_up(&self) -> bool {
+        !self.is_leaderless
+    }
+
+    fn advice(&self) -> &'static str {
+        match self.is_leaderless {
+            true => "read the key",
+            false => "look up its outcome",
+        }
+    }
+
+    /// The keyspace of the write.
+    #[must_use]
+    pub fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
+    /// The written key, or the first key of a batch.
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// The idempotency key by which the servers recognise the write.
+    #[must_use]
+    pub fn idempotency(&self) -> IdempotencyKey {
+        self.key_guard.key
+    }
+}
+
+impl fmt::Debug for UnfinishedWrite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("UnfinishedWrite")
+            .field("keyspace", &self.keyspace)
+            .field("key", &self.key)
+            .field("idempotency", &self.key_guard.key)
+            .finish()
+    }
+}

@@ -1,0 +1,421 @@
+//! A handle to one keyspace, and its reads. The module `write` has the requests that change keys.
+//!
+//! Request builders start from the handle's defaults. Awaiting a request sends it.
+
+use crate::answer::{BatchGetResult, BatchSiblingsResult, GetResult, SiblingsResult, WriteResult};
+use crate::causal::KnownContexts;
+use crate::client::Client;
+use crate::error::Error;
+use crate::pipeline::{PendingResponse, Pipeline};
+use crate::scan::{Range, Scan};
+use crate::session::Session;
+use crate::watch::Watch;
+use crate::write::{BatchWrite, Write};
+use bytes::Bytes;
+use fulcrum_api::wire::v1;
+use fulcrum_types::{Condition, Level, Mutation, Version, WriteOp};
+use futures::future::BoxFuture;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Types that can be used as a key or value: text or bytes.
+pub trait IntoBytes {
+    /// Converts this to bytes.
+    fn into_bytes(self) -> Bytes;
+}
+
+macro_rules! into_bytes {
+    ($($owned:ty),*; $($copied:ty),*) => {
+        $(impl IntoBytes for $owned {
+            fn into_bytes(self) -> Bytes {
+                self.into()
+            }
+        })*
+        $(impl IntoBytes for $copied {
+            fn into_bytes(self) -> Bytes {
+                Bytes::copy_from_slice(self.as_ref())
+            }
+        })*
+    };
+}
+into_bytes!(Bytes, Vec<u8>, String; &str, &[u8], &String, &Vec<u8>);
+
+impl IntoBytes for &Bytes {
+    fn into_bytes(self) -> Bytes {
+        self.clone()
+    }
+}
+
+impl<const N: usize> IntoBytes for &[u8; N] {
+    fn into_bytes(self) -> Bytes {
+        Bytes::copy_from_slice(self)
+    }
+}
+
+/// A keyspace and the default options of its requests. Clones are cheap.
+#[derive(Clone)]
+pub struct Keyspace {
+    pub(crate) client: Client,
+    pub(crate) name: String,
+    pub(crate) options: RequestOptions,
+}
+
+/// Options that every request can override.
+#[derive(Clone)]
+pub(crate) struct RequestOptions {
+    pub(crate) level: Option<Level>,
+    pub(crate) acceptable: Vec<Level>,
+    pub(crate) session: Option<Session>,
+    pub(crate) deadline: Option<Duration>,
+    /// 0 selects the keyspace's quorum.
+    pub(crate) read_quorum: u32,
+    /// 0 selects the keyspace's quorum.
+    pub(crate) write_quorum: u32,
+    /// All handles of a client to one keyspace share these.
+    pub(crate) contexts: Arc<KnownContexts>,
+}
+
+impl RequestOptions {
+    pub(crate) fn read_options(&self) -> Option<v1::ReadOptions> {
+        if self.level.is_none() && self.acceptable.is_empty() && self.session.is_none() && self.read_quorum == 0 {
+            return None;
+        }
+        Some(v1::ReadOptions {
+            consistency: self.level.map(Into::into),
+            acceptable: self.acceptable.iter().copied().map(Into::into).collect(),
+            session: self.token(),
+            read_quorum: self.read_quorum,
+        })
+    }
+
+    pub(crate) fn token(&self) -> Option<v1::SessionToken> {
+        self.session.as_ref().map(Session::wire)
+    }
+
+    pub(crate) fn observe(&self, receipt: &fulcrum_types::Receipt) {
+        self.contexts.observe_mode(receipt.mode);
+        if let Some(session) = &self.session {
+            session.observe(receipt);
+        }
+    }
+
+    /// Records the receipt and the context of a get, even if the key has siblings.
+    pub(crate) fn observe_get(&self, key: &[u8], got: &Result<GetResult, Error>) {
+        let (context, receipt) = match got {
+            Ok(got) => (&got.context, &got.receipt),
+            Err(Error::Conflict(conflict)) => (&conflict.context, &conflict.receipt),
+            Err(_) => return,
+        };
+        self.observe(receipt);
+        self.contexts.observe_read(key, context, receipt);
+    }
+
+    pub(crate) fn observe_write(&self, key: &[u8], is_put: bool, written: &WriteResult) {
+        self.observe(&written.receipt);
+        self.contexts.observe_write(key, is_put, &written.outcome);
+    }
+
+    pub(crate) fn observe_all(&self, receipts: &[fulcrum_types::Receipt]) {
+        receipts.iter().for_each(|receipt| self.observe(receipt));
+    }
+}
+
+impl Keyspace {
+    pub(crate) fn new(client: Client, name: String) -> Self {
+        let options = RequestOptions {
+            level: None,
+            acceptable: Vec::new(),
+            session: None,
+            deadline: None,
+            read_quorum: 0,
+            write_quorum: 0,
+            contexts: client.inner.keyspaces.contexts_of(&name),
+        };
+        Self { client, name, options }
+    }
+
+    /// The name of the keyspace.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns a handle whose requests belong to a session. Each request sees at least what the session has seen, and
+    /// updates the session.
+    #[must_use]
+    pub fn in_session(mut self, session: &Session) -> Self {
+        self.options.session = Some(session.clone());
+        self
+    }
+
+    /// Returns a handle with this default consistency level for reads. If it is not set, the keyspace's own default
+    /// applies.
+    #[must_use]
+    pub fn at(mut self, level: Level) -> Self {
+        self.options.level = Some(level);
+        self
+    }
+
+    /// Returns a handle with this default deadline.
+    #[must_use]
+    pub fn within(mut self, deadline: Duration) -> Self {
+        self.options.deadline = Some(deadline);
+        self
+    }
+
+    /// Returns a handle whose reads of a leaderless keyspace merge the values of this many replicas.
+    #[must_use]
+    pub fn with_read_quorum(mut self, replicas: u32) -> Self {
+        self.options.read_quorum = replicas;
+        self
+    }
+
+    /// Returns a handle whose writes to a leaderless keyspace wait for this many replicas.
+    #[must_use]
+    pub fn with_write_quorum(mut self, replicas: u32) -> Self {
+        self.options.write_quorum = replicas;
+        self
+    }
+
+    /// Reads a key. If the key has siblings, the request fails with [`Error::Conflict`]. See [`Get::siblings`].
+    pub fn get(&self, key: impl IntoBytes) -> Get<'_> {
+        Get { keyspace: self, options: self.options.clone(), key: key.into_bytes() }
+    }
+
+    /// Sets the value of a key.
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Write<'_> {
+        let value = value.into_bytes();
+        self.write(key, Mutation::Put { value, ttl: None })
+    }
+
+    /// Deletes a key.
+    pub fn delete(&self, key: impl IntoBytes) -> Write<'_> {
+        self.write(key, Mutation::Delete)
+    }
+
+    /// Adds to a counter: a decimal `i64` in ASCII. An absent key counts as 0. [`WriteResult::counter`] is the new
+    /// value.
+    ///
+    /// In an ordered keyspace, the client retries the increment like any write, and it is applied once. A leaderless
+    /// keyspace needs `conflicts = counter`. It cannot recognise a retry, so a lost response ends the request with
+    /// [`Error::Unknown`].
+    pub fn increment(&self, key: impl IntoBytes, by: i64) -> Write<'_> {
+        self.write(key, Mutation::Increment { by })
+    }
+
+    /// Sets the value of a key if the key still has this version. [`WriteResult::applied`] tells whether the write was
+    /// applied. [`Write::only_if`] supports other conditions.
+    pub fn compare_and_set(&self, key: impl IntoBytes, expected: Version, value: impl IntoBytes) -> Write<'_> {
+        self.put(key, value).only_if(Condition::VersionIs(expected))
+    }
+
+    fn write(&self, key: impl IntoBytes, mutation: Mutation) -> Write<'_> {
+        Write::new(self, WriteOp::new(key.into_bytes(), mutation))
+    }
+
+    /// Reads up to 1024 keys in one request. Each key is read on its own, so the result is not a snapshot across
+    /// groups.
+    pub fn batch_get<K: IntoBytes>(&self, keys: impl IntoIterator<Item = K>) -> BatchGet<'_> {
+        BatchGet {
+            keyspace: self,
+            options: self.options.clone(),
+            keys: keys.into_iter().map(IntoBytes::into_bytes).collect(),
+        }
+    }
+
+    /// Writes up to 1024 keys in one request. Each write has its own condition. All writes of one ordered group form
+    /// one log entry.
+    pub fn batch_write(&self, ops: impl IntoIterator<Item = WriteOp>) -> BatchWrite<'_> {
+        BatchWrite::new(self, ops.into_iter().collect())
+    }
+
+    /// Reads a range of keys in order. See [`Scan`].
+    pub fn scan(&self, range: Range) -> Scan {
+        Scan::new(self.clone(), range)
+    }
+
+    /// Streams all changes from now on. See [`Watch`].
+    pub fn watch(&self) -> Watch {
+        Watch::new(self.clone())
+    }
+}
+
+macro_rules! deadline {
+    () => {
+        /// Sets the time limit for the request, including all its retries.
+        pub fn within(mut self, deadline: Duration) -> Self {
+            self.options.deadline = Some(deadline);
+            self
+        }
+    };
+}
+
+macro_rules! levels {
+    () => {
+        /// Sets the consistency level.
+        pub fn at(mut self, level: Level) -> Self {
+            self.options.level = Some(level);
+            self
+        }
+
+        /// Accepts this weaker level if the requested one is not available. Repeat the call to add more levels, best
+        /// first. If no accepted level is available, the request fails. The receipt names the achieved level.
+        pub fn or_at(mut self, level: Level) -> Self {
+            self.options.acceptable.push(level);
+            self
+        }
+
+        /// Merges the values of this many replicas of a leaderless group. The keyspace's `read_quorum` is the default
+        /// and the minimum for `session` reads. Other levels need one replica.
+        pub fn quorum(mut self, replicas: u32) -> Self {
+            self.options.read_quorum = replicas;
+            self
+        }
+    };
+}
+pub(crate) use {deadline, levels};
+
+macro_rules! awaited {
+    ($request:ident -> $answer:ty) => {
+        impl<'a> IntoFuture for $request<'a> {
+            type Output = Result<$answer, Error>;
+            type IntoFuture = BoxFuture<'a, Self::Output>;
+
+            fn into_future(self) -> Self::IntoFuture {
+                Box::pin(self.send())
+            }
+        }
+    };
+}
+pub(crate) use awaited;
+
+/// A get request. Await it to send it.
+#[must_use = "a request is sent when awaited"]
+pub struct Get<'a> {
+    keyspace: &'a Keyspace,
+    options: RequestOptions,
+    key: Bytes,
+}
+
+impl<'a> Get<'a> {
+    levels!();
+    deadline!();
+
+    /// Returns all values of the key instead of [`Error::Conflict`]. In an ordered keyspace, a key has at most one.
+    pub fn siblings(self) -> GetSiblings<'a> {
+        GetSiblings(self)
+    }
+
+    fn request(&self) -> v1::GetRequest {
+        v1::GetRequest {
+            keyspace: self.keyspace.name.clone(),
+            key: self.key.clone(),
+            options: self.options.read_options(),
+        }
+    }
+
+    /// Sends the request. Same as awaiting it, but without boxing the future.
+    ///
+    /// # Errors
+    /// See [`Error::action`].
+    pub async fn send(self) -> Result<GetResult, Error> {
+        let inner = &self.keyspace.client.inner;
+        let until = inner.until(self.options.deadline);
+        let answer = inner.call(self.request(), until).await;
+        let got = GetResult::from_wire(&self.key, answer.map_err(|final_error| final_error.error())?);
+        self.options.observe_get(&self.key, &got);
+        got
+    }
+
+    /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
+    /// response.
+    ///
+    /// # Errors
+    /// The pipeline stays full until the deadline.
+    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<GetResult>, Error> {
+        let until = self.keyspace.client.inner.until(self.options.deadline);
+        pipeline.get(self.request(), self.options, until).await
+    }
+}
+awaited!(Get -> GetResult);
+
+/// A get request that returns all values of the key. Await it to send it.
+#[must_use = "a request is sent when awaited"]
+pub struct GetSiblings<'a>(Get<'a>);
+
+impl GetSiblings<'_> {
+    /// Sends the request. Same as awaiting it, but without boxing the future.
+    ///
+    /// # Errors
+    /// See [`Error::action`].
+    pub async fn send(self) -> Result<SiblingsResult, Error> {
+        SiblingsResult::of(self.0.send().await)
+    }
+
+    /// Submits the request to a pipeline. See [`Get::submit`].
+    ///
+    /// # Errors
+    /// The pipeline stays full until the deadline.
+    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<SiblingsResult>, Error> {
+        Ok(self.0.submit(pipeline).await?.with_siblings())
+    }
+}
+awaited!(GetSiblings -> SiblingsResult);
+
+/// A batch of gets. Await it to send it.
+#[must_use = "a request is sent when awaited"]
+pub struct BatchGet<'a> {
+    keyspace: &'a Keyspace,
+    options: RequestOptions,
+    keys: Vec<Bytes>,
+}
+
+impl<'a> BatchGet<'a> {
+    levels!();
+    deadline!();
+
+    /// Returns all values of each key. Otherwise the whole batch fails with [`Error::Conflict`] if a key has siblings.
+    pub fn siblings(self) -> BatchGetSiblings<'a> {
+        BatchGetSiblings(self)
+    }
+
+    async fn send(self) -> Result<BatchGetResult, Error> {
+        let answer = self.fetch().await?;
+        let got = BatchGetResult::from_wire(answer, &self.keys);
+        self.options.observe_all(match &got {
+            Ok(got) => &got.receipts,
+            Err(Error::Conflict(conflict)) => std::slice::from_ref(&conflict.receipt),
+            Err(_) => &[],
+        });
+        got
+    }
+
+    async fn fetch(&self) -> Result<v1::BatchGetResponse, Error> {
+        let inner = &self.keyspace.client.inner;
+        let request = v1::BatchGetRequest {
+            keyspace: self.keyspace.name.clone(),
+            keys: self.keys.clone(),
+            options: self.options.read_options(),
+        };
+        let answer = inner.call(request, inner.until(self.options.deadline)).await;
+        let answer = answer.map_err(|final_error| final_error.error())?;
+        for (key, item) in self.keys.iter().zip(&answer.items) {
+            self.options.contexts.forget_other(key, &item.context);
+        }
+        Ok(answer)
+    }
+}
+awaited!(BatchGet -> BatchGetResult);
+
+/// A batch of gets that returns all values of each key. Await it to send it.
+#[must_use = "a request is sent when awaited"]
+pub struct BatchGetSiblings<'a>(BatchGet<'a>);
+
+impl BatchGetSiblings<'_> {
+    async fn send(self) -> Result<BatchSiblingsResult, Error> {
+        let got = BatchSiblingsResult::from_wire(self.0.fetch().await?, self.0.keys.len())?;
+        self.0.options.observe_all(&got.receipts);
+        Ok(got)
+    }
+}
+awaited!(BatchGetSiblings -> BatchSiblingsResult);

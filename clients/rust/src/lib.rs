@@ -1,0 +1,126 @@
+//! The Rust client of Fulcrum.
+//!
+//! - [`Client::connect`] sends all requests through routers. [`Client::connect_smart`] keeps a copy of the cluster map
+//!   and sends requests for one key directly to the shard-nodes.
+//! - A [`Keyspace`] creates requests. Awaiting a request sends it. Every response carries a [`Receipt`] that proves its
+//!   consistency level and shows its cost.
+//! - A [`Session`] remembers what the client has seen, so that no replica returns older data.
+//! - A [`Pipeline`] carries many small requests on one stream.
+//! - A [`Watch`] streams changes.
+//! - [`Keyspace::update`] reads, merges and writes a key. It resolves the siblings of a leaderless keyspace.
+//! - [`Client::transaction`] reads and writes many keys atomically.
+//! - [`Admin`] is for operators. A [`Cut`] is the consistent state from which backups are made.
+//!
+//! ```no_run
+//! use fulcrum_client::{Client, Condition, Config, Level, Session};
+//!
+//! # async fn example() -> Result<(), fulcrum_client::Error> {
+//! let client = Client::connect(Config::new("http://127.0.0.1:7400")).await?;
+//! let session = Session::new();
+//! let carts = client.keyspace("carts").in_session(&session);
+//!
+//! let written = carts.put("cart:7", "apples").only_if(Condition::Absent).await?;
+//! let version = written.version().unwrap();
+//! // Any replica that has seen the write can answer:
+//! let got = carts.get("cart:7").at(Level::Session).await?;
+//! assert_eq!(got.value.unwrap().version, version);
+//! let won = carts.compare_and_set("cart:7", version, "apples, pears").await?.applied();
+//! # Ok(()) }
+//! ```
+//!
+//! # Path of a request
+//!
+//! - `keyspace` and `write` build the request. `causal` adds the context of a write to a leaderless keyspace.
+//! - `client` sends it and retries as the decision table in `retry` says. Writes carry an idempotency key from
+//!   `identity`.
+//! - `routers` and `smart` choose the `link` to a server, whose connection `transport` implements.
+//! - `rpc` defines the methods. `calls` has the streams that gets, puts, deletes and transactions share. `pages`
+//!   handles the streams of scans and cuts.
+//! - `answer` defines the responses.
+//!
+//! A write is never applied twice. [`Error::action`] tells what to do about an error. After [`Error::Unknown`],
+//! [`Client::outcome`] tells whether the write was applied. After [`Error::UnknownTransaction`],
+//! [`Client::transaction_outcome`] tells whether the transaction committed.
+//!
+//! Gets, puts and deletes that wait at the same time share messages on one stream. Clients with equal settings on the
+//! same tokio runtime also share their connections.
+//!
+//! The client does not cache values. It remembers up to 16 MiB of causal contexts for each leaderless keyspace.
+
+mod keyspace;
+mod pages;
+mod pipeline;
+mod scan;
+mod transaction;
+mod watch;
+mod write;
+
+mod backoff;
+mod calls;
+mod causal;
+mod client;
+mod identity;
+mod retry;
+
+mod link;
+mod routers;
+mod rpc;
+mod smart;
+mod transport;
+
+mod answer;
+mod session;
+
+mod admin;
+mod backup;
+mod config;
+#[cfg(feature = "tracing-opentelemetry")]
+mod current_span;
+mod error;
+mod placement;
+mod scaling;
+mod token;
+mod tokens;
+
+pub use admin::{
+    Admin, Certificate, ClusterStatus, DiskSpace, FailoverReport, GroupPrimary, GroupStatus, KeyspaceInfo, LostEntry,
+    MetadataRepair, NodeStatus, ReplicaStatus,
+};
+pub use answer::{
+    BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, SiblingsResult, WriteResult,
+};
+pub use backup::{Cut, CutGroup, CutPages};
+pub use client::Client;
+pub use config::{Config, Tls};
+#[cfg(feature = "tracing-opentelemetry")]
+pub use current_span::current_span;
+pub use error::{Error, UnfinishedWrite};
+pub use keyspace::{BatchGet, BatchGetSiblings, Get, GetSiblings, IntoBytes, Keyspace};
+pub use pipeline::{PendingResponse, Pipeline};
+pub use placement::{DrainingNode, PlacementChange, PlacementSettings, PlacementStatus};
+pub use scaling::{MoveInfo, ScaleInfo, ScaleReport, SlotPauses};
+pub use scan::{Page, Range, Row, Scan};
+pub use session::{NotASession, Session};
+pub use token::Token;
+pub use tokens::{NewToken, TokenInfo};
+pub use transaction::{
+    Commit, ConditionFailed, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
+    Transactions, UnfinishedTransaction,
+};
+pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
+pub use write::{BatchWrite, Write};
+
+pub use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
+pub use fulcrum_cluster::rights::{Grant, Scope};
+pub use fulcrum_types::{
+    AbortCause, Change, ChangeKind, CommittedPart, Condition, Conflicts, ErrorAction, Feature, Fsync, GroupId,
+    IdempotencyKey, InDoubt, Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction, QuorumReceipt,
+    Rate, Receipt, RequestError, Right, Role, SessionToken, Sibling, Siblings, StalenessBasis, TraceContext, Traffic,
+    TransactionId, TransactionInfo, TransactionOutcome, Version, Versioned, WatchPosition, WatchToken, WriteOp,
+    WriteOutcome,
+};
+
+/// Compiles the examples in `docs/transactions.md` as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/transactions.md")]
+struct Documents;

@@ -1,0 +1,127 @@
+//! Streams of pages, for scans and consistent cuts. If a stream breaks, the client opens a new one at the current
+//! position.
+
+use crate::client::ClientInner;
+use crate::error::Error;
+use crate::retry::{FinalError, Retries, RetryDecision};
+use crate::rpc;
+use crate::transport::Transport;
+use fulcrum_api::routing::AttemptError;
+use fulcrum_api::trace::Span;
+use fulcrum_types::TraceContext;
+use std::future::Future;
+use tokio::time::Instant;
+use tonic::{Response, Status, Streaming};
+
+/// A stream of pages.
+pub(crate) struct Pages<T> {
+    /// Deadline for the next page.
+    until: Instant,
+    retries: Retries,
+    stream: Option<Streaming<T>>,
+    span: Span,
+}
+
+impl<T> Pages<T> {
+    /// Creates a reader that has no stream yet. `until` is the deadline for the first page.
+    pub(crate) fn new(until: Instant) -> Self {
+        Self { until, retries: Retries::new(false), stream: None, span: Span::none() }
+    }
+
+    /// Attaches a span that covers all pages, from the first to the last.
+    pub(crate) fn under(self, span: Span) -> Self {
+        Self { span, ..self }
+    }
+
+    /// Context of the attached span, if its trace is recorded.
+    pub(crate) fn context(&self) -> Option<TraceContext> {
+        self.span.context()
+    }
+
+    /// Ends the span after the last page.
+    pub(crate) fn end(&mut self) {
+        std::mem::take(&mut self.span).end(None);
+    }
+
+    /// Sets the deadline for the next page and resets the retries.
+    pub(crate) fn renew(&mut self, until: Instant) {
+        self.until = until;
+        self.retries = Retries::new(false);
+    }
+
+    /// Returns the next page. If no stream is open, the closure `open` opens one at the current position. It receives
+    /// the router's transport and the deadline.
+    pub(crate) async fn next<F>(
+        &mut self,
+        inner: &ClientInner,
+        open: impl Fn(Transport, Instant) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<Response<Streaming<T>>, Status>>,
+    {
+        loop {
+            match self.read(inner, &open).await {
+                Ok(page) => return Ok(page),
+                Err(failure) => self.recover(inner, failure).await?,
+            }
+        }
+    }
+
+    async fn read<F>(&mut self, inner: &ClientInner, open: impl Fn(Transport, Instant) -> F) -> Result<T, AttemptError>
+    where
+        F: Future<Output = Result<Response<Streaming<T>>, Status>>,
+    {
+        let out_of_time = |_| AttemptError::Lost("no page before the deadline".into());
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => {
+                tokio::time::timeout_at(self.until, begin(inner, self.until, open)).await.map_err(out_of_time)??
+            }
+        };
+        let message = tokio::time::timeout_at(self.until, stream.message()).await.map_err(out_of_time)?;
+        let page = message.map_err(|status| rpc::failure(&status))?;
+        self.stream = Some(stream);
+        page.ok_or_else(|| AttemptError::Lost("the stream ended before its last page".into()))
+    }
+
+    async fn recover(&mut self, inner: &ClientInner, failure: AttemptError) -> Result<(), Error> {
+        self.stream = None;
+        self.span.event(|| format!("attempt failed: {failure:?}").into());
+        match self.retries.after(failure) {
+            RetryDecision::Fail(final_error) => return Err(self.fail(final_error)),
+            RetryDecision::Again { .. } => {
+                let pause = inner.backoff.pause(self.retries.failed());
+                if Instant::now() + pause >= self.until {
+                    let final_error = self.retries.out_of_time();
+                    return Err(self.fail(final_error));
+                }
+                tokio::time::sleep(pause).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, final_error: FinalError) -> Error {
+        final_error.end(std::mem::take(&mut self.span));
+        final_error.error()
+    }
+}
+
+/// Opens a stream at a router. Marks the router as failed if it could not be reached or did not answer.
+async fn begin<T, F>(
+    inner: &ClientInner,
+    until: Instant,
+    open: impl Fn(Transport, Instant) -> F,
+) -> Result<Streaming<T>, AttemptError>
+where
+    F: Future<Output = Result<Response<Streaming<T>>, Status>>,
+{
+    let chosen = inner.routers.choose();
+    open(chosen.link.transport.clone(), until).await.map(Response::into_inner).map_err(|status| {
+        let failure = rpc::failure(&status);
+        if !matches!(failure, AttemptError::Rejected(_)) {
+            inner.routers.failed(&chosen);
+        }
+        failure
+    })
+}

@@ -1,0 +1,239 @@
+//! The decision table for one request: what to do after each failed attempt. It does no I/O.
+//!
+//! The router already retries within the deadline that it receives. The client retries after failures that a router
+//! cannot handle: unreachable routers, broken connections and overload. All attempts of a write carry the same
+//! idempotency key.
+//!
+//! Once an attempt of a write may have been applied, the outcome stays unknown despite later errors. Only a successful
+//! response or an abort of the transaction settles the outcome. A write that a leaderless group could apply twice
+//! ends with the first lost response.
+
+use crate::rpc::Unary;
+use fulcrum_api::routing::AttemptError;
+use fulcrum_types::{ErrorAction, RequestError};
+
+/// What to do after a failed attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RetryDecision {
+    /// Try again after a pause.
+    Again {
+        /// Whether to switch to another router, because this one did not answer or is shutting down.
+        elsewhere: bool,
+    },
+    /// Stop and return this result.
+    Fail(FinalError),
+}
+
+/// The final result of a failed request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum FinalError {
+    /// The request was rejected. Nothing was applied.
+    Rejected(RequestError),
+    /// The request may have been applied.
+    Unknown(String),
+    /// No router answered.
+    Unreachable(String),
+}
+
+/// The state of one request over all its attempts.
+#[derive(Debug, Default)]
+pub(crate) struct Retries {
+    write: bool,
+    /// Whether to stop at the first error or lost response. The caller then decides about further attempts.
+    once: bool,
+    /// Whether to stop at the first lost response, because a retry could be applied again.
+    is_unrepeatable: bool,
+    /// Whether an earlier attempt may have been applied.
+    in_doubt: bool,
+    failed: u32,
+    last: Option<AttemptError>,
+    /// The last reason why the request could not be sent.
+    not_sent: Option<String>,
+}
+
+impl Retries {
+    pub(crate) fn new(write: bool) -> Self {
+        Self { write, ..Self::default() }
+    }
+
+    pub(crate) fn of(request: &impl Unary) -> Self {
+        Self { is_unrepeatable: !request.is_repeatable(), ..Self::new(request.is_write()) }
+    }
+
+    /// Creates the state for a request that is sent at most once, such as a cut request. Each attempt is expensive for
+    /// the cluster, and the request's id is single-use. The client retries only attempts that could not be sent.
+    pub(crate) fn once() -> Self {
+        Self { once: true, ..Self::default() }
+    }
+
+    pub(crate) fn failed(&self) -> u32 {
+        self.failed
+    }
+
+    /// Whether the last attempt could not be sent.
+    pub(crate) fn not_reached(&self) -> bool {
+        matches!(self.last, Some(AttemptError::NotSent(_)))
+    }
+
+    pub(crate) fn after(&mut self, failure: AttemptError) -> RetryDecision {
+        self.failed += 1;
+        let failure = match failure {
+            AttemptError::Rejected(RequestError::Unknown { reason }) => AttemptError::Lost(reason),
+            other => other,
+        };
+        let next = match &failure {
+            AttemptError::NotSent(reason) => {
+                self.not_sent = Some(reason.clone());
+                RetryDecision::Again { elsewhere: true }
+            }
+            AttemptError::Lost(reason) if self.once || self.is_unrepeatable => {
+                RetryDecision::Fail(FinalError::Unknown(reason.clone()))
+            }
+            AttemptError::Lost(_) => {
+                self.in_doubt |= self.write;
+                RetryDecision::Again { elsewhere: true }
+            }
+            AttemptError::Rejected(error) if !self.once && worth_repeating(error) => {
+                let elsewhere = matches!(error, RequestError::Stopped { .. });
+                RetryDecision::Again { elsewhere }
+            }
+            AttemptError::Rejected(error) => RetryDecision::Fail(self.final_error(error)),
+        };
+        self.last = Some(failure);
+        next
+    }
+
+    /// The result to return when the deadline has passed.
+    pub(crate) fn out_of_time(&self) -> FinalError {
+        match &self.last {
+            Some(AttemptError::Rejected(error)) => self.final_error(error),
+            Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
+            Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
+            Some(AttemptError::NotSent(reason)) => FinalError::Unreachable(reason.clone()),
+            // The last attempt often just times out, which hides the real cause. If an earlier attempt could not be
+            // sent, append the reason for that failure.
+            Some(AttemptError::Lost(reason)) => FinalError::Unreachable(match &self.not_sent {
+                Some(before) => format!("{reason}; earlier attempt: {before}"),
+                None => reason.clone(),
+            }),
+            None => FinalError::Rejected(RequestError::DeadlineExceeded),
+        }
+    }
+
+    fn final_error(&self, error: &RequestError) -> FinalError {
+        // An abort of a transaction is final, even if responses of earlier attempts were lost.
+        if self.in_doubt && !matches!(error, RequestError::Aborted { .. }) {
+            return FinalError::Unknown(format!(
+                "an earlier attempt received no response; the last attempt failed: {}",
+                error.why()
+            ));
+        }
+        FinalError::Rejected(error.clone())
+    }
+}
+
+/// Whether to retry after this error. The servers have already waited for missing replicas, so
+/// [`RequestError::NotEnoughReplicas`], [`RequestError::NoMajority`] and [`RequestError::NoQuorum`] are final.
+fn worth_repeating(error: &RequestError) -> bool {
+    let replicas_missing = matches!(
+        error,
+        RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. } | RequestError::NoQuorum { .. }
+    );
+    !replicas_missing && matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{AbortCause, GroupId, TransactionId};
+
+    const AGAIN: RetryDecision = RetryDecision::Again { elsewhere: false };
+    const ELSEWHERE: RetryDecision = RetryDecision::Again { elsewhere: true };
+
+    fn lost() -> AttemptError {
+        AttemptError::Lost("reset".into())
+    }
+
+    #[test]
+    fn a_single_use_request_is_not_retried_after_it_was_sent() {
+        let mut cut = Retries::once();
+        assert_eq!(cut.after(AttemptError::NotSent("no route".into())), ELSEWHERE);
+        let unknown = FinalError::Unknown("reset".into());
+        assert_eq!(cut.after(lost()), RetryDecision::Fail(unknown));
+        let mut cut = Retries::once();
+        let rejected = FinalError::Rejected(RequestError::NotReady);
+        assert_eq!(cut.after(AttemptError::Rejected(RequestError::NotReady)), RetryDecision::Fail(rejected));
+    }
+
+    #[test]
+    fn a_read_with_a_lost_response_is_not_in_doubt() {
+        let mut read = Retries::new(false);
+        assert_eq!(read.after(lost()), ELSEWHERE);
+        let error = RequestError::UnknownKeyspace { keyspace: "x".into() };
+        assert_eq!(read.after(AttemptError::Rejected(error.clone())), RetryDecision::Fail(FinalError::Rejected(error)));
+    }
+
+    #[test]
+    fn a_write_with_a_lost_response_stays_in_doubt_after_later_errors() {
+        let mut write = Retries::new(true);
+        assert_eq!(write.after(AttemptError::NotSent("connection refused".into())), ELSEWHERE);
+        assert!(!write.in_doubt);
+        assert_eq!(write.after(lost()), ELSEWHERE);
+        assert_eq!(write.after(AttemptError::Rejected(RequestError::Overloaded)), AGAIN);
+        assert!(matches!(write.out_of_time(), FinalError::Unknown(_)));
+        let next = write.after(AttemptError::Rejected(RequestError::OutcomeExpired));
+        assert!(matches!(next, RetryDecision::Fail(FinalError::Unknown(_))), "{next:?}");
+    }
+
+    #[test]
+    fn an_abort_settles_a_transaction_in_doubt() {
+        let mut commit = Retries::new(true);
+        commit.after(lost());
+        let aborted = RequestError::Aborted { id: TransactionId::default(), cause: AbortCause::Abandoned };
+        let next = commit.after(AttemptError::Rejected(aborted.clone()));
+        assert_eq!(next, RetryDecision::Fail(FinalError::Rejected(aborted)));
+    }
+
+    #[test]
+    fn the_error_action_decides_whether_to_retry() {
+        let after = |error| Retries::new(true).after(AttemptError::Rejected(error));
+        assert_eq!(after(RequestError::NotReady), AGAIN);
+        assert_eq!(after(RequestError::DeadlineExceeded), AGAIN);
+        assert_eq!(after(RequestError::Stopped { reason: "r".into() }), ELSEWHERE);
+        assert_eq!(after(RequestError::Unknown { reason: "r".into() }), ELSEWHERE);
+        for permanent in [
+            RequestError::NotEnoughReplicas { have: 1, need: 2 },
+            RequestError::NoMajority { group: GroupId(4), have: 1, need: 2 },
+            RequestError::NoDataLeft,
+            RequestError::Invalid { reason: "r".into() },
+        ] {
+            assert_eq!(after(permanent.clone()), RetryDecision::Fail(FinalError::Rejected(permanent)));
+        }
+    }
+
+    #[test]
+    fn a_single_use_request_is_retried_only_if_it_was_not_sent() {
+        let mut cut = Retries::once();
+        assert_eq!(cut.after(AttemptError::NotSent("no route".into())), ELSEWHERE);
+        let error = RequestError::Unreachable { reason: "group 1 was not paused".into() };
+        let reported = RetryDecision::Fail(FinalError::Rejected(error.clone()));
+        assert_eq!(cut.after(AttemptError::Rejected(error)), reported);
+    }
+
+    #[test]
+    fn an_expired_deadline_reports_the_last_failure() {
+        let mut read = Retries::new(false);
+        assert_eq!(read.out_of_time(), FinalError::Rejected(RequestError::DeadlineExceeded));
+        read.after(AttemptError::NotSent("no route".into()));
+        assert_eq!(read.out_of_time(), FinalError::Unreachable("no route".into()));
+        read.after(AttemptError::Lost("no response".into()));
+        let reported = "no response; earlier attempt: no route";
+        assert_eq!(
+            read.out_of_time(),
+            FinalError::Unreachable(reported.into()),
+            "includes why an earlier attempt could not connect"
+        );
+        read.after(AttemptError::Rejected(RequestError::Fenced));
+        assert_eq!(read.out_of_time(), FinalError::Rejected(RequestError::Fenced));
+    }
+}

@@ -1,0 +1,88 @@
+//! Results of transactions and snapshots.
+
+use crate::error::Error;
+use bytes::Bytes;
+use fulcrum_types::{Observed, Receipt, TransactionId, TransactionValues, Version, Versioned};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A finished transaction with its statistics. Aborts are reported as errors instead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransactionResult<T> {
+    /// The return value of the closure if the transaction committed, otherwise the condition that did not hold. After a
+    /// failed condition, nothing was written, and a retry fails too unless the key changes.
+    pub outcome: Result<T, ConditionFailed>,
+    /// The version of each write, in the order in which the keys were first written. Empty if nothing was written, or
+    /// if the client learned of the commit only from an outcome lookup. Also empty if the client had to repeat the
+    /// commit and slots moved meanwhile.
+    pub versions: Vec<Version>,
+    /// Number of replication rounds that the commit took: 0 without writes, 1 in one group, 2 in several groups. Also 0
+    /// after an outcome lookup.
+    pub rounds: u32,
+    /// The id of the last attempt.
+    pub id: TransactionId,
+    /// One receipt per group. After an outcome lookup, only the home group's receipt is present. The session, if any,
+    /// has already observed all receipts.
+    pub receipts: Vec<Receipt>,
+    /// Number of attempts.
+    pub attempts: u32,
+    /// Number of retries, by the name of their cause.
+    pub retries: BTreeMap<&'static str, u32>,
+    /// How long each phase took.
+    pub took: PhaseTimes,
+}
+
+impl<T> TransactionResult<T> {
+    /// Whether the transaction committed.
+    #[must_use]
+    pub fn committed(&self) -> bool {
+        self.outcome.is_ok()
+    }
+}
+
+/// A condition that did not hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConditionFailed {
+    /// The keyspace of the condition.
+    pub keyspace: String,
+    /// The key of the condition.
+    pub key: Bytes,
+    /// The version of the key when the condition was checked. `None` if it had no value.
+    pub current: Option<Version>,
+}
+
+/// Time spent in each phase of a transaction, summed over all attempts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PhaseTimes {
+    /// Time in the closure. Most of it is spent on reads.
+    pub running: Duration,
+    /// Time between sending commits and receiving their responses.
+    pub committing: Duration,
+    /// Time in pauses between attempts.
+    pub pausing: Duration,
+}
+
+/// The values of several keys at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    /// One item per requested key, in the same order. `None` if the key had no value.
+    pub values: Vec<Option<Versioned>>,
+    /// One receipt per group.
+    pub receipts: Vec<Receipt>,
+}
+
+impl Snapshot {
+    pub(super) fn new(values: TransactionValues) -> Self {
+        let value = |observed: Observed| observed.value;
+        Self { values: values.observed.into_iter().map(value).collect(), receipts: values.receipts }
+    }
+}
+
+/// Checks that a response has as many items as were requested.
+pub(super) fn check_count(what: &str, received: usize, expected: usize) -> Result<(), Error> {
+    if received != expected {
+        let reason = format!("expected {expected} {what}, got {received}");
+        return Err(fulcrum_api::wire::Malformed(reason).into());
+    }
+    Ok(())
+}

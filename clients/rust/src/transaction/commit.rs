@@ -1,0 +1,176 @@
+//! Sends a commit until its outcome is known.
+//!
+//! Every step of a commit is idempotent. If a response is lost, the client sends the commit again with the same id and
+//! contents, to any router. If no response arrives in time, the client looks up the outcome. This lookup settles the
+//! transaction: if it is still undecided, it is aborted.
+
+use super::answer::check_count;
+use super::look_up::UnfinishedTransaction;
+use crate::backoff;
+use crate::client::ClientInner;
+use crate::error::Error;
+use crate::retry::{FinalError, Retries};
+use fulcrum_api::wire::v1;
+use fulcrum_types::{
+    AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, ErrorAction, OutcomeResponse, Receipt, RequestError,
+    TransactionOutcome,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum time reserved before the deadline for looking up the outcome of an unanswered commit. The client never
+/// reserves more than a quarter of the remaining time.
+const SETTLE_RESERVE: Duration = Duration::from_secs(1);
+/// The reason reported when an outcome lookup confirms a commit, but the session lacks the receipts of some groups.
+const RECEIPTS_MISSING: &str =
+    "the transaction is committed, but receipts from some groups are missing, so the session could read stale data";
+
+/// Why an attempt did not commit.
+pub(super) enum CommitError {
+    /// Nothing was or will be applied. Another attempt may commit.
+    Again(RequestError),
+    /// The attempt was not applied and could be retried, but no time is left for another attempt.
+    TooLate(RequestError),
+    /// The client must not run the transaction again on its own.
+    Final(Error),
+}
+
+impl From<Error> for CommitError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Request(error) if may_commit_anew(&error) => CommitError::Again(error),
+            // Only a transaction without writes gets `OutcomeExpired` here, so a retry is safe. For a transaction with
+            // writes, `send` reports an unknown outcome instead.
+            Error::Request(error @ RequestError::OutcomeExpired) => CommitError::Again(error),
+            other => CommitError::Final(other),
+        }
+    }
+}
+
+/// Whether a new attempt may commit after this error. An abort with `AbortCause::Client` counts as retryable. Only this
+/// client knows the transaction id, so its own outcome lookup must have caused that abort.
+fn may_commit_anew(error: &RequestError) -> bool {
+    let for_us = matches!(error, RequestError::Aborted { cause: AbortCause::Client, .. });
+    for_us || error.action() == ErrorAction::RestartTransaction
+}
+
+impl ClientInner {
+    /// Commits a transaction. Set `in_session` if the transaction runs in a session, because a session needs the
+    /// receipts of all groups.
+    pub(super) async fn commit(
+        &self,
+        request: CommitRequest,
+        until: Instant,
+        in_session: bool,
+    ) -> Result<Committed, CommitError> {
+        let unfinished = UnfinishedTransaction::of(&request);
+        let writes = request.writes.len();
+        let wire = v1::CommitRequest::from(request);
+        let send_until = if writes > 0 { leaving_reserve(until) } else { until };
+        let reason = match self.send(wire.clone(), writes, send_until).await {
+            Err(CommitSendError::Unknown(reason)) => reason,
+            Err(CommitSendError::Rejected(error)) => return Err(error.into()),
+            Ok(committed) => return Ok(committed),
+        };
+        let response = self.outcome_of(unfinished.request(true), until).await;
+        let OutcomeResponse { outcome, receipt } = response.map_err(|_| unfinished.clone().unknown(reason.clone()))?;
+        let mut groups = 1;
+        let decided = match outcome {
+            TransactionOutcome::Committed(parts) => {
+                groups = parts.len();
+                Ok(known_to_be_committed(receipt))
+            }
+            TransactionOutcome::Aborted(cause) => {
+                let id = unfinished.id();
+                Err(Error::Request(RequestError::Aborted { id, cause }))
+            }
+            TransactionOutcome::Undecided | TransactionOutcome::NotSeen | TransactionOutcome::Expired => {
+                return Err(unfinished.unknown(reason).into());
+            }
+        };
+        // The outcome lookup does not return the versions, all receipts, or the key whose condition failed. Send the
+        // commit again to get these details.
+        let has_more = match &decided {
+            Ok(_) => true,
+            Err(error) => failed_on_a_condition(error),
+        };
+        if has_more && let Ok(answer) = self.send(wire, writes, until).await {
+            return Ok(answer);
+        }
+        if in_session && groups > 1 {
+            return Err(unfinished.unknown(RECEIPTS_MISSING.into()).into());
+        }
+        // `send` stops up to one pause before `send_until`. An attempt that begins then would reserve only a quarter of
+        // the remaining time for its own lookup, and could turn this certain abort into an unknown outcome.
+        let is_late = Instant::now() + backoff::LONGEST >= send_until;
+        match decided.map_err(CommitError::from) {
+            Err(CommitError::Again(error)) if is_late => Err(CommitError::TooLate(error)),
+            decided => decided,
+        }
+    }
+
+    async fn send(&self, wire: v1::CommitRequest, writes: usize, until: Instant) -> Result<Committed, CommitSendError> {
+        let client = ClientId(wire.id.unwrap_or_default().client);
+        let answer = match self.call_router(wire, until, Retries::new(writes > 0)).await {
+            Ok(answer) => answer,
+            Err(FinalError::Unknown(reason)) => return Err(CommitSendError::Unknown(reason)),
+            // For a commit with writes, `OutcomeExpired` does not prove that nothing was applied. The transaction may
+            // have committed, and its record may have expired since.
+            Err(FinalError::Rejected(error @ RequestError::OutcomeExpired)) if writes > 0 => {
+                self.current_identity.retire(client);
+                return Err(CommitSendError::Unknown(error.to_string()));
+            }
+            Err(final_error) => return Err(CommitSendError::Rejected(final_error.error())),
+        };
+        checked(answer, writes).map_err(CommitSendError::Rejected)
+    }
+
+    /// Looks up the outcome of a transaction. If `request.settle` is set, the lookup aborts a transaction that is still
+    /// undecided.
+    pub(super) async fn outcome_of(
+        &self,
+        request: v1::TransactionOutcomeRequest,
+        until: Instant,
+    ) -> Result<OutcomeResponse, Error> {
+        let retries = Retries::new(request.settle);
+        let answer = self.call_router(request, until, retries).await;
+        Ok(answer.map_err(|final_error| final_error.error())?.try_into()?)
+    }
+}
+
+/// Why a commit got no definite response.
+enum CommitSendError {
+    /// The transaction may have committed.
+    Unknown(String),
+    /// The commit was rejected, or the response is invalid.
+    Rejected(Error),
+}
+
+fn failed_on_a_condition(error: &Error) -> bool {
+    let Some(RequestError::Aborted { cause, .. }) = error.request_error() else {
+        return false;
+    };
+    matches!(cause, AbortCause::ConditionFailed { .. })
+}
+
+fn checked(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error> {
+    let committed = Committed::try_from(answer)?;
+    // The response to a repeated commit has no versions if slots have moved since the first one.
+    if let CommitOutcome::Committed { versions, .. } = &committed.outcome
+        && !versions.is_empty()
+    {
+        check_count("versions", versions.len(), writes)?;
+    }
+    Ok(committed)
+}
+
+fn known_to_be_committed(receipt: Receipt) -> Committed {
+    let outcome = CommitOutcome::Committed { versions: Vec::new(), rounds: 0 };
+    let receipts = vec![receipt];
+    Committed { outcome, receipts }
+}
+
+fn leaving_reserve(until: Instant) -> Instant {
+    let left = until.saturating_duration_since(Instant::now());
+    until - (left / 4).min(SETTLE_RESERVE)
+}

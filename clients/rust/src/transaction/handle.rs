@@ -1,0 +1,352 @@
+//! The transaction object that a closure receives. It records the versions of all reads and buffers writes until
+//! commit.
+
+use super::answer::check_count;
+use super::commit::CommitError;
+use crate::client::Client;
+use crate::error::Error;
+use crate::keyspace::IntoBytes;
+use crate::retry::Retries;
+use crate::session::Session;
+use bytes::Bytes;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
+use fulcrum_types::{
+    AbortCause, CommitOutcome, CommitRequest, Committed, Condition, ErrorAction, InKeyspace, KeyCondition, KeyWrite,
+    Mutation, NamedKey, Observed, Priority, Receipt, RequestError, SessionToken, TransactionId, TransactionRead,
+    TransactionValues, Version,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// One attempt of a transaction, as passed to the closure. Its methods can be called concurrently.
+///
+/// This handle must be dropped before the closure's future ends. If the handle lives longer, the transaction is not
+/// committed.
+pub struct Transaction {
+    attempt: Arc<Attempt>,
+}
+
+/// A buffered put. Use it to set a time to live.
+pub struct Put<'a> {
+    attempt: &'a Attempt,
+    key: NamedKey,
+}
+
+/// The state of one attempt.
+pub(super) struct Attempt {
+    client: Client,
+    id: TransactionId,
+    begun: Instant,
+    until: Instant,
+    session: Option<Session>,
+    contents: Mutex<AttemptContents>,
+}
+
+#[derive(Default)]
+struct AttemptContents {
+    reads: BTreeMap<NamedKey, Observed>,
+    receipts: Vec<Receipt>,
+    conditions: Vec<InKeyspace<KeyCondition>>,
+    writes: Vec<InKeyspace<KeyWrite>>,
+    /// Index in `writes` of each written key.
+    written: BTreeMap<NamedKey, usize>,
+    /// The error of the first read that failed. The closure may have made decisions without that read's result, so the
+    /// attempt must not commit.
+    failed: Option<Error>,
+}
+
+/// An attempt whose closure has returned.
+pub(super) struct FinishedAttempt {
+    id: TransactionId,
+    begun: Instant,
+    session: SessionToken,
+    contents: AttemptContents,
+}
+
+impl Transaction {
+    pub(super) fn of(attempt: &Arc<Attempt>) -> Self {
+        Self { attempt: attempt.clone() }
+    }
+
+    /// The id of this attempt, for logs.
+    #[must_use]
+    pub fn id(&self) -> TransactionId {
+        self.attempt.id
+    }
+
+    /// Returns the value of a key. If this transaction has written the key, returns the written value. Repeated reads
+    /// return the first result.
+    ///
+    /// # Errors
+    /// See [`Error::action`]. After a failed read, the transaction cannot commit, even if the closure ignores the
+    /// error.
+    pub async fn get(&self, keyspace: &str, key: impl IntoBytes) -> Result<Option<Bytes>, Error> {
+        Ok(self.get_many([(keyspace, key)]).await?.pop().flatten())
+    }
+
+    /// Reads several keys in one round and returns their values in the same order.
+    ///
+    /// # Errors
+    /// See [`Transaction::get`].
+    pub async fn get_many<S: Into<String>, K: IntoBytes>(
+        &self,
+        keys: impl IntoIterator<Item = (S, K)>,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
+        let keys: Vec<NamedKey> = keys.into_iter().map(named).collect();
+        let missing = self.attempt.with(|contents| contents.missing(&keys));
+        if !missing.is_empty() {
+            match self.attempt.read(missing.clone(), false).await {
+                Ok(values) => self.attempt.with(|contents| contents.take(missing, values)),
+                Err(error) => {
+                    self.attempt.with(|contents| contents.fail(&error));
+                    return Err(error);
+                }
+            }
+        }
+        Ok(self.attempt.with(|contents| keys.iter().map(|key| contents.value(key)).collect()))
+    }
+
+    /// Sets the value of a key when the transaction commits. The group of the first written key records the decision.
+    pub fn put(&self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes) -> Put<'_> {
+        let key = named((keyspace, key));
+        let value = value.into_bytes();
+        self.attempt.write(key.clone(), Mutation::Put { value, ttl: None });
+        let attempt = &self.attempt;
+        Put { attempt, key }
+    }
+
+    /// Deletes a key when the transaction commits.
+    pub fn delete(&self, keyspace: &str, key: impl IntoBytes) {
+        self.write(keyspace, key, Mutation::Delete);
+    }
+
+    pub(super) fn write(&self, keyspace: &str, key: impl IntoBytes, mutation: Mutation) {
+        self.attempt.write(named((keyspace, key)), mutation);
+    }
+
+    /// Commits only if the key has a value.
+    ///
+    /// All conditions are checked at commit, against the values before this transaction's writes. A failed condition is
+    /// not an error: it is reported in [`super::TransactionResult::outcome`].
+    pub fn if_exists(&self, keyspace: &str, key: impl IntoBytes) {
+        self.only_if(keyspace, key, Condition::Exists);
+    }
+
+    /// Commits only if the key has no value.
+    pub fn if_absent(&self, keyspace: &str, key: impl IntoBytes) {
+        self.only_if(keyspace, key, Condition::Absent);
+    }
+
+    /// Commits only if the key has this value.
+    pub fn if_value_is(&self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes) {
+        self.only_if(keyspace, key, Condition::ValueIs(value.into_bytes()));
+    }
+
+    /// Commits only if the key has this version.
+    pub fn if_version_is(&self, keyspace: &str, key: impl IntoBytes, version: Version) {
+        self.only_if(keyspace, key, Condition::VersionIs(version));
+    }
+
+    /// Commits only if this condition holds for the key.
+    pub fn only_if(&self, keyspace: &str, key: impl IntoBytes, condition: Condition) {
+        let InKeyspace { keyspace, what: key } = named((keyspace, key));
+        let what = KeyCondition { key, condition };
+        self.attempt.with(|contents| contents.conditions.push(InKeyspace { keyspace, what }));
+    }
+}
+
+impl Put<'_> {
+    /// Lets the value expire after this time, measured by the group's replicated time.
+    pub fn expires_in(self, after: Duration) {
+        self.attempt.with(|contents| {
+            let at = contents.written.get(&self.key).copied();
+            let write = at.and_then(|at| contents.writes.get_mut(at));
+            if let Some(Mutation::Put { ttl, .. }) = write.map(|write| &mut write.what.mutation) {
+                *ttl = Some(after);
+            }
+        });
+    }
+}
+
+pub(super) fn named<S: Into<String>, K: IntoBytes>((keyspace, key): (S, K)) -> NamedKey {
+    InKeyspace { keyspace: keyspace.into(), what: key.into_bytes() }
+}
+
+/// Whether a read error means that this attempt cannot commit and must be replaced by a new one.
+pub(super) fn is_over(error: &RequestError) -> bool {
+    error.action() == ErrorAction::RestartTransaction || *error == RequestError::OutcomeExpired
+}
+
+impl Attempt {
+    pub(super) fn new(client: Client, id: TransactionId, until: Instant, session: Option<Session>) -> Self {
+        Self { client, id, begun: Instant::now(), until, session, contents: Mutex::default() }
+    }
+
+    /// Reads the current values of `keys` from the servers, even if this attempt has read them before.
+    pub(super) async fn read(&self, keys: Vec<NamedKey>, consistent: bool) -> Result<TransactionValues, Error> {
+        let asked = keys.len();
+        let request =
+            v1::TransactionReadRequest::from(TransactionRead { id: self.id, keys, consistent, session: self.seen() });
+        let answer = self
+            .client
+            .inner
+            .call_router(request, self.until, Retries::new(false))
+            .await
+            .map_err(|final_error| final_error.error())?;
+        let values = TransactionValues::try_from(answer)?;
+        check_count("values", values.observed.len(), asked)?;
+        if let Some(session) = &self.session {
+            values.receipts.iter().for_each(|receipt| session.observe(receipt));
+        }
+        Ok(values)
+    }
+
+    fn seen(&self) -> SessionToken {
+        self.session.as_ref().map(Session::token).unwrap_or_default()
+    }
+
+    fn write(&self, key: NamedKey, mutation: Mutation) {
+        self.with(|contents| contents.write(key, mutation));
+    }
+
+    fn with<T>(&self, run: impl FnOnce(&mut AttemptContents) -> T) -> T {
+        run(&mut self.contents.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl AttemptContents {
+    fn missing(&self, keys: &[NamedKey]) -> Vec<NamedKey> {
+        let unknown = |key: &&NamedKey| !self.written.contains_key(*key) && !self.reads.contains_key(*key);
+        let missing: BTreeSet<&NamedKey> = keys.iter().filter(unknown).collect();
+        missing.into_iter().cloned().collect()
+    }
+
+    /// Stores read results. Two concurrent reads of a key can return different values. The attempt keeps the first
+    /// value, and the commit validates it.
+    fn take(&mut self, keys: Vec<NamedKey>, values: TransactionValues) {
+        for (key, observed) in keys.into_iter().zip(values.observed) {
+            self.reads.entry(key).or_insert(observed);
+        }
+        self.receipts.extend(values.receipts);
+    }
+
+    fn fail(&mut self, error: &Error) {
+        self.failed.get_or_insert_with(|| error.clone());
+    }
+
+    fn value(&self, key: &NamedKey) -> Option<Bytes> {
+        let Some(at) = self.written.get(key) else {
+            return self.reads.get(key)?.value.as_ref().map(|found| found.value.clone());
+        };
+        self.writes.get(*at)?.what.mutation.value().cloned()
+    }
+
+    fn write(&mut self, key: NamedKey, mutation: Mutation) {
+        if let Some(write) = self.written.get(&key).and_then(|at| self.writes.get_mut(*at)) {
+            write.what.mutation = mutation;
+            return;
+        }
+        self.written.insert(key.clone(), self.writes.len());
+        let InKeyspace { keyspace, what: key } = key;
+        let what = KeyWrite { key, mutation };
+        self.writes.push(InKeyspace { keyspace, what });
+    }
+
+    /// Whether the attempt needs no commit request: it has no writes, no conditions and at most one read. A single read
+    /// is always consistent.
+    fn asks_nothing(&self) -> bool {
+        self.writes.is_empty() && self.conditions.is_empty() && self.reads.len() <= 1
+    }
+}
+
+/// Takes the reads and writes of a finished closure.
+///
+/// # Errors
+/// A handle of the transaction outlived the closure. Later writes through that handle would be lost.
+pub(super) fn close(attempt: Arc<Attempt>) -> Result<FinishedAttempt, Error> {
+    let Some(attempt) = Arc::into_inner(attempt) else {
+        return Err(Error::Config {
+            reason: "the transaction was not committed: its handle outlived the closure; drop the handle before the closure returns".into(),
+        });
+    };
+    Ok(FinishedAttempt {
+        id: attempt.id,
+        begun: attempt.begun,
+        session: attempt.seen(),
+        contents: attempt.contents.into_inner().unwrap_or_else(PoisonError::into_inner),
+    })
+}
+
+impl FinishedAttempt {
+    /// Returns the read error that makes this attempt impossible to commit, if there is one.
+    pub(super) fn over(&self) -> Option<RequestError> {
+        let error = self.contents.failed.as_ref()?.request_error()?;
+        is_over(error).then(|| error.clone())
+    }
+
+    /// Whether a read failed because the deadline had passed.
+    pub(super) fn is_late(&self) -> bool {
+        let failed = self.contents.failed.as_ref().and_then(Error::request_error);
+        failed == Some(&RequestError::DeadlineExceeded)
+    }
+
+    /// Returns an error if the attempt is older than the maximum transaction age (30 s). No group would commit such an
+    /// attempt, and a commit request would only fail with `OutcomeExpired`.
+    pub(super) fn past_max_age(&self, now: Instant) -> Option<RequestError> {
+        let past = now.saturating_duration_since(self.begun) > MAX_TRANSACTION_AGE;
+        past.then_some(RequestError::Aborted { id: self.id, cause: AbortCause::Expired })
+    }
+
+    /// Builds the commit request. Returns `None` if there is nothing to commit or check, or if a read failed.
+    pub(super) fn request(&self, priority: Priority) -> Option<CommitRequest> {
+        let AttemptContents { reads, conditions, writes, failed, .. } = &self.contents;
+        if failed.is_some() || self.contents.asks_nothing() {
+            return None;
+        }
+        let checked = |(key, observed): (&NamedKey, &Observed)| InKeyspace {
+            keyspace: key.keyspace.clone(),
+            what: observed.check(key.what.clone()),
+        };
+        Some(CommitRequest {
+            id: self.id,
+            priority,
+            reads: reads.iter().map(checked).collect(),
+            conditions: conditions.clone(),
+            writes: writes.clone(),
+            session: self.session.clone(),
+        })
+    }
+
+    /// The result of an attempt that needs no commit request.
+    pub(super) fn nothing_to_ask(self) -> Result<Committed, CommitError> {
+        match self.contents.failed {
+            Some(error) => Err(CommitError::Final(error)),
+            None => Ok(Committed {
+                outcome: CommitOutcome::Committed { versions: Vec::new(), rounds: 0 },
+                receipts: self.contents.receipts,
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_past_the_maximum_age_is_not_sent() {
+        let finished = FinishedAttempt {
+            id: TransactionId::default(),
+            begun: Instant::now(),
+            session: SessionToken::default(),
+            contents: AttemptContents::default(),
+        };
+        assert_eq!(finished.past_max_age(finished.begun + MAX_TRANSACTION_AGE), None);
+        let later = finished.begun + MAX_TRANSACTION_AGE + Duration::from_millis(1);
+        let error = finished.past_max_age(later).unwrap();
+        assert_eq!(error.action(), ErrorAction::RestartTransaction, "{error}");
+    }
+}

@@ -1,0 +1,260 @@
+//! A single HTTP/2 connection to one server, optionally encrypted.
+//!
+//! tonic's own channel adds a queue, a timer and several layers to each request. For a single-threaded caller, this
+//! overhead is up to 10% of a call's time. This module passes requests directly to hyper instead.
+//!
+//! The connection is opened on first use, and again after it has closed. Callers that arrive during a connection
+//! attempt share its result. A connection counts as open only after the server has sent data on it. If a server rejects
+//! the client's certificate, the rejection is the first thing it sends. The client therefore never sends a request on a
+//! rejected connection.
+
+use crate::error::Error;
+use crate::token::Token;
+use fulcrum_api::tls::{ClientTls, Heard, handshake};
+use futures::future::BoxFuture;
+use http::header::AUTHORIZATION;
+use http::uri::{Authority, Scheme};
+use http::{HeaderValue, Request, Response, Uri};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tonic::ConnectError;
+use tonic::body::Body;
+use tonic::client::GrpcService;
+
+const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(1);
+/// Flow-control window of a connection. It is far larger than the 2 MiB of a stream, so that watches and scans which
+/// the application does not read cannot block the other streams.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A connection to one server. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Transport {
+    server: Arc<Server>,
+    token: Option<Token>,
+}
+
+#[derive(Debug)]
+struct Server {
+    authority: Authority,
+    connect_timeout: Duration,
+    tls: Option<Arc<ClientTls>>,
+    sender: Mutex<Option<SendRequest<Body>>>,
+    /// Held during an attempt to connect. Contains the error of the last attempt.
+    connecting: tokio::sync::Mutex<String>,
+    /// Number of finished attempts to connect.
+    attempts: AtomicU64,
+}
+
+impl Transport {
+    /// Creates a connection to `http://host:port`, or with encryption to `https://host:port`.
+    ///
+    /// # Errors
+    /// The address is invalid, or its scheme does not match the TLS configuration.
+    pub(crate) fn new(address: &str, connect_timeout: Duration, tls: Option<Arc<ClientTls>>) -> Result<Self, Error> {
+        let expected = scheme(tls.is_some());
+        let invalid = |why: &str| Error::Config {
+            reason: format!("invalid address '{address}': {why}; use {expected}://host:port"),
+        };
+        let uri: Uri = address.parse().map_err(|error: http::uri::InvalidUri| invalid(&error.to_string()))?;
+        match uri.scheme() {
+            Some(scheme) if *scheme == Scheme::HTTPS && tls.is_none() => {
+                return Err(invalid("https requires a trusted certificate authority (`Config::tls`, `--tls-ca`)"));
+            }
+            Some(scheme) if *scheme != expected => {
+                return Err(invalid(&format!("this client is configured to use {expected}")));
+            }
+            _ => {}
+        }
+        let authority = uri.authority().cloned().ok_or_else(|| invalid("the host is missing"))?;
+        let server = Server {
+            authority,
+            connect_timeout,
+            tls,
+            sender: Mutex::new(None),
+            connecting: tokio::sync::Mutex::default(),
+            attempts: AtomicU64::new(0),
+        };
+        Ok(Self { server: Arc::new(server), token: None })
+    }
+
+    /// Returns the same connection, set to send `token` with every call.
+    pub(crate) fn showing(mut self, token: Token) -> Self {
+        self.token = Some(token);
+        self
+    }
+
+    /// Whether both connect to the same server in the same way, and with the same credentials.
+    pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.server, &other.server);
+        let same_token = match (&self.token, &other.token) {
+            (Some(ours), Some(theirs)) => ours.has_source_of(theirs),
+            (ours, theirs) => ours.is_none() && theirs.is_none(),
+        };
+        ours.authority == theirs.authority
+            && ours.connect_timeout == theirs.connect_timeout
+            && ours.tls.as_ref().map(Arc::as_ptr) == theirs.tls.as_ref().map(Arc::as_ptr)
+            && same_token
+    }
+
+    /// Time limit for one attempt to connect.
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.server.connect_timeout
+    }
+
+    /// The value of the authorization header now. It changes if the token's file is replaced.
+    pub(crate) fn authorization(&self) -> Option<HeaderValue> {
+        self.token.as_ref().map(Token::header)
+    }
+
+    /// Whether the traffic is open to eavesdropping: it is not encrypted, and the server's address is not a loopback
+    /// address.
+    pub(crate) fn is_overheard(&self) -> bool {
+        if self.server.tls.is_some() {
+            return false;
+        }
+        let host = self.server.host();
+        let loopback = host.parse::<IpAddr>().map(|ip| ip.is_loopback());
+        !loopback.unwrap_or(host == "localhost")
+    }
+}
+
+/// Returns the URI scheme: `https` if `encrypted`, otherwise `http`.
+fn scheme(encrypted: bool) -> Scheme {
+    match encrypted {
+        true => Scheme::HTTPS,
+        false => Scheme::HTTP,
+    }
+}
+
+/// Opens an HTTP/2 connection and waits until the server has sent something on it.
+async fn speak<S>(
+    connect: impl AsyncFnOnce(oneshot::Sender<Result<(), String>>) -> Result<Heard<S>, BoxError>,
+) -> Result<SendRequest<Body>, BoxError>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let (heard, first_word) = oneshot::channel();
+    let stream = connect(heard).await?;
+    let mut http2 = Builder::new(TokioExecutor::new());
+    http2
+        .timer(TokioTimer::new())
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .keep_alive_interval(KEEP_ALIVE_EVERY)
+        .keep_alive_timeout(KEEP_ALIVE_WITHIN)
+        // Disable the limit on stream errors. The HTTP/2 library counts responses to cancelled calls as protocol errors
+        // of the server. By default, the 1,024th such error would close the connection and fail all its calls.
+        .max_local_error_reset_streams(None);
+    let (sender, connection) = http2.handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(async move {
+        // Only log the connection error here. Each request in flight receives the error separately.
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "connection closed with an error");
+        }
+    });
+    let ended = |_| "the server closed the connection before it sent anything".to_owned();
+    first_word.await.map_err(ended).flatten()?;
+    Ok(sender)
+}
+
+impl Server {
+    fn host(&self) -> &str {
+        self.authority.host().trim_start_matches('[').trim_end_matches(']')
+    }
+
+    /// Returns the connection if it is open.
+    fn open(&self) -> Option<SendRequest<Body>> {
+        let sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+        sender.clone().filter(|sender| !sender.is_closed())
+    }
+
+    async fn connected(&self) -> Result<SendRequest<Body>, ConnectError> {
+        let seen = self.attempts.load(Ordering::Relaxed);
+        let mut last = self.connecting.lock().await;
+        if let Some(sender) = self.open() {
+            return Ok(sender);
+        }
+        if self.attempts.load(Ordering::Relaxed) != seen {
+            return Err(ConnectError(last.clone().into()));
+        }
+        let outcome = match tokio::time::timeout(self.connect_timeout, self.connect()).await {
+            Ok(outcome) => outcome.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no connection within {} ms", self.connect_timeout.as_millis())),
+        };
+        self.attempts.fetch_add(1, Ordering::Relaxed);
+        match outcome {
+            Ok(sender) => {
+                *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender.clone());
+                Ok(sender)
+            }
+            Err(reason) => {
+                *last = format!("{}: {reason}", self.authority);
+                Err(ConnectError(last.clone().into()))
+            }
+        }
+    }
+
+    async fn connect(&self) -> Result<SendRequest<Body>, BoxError> {
+        let host = self.host();
+        let usual = if self.tls.is_some() { 443 } else { 80 };
+        let socket = TcpStream::connect((host, self.authority.port_u16().unwrap_or(usual))).await?;
+        socket.set_nodelay(true)?;
+        // Ignore send errors: the receiver may have been dropped.
+        let notify = |heard: oneshot::Sender<_>| move |word| drop(heard.send(word));
+        let Some(tls) = &self.tls else {
+            return speak(async |heard| Ok(Heard::new(socket, notify(heard)))).await;
+        };
+        let name = tls.server_name(host)?;
+        let of_files = tls.clone();
+        let config = tokio::task::spawn_blocking(move || of_files.config()).await?;
+        speak(async |heard| Ok(handshake(config, name, socket, notify(heard)).await?)).await
+    }
+
+    fn address(&self, request: &mut Request<Body>) -> Result<(), http::Error> {
+        let mut parts = std::mem::take(request.uri_mut()).into_parts();
+        parts.scheme = Some(scheme(self.tls.is_some()));
+        parts.authority = Some(self.authority.clone());
+        *request.uri_mut() = Uri::from_parts(parts)?;
+        Ok(())
+    }
+}
+
+impl GrpcService<Body> for Transport {
+    type ResponseBody = Incoming;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Response<Incoming>, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Err(error) = self.server.address(&mut request) {
+            return Box::pin(std::future::ready(Err(error.into())));
+        }
+        if let Some(header) = self.authorization() {
+            request.headers_mut().insert(AUTHORIZATION, header);
+        }
+        match self.server.open() {
+            Some(mut sender) => Box::pin(async move { Ok(sender.send_request(request).await?) }),
+            None => {
+                let server = self.server.clone();
+                Box::pin(async move {
+                    let mut sender = server.connected().await?;
+                    Ok(sender.send_request(request).await?)
+                })
+            }
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! Watches: stream every change of the selected keys exactly once, in log order within each group.
+//!
+//! - A watch follows keys that move to another group. The changes of each key stay in order.
+//! - If a stream breaks, the client opens a new one at the same position. The caller notices only a pause.
+//! - Every event advances the [token](WatchEvents::token). Another process, or this one after a restart, can resume
+//!   from the token without missing or repeating a change.
+//! - The stream ends with an error if it cannot be resumed. Examples: the log was compacted, or an `async` failover has
+//!   lost changes that were already reported.
+
+use crate::error::Error;
+use crate::keyspace::{IntoBytes, Keyspace};
+use crate::retry::{FinalError, Retries, RetryDecision};
+use crate::rpc;
+use crate::scan::Row;
+use fulcrum_api::routing::AttemptError;
+use fulcrum_api::wire::trace::into_metadata;
+use fulcrum_api::wire::{Malformed, v1};
+use fulcrum_types::{
+    Change, Cursor, GroupId, MapVersion, NodeId, ReplicatedTime, Selection, WatchPosition, WatchToken,
+};
+use futures::stream::{self, BoxStream, Stream};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::{Request, Streaming};
+
+/// Default for how long a broken watch keeps retrying, counted from the last message from a server.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time without a message before the stream counts as broken. Routers report progress every 500 ms. If a group
+/// is unavailable, the router ends the watch after 30 s, before this timeout.
+const QUIET_MAX: Duration = Duration::from_secs(45);
+
+/// An event of a watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchEvent {
+    /// A current value. Reported only if the watch was opened with [`Watch::with_current`].
+    Current {
+        /// The group that holds the key.
+        group: GroupId,
+        /// The key and its value.
+        row: Row,
+    },
+    /// A change of a key.
+    Change {
+        /// The group that reported the change.
+        group: GroupId,
+        /// The key and what happened to it.
+        change: Change,
+    },
+    /// The watch has reported all changes up to this position. This event is sent even if there were no changes.
+    Progress(WatchProgress),
+}
+
+/// The position of a watch in one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchProgress {
+    /// The group.
+    pub group: GroupId,
+    /// The position up to which everything was reported.
+    pub position: WatchPosition,
+    /// Replicated time of the last processed log entry. 0 if unknown.
+    pub time: ReplicatedTime,
+    /// Upper bound for the lag behind the group, if the replica can prove one.
+    pub staleness: Option<Duration>,
+    /// The replica that reported the progress.
+    pub replica: NodeId,
+}
+
+/// A watch of a keyspace. Narrow it to certain keys, then [open](Watch::events) it.
+///
+/// ```no_run
+/// use fulcrum_client::{Client, WatchEvent};
+/// use futures::TryStreamExt;
+///
+/// # async fn example(client: Client) -> Result<(), fulcrum_client::Error> {
+/// let mut events = client.keyspace("orders").watch().prefix("order:").events();
+/// while let Some(event) = events.try_next().await? {
+///     if let WatchEvent::Change { change, .. } = event {
+///         println!("{:?}: {:?}", change.key, change.kind);
+///     }
+///     // Store the token to resume after this event, even in another process.
+///     let token = events.token();
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use = "call `events` to open the watch"]
+pub struct Watch {
+    keyspace: Keyspace,
+    selection: Selection,
+    from: Option<WatchToken>,
+    include_current: bool,
+    stall_timeout: Duration,
+}
+
+impl Watch {
+    pub(crate) fn new(keyspace: Keyspace) -> Self {
+        Self { keyspace, selection: Selection::All, from: None, include_current: false, stall_timeout: STALL_TIMEOUT }
+    }
+
+    /// Watches only this key.
+    pub fn key(mut self, key: impl IntoBytes) -> Self {
+        self.selection = Selection::Key(key.into_bytes());
+        self
+    }
+
+    /// Watches only keys with this prefix.
+    pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
+        self.selection = Selection::Prefix(prefix.into_bytes());
+        self
+    }
+
+    /// Resumes with the token of an earlier watch of the same keys.
+    pub fn from(mut self, token: WatchToken) -> Self {
+        self.from = Some(token);
+        self.include_current = false;
+        self
+    }
+
+    /// Reports all current values first, then their changes.
+    pub fn with_current(mut self) -> Self {
+        self.include_current = true;
+        self.from = None;
+        self
+    }
+
+    /// Sets how long a broken watch keeps retrying, counted from the last message from a server. Default: 60 s.
+    pub fn stall_timeout(mut self, stall_timeout: Duration) -> Self {
+        self.stall_timeout = stall_timeout;
+        self
+    }
+
+    /// Returns the events. The watch is opened when the stream is first polled.
+    #[must_use]
+    pub fn events(self) -> WatchEvents {
+        let token = Arc::new(Mutex::new(self.from.clone()));
+        let watching = ActiveWatch {
+            last_contact: Instant::now(),
+            token: token.clone(),
+            watch: self,
+            stream: None,
+            retries: Retries::new(false),
+            ready: VecDeque::new(),
+        };
+        let events = stream::try_unfold(watching, |mut watching| async move {
+            let event = watching.next().await?;
+            Ok(Some((event, watching)))
+        });
+        WatchEvents { events: Box::pin(events), token }
+    }
+
+    fn request(&self, token: Option<WatchToken>) -> v1::WatchRequest {
+        use v1::watch_request::Keys;
+        v1::WatchRequest {
+            keyspace: self.keyspace.name.clone(),
+            keys: match &self.selection {
+                Selection::All => None,
+                Selection::Prefix(prefix) => Some(Keys::Prefix(prefix.clone())),
+                Selection::Key(key) => Some(Keys::Key(key.clone())),
+            },
+            include_current: self.include_current && token.is_none(),
+            from: token.map(Into::into),
+        }
+    }
+}
+
+/// The event stream of a watch. It ends only with an error.
+pub struct WatchEvents {
+    events: BoxStream<'static, Result<WatchEvent, Error>>,
+    token: Arc<Mutex<Option<WatchToken>>>,
+}
+
+impl WatchEvents {
+    /// Returns the token to resume after the events received so far. `None` before the watch has started. While
+    /// [`WatchEvent::Current`] events arrive, the token points to the start of the current page, so a resumed watch
+    /// repeats that page.
+    #[must_use]
+    pub fn token(&self) -> Option<WatchToken> {
+        self.token.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Stream for WatchEvents {
+    type Item = Result<WatchEvent, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.events.as_mut().poll_next(context)
+    }
+}
+
+/// An event, and the position of its group after the event.
+type PositionedEvent = (WatchEvent, Option<WatchPosition>);
+
+struct ActiveWatch {
+    watch: Watch,
+    token: Arc<Mutex<Option<WatchToken>>>,
+    stream: Option<Streaming<v1::WatchResponse>>,
+    retries: Retries,
+    /// When the last message arrived from a server.
+    last_contact: Instant,
+    ready: VecDeque<PositionedEvent>,
+}
+
+impl ActiveWatch {
+    async fn next(&mut self) -> Result<WatchEvent, Error> {
+        loop {
+            if let Some((event, position)) = self.ready.pop_front() {
+                self.move_on(&event, position);
+                return Ok(event);
+            }
+            match self.read().await {
+                Ok(response) => {
+                    self.last_contact = Instant::now();
+                    self.retries = Retries::new(false);
+                    self.take(response)?;
+                }
+                Err(failure) => self.recover(failure).await?,
+            }
+        }
+    }
+
+    fn with_token<T>(&self, run: impl FnOnce(&mut Option<WatchToken>) -> T) -> T {
+        run(&mut self.token.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn move_on(&self, event: &WatchEvent, position: Option<WatchPosition>) {
+        let Some(position) = position else { return };
+        let group = event.group();
+        self.with_token(|token| {
+            if let Some(token) = token {
+                token.groups.insert(group, position);
+            }
+        });
+    }
+
+    async fn read(&mut self) -> Result<v1::WatchResponse, AttemptError> {
+        let mut messages = match self.stream.take() {
+            Some(messages) => messages,
+            None => self.open().await?,
+        };
+        let message = tokio::time::timeout(QUIET_MAX, messages.message())
+            .await
+            .map_err(|_| AttemptError::Lost(format!("no message from the router for {} s", QUIET_MAX.as_secs())))?;
+        let response = message.map_err(|status| rpc::broke(&status))?;
+        self.stream = Some(messages);
+        response.ok_or_else(|| AttemptError::Lost("the router ended the watch".into()))
+    }
+
+    async fn open(&self) -> Result<Streaming<v1::WatchResponse>, AttemptError> {
+        let inner = &self.watch.keyspace.client.inner;
+        // The trace span covers only the request that opens the watch, because a watch can last indefinitely.
+        let mut span = inner.begin(Some("fulcrum.v1.Kv/Watch"));
+        let mut request = Request::new(self.watch.request(self.with_token(|token| token.clone())));
+        into_metadata(span.context(), request.metadata_mut());
+        let chosen = inner.routers.choose();
+        let mut client = rpc::kv(chosen.link.transport.clone());
+        let deadline = inner.config.default_deadline();
+        let opened = match tokio::time::timeout(deadline, client.watch(request)).await {
+            Ok(Ok(response)) => {
+                span.end(None);
+                return Ok(response.into_inner());
+            }
+            Ok(Err(status)) => rpc::failure(&status),
+            Err(_) => AttemptError::Lost("no response before the deadline".into()),
+        };
+        span.event(|| format!("attempt failed: {opened:?}").into());
+        let final_error = match &opened {
+            AttemptError::Rejected(error) => FinalError::Rejected(error.clone()),
+            AttemptError::NotSent(reason) | AttemptError::Lost(reason) => FinalError::Unreachable(reason.clone()),
+        };
+        final_error.end(span);
+        if !matches!(opened, AttemptError::Rejected(_)) {
+            inner.routers.failed(&chosen);
+        }
+        Err(opened)
+    }
+
+    fn take(&mut self, response: v1::WatchResponse) -> Result<(), Error> {
+        if let Some(start) = response.start {
+            // This is the first message, or slots have moved and groups may have joined or left the token.
+            self.with_token(|token| *token = Some(start.into()));
+            return Ok(());
+        }
+        let seen = MapVersion(response.map_version);
+        self.with_token(|token| {
+            if let Some(token) = token {
+                token.map_version = token.map_version.max(seen);
+            }
+        });
+        self.ready = ready(response)?.into();
+        Ok(())
+    }
+
+    async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
+        self.stream = None;
+        let inner = &self.watch.keyspace.client.inner;
+        match self.retries.after(failure) {
+            RetryDecision::Fail(final_error) => Err(final_error.error()),
+            RetryDecision::Again { .. } => {
+                let pause = inner.backoff.pause(self.retries.failed());
+                if self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
+                    return Err(self.retries.out_of_time().error());
+                }
+                tokio::time::sleep(pause).await;
+                Ok(())
+            }
+        }
+    }
+}
+
+impl WatchEvent {
+    /// The group of the event.
+    #[must_use]
+    pub fn group(&self) -> GroupId {
+        match self {
+            WatchEvent::Current { group, .. } | WatchEvent::Change { group, .. } => *group,
+            WatchEvent::Progress(progress) => progress.group,
+        }
+    }
+}
+
+/// Converts a message to events.
+fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed> {
+    let group = GroupId(response.group);
+    let position = response.position.ok_or_else(|| Malformed::missing("watch.position"))?;
+    let position: WatchPosition = position.into();
+    let loads = !response.current.is_empty();
+    let mut events = Vec::with_capacity(response.current.len() + response.changes.len() + 1);
+    for row in response.current {
+        let row = Row::from_wire(row.key, row.value)?;
+        events.push((WatchEvent::Current { group, row }, None));
+    }
+    for change in response.changes {
+        let change = Change::try_from(change)?;
+        // If the message contains current values, its changes must not advance the watch position. Only the final
+        // progress event advances it, after the whole page is delivered.
+        let behind = (!loads).then(|| behind(&change, &position));
+        events.push((WatchEvent::Change { group, change }, behind));
+    }
+    let progress = WatchProgress {
+        group,
+        position: position.clone(),
+        time: ReplicatedTime(response.time_ms),
+        staleness: response.staleness_us.map(Duration::from_micros),
+        replica: NodeId(response.replica),
+    };
+    events.push((WatchEvent::Progress(progress), Some(position)));
+    Ok(events)
+}
+
+fn behind(change: &Change, position: &WatchPosition) -> WatchPosition {
+    WatchPosition {
+        cursor: Cursor { position: change.position, part: Some(change.ordinal + 1) },
+        loading: position.loading.clone(),
+    }
+}

@@ -1,0 +1,486 @@
+//! A fake server for client tests. A test decides whether it answers, returns errors, loses responses or breaks
+//! streams. It records all requests.
+
+use fulcrum_api::routing::{Primary, RoutingView};
+use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
+use fulcrum_api::wire::v1::admin_server::{Admin, AdminServer};
+use fulcrum_api::wire::v1::kv_server::{Kv, KvServer};
+use fulcrum_api::wire::v1::transactions_server::TransactionsServer;
+use fulcrum_api::wire::{map, status, v1};
+use fulcrum_client::{Client, Config, Level, Mode, NodeId, Receipt, RequestError, Role, StalenessBasis};
+use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_types::{Epoch, Feature, GroupId, Index, MapVersion, Version, WriteOutcome};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_stream::wrappers::{TcpListenerStream, WatchStream};
+use tonic::{Request, Response, Status, Streaming};
+use transactions::FakeTransactions;
+
+pub mod transactions;
+
+/// Starts a fake server and connects a client to it.
+pub async fn connected() -> (FakeServer, Client) {
+    let fake = FakeServer::new(1);
+    let address = fake.start().await;
+    let client = Client::connect(Config::new(address.to_string())).await.unwrap();
+    (fake, client)
+}
+
+/// How the server handles the next request. By default, it answers.
+#[derive(Clone, Debug)]
+pub enum Reaction {
+    /// Apply the request and answer.
+    Answer,
+    /// Do not apply the request. Return this error.
+    Refuse(RequestError),
+    /// Apply the request and lose the response. In a pipeline, this breaks the stream.
+    Lose,
+    /// Do not apply the request, and break the connection.
+    Vanish,
+    /// Apply the request and never answer.
+    Hang,
+}
+
+impl Reaction {
+    fn applies(&self) -> bool {
+        !matches!(self, Reaction::Refuse(_) | Reaction::Vanish)
+    }
+}
+
+/// The fake server's state, shared with the test.
+#[derive(Default)]
+pub struct ServerState {
+    pub reactions: VecDeque<Reaction>,
+    pub values: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub index: u64,
+    /// Index at which each write was first applied, by client id and sequence number.
+    pub applied: BTreeMap<(u64, u64), u64>,
+    /// Idempotency keys of all received writes, including retries.
+    pub writes: Vec<v1::IdempotencyKey>,
+    /// Session tokens of all received reads.
+    pub sessions: Vec<Option<v1::SessionToken>>,
+    /// All received watch requests.
+    pub watches: Vec<v1::WatchRequest>,
+    /// One script of messages for each future watch. The fake server sends a script's messages, then breaks the stream.
+    pub scripts: VecDeque<Vec<v1::WatchResponse>>,
+    pub requests: usize,
+    /// Number of `Kv.Pipeline` streams that clients have opened.
+    pub streams: usize,
+    /// Number of request messages received on these streams.
+    pub messages: usize,
+    /// Number of gets and puts received as unary calls.
+    pub unary_calls: usize,
+    pub opened: u64,
+    /// Whether the server acts like a leaderless group: it returns contexts, and applies a repeated increment again.
+    pub is_leaderless: bool,
+    /// Replaces the default options of the keyspace.
+    pub options: Option<KeyspaceOptions>,
+    /// Contexts of all puts that passed the check of the mode.
+    pub contexts: Vec<bytes::Bytes>,
+    /// Sum of all applied increments.
+    pub counter: i64,
+    pub transactions: FakeTransactions,
+}
+
+#[derive(Clone)]
+pub struct FakeServer {
+    pub state: Arc<Mutex<ServerState>>,
+    pub node: u64,
+    map: Arc<watch::Sender<v1::ClusterMap>>,
+}
+
+impl FakeServer {
+    pub fn new(node: u64) -> Self {
+        let empty = ClusterMap::new(ClusterId::new("fake").unwrap());
+        let wire = map::view_to_wire(&RoutingView::new(Arc::new(empty)));
+        Self { state: Arc::default(), node, map: Arc::new(watch::Sender::new(wire)) }
+    }
+
+    /// Starts the server and returns its address.
+    pub async fn start(&self) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let server = tonic::transport::Server::builder()
+            .add_service(KvServer::new(self.clone()))
+            .add_service(AdminServer::new(self.clone()))
+            .add_service(TransactionsServer::new(self.clone()));
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        address
+    }
+
+    pub fn react(&self, reactions: impl IntoIterator<Item = Reaction>) {
+        self.state.lock().unwrap().reactions.extend(reactions);
+    }
+
+    pub fn with<T>(&self, look: impl FnOnce(&mut ServerState) -> T) -> T {
+        look(&mut self.state.lock().unwrap())
+    }
+
+    /// Publishes a cluster map with the keyspace `k`. It has a single group on the given nodes, led by `primary`.
+    pub fn publish(&self, version: u64, nodes: &[(u64, SocketAddr)], primary: u64) {
+        let mut map = ClusterMap::new(ClusterId::new("fake").unwrap());
+        for (id, address) in nodes {
+            let address = address.to_string();
+            map.set_node(NodeId(*id), NodeInfo { address, zone: None });
+        }
+        let mut options = KeyspaceOptions::of(self.mode(), u32::try_from(nodes.len()).unwrap());
+        options.groups = 1;
+        map.add_keyspace("k", options).unwrap();
+        let primary = Primary { node: NodeId(primary), epoch: Epoch(version) };
+        let map = Arc::new(map.with_version(MapVersion(version)));
+        let view = RoutingView::with_primaries(map, [(GroupId(1), primary)]);
+        self.map.send_replace(map::view_to_wire(&view));
+    }
+
+    fn mode(&self) -> Mode {
+        match self.with(|state| state.is_leaderless) {
+            true => Mode::Leaderless,
+            false => Mode::Sync,
+        }
+    }
+
+    fn receipt(&self, index: u64) -> v1::Receipt {
+        let receipt = Receipt {
+            mode: Mode::Sync,
+            asked: Level::Linearizable,
+            achieved: Level::Linearizable,
+            group: GroupId(1),
+            replica: NodeId(self.node),
+            role: Role::Primary,
+            epoch: Epoch(1),
+            index: Index(index),
+            acknowledged_by: Vec::new(),
+            durable: true,
+            staleness: Some(Duration::ZERO),
+            basis: StalenessBasis::Lease,
+            map_version: MapVersion(1),
+            rounds: 0,
+            elapsed: Duration::from_micros(5),
+            quorum: None,
+        };
+        receipt.into()
+    }
+
+    fn next_reaction(&self) -> Reaction {
+        let mut state = self.state.lock().unwrap();
+        state.requests += 1;
+        state.reactions.pop_front().unwrap_or(Reaction::Answer)
+    }
+
+    fn read(&self, request: &v1::GetRequest) -> v1::GetResponse {
+        let mut state = self.state.lock().unwrap();
+        let session = request.options.as_ref().and_then(|options| options.session.clone());
+        state.sessions.push(session);
+        let value = state.values.get(request.key.as_ref()).map(|value| v1::Value {
+            value: value.clone().into(),
+            version: state.index,
+            expires_at_ms: 0,
+            written_at_ms: 0,
+        });
+        let mut response =
+            v1::GetResponse { value, receipt: Some(self.receipt(state.index)), ..v1::GetResponse::default() };
+        if state.is_leaderless {
+            response.context = format!("read {}", state.sessions.len()).into();
+            response.receipt = Some(self.leaderless_receipt());
+        }
+        response
+    }
+
+    fn leaderless_receipt(&self) -> v1::Receipt {
+        v1::Receipt {
+            mode: v1::Mode::Leaderless.into(),
+            achieved: Some(Level::Session.into()),
+            quorum: Some(Box::default()),
+            ..self.receipt(0)
+        }
+    }
+
+    /// Returns the error for a put that does not fit the mode.
+    fn check_mode(&self, put: &v1::PutRequest) -> Option<RequestError> {
+        let mut state = self.state.lock().unwrap();
+        if !state.is_leaderless && !put.context.is_empty() {
+            let (feature, mode) = (Feature::CausalContexts, Mode::Sync);
+            return Some(RequestError::NotInMode { feature, mode });
+        }
+        state.contexts.push(put.context.clone());
+        None
+    }
+
+    fn write(&self, request: &v1::PutRequest, apply: bool) -> v1::WriteResponse {
+        let mut state = self.state.lock().unwrap();
+        assert!(request.idempotency.is_some() || state.is_leaderless, "an ordered write lacks its idempotency key");
+        let key = request.idempotency.unwrap_or_default();
+        state.writes.push(key);
+        let index = match state.applied.get(&(key.client, key.sequence)) {
+            Some(index) => *index,
+            None if apply => {
+                state.index += 1;
+                let index = state.index;
+                state.applied.insert((key.client, key.sequence), index);
+                state.values.insert(request.key.to_vec(), request.value.to_vec());
+                index
+            }
+            None => 0,
+        };
+        if state.is_leaderless {
+            let context = format!("write {index}").into();
+            return v1::WriteResponse {
+                outcome: Some(WriteOutcome::Stored { context, siblings: 1 }.into()),
+                receipt: Some(self.leaderless_receipt()),
+            };
+        }
+        let applied = v1::write_outcome::Applied { version: index, existed: false };
+        v1::WriteResponse {
+            outcome: Some(v1::WriteOutcome { outcome: Some(v1::write_outcome::Outcome::Applied(applied)) }),
+            receipt: Some(self.receipt(index)),
+        }
+    }
+
+    /// Returns the response to an increment.
+    fn add(&self, request: &v1::IncrementRequest, reaction: &Reaction) -> v1::WriteResponse {
+        let key = request.idempotency.unwrap_or_default();
+        let mut state = self.state.lock().unwrap();
+        if reaction.applies() && (state.applied.insert((key.client, key.sequence), 1).is_none() || state.is_leaderless)
+        {
+            state.counter += request.by;
+        }
+        let mut receipt = self.receipt(1);
+        if state.is_leaderless {
+            receipt.set_mode(v1::Mode::Leaderless);
+        }
+        let (version, value) = (Version(1), state.counter);
+        let outcome = Some(WriteOutcome::Incremented { version, value }.into());
+        let receipt = Some(receipt);
+        v1::WriteResponse { outcome, receipt }
+    }
+}
+
+fn lost() -> Status {
+    Status::unavailable("the connection was reset")
+}
+
+async fn conclude<T>(reaction: Reaction, answer: T) -> Result<T, Status> {
+    match reaction {
+        Reaction::Answer => Ok(answer),
+        Reaction::Refuse(error) => Err(status::error_to_status(&error)),
+        Reaction::Lose | Reaction::Vanish => Err(lost()),
+        Reaction::Hang => std::future::pending().await,
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for FakeServer {
+    async fn open_session(
+        &self,
+        _: Request<v1::OpenSessionRequest>,
+    ) -> Result<Response<v1::OpenSessionResponse>, Status> {
+        let opened = self.with(|state| {
+            state.opened += 1;
+            state.opened
+        });
+        Ok(Response::new(v1::OpenSessionResponse { client: opened, issued_at_ms: 1_000 }))
+    }
+
+    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+        self.with(|state| state.unary_calls += 1);
+        let answer = self.read(request.get_ref());
+        conclude(self.next_reaction(), Response::new(answer)).await
+    }
+
+    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.with(|state| state.unary_calls += 1);
+        let reaction = self.next_reaction();
+        let answer = self.write(request.get_ref(), reaction.applies());
+        conclude(reaction, Response::new(answer)).await
+    }
+
+    async fn delete(&self, _: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
+    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let reaction = self.next_reaction();
+        let answer = self.add(request.get_ref(), &reaction);
+        conclude(reaction, Response::new(answer)).await
+    }
+
+    async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
+    async fn batch_write(&self, _: Request<v1::BatchWriteRequest>) -> Result<Response<v1::BatchWriteResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
+    type ScanStream = BoxStream<'static, Result<v1::ScanPage, Status>>;
+
+    /// Returns one row per page. [`Reaction::Lose`] breaks the stream after the first page.
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        let request = request.into_inner();
+        let reaction = self.next_reaction();
+        let state = self.state.lock().unwrap();
+        let behind = |key: &[u8]| request.resume_token.is_empty() || key > request.resume_token.as_ref();
+        let wanted = state.values.iter().filter(|(key, _)| key.starts_with(&request.prefix) && behind(key));
+        let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+        let rows: Vec<_> = wanted.take(limit).collect();
+        let last = rows.len().saturating_sub(1);
+        let mut pages: Vec<Result<v1::ScanPage, Status>> = Vec::new();
+        for (at, (key, value)) in rows.into_iter().enumerate() {
+            let value = v1::Value { value: value.clone().into(), version: 1, expires_at_ms: 0, written_at_ms: 0 };
+            let token = if at == last { Vec::new() } else { key.clone() };
+            pages.push(Ok(v1::ScanPage {
+                rows: vec![v1::scan_page::Row {
+                    key: key.clone().into(),
+                    value: Some(value),
+                    siblings: Vec::new(),
+                    context: Default::default(),
+                }],
+                resume_token: token.into(),
+                receipts: vec![self.receipt(state.index)],
+            }));
+        }
+        if pages.is_empty() {
+            pages.push(Ok(v1::ScanPage::default()));
+        }
+        if let Reaction::Lose = reaction {
+            pages.truncate(1);
+            pages.push(Err(lost()));
+        }
+        Ok(Response::new(stream::iter(pages).boxed()))
+    }
+
+    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
+
+    /// Sends the messages of the next script, if there is one. Then breaks the stream.
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let reaction = self.next_reaction();
+        let script = self.with(|state| {
+            state.watches.push(request.into_inner());
+            state.scripts.pop_front().unwrap_or_default()
+        });
+        let messages = stream::iter(script.into_iter().map(Ok)).chain(stream::iter([Err(lost())]));
+        conclude(reaction, Response::new(messages.boxed())).await
+    }
+
+    type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
+
+    /// Answers the requests of each message in reverse order.
+    async fn pipeline(
+        &self,
+        request: Request<Streaming<PipelineRequest>>,
+    ) -> Result<Response<Self::PipelineStream>, Status> {
+        self.with(|state| state.streams += 1);
+        let fake = self.clone();
+        let answers = stream::try_unfold(request.into_inner(), move |mut requests| {
+            let fake = fake.clone();
+            async move {
+                let Some(message) = requests.message().await? else {
+                    return Ok(None);
+                };
+                fake.with(|state| state.messages += 1);
+                let mut ops: Vec<_> = message.items().map(Result::unwrap).collect();
+                ops.reverse();
+                let mut answers = Vec::new();
+                for op in ops {
+                    answers.extend(fake.pipelined(op)?);
+                }
+                Ok(Some((answers.into_iter().collect(), requests)))
+            }
+        });
+        Ok(Response::new(answers.boxed()))
+    }
+
+    async fn get_outcome(
+        &self,
+        request: Request<v1::GetOutcomeRequest>,
+    ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
+        use v1::get_outcome_response::State as S;
+        let key = request.into_inner().idempotency.unwrap();
+        let index = self.with(|state| state.applied.get(&(key.client, key.sequence)).copied());
+        let outcome = index.map(|version| v1::WriteOutcome {
+            outcome: Some(v1::write_outcome::Outcome::Applied(v1::write_outcome::Applied { version, existed: false })),
+        });
+        let state = if outcome.is_some() { S::Known } else { S::NotSeen };
+        Ok(Response::new(v1::GetOutcomeResponse {
+            state: state.into(),
+            outcomes: outcome.into_iter().collect(),
+            receipt: Some(self.receipt(1)),
+        }))
+    }
+}
+
+impl FakeServer {
+    fn pipelined(&self, op: v1::PipelineOp) -> Result<Option<v1::PipelineAnswer>, Status> {
+        use v1::pipeline_answer::Answer;
+        use v1::pipeline_op::Op;
+        let mut reaction = self.next_reaction();
+        let answer = match op.op.unwrap() {
+            Op::Increment(increment) => Answer::Write(self.add(&increment, &reaction)),
+            Op::Get(get) => Answer::Get(self.read(&get)),
+            Op::Put(put) => {
+                reaction = self.check_mode(&put).map_or(reaction, Reaction::Refuse);
+                Answer::Write(self.write(&put, reaction.applies()))
+            }
+            Op::Delete(_) => return Err(Status::unimplemented("not implemented by the fake server")),
+        };
+        let answer = match reaction {
+            Reaction::Answer => answer,
+            Reaction::Refuse(error) => Answer::Error(Box::new(status::error_to_wire(&error))),
+            Reaction::Lose | Reaction::Vanish => return Err(lost()),
+            Reaction::Hang => return Ok(None),
+        };
+        Ok(Some(v1::PipelineAnswer { id: op.id, answer: Some(answer) }))
+    }
+}
+
+macro_rules! not_needed {
+    ($($method:ident($request:ident) -> $answer:ident),* $(,)?) => {
+        #[tonic::async_trait]
+        impl Admin for FakeServer {
+            $(async fn $method(&self, _: Request<v1::$request>) -> Result<Response<v1::$answer>, Status> {
+                Err(Status::unimplemented("not implemented by the fake server"))
+            })*
+
+            async fn get_keyspace(&self, _: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
+                let options = self.with(|state| state.options.clone());
+                let options = Some((&options.unwrap_or_else(|| KeyspaceOptions::of(self.mode(), 1))).into());
+                Ok(Response::new(v1::Keyspace { options, ..Default::default() }))
+            }
+
+            type WatchMapStream = BoxStream<'static, Result<v1::ClusterMap, Status>>;
+
+            async fn watch_map(&self, _: Request<v1::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
+                let maps = WatchStream::new(self.map.subscribe()).map(Ok);
+                Ok(Response::new(maps.boxed()))
+            }
+        }
+    };
+}
+not_needed!(
+    create_keyspace(CreateKeyspaceRequest) -> Keyspace,
+    alter_keyspace(AlterKeyspaceRequest) -> Keyspace,
+    scale_keyspace(ScaleKeyspaceRequest) -> Keyspace,
+    list_moves(ListMovesRequest) -> ListMovesResponse,
+    list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse,
+    drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse,
+    status(StatusRequest) -> StatusResponse,
+    failover_report(FailoverReportRequest) -> FailoverReportResponse,
+    promote(PromoteRequest) -> PromoteResponse,
+    close_losses(CloseLossesRequest) -> CloseLossesResponse,
+    force_start(ForceStartRequest) -> ForceStartResponse,
+    drain_node(DrainNodeRequest) -> DrainNodeResponse,
+    remove_node(RemoveNodeRequest) -> RemoveNodeResponse,
+    placement(PlacementRequest) -> PlacementSettings,
+    repair_metadata(RepairMetadataRequest) -> RepairMetadataResponse,
+    create_token(CreateTokenRequest) -> CreateTokenResponse,
+    list_tokens(ListTokensRequest) -> ListTokensResponse,
+    set_token_rights(SetTokenRightsRequest) -> Token,
+    revoke_token(RevokeTokenRequest) -> RevokeTokenResponse,
+);

@@ -1,0 +1,59 @@
+//! Limits the number of bytes in flight.
+//!
+//! - [`Pools`] hold the memory of a server for its clients. Each call has an [`Account`] that draws on them.
+//! - A [`Budget`] is a plain counter for one queue.
+
+mod account;
+mod pools;
+
+pub use account::{Account, Allowance, UNRESERVED_BYTES};
+pub use pools::TICK;
+pub use pools::{Awaits, Charge, ClientConnection, Pool, Pools};
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A limit in bytes, and the number of bytes in use. Clones share the same budget.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    held: Arc<AtomicUsize>,
+    most: usize,
+}
+
+/// A reservation of bytes in a budget. Dropping it releases the bytes.
+#[derive(Debug)]
+pub struct Share {
+    held: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Budget {
+    /// Creates a budget of `most` bytes.
+    #[must_use]
+    pub fn new(most: usize) -> Self {
+        Self { held: Arc::default(), most }
+    }
+
+    /// Counts `bytes` as in use, even above the limit, because they have already been received. Check
+    /// [`Budget::is_spent`] before receiving more.
+    #[must_use]
+    pub fn take(&self, bytes: usize) -> Share {
+        self.held.fetch_add(bytes, Ordering::Relaxed);
+        Share { held: self.held.clone(), bytes }
+    }
+
+    /// Returns whether the limit is reached.
+    #[must_use]
+    pub fn is_spent(&self) -> bool {
+        self.held.load(Ordering::Relaxed) >= self.most
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.held.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,24 @@
+//! What clients and services share to call each other.
+//!
+//! - [`wire`]: the protocol buffers, and their conversions to and from Fulcrum's types.
+//! - [`routing`] chooses the replica for a request, and decides about retries.
+//! - [`tls`] encrypts a client's connections. [`secret`] is the text form of tokens.
+//! - [`in_flight_table`] and [`budget`] track requests in flight, and limit their size.
+//! - [`sockets`] opens ports. [`trace`] records spans.
+//! - [`clock`] and [`entropy`]: the only sources of real time and randomness.
+//! - [`config`] and [`error`]: the forms of settings, and the text of errors.
+
+pub mod budget;
+pub mod clock;
+pub mod config;
+pub mod entropy;
+pub mod error;
+pub mod in_flight_table;
+pub mod routing;
+pub mod secret;
+pub mod sockets;
+pub mod tls;
+pub mod trace;
+pub mod wire;
+
+pub use clock::{Clock, ManualClock, SystemClock};

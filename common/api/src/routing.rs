@@ -1,0 +1,16 @@
+//! Chooses the replica for a request, and decides about retries. This module does no I/O.
+//!
+//! - [`RoutingView`] is a consistent snapshot of the cluster map and of each group's last known primary.
+//! - [`Attempts`] is the retry policy of one request. It returns the next node, a pause, or the error for the caller. It
+//!   retries a request only if the earlier attempt was certainly not applied, if the request changes nothing, or if it
+//!   carries an idempotency key.
+//! - [`has_moved`] detects that a request's slot now belongs to another group. The request then ends with
+//!   `WrongGroup`, and its caller sends it to the new owner.
+
+mod attempts;
+mod moved;
+mod view;
+
+pub use attempts::{AttemptError, Attempts, Next, RequestKind, requires_split};
+pub use moved::{has_moved, home_slot};
+pub use view::{Primary, RoutingTable, RoutingView};

@@ -1,0 +1,240 @@
+//! The routing view: what this process knows about the cluster.
+
+use crate::wire::claims::{Claims, receipt_of};
+use crate::wire::shard::Reply;
+use bytes::Bytes;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_cluster::limits::MAX_MAP_WAIT;
+use fulcrum_cluster::map::ClusterMap;
+use fulcrum_types::{Epoch, GroupConfiguration, GroupId, MapVersion, NodeId, RequestError, Role};
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The last known primary of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Primary {
+    /// The node of the primary.
+    pub node: NodeId,
+    /// The epoch in which it became primary.
+    pub epoch: Epoch,
+}
+
+/// A consistent snapshot: the cluster map and the known primary of each group.
+#[derive(Clone, Debug)]
+pub struct RoutingView {
+    /// The cluster map.
+    pub map: Arc<ClusterMap>,
+    primaries: BTreeMap<GroupId, Primary>,
+}
+
+impl RoutingView {
+    /// Creates a view without known primaries.
+    #[must_use]
+    pub fn new(map: Arc<ClusterMap>) -> Self {
+        Self { map, primaries: BTreeMap::new() }
+    }
+
+    /// Creates a view with these primaries.
+    #[must_use]
+    pub fn with_primaries(map: Arc<ClusterMap>, primaries: impl IntoIterator<Item = (GroupId, Primary)>) -> Self {
+        Self { map, primaries: primaries.into_iter().collect() }
+    }
+
+    /// Returns the last known primary of the group.
+    #[must_use]
+    pub fn primary(&self, group: GroupId) -> Option<Primary> {
+        self.primaries.get(&group).copied()
+    }
+
+    /// Returns the node that runs the driver of a keyspace's move. In an ordered keyspace, that is the source's primary.
+    #[must_use]
+    pub fn driver_of(&self, keyspace: &Keyspace) -> Option<NodeId> {
+        let record = keyspace.scaling.current.as_ref()?;
+        match keyspace.is_leaderless() {
+            true => self.map.replicas(record.from).first().copied(),
+            false => self.primary(record.from).map(|primary| primary.node),
+        }
+    }
+}
+
+/// The current view, for many readers and few writers.
+#[derive(Debug)]
+pub struct RoutingTable {
+    view: RwLock<Arc<RoutingView>>,
+    changed: tokio::sync::watch::Sender<u64>,
+}
+
+impl RoutingTable {
+    /// Creates a table with this map and no known primaries.
+    #[must_use]
+    pub fn new(map: Arc<ClusterMap>) -> Self {
+        Self { view: RwLock::new(Arc::new(RoutingView::new(map))), changed: tokio::sync::watch::Sender::new(0) }
+    }
+
+    /// Returns the current view.
+    #[must_use]
+    pub fn view(&self) -> Arc<RoutingView> {
+        self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns a receiver that is notified of every change of the view.
+    #[must_use]
+    pub fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.changed.subscribe()
+    }
+
+    /// Waits for `pause`, or until the view changes.
+    pub async fn wait(&self, pause: Duration) {
+        let mut changes = self.changes();
+        let _ = tokio::time::timeout(pause, changes.changed()).await;
+    }
+
+    /// Returns whether the map is at least as new as the version that a session has seen.
+    #[must_use]
+    pub fn is_current(&self, seen: MapVersion) -> bool {
+        self.view().map.version() >= seen
+    }
+
+    /// Waits until the map is at least as new as the version that a session has seen. An older map can lack a
+    /// keyspace that the session has used.
+    ///
+    /// # Errors
+    /// The map did not arrive before `until`.
+    pub async fn catch_up(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
+        let mut changes = self.changes();
+        while !self.is_current(seen) {
+            if !matches!(tokio::time::timeout_at(until, changes.changed()).await, Ok(Ok(()))) {
+                let reason = format!(
+                    "this server's cluster map is older than the one that the session has seen ({seen}); the request \
+                     was not applied; try again"
+                );
+                return Err(RequestError::Unreachable { reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::catch_up`], for a version that a client names. Waits at most [`MAX_MAP_WAIT`].
+    ///
+    /// # Errors
+    /// The map did not arrive in time.
+    pub async fn catch_up_briefly(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
+        if self.is_current(seen) {
+            return Ok(());
+        }
+        self.catch_up(seen, until.min(Instant::now() + MAX_MAP_WAIT)).await
+    }
+
+    /// Installs a map, unless it is older than the current one. Removes the primaries of groups that no longer exist.
+    pub fn set_map(&self, map: Arc<ClusterMap>) {
+        self.change(|view| {
+            if map.version() < view.map.version() {
+                return false;
+            }
+            view.primaries.retain(|group, _| map.groups().contains_key(group));
+            view.map = map;
+            true
+        });
+    }
+
+    /// Merges another view: installs its map and primaries where they are newer.
+    pub fn merge(&self, newer: RoutingView) {
+        self.set_map(newer.map);
+        for (group, primary) in newer.primaries {
+            self.set_primary(group, primary);
+        }
+    }
+
+    /// Takes the primary from a group's configuration, unless a primary of the same or a later epoch is known.
+    pub fn set_configuration(&self, group: GroupId, configuration: &GroupConfiguration) {
+        if let Some(node) = configuration.primary {
+            self.set_primary(group, Primary { node, epoch: configuration.epoch });
+        }
+    }
+
+    /// Sets a group's primary, unless one of the same or a later epoch is known.
+    pub fn set_primary(&self, group: GroupId, primary: Primary) {
+        let is_newer = |view: &RoutingView| view.primary(group).is_none_or(|known| known.epoch < primary.epoch);
+        // Check under the read lock first, because `change` may copy the view.
+        if !is_newer(&self.view()) {
+            return;
+        }
+        self.change(|view| {
+            let changes = is_newer(view);
+            if changes {
+                view.primaries.insert(group, primary);
+            }
+            changes
+        });
+    }
+
+    /// Updates the group's primary from the receipt of a response. Receipts reveal a failover sooner than the metadata
+    /// store does. Groups in `raft` and `paxos` can also fail over while the store is down.
+    pub fn learn_primary(&self, reply: &Reply) {
+        let claims = |message: &Bytes| receipt_of(message).and_then(Claims::read).ok();
+        let claims = match reply {
+            Reply::Answered(answered) => Some(Claims::from(&answered.receipt)),
+            Reply::Passthrough { message, .. } => claims(message),
+            Reply::PassthroughMany { messages, .. } => messages.iter().find_map(claims),
+        };
+        if let Some(claims) = claims.filter(|claims| claims.role == Role::Primary) {
+            let primary = Primary { node: claims.replica, epoch: claims.position.epoch };
+            self.set_primary(claims.group, primary);
+        }
+    }
+
+    fn change(&self, with: impl FnOnce(&mut RoutingView) -> bool) {
+        let mut guard = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        if with(Arc::make_mut(&mut guard)) {
+            drop(guard);
+            self.changed.send_modify(|count| *count += 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::v1;
+    use fulcrum_cluster::map::ClusterId;
+    use fulcrum_types::Level;
+    use prost::Message;
+
+    const GROUP: GroupId = GroupId(4);
+
+    fn response(role: v1::Role, replica: u64, epoch: u64) -> Reply {
+        let receipt = v1::Receipt {
+            achieved: Some(Level::Linearizable.into()),
+            group: GROUP.0,
+            replica,
+            role: role.into(),
+            epoch,
+            ..v1::Receipt::default()
+        };
+        let response =
+            v1::GetResponse { value: None, receipt: Some(receipt), siblings: Vec::new(), context: Default::default() };
+        Reply::Passthrough { message: response.encode_to_vec().into(), staleness: None, weaker: false }
+    }
+
+    #[test]
+    fn the_newest_epoch_wins_whether_a_receipt_or_the_store_reports_it() {
+        let table = RoutingTable::new(Arc::new(ClusterMap::new(ClusterId::new("test").unwrap())));
+        let record = |node, epoch| GroupConfiguration {
+            primary: Some(NodeId(node)),
+            epoch: Epoch(epoch),
+            ..GroupConfiguration::default()
+        };
+        let known = || table.view().primary(GROUP).map(|primary| (primary.node.0, primary.epoch.0));
+        table.set_configuration(GROUP, &record(1, 5));
+        table.learn_primary(&response(v1::Role::Backup, 2, 6));
+        table.learn_primary(&response(v1::Role::Primary, 2, 5));
+        assert_eq!(known(), Some((1, 5)));
+        table.learn_primary(&response(v1::Role::Primary, 3, 7));
+        table.set_configuration(GROUP, &record(2, 6));
+        assert_eq!(known(), Some((3, 7)));
+        table.set_configuration(GROUP, &record(1, 8));
+        assert_eq!(known(), Some((1, 8)));
+    }
+}

@@ -1,0 +1,58 @@
+//! The secret that the services of a cluster send with every internal call and stream.
+
+use crate::secret::{INTERNAL, Secret, SecretHash};
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::service::Interceptor;
+use tonic::{Request, Status};
+
+/// The internal secret in two forms: the header to send, and the hash to check incoming calls against.
+#[derive(Clone, Debug)]
+pub struct InternalSecret {
+    shown: Internal,
+    hash: SecretHash,
+}
+
+impl InternalSecret {
+    /// Creates the header and the hash from a secret.
+    #[must_use]
+    pub fn new(secret: &Secret) -> Self {
+        let shown = format!("Bearer {}", secret.to_text(INTERNAL));
+        let mut shown: Option<MetadataValue<Ascii>> = shown.parse().ok();
+        if let Some(shown) = &mut shown {
+            shown.set_sensitive(true);
+        }
+        Self { shown: Internal(shown), hash: secret.hash() }
+    }
+
+    /// Returns the interceptor that adds the secret to this service's outgoing calls.
+    #[must_use]
+    pub fn to_show(&self) -> Internal {
+        self.shown.clone()
+    }
+
+    /// Whether `secret` is the internal secret.
+    #[must_use]
+    pub fn is(&self, secret: &Secret) -> bool {
+        self.hash.is_of(secret)
+    }
+}
+
+/// An interceptor that adds the internal secret to each call to another service. Does nothing if the cluster has no
+/// secret. `Debug` does not reveal the secret.
+#[derive(Clone, Default)]
+pub struct Internal(Option<MetadataValue<Ascii>>);
+
+impl std::fmt::Debug for Internal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(if self.0.is_some() { "Internal(..)" } else { "Internal(none)" })
+    }
+}
+
+impl Interceptor for Internal {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(shown) = &self.0 {
+            request.metadata_mut().insert("authorization", shown.clone());
+        }
+        Ok(request)
+    }
+}

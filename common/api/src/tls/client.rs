@@ -1,0 +1,98 @@
+//! TLS for clients: which servers they trust, and which certificate they present.
+//!
+//! The client does not watch its certificate files. It rereads them for every new connection, and keeps the previous
+//! certificates if the files are invalid.
+
+use super::material::{self, Contents};
+use crate::config::{ConfigError, invalid};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// TLS files of a client, all in PEM format.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientFiles {
+    /// Certificate of the authority that signed the servers' certificates.
+    pub ca: PathBuf,
+    /// Certificate and key of the client, if the servers require them.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// Name to expect in the server's certificate, instead of the host that the client connects to.
+    pub server_name: Option<String>,
+}
+
+impl ClientFiles {
+    fn read(&self) -> Result<Contents, ConfigError> {
+        let identity = self.identity.as_ref();
+        Contents::read(&self.ca, identity.map(|(cert, key)| (cert.as_path(), key.as_path())))
+    }
+}
+
+/// TLS for the connections of one client.
+#[derive(Debug)]
+pub struct ClientTls {
+    files: ClientFiles,
+    last: Mutex<(u128, Arc<ClientConfig>)>,
+}
+
+impl ClientTls {
+    /// Loads the files.
+    ///
+    /// # Errors
+    /// If a file cannot be read, the key does not match the certificate, or the certificate is not valid at this time.
+    pub fn open(files: ClientFiles) -> Result<Self, ConfigError> {
+        check_server_name("tls.server_name", files.server_name.as_deref())?;
+        let contents = files.read()?;
+        let config = material::client(&contents)?;
+        Ok(Self { files, last: Mutex::new((contents.fingerprint(), config)) })
+    }
+
+    /// Returns the configuration built from the current contents of the files. If the contents are invalid or
+    /// unreadable, logs a warning and returns the previous configuration. Reads files, so call it only to open a
+    /// connection.
+    #[must_use]
+    pub fn config(&self) -> Arc<ClientConfig> {
+        let contents = self.files.read();
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let (fingerprint, config) = &mut *last;
+        let renewed = contents.and_then(|contents| {
+            let found = contents.fingerprint();
+            if found != *fingerprint {
+                (*fingerprint, *config) = (found, material::client(&contents)?);
+            }
+            Ok(())
+        });
+        if let Err(error) = renewed {
+            tracing::warn!(%error, "cannot use the new certificate files; the previous ones stay in use");
+        }
+        config.clone()
+    }
+
+    /// The name that the certificate of the server at `host` must contain.
+    ///
+    /// # Errors
+    /// If the name is neither a DNS name nor an IP address.
+    pub fn server_name(&self, host: &str) -> Result<ServerName<'static>, ConfigError> {
+        name_of(self.files.server_name.as_deref().unwrap_or(host))
+    }
+}
+
+/// Rejects text that cannot be a server name.
+///
+/// # Errors
+/// If `name` is neither a DNS name nor an IP address.
+pub fn check_server_name(key: &str, name: Option<&str>) -> Result<(), ConfigError> {
+    match name.map(|name| (name, ServerName::try_from(name))) {
+        Some((name, Err(_))) => Err(invalid(key, format!("'{name}' is neither a DNS name nor an IP address"))),
+        _ => Ok(()),
+    }
+}
+
+/// Converts a host to the name that its certificate must contain.
+///
+/// # Errors
+/// `host` is neither a DNS name nor an IP address.
+pub fn name_of(host: &str) -> Result<ServerName<'static>, ConfigError> {
+    check_server_name("tls.server_name", Some(host))?;
+    ServerName::try_from(host.to_owned()).map_err(|error| invalid("tls.server_name", error.to_string()))
+}

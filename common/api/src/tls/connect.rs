@@ -1,0 +1,108 @@
+//! The handshake of an outgoing connection.
+//!
+//! In TLS 1.3, the client completes its handshake before the server has checked the client's certificate. If the server
+//! rejects the certificate, an alert arrives instead of the first response. A connection therefore reports the outcome
+//! of its first read to a callback.
+
+use super::explain::not_connected;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+type FirstDataReport = Box<dyn FnOnce(Result<(), String>) + Send>;
+
+/// First byte of a TLS alert, which a TLS-only server sends in reply to plain text. A server's HTTP/2 frame never
+/// starts with this byte.
+const TLS_ALERT: u8 = 0x15;
+
+/// A connection that reports the outcome of its first read to a callback.
+pub struct Heard<S> {
+    stream: S,
+    /// The callback for the outcome of the first read. `None` after that read.
+    heard: Option<FirstDataReport>,
+}
+
+/// An encrypted connection.
+pub type Encrypted = Heard<Box<TlsStream<TcpStream>>>;
+
+/// Encrypts a connection to a server. The server's certificate must contain `name`. Calls `heard` with `Ok` when the
+/// first data arrives, or with an error if the first read fails. Does not call `heard` if the connection is dropped
+/// before that read completes.
+///
+/// # Errors
+/// The handshake failed. The message describes the cause and what the user can do about it.
+pub async fn handshake(
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+    stream: TcpStream,
+    heard: impl FnOnce(Result<(), String>) + Send + 'static,
+) -> Result<Encrypted, String> {
+    let connected = TlsConnector::from(config).connect(name, stream).await;
+    let stream = connected.map_err(|error| not_connected(&error))?;
+    Ok(Heard::new(Box::new(stream), heard))
+}
+
+impl<S> Heard<S> {
+    /// Wraps a connection. Calls `heard` with `Ok` when the first data arrives, or with an error if the first read
+    /// fails. Does not call `heard` if the connection is dropped before that read completes.
+    pub fn new(stream: S, heard: impl FnOnce(Result<(), String>) + Send + 'static) -> Self {
+        let heard: FirstDataReport = Box::new(heard);
+        Self { stream, heard: Some(heard) }
+    }
+}
+
+fn check_first_data(read: &io::Result<()>, data: &[u8]) -> Result<(), String> {
+    match (read, data.first()) {
+        (Err(error), _) => Err(not_connected(error)),
+        (Ok(()), None) => Err(not_connected(&io::ErrorKind::UnexpectedEof.into())),
+        (Ok(()), Some(&TLS_ALERT)) => {
+            Err("the server accepts only TLS; use https:// and pass the server's CA with --tls-ca".to_owned())
+        }
+        (Ok(()), Some(_)) => Ok(()),
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Heard<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let before = buffer.filled().len();
+        let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
+        if let Some(heard) = this.heard.take() {
+            heard(check_first_data(&read, &buffer.filled()[before..]));
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Heard<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,85 @@
+//! The wire format and all conversions to and from it. Only this module and each service's `service.rs` use wire types.
+//!
+//! Conversions *from* the wire trust no input. A missing or unknown field results in a [`Malformed`] that names the
+//! field.
+//!
+//! - [`batch`] - messages that carry many items.
+//! - [`batch_get`] - size limit for `BatchGet` responses.
+//! - [`decoded_size`] - the memory that a request needs after decoding.
+//! - [`types`] - types that all services share.
+//! - [`leaderless`] - siblings, clocks and quorums.
+//! - [`kv`] - requests and responses of the public key-value API.
+//! - [`map`] - cluster map and keyspaces, for operators and for clients that route requests themselves.
+//! - [`shard`] - requests and responses between routers and shard-nodes.
+//! - [`command`] - requests that become log entries.
+//! - [`watch`] - watches.
+//! - [`transactions`] - transaction types that all services share.
+//! - [`transacting`] - the public transaction API.
+//! - [`steps`] - transaction requests to a group.
+//! - [`cut`] and [`backup`]: consistent cuts, for groups and for clients of the backup API.
+//! - [`claims`] - receipts of encoded responses.
+//! - [`timeout`] - client deadlines.
+//! - [`status`] - conversion of errors to gRPC statuses with typed details, and back.
+
+pub mod backup;
+pub mod batch;
+pub mod batch_get;
+pub mod claims;
+pub mod command;
+pub mod cut;
+pub mod decoded_size;
+pub mod kv;
+pub mod leaderless;
+pub mod map;
+pub mod shard;
+pub mod status;
+pub mod steps;
+pub mod timeout;
+pub mod trace;
+mod traffic;
+pub mod transacting;
+pub mod transactions;
+pub mod types;
+pub mod watch;
+
+/// Generated code. The modules follow the protobuf packages.
+#[allow(missing_docs, clippy::all, reason = "generated code")]
+mod generated {
+    pub mod fulcrum {
+        pub mod v1 {
+            tonic::include_proto!("fulcrum.v1");
+        }
+        pub mod internal {
+            pub mod v1 {
+                tonic::include_proto!("fulcrum.internal.v1");
+            }
+        }
+    }
+}
+
+/// Messages between Fulcrum's own services.
+pub use generated::fulcrum::internal::v1 as internal;
+/// The public API.
+pub use generated::fulcrum::v1;
+
+/// Encoded descriptors of all services, for gRPC reflection.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/fulcrum_descriptors.bin"));
+
+/// Error for an invalid message. Names the field and the reason.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed message: {0}")]
+pub struct Malformed(pub String);
+
+impl Malformed {
+    /// A required field is missing.
+    #[must_use]
+    pub fn missing(field: &str) -> Self {
+        Self(format!("{field} is missing"))
+    }
+}
+
+impl From<Malformed> for fulcrum_types::RequestError {
+    fn from(malformed: Malformed) -> Self {
+        fulcrum_types::RequestError::Invalid { reason: malformed.to_string() }
+    }
+}

@@ -1,0 +1,151 @@
+//! Keeps the response to a `BatchGet` within the maximum message size.
+//!
+//! Each group limits its own response, but a batch can involve many groups. Values that do not fit are replaced by an
+//! error for their key, starting with the last key. The client therefore receives the first keys and can request the
+//! rest again.
+
+use super::v1::batch_get_response::{Item, item::Result as R};
+use super::v1::{BatchGetResponse, Receipt};
+use crate::budget::{Account, Awaits, Charge, Pool};
+use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_types::RequestError;
+use prost::Message;
+
+/// Builds a response from those of the groups. It drops excess values as they arrive, because 127 groups can return
+/// 1 GiB together.
+pub struct BatchGetCollector {
+    response: BatchGetResponse,
+    /// Size of all items that have arrived, including the dropped ones.
+    arrived_bytes: usize,
+    charge: Charge,
+}
+
+impl BatchGetCollector {
+    /// Starts the response for this number of keys. It is charged to the current account.
+    #[must_use]
+    pub fn new(keys: usize) -> Self {
+        Self {
+            response: BatchGetResponse { items: vec![Item::default(); keys], receipts: Vec::new() },
+            arrived_bytes: 0,
+            charge: Account::current().take(Pool::Responses, 0),
+        }
+    }
+
+    /// Adds the result of one group, for the keys at `positions`.
+    pub fn add(&mut self, positions: &[usize], result: Result<(Vec<Item>, Receipt), RequestError>) {
+        let items = match result {
+            Ok((items, receipt)) => {
+                self.response.receipts.push(receipt);
+                items
+            }
+            Err(error) => vec![Item::from(&error); positions.len()],
+        };
+        for (position, item) in positions.iter().zip(items) {
+            self.arrived_bytes += item.encoded_len();
+            self.response.items[*position] = item;
+        }
+        if self.arrived_bytes > MAX_MESSAGE_BYTES {
+            limit_size(&mut self.response);
+            // Copy the remaining values. Each is a slice that keeps the whole response of its group in memory.
+            for position in positions {
+                let item = &mut self.response.items[*position];
+                if let Ok(copy) = Item::decode(&item.encode_to_vec()[..]) {
+                    *item = copy;
+                }
+            }
+        }
+        self.charge.renew(self.arrived_bytes.min(MAX_MESSAGE_BYTES), Awaits::Cluster);
+    }
+
+    /// Returns the response, with the receipts in the order of their groups.
+    #[must_use]
+    pub fn finish(mut self) -> BatchGetResponse {
+        self.response.receipts.sort_by_key(|receipt| receipt.group);
+        limit_size(&mut self.response);
+        self.response
+    }
+}
+
+/// Replaces values by errors until the response has at most [`MAX_MESSAGE_BYTES`].
+fn limit_size(response: &mut BatchGetResponse) {
+    let mut excess = response.encoded_len().saturating_sub(MAX_MESSAGE_BYTES);
+    if excess == 0 {
+        return;
+    }
+    let error = RequestError::Invalid {
+        reason: format!("the response would exceed {MAX_MESSAGE_BYTES} bytes; read this key in another batch"),
+    };
+    let replacement = Item::from(&error);
+    for item in response.items.iter_mut().rev() {
+        let saved = item.encoded_len().saturating_sub(replacement.encoded_len());
+        if saved > 0 && !matches!(item.result, Some(R::Error(_))) {
+            *item = replacement.clone();
+            excess = excess.saturating_sub(saved);
+        }
+        if excess == 0 {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::v1;
+    use fulcrum_cluster::limits::{MAX_BATCH_OPS, MAX_VALUE_BYTES};
+
+    fn response(sizes: impl IntoIterator<Item = usize>) -> BatchGetResponse {
+        let item = |size| Item {
+            result: Some(R::Value(v1::Value { value: vec![b'x'; size].into(), ..v1::Value::default() })),
+            ..Item::default()
+        };
+        BatchGetResponse { items: sizes.into_iter().map(item).collect(), receipts: vec![v1::Receipt::default(); 8] }
+    }
+
+    fn values(response: &BatchGetResponse) -> Vec<bool> {
+        let is_value = |item: &Item| matches!(item.result, Some(R::Value(_)));
+        response.items.iter().map(is_value).collect()
+    }
+
+    #[test]
+    fn the_first_values_are_kept_until_the_response_is_full() {
+        let mut large = response([MAX_VALUE_BYTES; 24]);
+        limit_size(&mut large);
+        assert!(large.encoded_len() <= MAX_MESSAGE_BYTES);
+        let expected: Vec<bool> = (0..24).map(|at| at < 15).collect();
+        assert_eq!(values(&large), expected);
+        let Some(R::Error(error)) = &large.items[15].result else {
+            panic!("the first value that does not fit must become an error")
+        };
+        assert!(error.message.contains("another batch"), "{error:?}");
+    }
+
+    #[test]
+    fn a_response_of_exactly_the_limit_is_not_changed() {
+        let rest = MAX_MESSAGE_BYTES - response([MAX_VALUE_BYTES; 16]).encoded_len().min(MAX_MESSAGE_BYTES);
+        assert_eq!(rest, 0, "16 values of the maximum size must not fit");
+        let mut full = response([MAX_VALUE_BYTES; 15]);
+        let left = MAX_MESSAGE_BYTES - full.encoded_len();
+        // The bytes that protobuf encoding adds to one value of about `MAX_VALUE_BYTES`.
+        let framing =
+            response([MAX_VALUE_BYTES - 4096]).encoded_len() - response([]).encoded_len() - (MAX_VALUE_BYTES - 4096);
+        full.items.extend(response([left - framing]).items);
+        assert_eq!(full.encoded_len(), MAX_MESSAGE_BYTES);
+        let before = full.clone();
+        limit_size(&mut full);
+        assert_eq!(full, before);
+        full.items.extend(response([0]).items);
+        limit_size(&mut full);
+        assert!(full.encoded_len() <= MAX_MESSAGE_BYTES);
+    }
+
+    #[test]
+    fn values_smaller_than_an_error_are_kept() {
+        let sizes = (0..MAX_BATCH_OPS).map(|at| if at % 2 == 0 { 40_000 } else { 1 });
+        let mut many = response(sizes);
+        limit_size(&mut many);
+        assert!(many.encoded_len() <= MAX_MESSAGE_BYTES);
+        let small = values(&many).into_iter().skip(1).step_by(2);
+        assert!(small.into_iter().all(|is_value| is_value));
+    }
+}

@@ -1,0 +1,182 @@
+//! Requests and responses of the public key-value API. Routers and shard-nodes both serve it.
+
+use super::status::error_to_wire;
+use super::{types, v1};
+use bytes::Bytes;
+use fulcrum_cluster::key::validate_write;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_types::{
+    Answer, GroupId, IdempotencyKey, Mutation, Operation, RequestError, SessionToken, Siblings, Versioned, WriteOp,
+    WriteOutcome, WriteRequest,
+};
+
+/// A decoded put, delete or increment.
+#[derive(Debug)]
+pub struct SingleKeyWrite {
+    /// Name of the keyspace.
+    pub keyspace: String,
+    /// The write.
+    pub op: WriteOp,
+    /// The client's idempotency key.
+    pub idempotency: Option<IdempotencyKey>,
+    /// The client's session.
+    pub session: Option<SessionToken>,
+    /// See [`WriteRequest::quorum`].
+    pub quorum: u32,
+}
+
+impl SingleKeyWrite {
+    /// Checks the limits, and that the mode of the key's group has everything that the write uses.
+    ///
+    /// # Errors
+    /// Names the limit or the feature.
+    pub fn check(&self, keyspace: &Keyspace) -> Result<(), RequestError> {
+        validate_write(&self.op)?;
+        keyspace.check_write(&self.op, self.quorum)
+    }
+
+    /// Returns the operation for the key's group, and the session.
+    #[must_use]
+    pub fn into_operation(self, group: GroupId) -> (Operation, Option<SessionToken>) {
+        let seen = self.session.as_ref().and_then(|token| token.groups.get(&group));
+        let request = WriteRequest {
+            idempotency: self.idempotency,
+            seen: seen.copied(),
+            ops: vec![self.op],
+            quorum: self.quorum,
+        };
+        (Operation::Write(vec![request]), self.session)
+    }
+}
+
+impl TryFrom<v1::PutRequest> for SingleKeyWrite {
+    type Error = RequestError;
+    fn try_from(wire: v1::PutRequest) -> Result<Self, RequestError> {
+        Ok(Self {
+            keyspace: wire.keyspace,
+            op: WriteOp {
+                key: wire.key,
+                condition: types::condition(wire.condition),
+                mutation: types::mutation(wire.value, wire.ttl_ms, wire.expires_at_ms)?,
+                context: wire.context,
+            },
+            idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
+            session: wire.session.map(Into::into),
+            quorum: wire.write_quorum,
+        })
+    }
+}
+
+impl TryFrom<v1::DeleteRequest> for SingleKeyWrite {
+    type Error = RequestError;
+    fn try_from(wire: v1::DeleteRequest) -> Result<Self, RequestError> {
+        Ok(Self {
+            keyspace: wire.keyspace,
+            op: WriteOp {
+                key: wire.key,
+                condition: types::condition(wire.condition),
+                mutation: Mutation::Delete,
+                context: wire.context,
+            },
+            idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
+            session: wire.session.map(Into::into),
+            quorum: wire.write_quorum,
+        })
+    }
+}
+
+impl TryFrom<v1::IncrementRequest> for SingleKeyWrite {
+    type Error = RequestError;
+    fn try_from(wire: v1::IncrementRequest) -> Result<Self, RequestError> {
+        Ok(Self {
+            keyspace: wire.keyspace,
+            op: WriteOp::new(wire.key, Mutation::Increment { by: wire.by }),
+            idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
+            session: wire.session.map(Into::into),
+            quorum: wire.write_quorum,
+        })
+    }
+}
+
+/// What a read found for one key, in the fields that all responses share.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct KeyValues {
+    /// The value, if the key has exactly one.
+    pub value: Option<v1::Value>,
+    /// The values, if the key has two or more.
+    pub siblings: Vec<v1::Value>,
+    /// The causal context. Empty if an ordered group answered.
+    pub context: Bytes,
+}
+
+impl From<Option<Versioned>> for KeyValues {
+    fn from(value: Option<Versioned>) -> Self {
+        Self { value: value.map(Into::into), ..Self::default() }
+    }
+}
+
+impl From<Siblings> for KeyValues {
+    fn from(Siblings { mut values, context }: Siblings) -> Self {
+        let value = if values.len() == 1 { values.pop() } else { None };
+        Self { value: value.map(Into::into), siblings: values.iter().cloned().map(Into::into).collect(), context }
+    }
+}
+
+impl KeyValues {
+    /// Converts the response to a get, from either kind of group.
+    ///
+    /// # Errors
+    /// Returns a response of another type unchanged.
+    pub fn of_answer(answer: Answer) -> Result<Vec<Self>, Answer> {
+        match answer {
+            Answer::Values(values) => Ok(values.into_iter().map(Into::into).collect()),
+            Answer::Objects(objects) => Ok(objects.into_iter().map(Into::into).collect()),
+            other => Err(other),
+        }
+    }
+
+    /// Returns the response to a `Get`.
+    #[must_use]
+    pub fn into_response(self, receipt: Option<v1::Receipt>) -> v1::GetResponse {
+        v1::GetResponse { value: self.value, receipt, siblings: self.siblings, context: self.context }
+    }
+
+    /// Returns the item of a `BatchGet`.
+    #[must_use]
+    pub fn into_item(self) -> v1::batch_get_response::Item {
+        use v1::batch_get_response::{Item, Missing, Siblings, item::Result as R};
+        let result = match self.value {
+            Some(value) => R::Value(value),
+            None if self.siblings.is_empty() => R::Missing(Missing {}),
+            None => R::Siblings(Siblings { values: self.siblings }),
+        };
+        Item { result: Some(result), context: self.context }
+    }
+
+    /// Returns the row of a `Scan`.
+    #[must_use]
+    pub fn into_row(self, key: Bytes) -> v1::scan_page::Row {
+        v1::scan_page::Row { key, value: self.value, siblings: self.siblings, context: self.context }
+    }
+}
+
+impl From<&RequestError> for v1::batch_get_response::Item {
+    fn from(error: &RequestError) -> Self {
+        Self { result: Some(v1::batch_get_response::item::Result::Error(error_to_wire(error))), context: Bytes::new() }
+    }
+}
+
+impl From<&RequestError> for v1::batch_write_response::Item {
+    fn from(error: &RequestError) -> Self {
+        Self { result: Some(v1::batch_write_response::item::Result::Error(error_to_wire(error))) }
+    }
+}
+
+impl From<WriteOutcome> for v1::batch_write_response::Item {
+    fn from(outcome: WriteOutcome) -> Self {
+        match outcome.into_result() {
+            Ok(outcome) => Self { result: Some(v1::batch_write_response::item::Result::Outcome(outcome.into())) },
+            Err(error) => Self::from(&error),
+        }
+    }
+}

@@ -1,0 +1,515 @@
+//! Keyspaces and their options. Validation rejects contradictory options and names both of them.
+
+mod alter;
+mod leaderless;
+mod scale;
+
+pub use alter::Alteration;
+pub use scale::{PlannedMove, Scale, Scaling};
+
+use crate::key::{Partitioning, slot_of};
+use crate::limits::MAX_TXN_OPS;
+use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
+use crate::map::SlotTable;
+use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, Level, Mode, Slot};
+use std::time::Duration;
+use thiserror::Error;
+
+/// Maximum number of replicas per group.
+pub const MAX_REPLICATION_FACTOR: u32 = 7;
+/// Maximum number of groups per keyspace.
+pub const MAX_GROUPS: u32 = 127;
+/// Creating a keyspace must fit in one transaction of the metadata store. The transaction writes one configuration per
+/// group, plus two keys of the cluster map: its head and the new keyspace's part.
+const _: () = assert!(MAX_GROUPS as usize + 2 <= MAX_TXN_OPS);
+/// Upper limit for the `heartbeat`, `lease` and `grace` options. It limits how long a failover must wait for the grace
+/// to end.
+const LONGEST_GRACE: Duration = Duration::from_secs(600);
+/// Upper limit for the `idempotency_retention` and `tombstone_retention` options, because the retained write outcomes
+/// and tombstones use disk space.
+const LONGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Maximum difference between the rates of any two monotonic clocks, in parts per million. Leases are safe only within
+/// this bound.
+pub const RATE_DRIFT_PPM: u32 = 10_000;
+/// Pause between two attempts of a replica to become primary. The replicas of a group also stagger their campaigns by
+/// this interval.
+pub const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Why the options of a keyspace are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum OptionsError {
+    /// An option has an invalid value.
+    #[error("{option}: {reason}")]
+    Value {
+        /// The option.
+        option: &'static str,
+        /// What is wrong, and which values are valid.
+        reason: String,
+    },
+    /// Two options contradict each other.
+    #[error("{first} and {second} contradict each other: {reason}")]
+    Contradiction {
+        /// One option and its value.
+        first: String,
+        /// The other option and its value.
+        second: String,
+        /// Why they contradict each other, and which values are valid.
+        reason: String,
+    },
+}
+
+fn value(option: &'static str, reason: impl Into<String>) -> OptionsError {
+    OptionsError::Value { option, reason: reason.into() }
+}
+
+fn contradiction(first: impl ToString, second: impl ToString, reason: impl Into<String>) -> OptionsError {
+    OptionsError::Contradiction { first: first.to_string(), second: second.to_string(), reason: reason.into() }
+}
+
+/// The heartbeat and lease timers of a group. All replicas of the group must use the same values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// Interval between two heartbeats of a primary.
+    pub heartbeat: Duration,
+    /// How long a heartbeat acknowledgement allows the primary to serve reads without a confirming round.
+    pub lease: Duration,
+    /// How long after a heartbeat a backup promises not to campaign for primary.
+    pub grace: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            heartbeat: Duration::from_millis(100),
+            lease: Duration::from_millis(1000),
+            grace: Duration::from_millis(1300),
+        }
+    }
+}
+
+impl Timing {
+    fn validate(&self) -> Result<(), OptionsError> {
+        for (option, time) in [("heartbeat", self.heartbeat), ("lease", self.lease), ("grace", self.grace)] {
+            if time > LONGEST_GRACE {
+                return Err(value(option, format!("use at most {} s", LONGEST_GRACE.as_secs())));
+            }
+        }
+        if self.heartbeat < Duration::from_millis(5) {
+            return Err(value("heartbeat", "use at least 5 ms"));
+        }
+        let ms = |name: &str, time: Duration| format!("{name} = {} ms", time.as_millis());
+        if self.heartbeat * 3 > self.lease {
+            let reason = "the lease must survive two lost heartbeats; use lease >= 3 x heartbeat";
+            return Err(contradiction(ms("heartbeat", self.heartbeat), ms("lease", self.lease), reason));
+        }
+        let needed = self.lease + self.lease / 1_000_000 * RATE_DRIFT_PPM;
+        if self.grace <= needed {
+            let reason =
+                "a backup must not take over before the lease expires on the slowest clock; use grace > 1.01 x lease";
+            return Err(contradiction(ms("lease", self.lease), ms("grace", self.grace), reason));
+        }
+        Ok(())
+    }
+}
+
+/// The options of a keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyspaceOptions {
+    /// The replication mode.
+    pub mode: Mode,
+    /// Number of replicas per group.
+    pub replication_factor: u32,
+    /// Number of shard groups. A scale changes it when the scale ends.
+    pub groups: u32,
+    /// Consistency level of reads that specify none.
+    pub default_level: Level,
+    /// When writes are synced to disk.
+    pub fsync: Fsync,
+    /// Minimum number of in-sync replicas. With fewer, writes are rejected.
+    pub min_in_sync: u32,
+    /// Delimiter of the partition key. If `None`, hash tags determine it.
+    pub delimiter: Option<char>,
+    /// How long the outcome of a write is kept for retries, at least. Groups never keep it for less than 1 minute.
+    pub idempotency_retention: Duration,
+    /// How long the versioned tombstone of a deleted or expired key is kept.
+    pub tombstone_retention: Duration,
+    /// Heartbeat, lease and grace.
+    pub timing: Timing,
+    /// A restarted replica takes part in an election, or in a `leaderless` read, only after enough other members
+    /// have answered. One older copy of a disk then loses no acknowledged write.
+    pub wait_after_restart: bool,
+    /// In `leaderless`: what happens to concurrent writes of one key.
+    pub conflicts: Conflicts,
+    /// In `leaderless`: the number of replicas that store a write before it is acknowledged. 0 in other modes.
+    pub write_quorum: u32,
+    /// In `leaderless`: the number of replicas that answer a `session` read. 0 in other modes.
+    pub read_quorum: u32,
+}
+
+impl Default for KeyspaceOptions {
+    fn default() -> Self {
+        Self::of(Mode::Sync, 3)
+    }
+}
+
+impl KeyspaceOptions {
+    /// Returns the default options for a mode and a number of replicas.
+    #[must_use]
+    pub fn of(mode: Mode, replication_factor: u32) -> Self {
+        let (default_level, min_in_sync) = match mode.is_strict() {
+            true => (Level::Linearizable, majority(replication_factor)),
+            false => (Level::Session, 1),
+        };
+        let quorum = if mode.is_ordered() { 0 } else { majority(replication_factor) };
+        Self {
+            mode,
+            replication_factor,
+            groups: 8,
+            default_level,
+            fsync: Fsync::Always,
+            min_in_sync,
+            delimiter: None,
+            idempotency_retention: Duration::from_secs(10 * 60),
+            tombstone_retention: Duration::from_secs(10 * 60),
+            timing: Timing::default(),
+            wait_after_restart: false,
+            conflicts: Conflicts::default(),
+            write_quorum: quorum,
+            read_quorum: quorum,
+        }
+    }
+
+    /// Returns which part of a key determines its slot.
+    #[must_use]
+    pub fn partitioning(&self) -> Partitioning {
+        match self.delimiter.map(u8::try_from) {
+            Some(Ok(byte)) => Partitioning::Delimiter(byte),
+            _ => Partitioning::HashTag,
+        }
+    }
+
+    /// Rejects options that are out of range or contradict each other.
+    pub fn validate(&self) -> Result<(), OptionsError> {
+        if !(1..=MAX_REPLICATION_FACTOR).contains(&self.replication_factor) {
+            let reason = format!("{} is out of range; use 1 to {MAX_REPLICATION_FACTOR}", self.replication_factor);
+            return Err(value("replication_factor", reason));
+        }
+        if !(1..=MAX_GROUPS).contains(&self.groups) {
+            return Err(value("groups", format!("{} is out of range; use 1 to {MAX_GROUPS}", self.groups)));
+        }
+        if self.min_in_sync == 0 {
+            return Err(value("min_in_sync", "the count includes the primary; use 1 or more"));
+        }
+        if self.min_in_sync > self.replication_factor {
+            return Err(contradiction(
+                format!("min_in_sync = {}", self.min_in_sync),
+                format!("replication_factor = {}", self.replication_factor),
+                "no write could succeed; use min_in_sync <= replication_factor",
+            ));
+        }
+        if !self.mode.is_strict() && self.default_level == Level::Linearizable {
+            return Err(contradiction(
+                format!("mode = {}", self.mode),
+                "default_level = linearizable",
+                "set default_level to bounded, session or eventual; or set mode to sync, raft or paxos",
+            ));
+        }
+        if matches!(self.default_level, Level::Bounded(bound) if bound.is_zero() || bound > LONGEST_RETENTION) {
+            return Err(value("default_level", "use a bound from 1 ms to 30 days, or use another level"));
+        }
+        if self.mode.is_voting() {
+            self.validate_voting()?;
+        }
+        self.validate_leaderless()?;
+        if self.delimiter.is_some_and(|c| !c.is_ascii_graphic()) {
+            return Err(value("delimiter", "use one visible ASCII character"));
+        }
+        let retentions =
+            [("idempotency_retention", self.idempotency_retention), ("tombstone_retention", self.tombstone_retention)];
+        for (option, time) in retentions {
+            if !(Duration::from_secs(1)..=LONGEST_RETENTION).contains(&time) {
+                return Err(value(option, "out of range; use 1 s to 30 days"));
+            }
+        }
+        if self.mode.is_strict() && self.tombstone_retention < 2 * MAX_TRANSACTION_AGE {
+            let reason = format!(
+                "use at least {} s (twice the maximum transaction age), so that a key version read by a \
+                 transaction is not reused",
+                2 * MAX_TRANSACTION_AGE.as_secs()
+            );
+            return Err(value("tombstone_retention", reason));
+        }
+        self.timing.validate()
+    }
+
+    /// Rejects options that `raft` and `paxos` do not support.
+    fn validate_voting(&self) -> Result<(), OptionsError> {
+        let mode = format!("mode = {}", self.mode);
+        let replicas = self.replication_factor;
+        if self.fsync != Fsync::Always {
+            let reason = "a replica that forgets its vote in a crash can vote twice, so two primaries can be elected; \
+                          use fsync = always";
+            return Err(contradiction(mode, format!("fsync = {}", self.fsync), reason));
+        }
+        if replicas.is_multiple_of(2) {
+            let (fewer, more) = (replicas - 1, replicas + 1);
+            let reason = format!(
+                "writes need a majority, so {replicas} replicas survive no more failures than {fewer}; use {fewer} or \
+                 {more}"
+            );
+            return Err(contradiction(mode, format!("replication_factor = {replicas}"), reason));
+        }
+        if self.min_in_sync != majority(replicas) {
+            let reason = format!("writes always need a majority; omit min_in_sync, or use {}", majority(replicas));
+            return Err(contradiction(mode, format!("min_in_sync = {}", self.min_in_sync), reason));
+        }
+        Ok(())
+    }
+}
+
+fn majority(replicas: u32) -> u32 {
+    replicas / 2 + 1
+}
+
+/// The options of a keyspace as users write them, with enum values as strings. Options that are `None` get their
+/// defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceSpec {
+    /// `sync` (the default), `async`, `raft`, `paxos` or `leaderless`.
+    pub mode: Option<String>,
+    /// Number of replicas per group.
+    pub replication_factor: Option<u32>,
+    /// Number of shard groups.
+    pub groups: Option<u32>,
+    /// `linearizable`, `bounded:500ms`, `session` or `eventual`.
+    pub default_level: Option<String>,
+    /// `always` (the default), `interval` or `never`.
+    pub fsync: Option<String>,
+    /// Minimum number of in-sync replicas. With fewer, writes are rejected.
+    pub min_in_sync: Option<u32>,
+    /// Delimiter of the partition key, one character.
+    pub delimiter: Option<String>,
+    /// How long the outcome of a write is kept for retries.
+    pub idempotency_retention: Option<Duration>,
+    /// How long the tombstone of a deleted or expired key is kept.
+    pub tombstone_retention: Option<Duration>,
+    /// Interval between two heartbeats of a primary.
+    pub heartbeat: Option<Duration>,
+    /// How long a heartbeat acknowledgement allows the primary to serve reads without a confirming round.
+    pub lease: Option<Duration>,
+    /// How long after a heartbeat a backup promises not to campaign for primary.
+    pub grace: Option<Duration>,
+    /// Whether a restarted replica waits for the other members before it takes part in an election.
+    pub wait_after_restart: Option<bool>,
+    /// In `leaderless`: `siblings` (the default), `last_writer_wins` or `counter`.
+    pub conflicts: Option<String>,
+    /// In `leaderless`: the number of replicas that store a write before it is acknowledged.
+    pub write_quorum: Option<u32>,
+    /// In `leaderless`: the number of replicas that answer a `session` read.
+    pub read_quorum: Option<u32>,
+}
+
+impl KeyspaceSpec {
+    /// Fills in the defaults and returns the validated options.
+    pub fn resolve(&self) -> Result<KeyspaceOptions, OptionsError> {
+        let fsync = match &self.fsync {
+            Some(text) => text.parse().map_err(|reason: String| value("fsync", reason))?,
+            None => Fsync::Always,
+        };
+        let mode = match &self.mode {
+            Some(text) => text.parse().map_err(|reason: String| value("mode", reason))?,
+            None => Mode::Sync,
+        };
+        let defaults = KeyspaceOptions::of(mode, self.replication_factor.unwrap_or(3));
+        let default_level = match &self.default_level {
+            Some(text) => text.parse().map_err(|reason: String| value("default_level", reason))?,
+            None => defaults.default_level,
+        };
+        let delimiter = match self.delimiter.as_deref().map(|text| text.chars().collect::<Vec<_>>()) {
+            None => None,
+            Some(one) if one.len() == 1 => one.first().copied(),
+            Some(_) => return Err(value("delimiter", "use one visible ASCII character")),
+        };
+        let conflicts = match &self.conflicts {
+            Some(text) => text.parse().map_err(|reason: String| value("conflicts", reason))?,
+            None => defaults.conflicts,
+        };
+        let options = KeyspaceOptions {
+            fsync,
+            conflicts,
+            write_quorum: self.write_quorum.unwrap_or(defaults.write_quorum),
+            read_quorum: self.read_quorum.unwrap_or(defaults.read_quorum),
+            wait_after_restart: self.wait_after_restart.unwrap_or(defaults.wait_after_restart),
+            default_level,
+            delimiter,
+            groups: self.groups.unwrap_or(defaults.groups),
+            min_in_sync: self.min_in_sync.unwrap_or(defaults.min_in_sync),
+            idempotency_retention: self.idempotency_retention.unwrap_or(defaults.idempotency_retention),
+            tombstone_retention: self.tombstone_retention.unwrap_or(defaults.tombstone_retention),
+            timing: Timing {
+                heartbeat: self.heartbeat.unwrap_or(defaults.timing.heartbeat),
+                lease: self.lease.unwrap_or(defaults.timing.lease),
+                grace: self.grace.unwrap_or(defaults.timing.grace),
+            },
+            ..defaults
+        };
+        options.validate()?;
+        Ok(options)
+    }
+}
+
+/// Checks the name of a keyspace.
+pub fn validate_name(name: &str) -> Result<(), OptionsError> {
+    let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_' || b == b'-';
+    if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(legal) {
+        return Ok(());
+    }
+    let shown: String = name.chars().take(80).collect();
+    let lower = name.to_ascii_lowercase();
+    if lower != name && validate_name(&lower).is_ok() {
+        return Err(value("name", format!("'{shown}' contains capital letters, which are not allowed; use '{lower}'")));
+    }
+    Err(value(
+        "name",
+        format!("'{shown}' is not a valid name; use 1 to {MAX_NAME_BYTES} of the characters a-z, 0-9, _ and -"),
+    ))
+}
+
+/// A keyspace of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Keyspace {
+    /// The id, which is never reused.
+    pub id: KeyspaceId,
+    /// The name that clients use.
+    pub name: String,
+    /// The options that clients can rely on. While `fulcrum keyspace alter` is in progress, each option has its old or
+    /// its new value, whichever guarantees less.
+    pub options: KeyspaceOptions,
+    /// The group of each slot.
+    pub slots: SlotTable,
+    /// Whether the keyspace was dropped. Clients no longer find it by its name. Its groups finish their transactions
+    /// and are then removed.
+    pub dropping: bool,
+    /// The progress and history of option changes made with `fulcrum keyspace alter`.
+    pub alteration: Alteration,
+    /// The progress and history of `fulcrum keyspace scale`.
+    pub scaling: Scaling,
+    /// The version base with which every group starts. It is 0 unless a dropped keyspace had the same name.
+    pub version_base: u64,
+}
+
+impl Keyspace {
+    /// Returns the slot of a key.
+    #[must_use]
+    pub fn slot_of(&self, key: &[u8]) -> Slot {
+        slot_of(key, self.options.partitioning())
+    }
+
+    /// Returns the group of a key.
+    #[must_use]
+    pub fn group_of(&self, key: &[u8]) -> GroupId {
+        self.slots.group_of(self.slot_of(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_capital_letters_suggests_a_name() {
+        let error = validate_name("Orders").unwrap_err().to_string();
+        assert!(error.ends_with("use 'orders'"), "{error}");
+    }
+
+    fn spec(change: impl FnOnce(&mut KeyspaceSpec)) -> Result<KeyspaceOptions, String> {
+        let mut spec = KeyspaceSpec::default();
+        change(&mut spec);
+        spec.resolve().map_err(|error| error.to_string())
+    }
+
+    fn refused(change: impl FnOnce(&mut KeyspaceSpec), words: &[&str]) {
+        let message = spec(change).unwrap_err();
+        for word in words {
+            assert!(message.contains(word), "'{word}' is not in: {message}");
+        }
+    }
+
+    #[test]
+    fn default_options_are_valid() {
+        let options = spec(|_| {}).unwrap();
+        assert_eq!((options.mode, options.min_in_sync, options.default_level), (Mode::Sync, 2, Level::Linearizable));
+        let options = spec(|s| s.mode = Some("async".into())).unwrap();
+        assert_eq!((options.min_in_sync, options.default_level), (1, Level::Session));
+        assert_eq!(spec(|s| s.replication_factor = Some(1)).unwrap().min_in_sync, 1);
+        for (mode, replicas, majority) in [("raft", 1, 1), ("raft", 3, 2), ("paxos", 5, 3), ("paxos", 7, 4)] {
+            let options = spec(|s| (s.mode, s.replication_factor) = (Some(mode.into()), Some(replicas))).unwrap();
+            assert_eq!((options.min_in_sync, options.default_level), (majority, Level::Linearizable));
+        }
+    }
+
+    #[test]
+    fn voting_modes_reject_options_that_they_do_not_support() {
+        for mode in ["raft", "paxos"] {
+            let named = format!("mode = {mode}");
+            let refused = |change: fn(&mut KeyspaceSpec), words: &[&str]| {
+                let change = |s: &mut KeyspaceSpec| {
+                    s.mode = Some(mode.into());
+                    change(s);
+                };
+                refused(change, &[&[&*named][..], words].concat());
+            };
+            refused(|s| s.fsync = Some("never".into()), &["fsync = never", "use fsync = always"]);
+            refused(|s| s.fsync = Some("interval".into()), &["fsync = interval"]);
+            refused(
+                |s| s.replication_factor = Some(4),
+                &["replication_factor = 4", "no more failures than 3", "use 3 or 5"],
+            );
+            refused(|s| s.replication_factor = Some(2), &["use 1 or 3"]);
+            refused(|s| s.min_in_sync = Some(1), &["min_in_sync = 1", "or use 2"]);
+        }
+    }
+
+    #[test]
+    fn errors_about_contradictions_name_both_options() {
+        refused(|s| s.min_in_sync = Some(4), &["min_in_sync = 4", "replication_factor = 3"]);
+        refused(
+            |s| {
+                s.mode = Some("async".into());
+                s.default_level = Some("linearizable".into());
+            },
+            &["mode = async", "default_level = linearizable"],
+        );
+        let (lease, grace) = (Duration::from_millis(1000), Duration::from_millis(1010));
+        refused(|s| (s.lease, s.grace) = (Some(lease), Some(grace)), &["lease = 1000 ms", "grace = 1010 ms"]);
+        refused(|s| s.heartbeat = Some(Duration::from_millis(500)), &["heartbeat = 500 ms", "lease = 1000 ms"]);
+    }
+
+    #[test]
+    fn errors_about_invalid_values_name_the_option() {
+        refused(|s| s.replication_factor = Some(0), &["replication_factor", "1 to 7"]);
+        refused(|s| s.groups = Some(128), &["groups", "1 to 127"]);
+        refused(|s| s.min_in_sync = Some(0), &["min_in_sync"]);
+        refused(|s| s.mode = Some("fast".into()), &["mode", "'fast'", "paxos or leaderless"]);
+        refused(|s| s.fsync = Some("often".into()), &["fsync", "'often'"]);
+        refused(|s| s.default_level = Some("strong".into()), &["default_level", "'strong'"]);
+        let endless = format!("bounded:{}s", u64::MAX);
+        refused(|s| s.default_level = Some(endless), &["default_level", "30 days"]);
+        refused(|s| s.default_level = Some("bounded:0ms".into()), &["default_level", "1 ms"]);
+        refused(|s| s.delimiter = Some("::".into()), &["delimiter"]);
+        refused(|s| s.delimiter = Some("\u{e9}".into()), &["delimiter"]);
+        refused(|s| s.idempotency_retention = Some(Duration::ZERO), &["idempotency_retention"]);
+        refused(|s| s.tombstone_retention = Some(Duration::from_secs(59)), &["tombstone_retention", "at least 60 s"]);
+        refused(|s| s.tombstone_retention = Some(Duration::ZERO), &["tombstone_retention"]);
+    }
+
+    #[test]
+    fn only_valid_keyspace_names_are_accepted() {
+        for good in ["a", "user-data_2", &"x".repeat(63)] {
+            assert_eq!(validate_name(good), Ok(()));
+        }
+        for bad in ["", "Users", "a b", "a/b", "\u{e9}", &"x".repeat(64)] {
+            assert!(validate_name(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! The layout of a cluster: keys, slots, keyspaces, the cluster map and placement. The crate is pure.
+//!
+//! - [`limits`] and [`key`]: the limits of keys and values, and the slot of a key.
+//! - [`ring`] proposes a group for each slot. [`placement`] proposes the nodes of each group.
+//! - [`keyspace`] and [`map`]: the keyspaces and the cluster map.
+//! - [`rights`]: what a token may do in a keyspace.
+//! - [`failover_budget`]: the timers that add up to a failover.
+
+pub mod failover_budget;
+pub mod key;
+pub mod keyspace;
+pub mod limits;
+pub mod map;
+pub mod placement;
+pub mod record;
+pub mod rights;
+pub mod ring;
+
+pub use key::{Partitioning, slot_of};
+pub use keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, Timing};
+pub use map::{ClusterId, ClusterMap, MapError, NodeInfo, ShardGroup, SlotTable};

@@ -1,0 +1,645 @@
+//! The cluster map, which all processes use for routing. Each version is a complete, consistent snapshot.
+//!
+//! The map lists the keyspaces, the group of each slot, and the nodes of each group. Primaries are not in the map but
+//! in the groups' configurations, which change much more often. This module changes a copy of the map without I/O.
+//! `fulcrum_metadata::ClusterStore` commits the changed copy to the metadata store.
+
+mod plan;
+mod removed;
+mod scaling;
+
+pub use removed::UnreadableKeyspace;
+pub use scaling::ScaleRequest;
+
+use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
+use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_LOCATION_BYTES, MAX_NODES};
+use crate::placement::{Load, place};
+use crate::ring::propose_slots;
+use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant, SLOTS, Slot, SlotSet};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use thiserror::Error;
+
+/// The id of a cluster. Data directories contain it, so that no other cluster opens them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterId(String);
+
+impl ClusterId {
+    /// Creates an id from a name. The name must follow the rules for keyspace names.
+    pub fn new(name: impl Into<String>) -> Result<Self, OptionsError> {
+        let name = name.into();
+        validate_name(&name)?;
+        Ok(Self(name))
+    }
+
+    /// Creates an id from a number, usually a random one.
+    #[must_use]
+    pub fn of_number(number: u64) -> Self {
+        Self(format!("{number:016x}"))
+    }
+
+    /// Returns the id as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The address and zone of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeInfo {
+    /// `host:port` of its service.
+    pub address: String,
+    /// The failure zone. Replicas of a group are placed in different zones if possible.
+    pub zone: Option<String>,
+}
+
+impl NodeInfo {
+    /// A node without a zone.
+    #[must_use]
+    pub fn new(address: impl Into<String>) -> Self {
+        Self { address: address.into(), zone: None }
+    }
+}
+
+/// A shard group: its keyspace and its nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardGroup {
+    /// The keyspace that the group belongs to.
+    pub keyspace: KeyspaceId,
+    /// The nodes with a replica. The first node in the list usually becomes the group's initial primary.
+    pub replicas: Vec<NodeId>,
+}
+
+/// The group of each slot of a keyspace.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SlotTable(Arc<[GroupId]>);
+
+impl SlotTable {
+    /// Creates a table from the groups of all slots, in order. Returns `None` unless there is exactly one group per
+    /// slot.
+    #[must_use]
+    pub fn new(groups: Vec<GroupId>) -> Option<Self> {
+        (groups.len() == usize::from(SLOTS)).then(|| Self(groups.into()))
+    }
+
+    /// Creates a table from ranges `(first slot, number of slots, group)`. Returns `None` unless they cover every slot
+    /// exactly once, in order.
+    #[must_use]
+    pub fn from_ranges(ranges: &[(u16, u16, GroupId)]) -> Option<Self> {
+        let mut groups = Vec::with_capacity(usize::from(SLOTS));
+        for (first, count, group) in ranges {
+            if usize::from(*first) != groups.len() || *count > SLOTS {
+                return None;
+            }
+            groups.extend(std::iter::repeat_n(*group, usize::from(*count)));
+        }
+        Self::new(groups)
+    }
+
+    /// Returns the table as the smallest possible number of ranges.
+    #[must_use]
+    pub fn ranges(&self) -> Vec<(u16, u16, GroupId)> {
+        let mut ranges: Vec<(u16, u16, GroupId)> = Vec::new();
+        for (slot, group) in (0..SLOTS).zip(self.0.iter()) {
+            match ranges.last_mut() {
+                Some((_, count, last)) if last == group => *count += 1,
+                _ => ranges.push((slot, 1, *group)),
+            }
+        }
+        ranges
+    }
+
+    /// Returns the group of a slot.
+    ///
+    /// # Panics
+    /// If the slot is not below [`SLOTS`]. `slot_of` never returns such a slot.
+    #[must_use]
+    pub fn group_of(&self, slot: Slot) -> GroupId {
+        self.0[usize::from(slot.0)]
+    }
+
+    /// Returns the slots of a group, in order.
+    pub fn slots_of(&self, group: GroupId) -> impl Iterator<Item = Slot> {
+        (0..SLOTS).map(Slot).filter(move |slot| self.group_of(*slot) == group)
+    }
+
+    /// Returns the slots of a group as a set.
+    #[must_use]
+    pub fn set_of(&self, group: GroupId) -> SlotSet {
+        self.slots_of(group).collect()
+    }
+
+    /// Returns a table in which `group` owns `slots`.
+    #[must_use]
+    pub fn assigned(&self, slots: SlotSet, group: GroupId) -> Self {
+        let mut groups = self.0.to_vec();
+        slots.iter().for_each(|slot| groups[usize::from(slot.0)] = group);
+        Self(groups.into())
+    }
+}
+
+impl fmt::Debug for SlotTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SlotTable({} ranges)", self.ranges().len())
+    }
+}
+
+/// Why a change of the map was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum MapError {
+    /// The options are out of range or contradict each other.
+    #[error(transparent)]
+    Options(#[from] OptionsError),
+    /// A keyspace with this name exists.
+    #[error("a keyspace '{0}' already exists; nothing was created; choose another name or drop it first")]
+    Exists(String),
+    /// A keyspace with this name is being dropped.
+    #[error(
+        "keyspace '{0}' is being dropped; nothing was created; the name is free once `fulcrum keyspace list` no \
+         longer shows it, or after `fulcrum keyspace drop {0} --yes --force`"
+    )]
+    Dropping(String),
+    /// There is no keyspace with this name.
+    #[error("no keyspace '{0}'; see `fulcrum keyspace list`")]
+    NoSuchKeyspace(String),
+    /// There is no node with this id.
+    #[error("{0} is not in the cluster map; see `fulcrum status`")]
+    NoSuchNode(NodeId),
+    /// A running node cannot be removed.
+    #[error(
+        "{0} was not removed because it is running; run `fulcrum node drain {0}`, stop its process, then remove it"
+    )]
+    NodeAlive(NodeId),
+    /// A node that holds replicas cannot be removed.
+    #[error(
+        "{node} was not removed because it still holds replicas (number of groups: {groups}); run \
+         `fulcrum node drain {node}`, then remove it"
+    )]
+    NodeInUse {
+        /// The node.
+        node: NodeId,
+        /// The number of groups that have the node as a replica, in the cluster map or in their configuration.
+        groups: usize,
+    },
+    /// The placement settings are invalid.
+    #[error("{0}")]
+    Placement(String),
+    /// A value is too large for the metadata store, or could not be read back.
+    #[error("{0}; nothing was changed")]
+    Unstorable(String),
+    /// The request concerns a keyspace that this process cannot decode.
+    #[error(transparent)]
+    Unreadable(Box<UnreadableKeyspace>),
+    /// The cluster map is full.
+    #[error("too many {what}: the cluster has {present} and the limit is {limit}; nothing was created; {advice}")]
+    Full {
+        /// The kind of item that exceeds the limit, for example `nodes`.
+        what: &'static str,
+        /// The present number of items.
+        present: usize,
+        /// The maximum number of items.
+        limit: usize,
+        /// How to make room.
+        advice: &'static str,
+    },
+    /// There are fewer nodes than replicas.
+    #[error(
+        "replication_factor = {replication_factor} needs that many nodes, but only {nodes} are registered and \
+         not drained; nothing was changed; start more nodes or use fewer replicas"
+    )]
+    TooFewNodes {
+        /// The requested number of replicas.
+        replication_factor: u32,
+        /// The number of registered nodes that are not drained.
+        nodes: usize,
+    },
+    /// Too few nodes are running for the new groups of a scale.
+    #[error(
+        "each new group needs {replication_factor} nodes, but only {nodes} are running and not drained; nothing was \
+         changed; start more nodes (see `fulcrum status`)"
+    )]
+    TooFewLiveNodes {
+        /// The number of replicas per group.
+        replication_factor: u32,
+        /// The number of nodes that have a lease and are not drained.
+        nodes: usize,
+    },
+    /// A scale is in progress.
+    #[error(
+        "keyspace '{keyspace}' is being scaled to {groups} groups; nothing was changed; wait until the scale ends \
+         (see `fulcrum move list`), or run `fulcrum keyspace scale {keyspace} --cancel`"
+    )]
+    Scaling {
+        /// The name of the keyspace.
+        keyspace: String,
+        /// The number of groups after the scale.
+        groups: u32,
+    },
+    /// The last move of a cancelled scale has not finished yet.
+    #[error(
+        "the scale of keyspace '{0}' is being cancelled; nothing was changed; wait until its last move ends (see \
+         `fulcrum move list`)"
+    )]
+    CancellingScale(String),
+    /// An option change is in progress.
+    #[error(
+        "the options of keyspace '{0}' are being changed; nothing was changed by this request; wait until \
+         `fulcrum keyspace list` no longer shows the change"
+    )]
+    Altering(String),
+}
+
+/// Nodes that should get no replicas of new groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unfit {
+    /// Nodes without a lease. They get replicas only if there are too few other nodes.
+    pub dead: BTreeSet<NodeId>,
+    /// Nodes that are being drained. They get no replicas.
+    pub drained: BTreeSet<NodeId>,
+}
+
+/// The cluster map.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterMap {
+    /// Increases with every change.
+    pub version: MapVersion,
+    /// The name of the cluster.
+    pub cluster_id: ClusterId,
+    /// The registered shard-nodes.
+    pub nodes: BTreeMap<NodeId, NodeInfo>,
+    /// The keyspaces, including those that are being dropped.
+    pub keyspaces: BTreeMap<KeyspaceId, Arc<Keyspace>>,
+    /// The groups of all keyspaces.
+    pub groups: BTreeMap<GroupId, ShardGroup>,
+    /// The id of the next keyspace. Ids are never reused.
+    pub next_keyspace: KeyspaceId,
+    /// The id of the next group. Ids are never reused.
+    pub next_group: GroupId,
+    /// The groups that were removed cleanly. A removal is clean if all participants had already resolved every
+    /// transaction that the group committed. Each map entry is a range of consecutive group ids: the first id and the
+    /// number of ids.
+    pub drained: BTreeMap<GroupId, u64>,
+    /// The keyspaces that are missing from `keyspaces` because they cannot be decoded.
+    pub unreadable: BTreeMap<KeyspaceId, UnreadableKeyspace>,
+    /// The names of dropped keyspaces.
+    pub dropped_names: BTreeSet<String>,
+    by_name: BTreeMap<String, KeyspaceId>,
+}
+
+impl ClusterMap {
+    /// Creates an empty map.
+    #[must_use]
+    pub fn new(cluster_id: ClusterId) -> Self {
+        Self {
+            version: MapVersion::ZERO,
+            cluster_id,
+            nodes: BTreeMap::new(),
+            keyspaces: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            next_keyspace: KeyspaceId(1),
+            next_group: GroupId(1),
+            drained: BTreeMap::new(),
+            unreadable: BTreeMap::new(),
+            dropped_names: BTreeSet::new(),
+            by_name: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the version. It is 0 until the map is first written to the metadata store.
+    #[must_use]
+    pub fn version(&self) -> MapVersion {
+        self.version
+    }
+
+    /// Returns the map with another version. Only the store and tests use this.
+    #[must_use]
+    pub fn with_version(mut self, version: MapVersion) -> Self {
+        self.version = version;
+        self
+    }
+
+    /// Returns the id of the cluster.
+    #[must_use]
+    pub fn cluster_id(&self) -> &ClusterId {
+        &self.cluster_id
+    }
+
+    /// Returns all registered nodes that were not removed, alive or not.
+    #[must_use]
+    pub fn nodes(&self) -> &BTreeMap<NodeId, NodeInfo> {
+        &self.nodes
+    }
+
+    /// Returns all keyspaces.
+    #[must_use]
+    pub fn keyspaces(&self) -> &BTreeMap<KeyspaceId, Arc<Keyspace>> {
+        &self.keyspaces
+    }
+
+    /// Returns all groups.
+    #[must_use]
+    pub fn groups(&self) -> &BTreeMap<GroupId, ShardGroup> {
+        &self.groups
+    }
+
+    /// Returns the keyspace with this id.
+    #[must_use]
+    pub fn keyspace(&self, id: KeyspaceId) -> Option<&Arc<Keyspace>> {
+        self.keyspaces.get(&id)
+    }
+
+    /// Returns the keyspace with this name. A dropped keyspace is not found.
+    #[must_use]
+    pub fn keyspace_by_name(&self, name: &str) -> Option<&Arc<Keyspace>> {
+        self.keyspaces.get(self.by_name.get(name)?)
+    }
+
+    /// Returns the group of a key.
+    #[must_use]
+    pub fn group_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<GroupId> {
+        Some(self.keyspace(keyspace)?.group_of(key))
+    }
+
+    /// Returns the dropped keyspaces that still have groups.
+    pub fn dropping_keyspaces(&self) -> impl Iterator<Item = &Arc<Keyspace>> {
+        self.keyspaces.values().filter(|keyspace| keyspace.dropping)
+    }
+
+    /// Returns the keyspace that a group belongs to.
+    #[must_use]
+    pub fn keyspace_of(&self, group: GroupId) -> Option<&Arc<Keyspace>> {
+        self.keyspace(self.groups.get(&group)?.keyspace)
+    }
+
+    /// Returns the nodes that hold a replica of a group. The result is empty if there is no such group.
+    #[must_use]
+    pub fn replicas(&self, group: GroupId) -> &[NodeId] {
+        self.groups.get(&group).map_or(&[], |g| &g.replicas)
+    }
+
+    /// Returns the address of a node.
+    #[must_use]
+    pub fn address(&self, node: NodeId) -> Option<&str> {
+        self.nodes.get(&node).map(|info| info.address.as_str())
+    }
+
+    /// Returns the groups of a keyspace, in order.
+    pub fn groups_of(&self, keyspace: KeyspaceId) -> impl Iterator<Item = GroupId> {
+        self.groups.iter().filter(move |(_, group)| group.keyspace == keyspace).map(|(id, _)| *id)
+    }
+
+    /// Returns the groups that [can hold transactions](Keyspace::may_hold_transactions).
+    pub fn transactional_groups(&self) -> impl Iterator<Item = Participant> {
+        let keyspaces = self.keyspaces.values().filter(|found| found.may_hold_transactions());
+        keyspaces.flat_map(|keyspace| self.participants_of(keyspace.id))
+    }
+
+    /// Returns the groups of a keyspace in order, each paired with the keyspace's id.
+    pub fn participants_of(&self, keyspace: KeyspaceId) -> impl Iterator<Item = Participant> {
+        self.groups_of(keyspace).map(move |group| Participant { keyspace, group })
+    }
+
+    /// Returns the groups that have a replica on `node`, in order.
+    pub fn groups_on(&self, node: NodeId) -> impl Iterator<Item = GroupId> {
+        self.groups.iter().filter(move |(_, group)| group.replicas.contains(&node)).map(|(id, _)| *id)
+    }
+
+    /// Adds a node or changes its location. Returns whether the map has changed.
+    pub fn set_node(&mut self, id: NodeId, info: NodeInfo) -> bool {
+        self.nodes.insert(id, info.clone()) != Some(info)
+    }
+
+    /// Returns an error if the node's address or zone is too long, or if the node is new and the map is full.
+    pub fn check_node(&self, id: NodeId, info: &NodeInfo) -> Result<(), MapError> {
+        if info.address.len().max(info.zone.as_ref().map_or(0, String::len)) > MAX_LOCATION_BYTES {
+            let reason = format!("the address and the zone of a node can have at most {MAX_LOCATION_BYTES} bytes each");
+            return Err(MapError::Unstorable(reason));
+        }
+        if self.nodes.len() < MAX_NODES || self.nodes.contains_key(&id) {
+            return Ok(());
+        }
+        Err(MapError::Full {
+            what: "nodes",
+            present: self.nodes.len(),
+            limit: MAX_NODES,
+            advice: "remove decommissioned nodes with `fulcrum node remove`",
+        })
+    }
+
+    /// Removes a node. Returns whether it existed.
+    pub fn remove_node(&mut self, id: NodeId) -> bool {
+        self.nodes.remove(&id).is_some()
+    }
+
+    /// Sets the nodes that hold a group. Returns `false` if there is no such group.
+    pub fn set_replicas(&mut self, group: GroupId, replicas: Vec<NodeId>) -> bool {
+        let Some(found) = self.groups.get_mut(&group) else {
+            return false;
+        };
+        let (keyspace, has_changed) = (found.keyspace, found.replicas != replicas);
+        found.replicas = replicas;
+        if has_changed {
+            self.restart_move_of(keyspace, group);
+        }
+        true
+    }
+
+    /// Skips `gap` ids in both the keyspace id sequence and the group id sequence.
+    pub fn skip_ids(&mut self, gap: u32) {
+        self.next_keyspace = KeyspaceId(self.next_keyspace.0 + u64::from(gap));
+        self.next_group = GroupId(self.next_group.0 + u64::from(gap));
+    }
+
+    /// Adds a keyspace: allocates unused ids, assigns slots and places replicas.
+    pub fn add_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<KeyspaceId, MapError> {
+        self.add_keyspace_beside(name, options, &Unfit::default())
+    }
+
+    /// Like [`Self::add_keyspace`], but avoids the nodes in `unfit`.
+    pub fn add_keyspace_beside(
+        &mut self,
+        name: &str,
+        options: KeyspaceOptions,
+        unfit: &Unfit,
+    ) -> Result<KeyspaceId, MapError> {
+        validate_name(name)?;
+        options.validate()?;
+        if self.by_name.contains_key(name) {
+            return Err(MapError::Exists(name.to_owned()));
+        }
+        self.check_readable(Some(name))?;
+        if self.dropping_named(name).is_some() {
+            return Err(MapError::Dropping(name.to_owned()));
+        }
+        self.check_room(options.groups as usize)?;
+        let keyspace = self.next_keyspace;
+        let groups = self.add_groups(keyspace, options.groups as usize, options.replication_factor, unfit)?;
+        let slots = propose_slots(&groups).and_then(SlotTable::new);
+        let slots = slots.ok_or_else(|| MapError::Placement("a keyspace needs at least one group".to_owned()))?;
+        self.next_keyspace = keyspace.next();
+        self.insert_keyspace(Keyspace {
+            id: keyspace,
+            name: name.to_owned(),
+            options,
+            slots,
+            dropping: false,
+            alteration: Default::default(),
+            scaling: Default::default(),
+            version_base: 0,
+        });
+        Ok(keyspace)
+    }
+
+    /// Adds `count` groups with unused ids and places their replicas. After an error, the map is unchanged.
+    fn add_groups(
+        &mut self,
+        keyspace: KeyspaceId,
+        count: usize,
+        replication_factor: u32,
+        unfit: &Unfit,
+    ) -> Result<Vec<GroupId>, MapError> {
+        let groups: Vec<GroupId> = (self.next_group.0..).take(count).map(GroupId).collect();
+        let mut loads = self.loads(unfit);
+        let nodes = loads.len();
+        let too_few = || MapError::TooFewNodes { replication_factor, nodes };
+        let mut placed = Vec::with_capacity(count);
+        for group in &groups {
+            let replicas = place(*group, replication_factor as usize, &mut loads).ok_or_else(too_few)?;
+            placed.push((*group, ShardGroup { keyspace, replicas }));
+        }
+        self.next_group = GroupId(self.next_group.0 + count as u64);
+        self.groups.extend(placed);
+        Ok(groups)
+    }
+
+    /// Returns the configuration with which a new group starts. It includes the keyspace's last mode change.
+    ///
+    /// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. The configuration lists the
+    /// preferred primary at that position.
+    #[must_use]
+    pub fn first_configuration(&self, group: GroupId) -> GroupConfiguration {
+        let mut replicas = self.replicas(group).to_vec();
+        let places = u64::try_from(replicas.len()).unwrap_or(1).max(1);
+        replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
+        GroupConfiguration {
+            replicas,
+            mode_change: (self.keyspace_of(group)).and_then(|found| found.alteration.mode_change),
+            ..GroupConfiguration::default()
+        }
+    }
+
+    /// Returns the nodes that are drained or not among the `live` ones.
+    pub fn unfit(&self, live: &BTreeSet<NodeId>, drained: &BTreeSet<NodeId>) -> Unfit {
+        Unfit {
+            dead: self.nodes.keys().copied().filter(|node| !live.contains(node)).collect(),
+            drained: drained.clone(),
+        }
+    }
+
+    /// Returns an error if the map has no room for another keyspace with this many groups.
+    fn check_room(&self, groups: usize) -> Result<(), MapError> {
+        let advice = "drop keyspaces that are not needed, or create this one with fewer groups (--groups)";
+        let counts = [
+            ("keyspaces", self.keyspaces.len(), 1, MAX_KEYSPACES),
+            ("groups in all keyspaces", self.groups.len(), groups, MAX_CLUSTER_GROUPS),
+        ];
+        match counts.into_iter().find(|(_, present, more, limit)| present + more > *limit) {
+            None => Ok(()),
+            Some((what, present, _, limit)) => Err(MapError::Full { what, present, limit, advice }),
+        }
+    }
+
+    fn dropping_named(&self, name: &str) -> Option<KeyspaceId> {
+        let found = self.dropping_keyspaces().find(|keyspace| keyspace.name == name);
+        found.map(|keyspace| keyspace.id)
+    }
+
+    /// Hides a keyspace from clients before its groups are removed. A keyspace that is already hidden stays unchanged.
+    /// The name stays reserved until [`Self::finish_drop`], so that a repeated drop cannot remove a new keyspace with
+    /// the same name.
+    pub fn begin_drop(&mut self, name: &str) -> Result<KeyspaceId, MapError> {
+        let id = self.dropping_named(name).or_else(|| self.by_name.remove(name));
+        let id = id.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?;
+        if let Some(keyspace) = self.keyspaces.get_mut(&id) {
+            Arc::make_mut(keyspace).dropping = true;
+        }
+        Ok(id)
+    }
+
+    /// Removes a keyspace and its groups. Returns the groups. `drained` is true if all participants have resolved the
+    /// transactions that the groups committed.
+    pub fn finish_drop(&mut self, id: KeyspaceId, drained: bool) -> Vec<GroupId> {
+        let groups: Vec<GroupId> = self.groups_of(id).collect();
+        if let Some(name) = self.keyspace(id).map(|keyspace| keyspace.name.clone()) {
+            self.note_dropped(name);
+        }
+        self.remove_by_id(id);
+        if drained {
+            groups.iter().for_each(|group| self.note_drained(*group));
+        }
+        groups
+    }
+
+    /// Removes a keyspace and its groups immediately, without regard to their transactions.
+    pub fn remove_keyspace(&mut self, name: &str) -> Result<(KeyspaceId, Vec<GroupId>), MapError> {
+        let id = self.begin_drop(name)?;
+        Ok((id, self.finish_drop(id, false)))
+    }
+
+    /// Removes a keyspace and its groups, if it exists.
+    pub fn remove_by_id(&mut self, id: KeyspaceId) {
+        self.unreadable.remove(&id);
+        if self.keyspaces.remove(&id).is_none() {
+            return;
+        }
+        // Remove the entry of `by_name` by id, because the name may already belong to a newer keyspace. Map changes are
+        // applied one by one, so the newer keyspace can be inserted before this one is removed.
+        self.by_name.retain(|_, named| *named != id);
+        self.groups.retain(|_, group| group.keyspace != id);
+    }
+
+    /// Inserts a keyspace and its groups as they were decoded from the store, without validation or placement.
+    pub fn insert_with_groups(&mut self, keyspace: Keyspace, groups: BTreeMap<GroupId, ShardGroup>) {
+        self.groups.extend(groups);
+        self.insert_keyspace(keyspace);
+    }
+
+    /// Inserts a keyspace as it is, without validation or placement.
+    pub fn insert_keyspace(&mut self, keyspace: Keyspace) {
+        if !keyspace.dropping {
+            self.by_name.insert(keyspace.name.clone(), keyspace.id);
+        }
+        self.keyspaces.insert(keyspace.id, Arc::new(keyspace));
+    }
+
+    fn loads(&self, unfit: &Unfit) -> BTreeMap<NodeId, Load> {
+        let mut loads: BTreeMap<NodeId, Load> = self
+            .nodes
+            .iter()
+            .filter(|(id, _)| !unfit.drained.contains(id))
+            .map(|(id, info)| {
+                (*id, Load { zone: info.zone.clone(), unfit: unfit.dead.contains(id), ..Load::default() })
+            })
+            .collect();
+        for (_, group) in self.groups.iter().filter(|(id, _)| !self.is_retired(**id)) {
+            for (at, node) in group.replicas.iter().enumerate() {
+                if let Some(load) = loads.get_mut(node) {
+                    load.replicas += 1;
+                    load.firsts += usize::from(at == 0);
+                }
+            }
+        }
+        loads
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,121 @@
+//! What the cluster map knows about keyspaces and groups that it does not list: they were removed, or they are
+//! unreadable.
+
+use super::{ClusterMap, MapError};
+use fulcrum_types::{GroupId, KeyspaceId, RequestError, Version};
+use std::sync::Arc;
+use thiserror::Error;
+
+/// Maximum number of names of dropped keyspaces in the map. From this number on, every name counts as used.
+const DROPPED_NAMES_MAX: usize = 256;
+/// Maximum number of ranges of drained groups. Each drop can add one, and one metadata value lists them all.
+const DRAINED_MAX: usize = 4_096;
+
+/// A keyspace whose part of the stored map cannot be decoded. It serves nothing, but nodes keep its data.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error(
+    "keyspace '{name}' is unreadable: {reason}; the request was not applied; repair that key, or run \
+     `fulcrum keyspace drop {name}`"
+)]
+pub struct UnreadableKeyspace {
+    /// The name. `unreadable-ID` if the part does not reveal it.
+    pub name: String,
+    /// Why the part cannot be decoded.
+    pub reason: String,
+    /// The groups that the part seems to list. The list may be incomplete.
+    pub groups: Vec<GroupId>,
+}
+
+impl ClusterMap {
+    /// Lists an unreadable keyspace, in place of its last readable version.
+    pub fn insert_unreadable(&mut self, id: KeyspaceId, keyspace: UnreadableKeyspace) {
+        self.remove_by_id(id);
+        self.unreadable.insert(id, keyspace);
+    }
+
+    /// Drops the unreadable keyspace with this name, unless a readable one has the name. Returns its id and its groups.
+    pub fn drop_unreadable(&mut self, name: &str) -> Option<(KeyspaceId, Vec<GroupId>)> {
+        let mut named = self.unreadable.iter().filter(|(_, found)| found.name == name);
+        let id = *named.next().filter(|_| self.keyspace_by_name(name).is_none())?.0;
+        let UnreadableKeyspace { name, mut groups, .. } = self.unreadable.remove(&id)?;
+        self.note_dropped(name);
+        groups.retain(|group| !self.groups.contains_key(group));
+        Some((id, groups))
+    }
+
+    /// Returns the keyspaces that cannot be decoded.
+    pub fn unreadable_keyspaces(&self) -> impl Iterator<Item = &UnreadableKeyspace> {
+        self.unreadable.values()
+    }
+
+    /// Fails if the keyspace with this name is unreadable. Without a name, fails if any keyspace is.
+    pub fn check_readable(&self, name: Option<&str>) -> Result<(), MapError> {
+        let mut all = self.unreadable.values();
+        let found = all.find(|found| name.is_none_or(|name| found.name == name));
+        found.map_or(Ok(()), |found| Err(MapError::Unreadable(Box::new(found.clone()))))
+    }
+
+    /// The error for a request that names a keyspace which [`Self::keyspace_by_name`] does not find.
+    #[must_use]
+    pub fn missing_keyspace(&self, name: &str) -> RequestError {
+        let reason = match self.check_readable(Some(name)) {
+            Err(unreadable) => unreadable.to_string(),
+            Ok(()) if name.is_empty() => "keyspace is missing; see `fulcrum keyspace list`".into(),
+            Ok(()) => return RequestError::UnknownKeyspace { keyspace: name.into() },
+        };
+        RequestError::Invalid { reason }
+    }
+
+    /// Returns whether the map lacks a group that can belong to an unreadable keyspace.
+    #[must_use]
+    pub fn may_be_unreadable(&self, group: GroupId) -> bool {
+        !self.unreadable.is_empty() && !self.groups.contains_key(&group) && !self.is_drained(group)
+    }
+
+    /// Returns whether a group existed and was removed. Group ids are never reused.
+    #[must_use]
+    pub fn is_removed(&self, group: GroupId) -> bool {
+        group < self.next_group && !self.groups.contains_key(&group) && !self.may_be_unreadable(group)
+    }
+
+    /// Returns whether a group was removed cleanly. A removal is clean if all participants had already resolved every
+    /// transaction that the group committed. Such a group therefore cannot have committed a transaction that is still
+    /// in doubt.
+    #[must_use]
+    pub fn is_drained(&self, group: GroupId) -> bool {
+        let run = self.drained.range(..=group).next_back();
+        run.is_some_and(|(first, length)| group.0 - first.0 < *length)
+    }
+
+    /// Records that a scale has emptied and removed a group.
+    pub fn note_drained(&mut self, group: GroupId) {
+        match self.drained.range_mut(..group).next_back() {
+            Some((first, length)) if first.0 + *length == group.0 => *length += 1,
+            _ => {
+                // A forgotten group counts as removed by force, which is safe.
+                if self.drained.len() >= DRAINED_MAX {
+                    self.drained.pop_first();
+                }
+                self.drained.insert(group, 1);
+            }
+        }
+    }
+
+    /// Records the name of a dropped keyspace, so that a new keyspace of that name starts with higher versions.
+    pub fn note_dropped(&mut self, name: String) {
+        if self.dropped_names.len() < DROPPED_NAMES_MAX {
+            self.dropped_names.insert(name);
+        }
+    }
+
+    /// Lets the versions of a new keyspace start above those of dropped keyspaces with the same name. Clients can still
+    /// hold those versions, and their conditions must fail.
+    pub fn continue_versions(&mut self, id: KeyspaceId, now_ms: u64) {
+        let names = &self.dropped_names;
+        if let Some(keyspace) = self.keyspaces.get_mut(&id)
+            && (names.len() >= DROPPED_NAMES_MAX || names.contains(&keyspace.name))
+        {
+            Arc::make_mut(keyspace).version_base = Version::bound_at(now_ms).0;
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Summarises a [`ClusterState`] for status and metrics.
+
+use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use fulcrum_types::{GroupId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Summary of a [`ClusterState`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Assessment {
+    /// Groups with fewer live in-sync members than their keyspace requires.
+    pub under_replicated: Vec<GroupId>,
+    /// Learners that are replacing other replicas.
+    pub rebuilds: Vec<Rebuild>,
+    /// Groups whose replicas are spread over fewer zones than they could be.
+    pub narrow: Vec<GroupId>,
+    /// Number of distinct zones among the nodes.
+    pub zones: usize,
+    /// The highest replication factor of any keyspace.
+    pub wanted: usize,
+    /// The draining nodes, each with the number of replicas and primaries that it still has.
+    pub draining: BTreeMap<NodeId, Draining>,
+}
+
+/// A learner that is replacing another replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rebuild {
+    /// The group.
+    pub group: GroupId,
+    /// The node that receives the data.
+    pub node: NodeId,
+}
+
+/// The number of replicas and primaries that a draining node still has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Draining {
+    /// Number of replicas on the node. A removed replica counts until its data is released.
+    pub replicas: usize,
+    /// Number of groups with their primary on this node.
+    pub primaries: usize,
+}
+
+/// Summarises a cluster state.
+#[must_use]
+pub fn assess(cluster_state: &ClusterState) -> Assessment {
+    let zones: BTreeSet<&str> = cluster_state.nodes.values().filter_map(|n| n.zone.as_deref()).collect();
+    let mut found = Assessment {
+        zones: zones.len(),
+        wanted: cluster_state.groups.values().map(|g| g.wanted).max().unwrap_or(0),
+        ..Assessment::default()
+    };
+    let drained = cluster_state.nodes.iter().filter(|(_, n)| n.draining);
+    found.draining = drained.map(|(id, _)| (*id, Draining::default())).collect();
+    for (id, group) in &cluster_state.groups {
+        if living_members(cluster_state, group).count() < group.wanted {
+            found.under_replicated.push(*id);
+        }
+        let rebuilt = rebuilds_of(cluster_state, group).map(|node| Rebuild { group: *id, node });
+        found.rebuilds.extend(rebuilt);
+        if is_narrow(cluster_state, group, zones.len()) {
+            found.narrow.push(*id);
+        }
+        for (node, left) in &mut found.draining {
+            left.replicas += usize::from(group.involves(*node));
+            left.primaries += usize::from(group.configuration.primary == Some(*node));
+        }
+    }
+    found
+}
+
+/// In-sync replicas on nodes with a valid lease.
+pub(crate) fn living_members(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+    let members = group.configuration.in_sync.iter().map(|m| m.node);
+    members.filter(|node| cluster_state.is_alive(*node) && group.configuration.replicas.contains(node))
+}
+
+/// Replicas that are not in sync, on nodes with a valid lease.
+pub(crate) fn learners(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+    let c = &group.configuration;
+    c.replicas.iter().copied().filter(|node| !c.is_in_sync(*node) && cluster_state.is_alive(*node))
+}
+
+/// Returns the learners that are being rebuilt to replace other replicas. A learner counts only while the group has
+/// more replicas than its keyspace requires.
+pub(crate) fn rebuilds_of(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+    let more = group.configuration.replicas.len() > group.wanted;
+    learners(cluster_state, group).filter(move |node| more && !cluster_state.is_draining(*node))
+}
+
+fn is_narrow(cluster_state: &ClusterState, group: &GroupEntry, zones: usize) -> bool {
+    let replicas = &group.configuration.replicas;
+    let named: Vec<&str> = replicas.iter().filter_map(|node| cluster_state.zone(*node)).collect();
+    let used: BTreeSet<&str> = named.iter().copied().collect();
+    // Each node without a zone counts as a zone of its own.
+    used.len() + (replicas.len() - named.len()) < zones.min(replicas.len())
+}

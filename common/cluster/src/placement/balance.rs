@@ -1,0 +1,181 @@
+//! Chooses the replicas to relocate and the primaries to transfer in a healthy cluster.
+//!
+//! A relocation adds a learner on one node, and then removes the replica on another. Only the memory of the active
+//! placement node records it. If that node changes, the next one sees a surplus replica and removes it.
+
+use crate::placement::assessment::{learners, living_members};
+use crate::placement::choose::{Load, crowding};
+use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use crate::placement::weights::{Totals, Weights};
+use fulcrum_types::{GroupId, Mono, NodeId};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A replica or a primary role that changes its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Shift {
+    pub(crate) group: GroupId,
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
+}
+
+/// Orders relocations: by the gain in zones, then by the gain in balance. Among equals a backup ranks higher, because it
+/// needs no transfer of the primary role.
+type Rank = (usize, Option<i64>, bool);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Balancer {
+    weights: Weights,
+    /// The relocations in progress.
+    pub(crate) relocations: BTreeMap<GroupId, Shift>,
+    /// Live nodes that are not draining.
+    fit: BTreeSet<NodeId>,
+    /// Since when the cluster has been healthy and unbalanced, with the same fit nodes.
+    stable_since: Option<Mono>,
+    /// Whether the last step found a useful relocation, or one was in progress.
+    pub(crate) unbalanced: bool,
+}
+
+impl Balancer {
+    /// Records the measurements. Forgets relocations that are complete, were not applied or involve an unfit node.
+    pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState) {
+        self.weights.observe(now, cluster_state);
+        let nodes = cluster_state.nodes.iter().filter(|(_, n)| n.alive && !n.draining);
+        let fit: BTreeSet<NodeId> = nodes.map(|(id, _)| *id).collect();
+        if fit != self.fit {
+            (self.fit, self.stable_since) = (fit, None);
+        }
+        self.relocations.retain(|id, shift| {
+            cluster_state.groups.get(id).is_some_and(|group| {
+                let replicas = &group.configuration.replicas;
+                let running = replicas.contains(&shift.from) && replicas.contains(&shift.to);
+                let healthy = replicas.len() == group.wanted + 1 && replicas.iter().all(|n| self.fit.contains(n));
+                running && healthy && cluster_state.settings.relocates()
+            })
+        });
+    }
+
+    /// Starts at most `room` relocations, if the cluster has been healthy and unbalanced for `rebalance_after`. Skips
+    /// the groups in `busy`.
+    pub(crate) fn relocate(
+        &mut self,
+        now: Mono,
+        cluster_state: &ClusterState,
+        busy: &BTreeSet<GroupId>,
+        room: usize,
+    ) -> Vec<Shift> {
+        let mut next = self.best_relocation(cluster_state);
+        self.unbalanced = next.is_some() || !self.relocations.is_empty();
+        if !self.unbalanced || !self.is_healthy(cluster_state) {
+            self.stable_since = None;
+            return Vec::new();
+        }
+        if now.since(*self.stable_since.get_or_insert(now)) < cluster_state.settings.rebalance_after {
+            return Vec::new();
+        }
+        let groups = cluster_state.groups.values();
+        let mut receiving: BTreeSet<NodeId> = groups.flat_map(|group| learners(cluster_state, group)).collect();
+        let mut started = Vec::new();
+        // If the best relocation must wait, all others wait too. A worse one might have to be corrected later.
+        while let Some(shift) = next
+            && started.len() < room
+            && !busy.contains(&shift.group)
+            && receiving.insert(shift.to)
+        {
+            self.relocations.insert(shift.group, shift);
+            started.push(shift);
+            next = self.best_relocation(cluster_state);
+        }
+        started
+    }
+
+    /// Whether every group has exactly its replicas, all in sync on fit nodes, and a primary if it needs one.
+    /// Relocations do not count.
+    fn is_healthy(&self, cluster_state: &ClusterState) -> bool {
+        cluster_state.groups.iter().all(|(id, group)| {
+            let c = &group.configuration;
+            let learner = self.relocations.get(id).map(|shift| shift.to);
+            let others = || c.replicas.iter().filter(|node| Some(**node) != learner);
+            let in_sync = others().all(|node| self.fit.contains(node) && c.is_in_sync(*node));
+            (c.primary.is_some() || group.is_leaderless()) && in_sync && others().count() == group.wanted
+        })
+    }
+
+    /// Finds the relocation that most improves the spread over zones or, failing that, the balance. No relocation
+    /// narrows the spread over zones. Relocations in progress count as complete.
+    fn best_relocation(&self, cluster_state: &ClusterState) -> Option<Shift> {
+        if !cluster_state.settings.relocates() {
+            return None;
+        }
+        let mut totals = Totals::default();
+        for (id, group) in &cluster_state.groups {
+            let leaves = self.relocations.get(id).map(|shift| shift.from);
+            for node in group.configuration.replicas.iter().filter(|n| Some(**n) != leaves) {
+                totals.add(*node, self.weights.of_replica(*id));
+            }
+        }
+        let (loads, lightest) = (cluster_state.loads(), totals.lightest(self.fit.iter().copied())?);
+        let groups = cluster_state.groups.iter().filter(|(id, group)| self.is_free(**id, group));
+        let best = groups.filter_map(|(id, _)| self.best_of_group(cluster_state, &loads, &totals, lightest, *id));
+        best.max().map(|(_, Reverse(shift))| shift)
+    }
+
+    /// Returns the best relocation within one group.
+    fn best_of_group(
+        &self,
+        cluster_state: &ClusterState,
+        loads: &BTreeMap<NodeId, Load>,
+        totals: &Totals,
+        lightest: NodeId,
+        id: GroupId,
+    ) -> Option<(Rank, Reverse<Shift>)> {
+        let (group, weight) = (&cluster_state.groups[&id], self.weights.of_replica(id));
+        let c = &group.configuration;
+        let mut best = None;
+        for from in c.replicas.iter().copied().filter(|node| self.fit.contains(node)) {
+            let others: Vec<NodeId> = c.replicas.iter().copied().filter(|node| *node != from).collect();
+            let crowded = crowding(loads, &others, from);
+            if crowded == 0 && totals.gain(weight, from, lightest).is_none() {
+                continue;
+            }
+            for to in self.fit.iter().copied() {
+                let gain = totals.gain(weight, from, to);
+                if (gain.is_none() && crowded == 0) || group.involves(to) || !cluster_state.measured.fits(id, to) {
+                    continue;
+                }
+                let wider = crowded.checked_sub(crowding(loads, &others, to));
+                if let Some(wider) = wider.filter(|wider| *wider > 0 || gain.is_some()) {
+                    let rank = (wider, gain, c.primary != Some(from));
+                    best = best.max(Some((rank, Reverse(Shift { group: id, from, to }))));
+                }
+            }
+        }
+        best
+    }
+
+    /// Whether the group takes part in neither a slot move nor a relocation.
+    fn is_free(&self, id: GroupId, group: &GroupEntry) -> bool {
+        !group.moving && !self.relocations.contains_key(&id)
+    }
+
+    /// Finds the primary transfer that most improves the balance of primaries.
+    pub(crate) fn best_transfer(&self, cluster_state: &ClusterState) -> Option<Shift> {
+        let mut totals = Totals::default();
+        let mut shifts = Vec::new();
+        for (id, group) in &cluster_state.groups {
+            let Some(from) = group.configuration.primary else {
+                continue;
+            };
+            totals.add(from, self.weights.of_primary(*id));
+            if self.is_free(*id, group) && cluster_state.is_alive(from) {
+                let successors = living_members(cluster_state, group).filter(|to| self.fit.contains(to));
+                shifts.extend(successors.map(|to| Shift { group: *id, from, to }));
+            }
+        }
+        let ranked = shifts.into_iter().filter_map(|shift| {
+            let gain = totals.gain(self.weights.of_primary(shift.group), shift.from, shift.to)?;
+            Some((gain, Reverse(shift.group), shift))
+        });
+        ranked.max().map(|(_, _, shift)| shift)
+    }
+}

@@ -1,0 +1,197 @@
+//! State of the whole cluster at one revision of the metadata store: the input of placement.
+
+use crate::placement::choose::Load;
+use fulcrum_types::{GroupConfiguration, GroupId, NodeId, Rate};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Nodes, groups and settings at one revision of the metadata store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterState {
+    /// All nodes of the cluster map. Also contains nodes that appear only in a group's configuration, and marks them as
+    /// dead.
+    pub nodes: BTreeMap<NodeId, NodeEntry>,
+    /// All groups.
+    pub groups: BTreeMap<GroupId, GroupEntry>,
+    /// Placement timeouts and limits.
+    pub settings: PlacementTimeouts,
+    /// What the nodes last reported. The metadata store does not hold it.
+    pub measured: Measurements,
+}
+
+/// Sizes, loads and free disk space, as the nodes report them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Measurements {
+    /// Size and load of the groups. A missing group counts as empty and idle.
+    pub groups: BTreeMap<GroupId, Usage>,
+    /// How many more bytes each node can store. A missing node counts as unlimited.
+    pub free_bytes: BTreeMap<NodeId, u64>,
+}
+
+/// Size and load of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Size of the keys and values of one replica.
+    pub bytes: u64,
+    /// The requests that all replicas serve together.
+    pub rate: Rate,
+}
+
+impl Measurements {
+    /// Whether the node has space for a replica of the group. Requires twice the size, because compaction copies data.
+    pub(crate) fn fits(&self, group: GroupId, node: NodeId) -> bool {
+        let bytes = self.groups.get(&group).map_or(0, |usage| usage.bytes);
+        self.free_bytes.get(&node).is_none_or(|free| *free / 2 > bytes)
+    }
+}
+
+/// A node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeEntry {
+    /// Failure zone, if the node names one.
+    pub zone: Option<String>,
+    /// Whether the node's lease in the metadata store is valid.
+    pub alive: bool,
+    /// Whether an operator is draining the node.
+    pub draining: bool,
+}
+
+/// A group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupEntry {
+    /// Number of replicas that the keyspace requires.
+    pub wanted: usize,
+    /// Nodes that host the group according to the cluster map. These nodes keep its data.
+    pub placed: Vec<NodeId>,
+    /// The current configuration of the group.
+    pub configuration: GroupConfiguration,
+    /// Whether slots are moving in the group's keyspace. Balancing then skips the group.
+    pub moving: bool,
+    /// The write quorum of a `leaderless` group. `None` in all other modes.
+    pub write_quorum: Option<usize>,
+}
+
+/// Placement timeouts and limits. They apply to the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlacementTimeouts {
+    /// How long a node may lack a lease before placement rebuilds its replicas on other nodes.
+    pub rebuild_after: Duration,
+    /// Maximum number of concurrent rebuilds in the cluster. Each node receives at most one.
+    pub rebuilds: usize,
+    /// Minimum time between two transfers that balance primaries. Zero disables all balancing.
+    pub rebalance_interval: Duration,
+    /// How long placement suspends balancing after a failover of any group.
+    pub failover_cooldown: Duration,
+    /// How long a healthy cluster must be unbalanced before placement relocates replicas. A size or load must also last
+    /// this long to count. With zero, replicas stay on their nodes and primaries are balanced by their number.
+    pub rebalance_after: Duration,
+}
+
+impl Default for PlacementTimeouts {
+    fn default() -> Self {
+        Self {
+            rebuild_after: Duration::from_secs(300),
+            rebuilds: 3,
+            rebalance_interval: Duration::from_secs(10),
+            failover_cooldown: Duration::from_secs(30),
+            rebalance_after: Duration::from_secs(60),
+        }
+    }
+}
+
+impl PlacementTimeouts {
+    /// Whether placement relocates replicas to balance the nodes.
+    #[must_use]
+    pub fn relocates(&self) -> bool {
+        !self.rebalance_interval.is_zero() && !self.rebalance_after.is_zero()
+    }
+
+    /// Checks that the values are usable.
+    ///
+    /// # Errors
+    /// Returns a message that names the invalid setting and suggests a valid value.
+    pub fn validate(&self) -> Result<(), String> {
+        if self.rebuild_after < Duration::from_secs(1) {
+            return Err(
+                "rebuild_after: below 1s, a node's replicas would be rebuilt whenever it restarts; use 1s or more"
+                    .into(),
+            );
+        }
+        if self.rebuilds == 0 {
+            return Err("rebuilds: with 0, lost replicas are never replaced; use 1 or more".into());
+        }
+        if self.rebuilds > 10_000 {
+            return Err("rebuilds: use at most 10000".into());
+        }
+        for (setting, time) in [
+            ("rebuild_after", self.rebuild_after),
+            ("rebalance_interval", self.rebalance_interval),
+            ("failover_cooldown", self.failover_cooldown),
+            ("rebalance_after", self.rebalance_after),
+        ] {
+            if time > Duration::from_secs(3650 * 24 * 3600) {
+                return Err(format!("{setting}: use at most 3650 days"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl GroupEntry {
+    /// Whether the node already has a replica of the group, or data of a removed one. Such a node cannot receive a new
+    /// replica.
+    #[must_use]
+    pub fn involves(&self, node: NodeId) -> bool {
+        self.configuration.replicas.contains(&node)
+            || self.placed.contains(&node)
+            || self.configuration.is_in_sync(node)
+    }
+
+    /// Whether the group has no primary. Its replicas join the in-sync set themselves, and leave it with `placed`.
+    /// A dead replica therefore stays in the set.
+    pub(crate) fn is_leaderless(&self) -> bool {
+        self.write_quorum.is_some()
+    }
+
+    /// Whether the group changes its in-sync set by votes (`raft`, `paxos`). The set then lists the voters, and a dead
+    /// voter stays in it until its node leaves `replicas`.
+    pub(crate) fn is_voting(&self) -> bool {
+        self.configuration.is_voting()
+    }
+}
+
+impl ClusterState {
+    /// Whether the node is known and its lease is valid.
+    #[must_use]
+    pub fn is_alive(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|n| n.alive)
+    }
+
+    /// Whether the node is known and an operator is draining it.
+    #[must_use]
+    pub fn is_draining(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|n| n.draining)
+    }
+
+    /// The node's zone, if it names one.
+    #[must_use]
+    pub fn zone(&self, node: NodeId) -> Option<&str> {
+        self.nodes.get(&node)?.zone.as_deref()
+    }
+
+    /// Number of replicas and primaries on each node.
+    #[must_use]
+    pub fn loads(&self) -> BTreeMap<NodeId, Load> {
+        let fresh = |n: &NodeEntry| Load { zone: n.zone.clone(), unfit: !n.alive || n.draining, ..Load::default() };
+        let mut loads: BTreeMap<NodeId, Load> = self.nodes.iter().map(|(id, n)| (*id, fresh(n))).collect();
+        for group in self.groups.values() {
+            for node in &group.configuration.replicas {
+                if let Some(load) = loads.get_mut(node) {
+                    load.replicas += 1;
+                    load.firsts += usize::from(group.configuration.primary == Some(*node));
+                }
+            }
+        }
+        loads
+    }
+}

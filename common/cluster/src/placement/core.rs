@@ -1,0 +1,285 @@
+//! The placement state machine: its timers, its limits and the order of its decisions.
+
+use crate::placement::assessment::{Rebuild, rebuilds_of};
+use crate::placement::balance::{Balancer, Shift};
+use crate::placement::cluster_state::ClusterState;
+use crate::placement::turn::Turn;
+use fulcrum_types::{ConfigVersion, Epoch, GroupId, Mono, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A transfer of the primary role that has not completed after this time counts as failed.
+const HAND_OVER_WITHIN: Duration = Duration::from_secs(10);
+/// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer blocks
+/// new ones.
+const REBUILD_COUNTS_FOR: Duration = Duration::from_secs(1800);
+
+/// A change that the caller must carry out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// Changes the cluster map and the group's configuration in one compare-and-swap.
+    Place {
+        /// The group.
+        group: GroupId,
+        /// [Store version](fulcrum_types::GroupConfiguration::store_version) of the configuration on which the decision
+        /// is based.
+        expected: ConfigVersion,
+        /// Nodes that keep the group's data. This list is written to the cluster map.
+        placed: Vec<NodeId>,
+        /// Nodes that have a replica of the group. This list is written to the group's configuration. In a leaderless
+        /// group, all other nodes leave the in-sync set.
+        replicas: Vec<NodeId>,
+        /// Reason for the change.
+        reason: Reason,
+    },
+    /// Asks the primary to transfer its role.
+    HandOver {
+        /// The group.
+        group: GroupId,
+        /// The current primary.
+        from: NodeId,
+        /// The successor, a member of the in-sync set.
+        to: NodeId,
+    },
+}
+
+/// Why the replicas of a group change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    /// Adds a replica, because another one is lost or leaving.
+    Rebuild,
+    /// Adds a replica that will replace one on a fuller node or in a more crowded zone.
+    Rebalance,
+    /// Removes a replica that the group no longer needs.
+    Remove,
+    /// Lets a node delete data of a replica that no longer belongs to the group.
+    Release,
+}
+
+impl Reason {
+    /// The reason's name in metrics and logs.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Reason::Rebuild => "rebuild",
+            Reason::Rebalance => "rebalance",
+            Reason::Remove => "remove",
+            Reason::Release => "release",
+        }
+    }
+}
+
+/// Why placement cannot start rebuilds for under-replicated groups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RebuildBlocked {
+    /// At least half of the nodes count as down, because they have no lease at the metadata store.
+    /// This indicates a larger outage, not the loss of individual nodes.
+    TooManyGone {
+        /// Number of nodes that are down, hold replicas and are not draining.
+        gone: usize,
+        /// That number plus the number of live nodes.
+        of: usize,
+    },
+    /// No suitable live node is available for a new replica of these groups.
+    NoRoom {
+        /// The groups.
+        groups: Vec<GroupId>,
+    },
+    /// Nodes that are down can have the only copies of acknowledged writes of leaderless groups.
+    OnlyCopies {
+        /// The nodes.
+        nodes: BTreeSet<NodeId>,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Moving {
+    group: GroupId,
+    to: NodeId,
+    since: Mono,
+}
+
+/// The placement state machine. It keeps only the results of its last step and some timers, such as how long each node
+/// has had no lease.
+#[derive(Clone, Debug)]
+pub struct Placement {
+    /// Maximum time between two steps. After a longer gap, placement resets the timers that measure how long each node
+    /// has had no lease.
+    gap_max: Duration,
+    looked: Option<Mono>,
+    gone: BTreeMap<NodeId, Mono>,
+    epochs: BTreeMap<GroupId, Epoch>,
+    /// Time of the last observed failover of any group.
+    failed_over: Option<Mono>,
+    rebuilding: BTreeMap<Rebuild, Mono>,
+    rebuilt: Vec<Rebuild>,
+    moving: Option<Moving>,
+    next_move: Mono,
+    rebuild_blocked: Option<RebuildBlocked>,
+    balancer: Balancer,
+}
+
+impl Placement {
+    /// Creates a state machine that has observed nothing yet. The caller must call [`Placement::step`] at least once
+    /// per `gap_max`.
+    #[must_use]
+    pub fn new(gap_max: Duration) -> Self {
+        Self {
+            gap_max,
+            looked: None,
+            gone: BTreeMap::new(),
+            epochs: BTreeMap::new(),
+            failed_over: None,
+            rebuilding: BTreeMap::new(),
+            rebuilt: Vec::new(),
+            moving: None,
+            next_move: Mono::default(),
+            rebuild_blocked: None,
+            balancer: Balancer::default(),
+        }
+    }
+
+    /// Why the last step could not start rebuilds for under-replicated groups. `None` if nothing blocked them.
+    #[must_use]
+    pub fn rebuild_blocked(&self) -> Option<&RebuildBlocked> {
+        self.rebuild_blocked.as_ref()
+    }
+
+    /// Rebuilds that were completed between the last two steps.
+    #[must_use]
+    pub fn rebuilt(&self) -> &[Rebuild] {
+        &self.rebuilt
+    }
+
+    /// Whether the last step found replicas that should be relocated, or relocations in progress.
+    #[must_use]
+    pub fn is_unbalanced(&self) -> bool {
+        self.balancer.unbalanced
+    }
+
+    /// Evaluates a cluster state and returns the necessary changes. If the caller does not carry out a change, a later
+    /// step returns it again.
+    pub fn step(&mut self, now: Mono, cluster_state: &ClusterState, effects: &mut Vec<Effect>) {
+        self.note_nodes(now, cluster_state);
+        self.note_epochs(now, cluster_state);
+        self.note_rebuilds(now, cluster_state);
+        self.balancer.observe(now, cluster_state);
+        let relocations = self.balancer.relocations.clone();
+        let mut turn = Turn::new(self.lost(now, cluster_state), relocations, cluster_state);
+        turn.release(effects);
+        turn.remove(effects);
+        self.rebuild(now, &mut turn, effects);
+        self.relocate(now, &mut turn, effects);
+        self.hand_over(now, &turn, effects);
+        self.looked = Some(now);
+    }
+
+    /// Records when each dead node was first seen without a lease. A gap between steps longer than `gap_max` resets
+    /// these times.
+    fn note_nodes(&mut self, now: Mono, cluster_state: &ClusterState) {
+        if self.looked.is_none_or(|looked| now.since(looked) > self.gap_max) {
+            self.gone.clear();
+        }
+        self.gone.retain(|node, _| cluster_state.nodes.get(node).is_some_and(|n| !n.alive));
+        for (node, _) in cluster_state.nodes.iter().filter(|(_, n)| !n.alive) {
+            self.gone.entry(*node).or_insert(now);
+        }
+    }
+
+    /// Detects failovers. A new epoch counts as a failover unless placement itself requested the transfer. The first
+    /// step counts every group as failed over.
+    fn note_epochs(&mut self, now: Mono, cluster_state: &ClusterState) {
+        self.epochs.retain(|group, _| cluster_state.groups.contains_key(group));
+        for (id, group) in &cluster_state.groups {
+            let c = &group.configuration;
+            let moved = self.moving.is_some_and(|m| m.group == *id && Some(m.to) == c.primary);
+            if self.epochs.insert(*id, c.epoch) != Some(c.epoch) && !moved {
+                self.failed_over = Some(now);
+            }
+        }
+        let over = |m: &mut Moving| {
+            let primary = cluster_state.groups.get(&m.group).and_then(|g| g.configuration.primary);
+            primary.is_none_or(|p| p == m.to) || now.since(m.since) > HAND_OVER_WITHIN
+        };
+        self.moving.take_if(over);
+    }
+
+    fn note_rebuilds(&mut self, now: Mono, cluster_state: &ClusterState) {
+        let running = cluster_state.groups.iter().flat_map(|(group, entry)| {
+            let rebuilt = rebuilds_of(cluster_state, entry);
+            rebuilt.map(|node| Rebuild { group: *group, node })
+        });
+        let running: BTreeSet<Rebuild> = running.collect();
+        let in_sync = |r: &&Rebuild| {
+            let entry = cluster_state.groups.get(&r.group);
+            entry.is_some_and(|entry| entry.configuration.is_in_sync(r.node))
+        };
+        self.rebuilt = self.rebuilding.keys().filter(in_sync).copied().collect();
+        self.rebuilding.retain(|rebuild, _| running.contains(rebuild));
+        for rebuild in running {
+            self.rebuilding.entry(rebuild).or_insert(now);
+        }
+    }
+
+    /// Returns the nodes that have had no lease for `rebuild_after`.
+    fn lost(&self, now: Mono, cluster_state: &ClusterState) -> BTreeSet<NodeId> {
+        let long = |since: &Mono| now.since(*since) >= cluster_state.settings.rebuild_after;
+        let gone = self.gone.iter().filter(|(_, since)| long(since));
+        gone.map(|(node, _)| *node).collect()
+    }
+
+    fn rebuild(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
+        self.rebuild_blocked = turn.too_many_gone();
+        if self.rebuild_blocked.is_some() {
+            return;
+        }
+        let no_room = turn.rebuild(self.room(now, turn), effects);
+        let no_room = (!no_room.is_empty()).then_some(RebuildBlocked::NoRoom { groups: no_room });
+        self.rebuild_blocked = turn.only_copies().or(no_room);
+    }
+
+    /// How many more rebuilds or relocations may start.
+    fn room(&self, now: Mono, turn: &Turn) -> usize {
+        let counts = |since: &&Mono| now.since(**since) < REBUILD_COUNTS_FOR;
+        let running = self.rebuilding.values().filter(counts).count();
+        turn.cluster_state.settings.rebuilds.saturating_sub(running)
+    }
+
+    /// Adds the learners of new relocations. [`Turn::remove`] later removes the replicas that they replace.
+    fn relocate(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
+        let calm = self.is_cooled_down(now, turn) && self.moving.is_none();
+        let room = if calm { self.room(now, turn) } else { 0 };
+        for shift in self.balancer.relocate(now, turn.cluster_state, &turn.touched, room) {
+            turn.add(shift.group, shift.to, Reason::Rebalance, effects);
+        }
+    }
+
+    fn is_cooled_down(&self, now: Mono, turn: &Turn) -> bool {
+        let cooldown = turn.cluster_state.settings.failover_cooldown;
+        self.failed_over.is_none_or(|at| now.since(at) >= cooldown)
+    }
+
+    /// Starts a primary transfer, unless one is already in progress. Moving primaries off draining nodes takes priority
+    /// over balancing.
+    fn hand_over(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
+        if self.moving.is_some() {
+            return;
+        }
+        let may_balance = self.may_balance(now, turn);
+        let balancing = || may_balance.then(|| self.balancer.best_transfer(turn.cluster_state))?;
+        let Some(Shift { group, from, to }) = turn.primary_that_must_go().or_else(balancing) else {
+            return;
+        };
+        self.moving = Some(Moving { group, to, since: now });
+        self.next_move = now + turn.cluster_state.settings.rebalance_interval;
+        effects.push(Effect::HandOver { group, from, to });
+    }
+
+    /// Whether placement may transfer a primary to balance the load. There must be no recent failover, no
+    /// under-replicated group and no change in this step. Also, `rebalance_interval` must have passed since the last
+    /// transfer.
+    fn may_balance(&self, now: Mono, turn: &Turn) -> bool {
+        let enabled = !turn.cluster_state.settings.rebalance_interval.is_zero();
+        enabled && self.is_cooled_down(now, turn) && turn.is_quiet() && now >= self.next_move
+    }
+}

@@ -1,0 +1,307 @@
+//! Decides which replicas to add, remove or release in one step, and which primaries must leave their nodes.
+
+use crate::placement::assessment::{learners, living_members};
+use crate::placement::balance::Shift;
+use crate::placement::choose::{Load, best, crowding, zone_counts};
+use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use crate::placement::core::{Effect, Reason, RebuildBlocked};
+use fulcrum_types::{GroupId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of replicas that a group may have beyond its replication factor. The limit holds even if more nodes
+/// die during a rebuild.
+const MORE_AT_MOST: usize = 2;
+
+/// Working state of one placement step: the nodes whose replicas must move, and the decisions made so far.
+pub(crate) struct Turn<'a> {
+    pub(crate) cluster_state: &'a ClusterState,
+    /// Nodes that have had no lease for `rebuild_after`.
+    lost: BTreeSet<NodeId>,
+    /// Nodes that must give up all their replicas, because they are lost or draining.
+    leaving: BTreeSet<NodeId>,
+    relocations: BTreeMap<GroupId, Shift>,
+    loads: BTreeMap<NodeId, Load>,
+    /// Groups that this step already changes. Further changes to them wait for the next step.
+    pub(crate) touched: BTreeSet<GroupId>,
+}
+
+impl<'a> Turn<'a> {
+    pub(crate) fn new(
+        lost: BTreeSet<NodeId>,
+        relocations: BTreeMap<GroupId, Shift>,
+        cluster_state: &'a ClusterState,
+    ) -> Self {
+        let nodes = cluster_state.nodes.keys().copied();
+        let leaving = nodes.filter(|node| lost.contains(node) || cluster_state.is_draining(*node));
+        Self {
+            cluster_state,
+            leaving: leaving.collect(),
+            lost,
+            relocations,
+            loads: cluster_state.loads(),
+            touched: BTreeSet::new(),
+        }
+    }
+
+    fn place(
+        &mut self,
+        id: GroupId,
+        placed: Vec<NodeId>,
+        replicas: Vec<NodeId>,
+        reason: Reason,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.touched.insert(id);
+        effects.push(Effect::Place {
+            group: id,
+            expected: self.cluster_state.groups[&id].configuration.store_version(),
+            placed,
+            replicas,
+            reason,
+        });
+    }
+
+    /// Adds a learner to a group.
+    pub(crate) fn add(&mut self, id: GroupId, node: NodeId, reason: Reason, effects: &mut Vec<Effect>) {
+        let group = &self.cluster_state.groups[&id];
+        let with = |nodes: &[NodeId]| nodes.iter().copied().chain([node]).collect();
+        self.place(id, with(&group.placed), with(&group.configuration.replicas), reason, effects);
+    }
+
+    /// Lets nodes delete a group's data once they are neither replicas of the group nor in its in-sync set.
+    pub(crate) fn release(&mut self, effects: &mut Vec<Effect>) {
+        for (id, group) in &self.cluster_state.groups {
+            let c = &group.configuration;
+            let kept = |node: &NodeId| c.replicas.contains(node) || c.is_in_sync(*node);
+            let placed: Vec<NodeId> = group.placed.iter().copied().filter(kept).collect();
+            if placed.len() < group.placed.len() {
+                self.place(*id, placed, c.replicas.clone(), Reason::Release, effects);
+            }
+        }
+    }
+
+    /// Removes replicas that are not needed, at most one per group and step.
+    pub(crate) fn remove(&mut self, effects: &mut Vec<Effect>) {
+        for (id, group) in &self.cluster_state.groups {
+            if self.touched.contains(id) {
+                continue;
+            }
+            let abandoned = self.abandoned(group);
+            let removable = abandoned.or_else(|| self.needless(*id, group));
+            let Some(node) = removable.or_else(|| self.in_the_way(group)) else {
+                continue;
+            };
+            let c = &group.configuration;
+            let replicas: Vec<NodeId> = c.replicas.iter().copied().filter(|n| *n != node).collect();
+            // With W = 1, a leaderless member can have the only copy of a write. It hands over, and then removes itself.
+            let is_evicted = abandoned.is_some() || group.write_quorum.is_some_and(|quorum| quorum > 1);
+            let goes = |n: &NodeId| *n == node && (is_evicted || !c.is_in_sync(*n));
+            let placed = group.placed.iter().copied().filter(|n| !goes(n)).collect();
+            self.place(*id, placed, replicas, Reason::Remove, effects);
+        }
+    }
+
+    /// Finds a replica that can be removed. A replica qualifies if it [is replaced](Self::is_replaced), or if at least
+    /// `wanted` other replicas are in sync on live nodes that are not draining. During a relocation, only the replica
+    /// that it replaces qualifies. [Needed members](Self::needed_dead) never qualify.
+    fn needless(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
+        let c = &group.configuration;
+        if c.replicas.len() <= group.wanted || (c.primary.is_none() && !group.is_leaderless()) {
+            return None;
+        }
+        let zones = zone_counts(c.replicas.iter().filter_map(|node| self.cluster_state.zone(*node)));
+        let whole_without = |node: NodeId| {
+            let staying = living_members(self.cluster_state, group).filter(|n| *n != node && !self.leaving.contains(n));
+            staying.count() >= group.wanted
+        };
+        let needed = self.needed_dead(group);
+        let can_leave = |node| !needed.contains(&node) && (whole_without(node) || self.is_replaced(group, node));
+        let relocated = self.relocations.get(&id).map(|shift| shift.from);
+        let candidates = c.replicas.iter().copied().filter(|node| relocated.is_none_or(|from| from == *node));
+        let candidates = candidates.filter(|node| Some(*node) != c.primary && can_leave(*node));
+        candidates.max_by_key(|node| {
+            let crowded = self.cluster_state.zone(*node).and_then(|zone| zones.get(zone)).copied();
+            let (gone, leaving) = (!self.cluster_state.is_alive(*node), self.leaving.contains(node));
+            let load = self.loads.get(node).map_or(0, |load| load.replicas);
+            (leaving, gone, !c.is_in_sync(*node), crowded.unwrap_or(0), load, *node)
+        })
+    }
+
+    /// Whether placement can remove the voter on `node` even though other voters are dead. `node` must be draining, or
+    /// must have had no lease for `rebuild_after`. At least `wanted` voters must remain, and they must tolerate as many
+    /// further failures as before the removal. Placement does not wait for the other dead voters to be replaced,
+    /// because the group would only keep an even number of voters for longer.
+    fn is_replaced(&self, group: &GroupEntry, node: NodeId) -> bool {
+        let c = &group.configuration;
+        if !group.is_voting() || !self.leaving.contains(&node) || !c.is_in_sync(node) {
+            return false;
+        }
+        let mut voters: Vec<NodeId> = c.in_sync.iter().map(|m| m.node).collect();
+        voters.retain(|voter| c.replicas.contains(voter));
+        let usual = group.wanted.saturating_sub(1) / 2;
+        let now = self.survivable(&voters).unwrap_or(0).min(usual);
+        voters.retain(|voter| *voter != node);
+        voters.len() >= group.wanted && self.survivable(&voters).is_some_and(|left| left >= now)
+    }
+
+    /// The dead members of a leaderless group, if they can have the only copies of acknowledged writes. A node without
+    /// a lease may be on the other side of a partition, where it still accepts writes.
+    fn needed_dead(&self, group: &GroupEntry) -> Vec<NodeId> {
+        let Some(quorum) = group.write_quorum else {
+            return Vec::new();
+        };
+        let members = group.configuration.in_sync.iter().map(|member| member.node);
+        let (living, dead): (Vec<_>, Vec<_>) = members.partition(|node| self.cluster_state.is_alive(*node));
+        match dead.len() >= quorum || living.len() + quorum <= group.wanted {
+            true => dead,
+            false => Vec::new(),
+        }
+    }
+
+    /// Finds a member of a leaderless group whose node is lost, and which an operator has given up by a drain. It goes
+    /// before its replacement joins, because the learners may be waiting for its data.
+    fn abandoned(&self, group: &GroupEntry) -> Option<NodeId> {
+        if !group.is_leaderless() || living_members(self.cluster_state, group).next().is_none() {
+            return None;
+        }
+        let mut members = group.configuration.in_sync.iter().map(|member| member.node);
+        members.find(|node| self.lost.contains(node) && self.cluster_state.is_draining(*node))
+    }
+
+    /// Finds a lost replica outside the in-sync set, in a group that is too large to get the replacement that it needs.
+    fn in_the_way(&self, group: &GroupEntry) -> Option<NodeId> {
+        let c = &group.configuration;
+        if c.replicas.len() < group.wanted + MORE_AT_MOST || !self.is_short(group) {
+            return None;
+        }
+        let mut replicas = c.replicas.iter().copied();
+        replicas.find(|node| self.lost.contains(node) && !c.is_in_sync(*node))
+    }
+
+    /// The lost nodes whose leaderless replicas stay until the nodes return or are drained.
+    pub(crate) fn only_copies(&self) -> Option<RebuildBlocked> {
+        let needed = self.cluster_state.groups.values().flat_map(|g| self.needed_dead(g));
+        let is_awaited = |node: &NodeId| self.lost.contains(node) && !self.cluster_state.is_draining(*node);
+        let nodes: BTreeSet<NodeId> = needed.filter(is_awaited).collect();
+        (!nodes.is_empty()).then_some(RebuildBlocked::OnlyCopies { nodes })
+    }
+
+    /// Number of further failures that these voters can tolerate. `None` if they have no live majority.
+    fn survivable(&self, voters: &[NodeId]) -> Option<usize> {
+        let alive = voters.iter().filter(|node| self.cluster_state.is_alive(**node)).count();
+        alive.checked_sub(voters.len() / 2 + 1)
+    }
+
+    /// Detects a large outage. Operators end the block by starting new nodes, or by draining the dead ones.
+    pub(crate) fn too_many_gone(&self) -> Option<RebuildBlocked> {
+        let holds = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
+        let nodes = self.cluster_state.nodes.iter();
+        let alive = nodes.clone().filter(|(_, node)| node.alive).count();
+        let gone = nodes.filter(|(id, node)| !node.alive && !node.draining && holds(id)).count();
+        let of = gone + alive;
+        (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of })
+    }
+
+    /// Adds a replacement replica to each group that has a replica on a draining or long-dead node. Starts at most
+    /// `room` rebuilds, and handles the groups with the fewest live members first. Returns the groups for which no
+    /// suitable node is left.
+    pub(crate) fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
+        let cluster_state = self.cluster_state;
+        let mut receiving: BTreeSet<NodeId> =
+            cluster_state.groups.values().flat_map(|g| learners(cluster_state, g)).collect();
+        let mut short: Vec<(usize, GroupId)> = cluster_state
+            .groups
+            .iter()
+            .filter(|(id, group)| self.is_short(group) && !self.touched.contains(id))
+            .filter(|(_, group)| group.configuration.replicas.len() < group.wanted + MORE_AT_MOST)
+            .map(|(id, group)| (living_members(cluster_state, group).count(), *id))
+            .collect();
+        short.sort_unstable();
+        let mut no_room = Vec::new();
+        for (living, id) in short {
+            let group = &cluster_state.groups[&id];
+            let staying: Vec<NodeId> = self.staying(group).collect();
+            let may =
+                |node: NodeId| cluster_state.is_alive(node) && !self.leaving.contains(&node) && !group.involves(node);
+            let Some(ideal) = best(id, &self.loads, &staying, may) else {
+                no_room.push(id);
+                continue;
+            };
+            // Spreading over zones matters more than speed. If all candidates in the best zone are already receiving a
+            // replica, the group waits for one of them.
+            let crowd = |node: NodeId| crowding(&self.loads, &staying, node);
+            // A drain is not urgent, so it also waits for one of the emptiest nodes.
+            let even =
+                |node: NodeId| living < group.wanted || self.loads[&node].replicas == self.loads[&ideal].replicas;
+            let free = |node| may(node) && !receiving.contains(&node) && crowd(node) == crowd(ideal) && even(node);
+            let Some(node) = best(id, &self.loads, &staying, free).filter(|_| room > 0) else {
+                continue;
+            };
+            room -= 1;
+            receiving.insert(node);
+            if let Some(load) = self.loads.get_mut(&node) {
+                load.replicas += 1;
+            }
+            self.add(id, node, Reason::Rebuild, effects);
+        }
+        no_room
+    }
+
+    /// Replicas that stay in the group, including those on nodes that have had no lease for less than `rebuild_after`.
+    fn staying(&self, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+        let replicas = group.configuration.replicas.iter().copied();
+        replicas.filter(|node| !self.leaving.contains(node) || self.is_vouched_for(group, *node))
+    }
+
+    /// Whether the replica on `node` is still in sync although the node has lost its lease. Being in sync shows that
+    /// the primary can still reach the replica, so the replica needs no rebuild. Always false for draining nodes. Also
+    /// false in `raft`, `paxos` and `leaderless`, where dead replicas stay in the in-sync set.
+    fn is_vouched_for(&self, group: &GroupEntry, node: NodeId) -> bool {
+        let evicts = !group.is_voting() && !group.is_leaderless();
+        evicts && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
+    }
+
+    /// Whether the group needs another replica and has a live primary that can bring the new replica up to date. In
+    /// `raft` and `paxos`, the primary also needs a live majority. In a leaderless group, the live members must have
+    /// all writes.
+    fn is_short(&self, group: &GroupEntry) -> bool {
+        let c = &group.configuration;
+        let voters: Vec<NodeId> = c.in_sync.iter().map(|m| m.node).collect();
+        let able = !group.is_voting() || self.survivable(&voters).is_some();
+        let led = able && c.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
+        let has_source = led || (group.is_leaderless() && !voters.is_empty() && self.needed_dead(group).is_empty());
+        has_source && self.staying(group).count() < group.wanted
+    }
+
+    /// Whether no group is under-replicated and this step changes no group.
+    pub(crate) fn is_quiet(&self) -> bool {
+        let whole = |g: &GroupEntry| {
+            living_members(self.cluster_state, g).count() >= g.wanted.min(g.configuration.replicas.len())
+        };
+        self.touched.is_empty() && self.cluster_state.groups.values().all(whole)
+    }
+
+    fn led(&self, node: NodeId) -> usize {
+        self.loads.get(&node).map_or(0, |load| load.firsts)
+    }
+
+    /// In-sync members that can take over the primary role from `from`.
+    fn successors(&self, group: &GroupEntry, from: NodeId) -> impl Iterator<Item = NodeId> {
+        living_members(self.cluster_state, group).filter(move |node| *node != from && !self.leaving.contains(node))
+    }
+
+    /// Finds a group whose primary must move, because the primary's node is draining, is no longer a replica, or has
+    /// been replaced by a relocation. Another member must be able to take over.
+    pub(crate) fn primary_that_must_go(&self) -> Option<Shift> {
+        self.cluster_state.groups.iter().find_map(|(id, group)| {
+            let from = group.configuration.primary.filter(|p| self.cluster_state.is_alive(*p))?;
+            let stays = !self.cluster_state.is_draining(from) && group.configuration.replicas.contains(&from);
+            let replaced = |shift: &Shift| shift.from == from && group.configuration.is_in_sync(shift.to);
+            if (stays && !self.relocations.get(id).is_some_and(replaced)) || self.touched.contains(id) {
+                return None;
+            }
+            let to = self.successors(group, from).min_by_key(|node| (self.led(*node), *node))?;
+            Some(Shift { group: *id, from, to })
+        })
+    }
+}

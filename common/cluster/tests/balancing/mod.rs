@@ -1,0 +1,197 @@
+//! Scenarios in which nodes join, and groups differ in size and load.
+
+use crate::KINDS;
+use crate::world::{Rng, World};
+use fulcrum_cluster::placement::{Effect, Placement, Reason, Usage, assess};
+use fulcrum_types::{GroupId, NodeId, Rate};
+use std::time::Duration;
+
+const GIB: u64 = 1 << 30;
+
+fn measure(world: &mut World, group: u64, bytes: u64, requests: u64) {
+    let rate = Rate { requests, bytes: 0 };
+    let groups = &mut world.cluster_state.measured.groups;
+    groups.insert(GroupId(group), Usage { bytes, rate });
+}
+
+fn replicas(world: &World) -> Vec<usize> {
+    world.cluster_state.nodes.keys().map(|n| world.replicas_of(n.0)).collect()
+}
+
+#[test]
+fn new_nodes_receive_their_share_with_the_fewest_relocations() {
+    for (create, wanted) in KINDS.into_iter().flat_map(|create| [(create, 1), (create, 3)]) {
+        let mut world = create(3, 0, 12, wanted);
+        world.run_for(60);
+        (0..3).for_each(|_| _ = world.add_node(None));
+        assert_eq!(world.run_for(20), [], "nothing moves before rebalance_after");
+        for _ in 0..300 {
+            world.tick(|| false);
+            assert_eq!(assess(&world.cluster_state).under_replicated, []);
+        }
+        assert!(world.is_whole() && !world.placement.is_unbalanced());
+        assert_eq!((replicas(&world), world.relocations), (vec![2 * wanted; 6], 6 * wanted));
+        assert!(world.is_leaderless() || (1..=6).all(|node| (1..=3).contains(&world.led_by(node))));
+        assert_eq!(world.run_for(200), []);
+    }
+}
+
+#[test]
+fn relocations_keep_and_widen_the_spread_over_zones() {
+    let mut world = World::new(3, 3, 8, 3);
+    world.add_node(Some("z1".into()));
+    world.run_for(300);
+    assert_eq!(replicas(&world), [4, 8, 8, 4]);
+
+    let mut world = World::new(4, 2, 8, 3);
+    world.add_node(Some("new".into()));
+    assert_eq!(assess(&world.cluster_state).narrow.len(), 8);
+    world.run_for(400);
+    assert_eq!(replicas(&world), [4, 4, 4, 4, 8]);
+}
+
+#[test]
+fn large_or_busy_groups_end_on_different_nodes() {
+    for (bytes, requests) in [(50 * GIB, 0), (0, 20_000)] {
+        let mut world = World::new(3, 0, 9, 1);
+        let node_of = |world: &World, group: u64| world.cluster_state.groups[&GroupId(group)].placed[0];
+        let heavy: Vec<u64> = (1..=9).filter(|group| node_of(&world, *group) == NodeId(1)).collect();
+        heavy.iter().for_each(|group| measure(&mut world, *group, bytes, requests));
+        world.run_for(300);
+        let mut nodes: Vec<u64> = heavy.iter().map(|group| node_of(&world, *group).0).collect();
+        nodes.sort_unstable();
+        assert_eq!(nodes, [1, 2, 3]);
+    }
+}
+
+/// The only replica of a group has all its averages, so the measured load restarts at 0 after a relocation.
+#[test]
+fn the_dip_in_the_load_of_a_relocated_group_causes_no_further_relocations() {
+    let relocations = |dip: u64| {
+        let mut world = World::new(2, 0, 12, 1);
+        let mut removed = [0; 12];
+        for second in 100..1000 {
+            for (group, at) in (1..).zip(removed) {
+                measure(&mut world, group, 0, if second - at < dip { 0 } else { 5000 });
+            }
+            if second == 200 {
+                world.add_node(None);
+            }
+            for effect in world.tick(|| false) {
+                if let Effect::Place { group, reason, .. } = effect
+                    && reason == Reason::Remove
+                {
+                    removed[group.0 as usize - 1] = second;
+                }
+            }
+        }
+        world.relocations
+    };
+    assert_eq!(relocations(60), relocations(0));
+}
+
+#[test]
+fn primaries_follow_a_lasting_load_but_not_a_burst() {
+    let mut world = World::new(3, 0, 9, 3);
+    let led_by_first = |world: &World| {
+        let groups = world.cluster_state.groups.iter();
+        let led = groups.filter(|(_, group)| group.configuration.primary == Some(NodeId(1)));
+        led.map(|(id, _)| id.0).collect::<Vec<_>>()
+    };
+    let busy = led_by_first(&world);
+    let load = |world: &mut World, requests| busy.iter().for_each(|group| measure(world, *group, 0, requests));
+    world.run_for(30);
+    load(&mut world, 20_000);
+    assert_eq!(world.run_for(15), []);
+    load(&mut world, 0);
+    assert_eq!(world.run_for(100), []);
+    load(&mut world, 20_000);
+    world.run_for(200);
+    assert_eq!(led_by_first(&world).iter().filter(|group| busy.contains(group)).count(), 1);
+}
+
+#[test]
+fn replicas_stay_while_balancing_is_off_or_unsafe() {
+    let obstacles: [fn(&mut World); 5] = [
+        |world| world.cluster_state.settings.rebalance_after = Duration::ZERO,
+        |world| world.cluster_state.settings.rebalance_interval = Duration::ZERO,
+        |world| world.cluster_state.groups.values_mut().for_each(|g| g.moving = true),
+        |world| _ = world.cluster_state.measured.free_bytes.insert(NodeId(5), 0),
+        |world| {
+            world.cluster_state.settings.rebuild_after = Duration::from_secs(1000);
+            world.set_alive(1, false);
+        },
+    ];
+    for (at, obstruct) in obstacles.iter().enumerate() {
+        for create in KINDS {
+            let mut world = create(4, 0, 8, 3);
+            let new = world.add_node(None);
+            obstruct(&mut world);
+            world.run_for(200);
+            assert_eq!((world.replicas_of(new), world.relocations), (0, 0), "obstacle {at}");
+        }
+    }
+}
+
+#[test]
+fn a_relocation_survives_the_loss_of_its_target_or_of_the_placement_node() {
+    for (second, create) in (20..40).flat_map(|second| KINDS.map(|create| (second, create))) {
+        let mut world = create(3, 0, 8, 3);
+        let new = world.add_node(None);
+        world.run_for(second);
+        world.placement = Placement::new(Duration::from_secs(5));
+        world.run_for(second);
+        world.set_alive(new, false);
+        world.run_for(15);
+        world.set_alive(new, true);
+        world.run_for(300);
+        assert!(world.is_whole(), "after {second} s");
+        assert_eq!(replicas(&world), [6; 4], "after {second} s");
+    }
+}
+
+#[test]
+fn a_drain_alone_spreads_replicas_evenly() {
+    for (nodes, groups) in [(5, 20), (6, 30), (7, 64), (9, 40)] {
+        for create in KINDS {
+            let mut world = create(nodes, 0, groups, 3);
+            world.cluster_state.settings.rebalance_after = Duration::ZERO;
+            let new = world.add_node(None);
+            let drained = world.replicas_of(1);
+            world.cluster_state.nodes.get_mut(&NodeId(1)).unwrap().draining = true;
+            world.run_for(400);
+            assert!(world.replicas_of(new) + 1 >= drained, "the emptiest node comes first");
+
+            world.cluster_state.nodes.get_mut(&NodeId(2)).unwrap().draining = true;
+            world.run_for(400);
+            let left = &replicas(&world)[2..];
+            let spread = left.iter().max().unwrap() - left.iter().min().unwrap();
+            assert!(world.replicas_of(2) == 0 && spread <= 2, "{left:?}");
+        }
+    }
+}
+
+/// Random clusters grow. Loads vary by 10 % from period to period, and effects get lost.
+#[test]
+fn random_clusters_converge_and_then_stay_still() {
+    for seed in 0..40 {
+        let mut rng = Rng(seed);
+        let (zones, groups) = (rng.below(4), 1 + rng.below(16));
+        let mut world = KINDS[seed as usize % 2](3 + rng.below(3), zones, groups, 3);
+        world.catch_up = 1 + rng.below(4);
+        for _ in 0..=rng.below(3) {
+            world.add_node((zones > 0).then(|| format!("z{}", rng.below(zones + 1))));
+        }
+        let mut skewed = |scale: u64| scale * rng.below(10).pow(3);
+        let usual: Vec<(u64, u64)> = (0..groups).map(|_| (skewed(GIB / 100), skewed(50))).collect();
+        for period in 0..60 {
+            for (group, (bytes, requests)) in (1..).zip(&usual) {
+                measure(&mut world, group, *bytes, requests * (95 + rng.below(11)) / 100);
+            }
+            let effects: Vec<_> = (0..20).flat_map(|_| world.tick(|| rng.below(10) == 0)).collect();
+            assert!(period < 45 || effects.is_empty(), "seed {seed}: {effects:?}");
+        }
+        assert!(world.is_whole() && assess(&world.cluster_state).narrow.is_empty(), "seed {seed}");
+        assert!(world.relocations as u64 <= 4 * groups, "seed {seed}: {}", world.relocations);
+    }
+}

@@ -1,0 +1,376 @@
+//! A simulated cluster whose nodes fail and recover. Its groups fail over, evict replicas and admit replicas as the
+//! `sync`, `raft` or `leaderless` protocol would.
+
+use fulcrum_cluster::placement::{
+    ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, place,
+};
+use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, Mono, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Seeded random numbers (SplitMix64).
+pub struct Rng(pub u64);
+
+impl Rng {
+    pub fn below(&mut self, end: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut x = self.0;
+        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (x ^ (x >> 31)) % end.max(1)
+    }
+}
+
+pub struct World {
+    pub cluster_state: ClusterState,
+    pub placement: Placement,
+    pub second: u64,
+    /// Time that a learner needs to catch up, in seconds.
+    pub catch_up: u64,
+    learning: BTreeMap<(GroupId, NodeId), u64>,
+    pub hand_overs: usize,
+    pub rebuilds: usize,
+    pub rebuilt: usize,
+    pub relocations: usize,
+    /// For each group, how many seconds it has had an even number of voters.
+    even: BTreeMap<GroupId, u64>,
+    /// The longest time for which any group had an even number of voters, in seconds.
+    pub longest_even: u64,
+}
+
+pub fn settings() -> PlacementTimeouts {
+    PlacementTimeouts {
+        rebuild_after: Duration::from_secs(30),
+        rebuilds: 2,
+        rebalance_interval: Duration::from_secs(3),
+        failover_cooldown: Duration::from_secs(10),
+        rebalance_after: Duration::from_secs(20),
+    }
+}
+
+impl World {
+    pub fn new(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
+        let zone = |i: u64| (zones > 0).then(|| format!("z{}", i % zones));
+        let mut cluster_state = ClusterState { settings: settings(), ..ClusterState::default() };
+        for i in 1..=nodes {
+            let entry = NodeEntry { zone: zone(i), alive: true, draining: false };
+            cluster_state.nodes.insert(NodeId(i), entry);
+        }
+        let mut loads: BTreeMap<NodeId, Load> = cluster_state.loads();
+        for id in (1..=groups).map(GroupId) {
+            let replicas = place(id, wanted, &mut loads).unwrap();
+            let member = |node: &NodeId| Member::new(*node, 1);
+            let configuration = GroupConfiguration {
+                version: ConfigVersion(1),
+                epoch: Epoch(1),
+                primary: Some(replicas[0]),
+                in_sync: replicas.iter().map(member).collect(),
+                replicas: replicas.clone(),
+                ..GroupConfiguration::default()
+            };
+            let entry = GroupEntry { wanted, placed: replicas, configuration, moving: false, write_quorum: None };
+            cluster_state.groups.insert(id, entry);
+        }
+        Self {
+            cluster_state,
+            placement: Placement::new(Duration::from_secs(5)),
+            second: 0,
+            catch_up: 5,
+            learning: BTreeMap::new(),
+            hand_overs: 0,
+            rebuilds: 0,
+            rebuilt: 0,
+            relocations: 0,
+            even: BTreeMap::new(),
+            longest_even: 0,
+        }
+    }
+
+    /// Like [`World::new`], but simulates `raft` groups, which elect their primaries by majority vote.
+    pub fn voting(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
+        let mut world = Self::new(nodes, zones, groups, wanted);
+        for group in world.cluster_state.groups.values_mut() {
+            group.configuration.version = ConfigVersion::first_of(Epoch(1));
+            group.configuration.replicas_version = ConfigVersion(1);
+        }
+        world
+    }
+
+    /// Like [`World::new`], but simulates `leaderless` groups with majorities as write quorums.
+    pub fn leaderless(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
+        let mut world = Self::new(nodes, zones, groups, wanted);
+        for group in world.cluster_state.groups.values_mut() {
+            (group.configuration.primary, group.configuration.epoch) = (None, Epoch::ZERO);
+            group.write_quorum = Some(wanted / 2 + 1);
+        }
+        world
+    }
+
+    pub fn is_leaderless(&self) -> bool {
+        self.cluster_state.groups.values().all(|g| g.write_quorum.is_some())
+    }
+
+    pub fn set_alive(&mut self, node: u64, alive: bool) {
+        self.cluster_state.nodes.get_mut(&NodeId(node)).unwrap().alive = alive;
+    }
+
+    /// Adds a live node and returns its number.
+    pub fn add_node(&mut self, zone: Option<String>) -> u64 {
+        let number = self.cluster_state.nodes.len() as u64 + 1;
+        let entry = NodeEntry { zone, alive: true, draining: false };
+        self.cluster_state.nodes.insert(NodeId(number), entry);
+        number
+    }
+
+    pub fn now(&self) -> Mono {
+        Mono(self.second * 1_000_000_000)
+    }
+
+    /// Advances the clock by one second, runs a placement step and applies its effects. `lost` decides whether an
+    /// effect gets lost.
+    pub fn tick(&mut self, mut lost: impl FnMut() -> bool) -> Vec<Effect> {
+        self.second += 1;
+        self.replicate();
+        self.count_even();
+        let mut effects = Vec::new();
+        self.placement.step(self.now(), &self.cluster_state.clone(), &mut effects);
+        let one_hand_over = effects.iter().filter(|e| matches!(e, Effect::HandOver { .. })).count() <= 1;
+        assert!(one_hand_over, "{effects:?}");
+        self.rebuilt += self.placement.rebuilt().len();
+        self.check_rebuilds(&effects);
+        for effect in &effects {
+            self.check(effect);
+            if !lost() {
+                self.run(effect);
+            }
+        }
+        effects
+    }
+
+    pub fn run_for(&mut self, seconds: u64) -> Vec<Effect> {
+        (0..seconds).flat_map(|_| self.tick(|| false)).collect()
+    }
+
+    fn count_even(&mut self) {
+        for (id, group) in &self.cluster_state.groups {
+            let is_even = group.configuration.in_sync.len().is_multiple_of(2);
+            let seconds = self.even.entry(*id).or_default();
+            *seconds = if is_even { *seconds + 1 } else { 0 };
+            self.longest_even = self.longest_even.max(*seconds);
+        }
+    }
+
+    /// Simulates what the groups do without placement: failovers, and evicting and admitting replicas.
+    fn replicate(&mut self) {
+        let alive: BTreeSet<NodeId> =
+            self.cluster_state.nodes.iter().filter(|(_, n)| n.alive).map(|(id, _)| *id).collect();
+        for (id, group) in &mut self.cluster_state.groups {
+            let c = &mut group.configuration;
+            let before = c.clone();
+            if is_voting(c) {
+                for node in c.replicas.iter().filter(|n| alive.contains(n)) {
+                    let learnt = self.learning.entry((*id, *node)).or_insert(0);
+                    *learnt = if c.is_in_sync(*node) { 0 } else { *learnt + 1 };
+                }
+                let (learning, catch_up) = (&self.learning, self.catch_up);
+                let joins = |node: NodeId| learning.get(&(*id, node)).is_some_and(|learnt| *learnt >= catch_up);
+                vote(c, &alive, joins);
+                if *c != before {
+                    *c = c.clone().stored_in(before.store_version().next());
+                }
+                continue;
+            }
+            if let Some(write_quorum) = group.write_quorum {
+                let stays = |m: &Member| before.replicas.contains(&m.node) || !alive.contains(&m.node);
+                c.in_sync.retain(stays);
+                let dead = c.in_sync.iter().filter(|m| !alive.contains(&m.node)).count();
+                // A learner needs the data of all members, or of N - W + 1. With W = 1, N - 1 are enough.
+                let sources = (group.wanted + 1).saturating_sub(write_quorum).min(group.wanted - 1);
+                let can_join = dead == 0 || c.in_sync.len() - dead >= sources;
+                for node in c.replicas.iter().filter(|n| alive.contains(n) && can_join) {
+                    let learnt = self.learning.entry((*id, *node)).or_insert(0);
+                    *learnt = if before.is_in_sync(*node) { 0 } else { *learnt + 1 };
+                    if *learnt >= self.catch_up {
+                        c.in_sync.push(Member::new(*node, 1));
+                    }
+                }
+                c.in_sync.sort_unstable();
+            } else if !c.primary.is_some_and(|p| alive.contains(&p)) {
+                let Some(next) = c.in_sync.iter().map(|m| m.node).find(|n| alive.contains(n)) else {
+                    continue;
+                };
+                c.in_sync.retain(|m| Some(m.node) != c.primary);
+                c.primary = Some(next);
+                c.epoch = c.epoch.next();
+            } else {
+                let primary = c.primary;
+                let listed = c.replicas.clone();
+                c.in_sync.retain(|m| Some(m.node) == primary || (alive.contains(&m.node) && listed.contains(&m.node)));
+                for node in c.replicas.iter().filter(|n| alive.contains(n)) {
+                    let joined = c.in_sync.iter().any(|m| m.node == *node);
+                    let learnt = self.learning.entry((*id, *node)).or_insert(0);
+                    *learnt = if joined { 0 } else { *learnt + 1 };
+                    if *learnt >= self.catch_up {
+                        c.in_sync.push(Member::new(*node, 1));
+                    }
+                }
+                c.in_sync.sort_unstable();
+            }
+            if *c != before {
+                c.version = c.version.next();
+            }
+        }
+    }
+
+    /// Asserts that `effect` violates none of the placement invariants.
+    fn check(&self, effect: &Effect) {
+        let Effect::Place { group, expected, placed, replicas, .. } = effect else {
+            return;
+        };
+        let entry = &self.cluster_state.groups[group];
+        let c = &entry.configuration;
+        assert_eq!(*expected, c.store_version());
+        let distinct: BTreeSet<&NodeId> = replicas.iter().collect();
+        assert_eq!(distinct.len(), replicas.len(), "two replicas on one node: {effect:?}");
+        assert!(replicas.len() <= entry.wanted + 2, "{effect:?}");
+        assert!(replicas.iter().all(|n| placed.contains(n)), "{effect:?}");
+        let removed: Vec<&NodeId> = c.replicas.iter().filter(|n| !replicas.contains(n)).collect();
+        if !removed.is_empty() {
+            let left = c.in_sync.iter().map(|m| m.node).filter(|n| replicas.contains(n));
+            let left: Vec<NodeId> = left.collect();
+            let alive = left.iter().filter(|n| self.cluster_state.nodes[n].alive).count();
+            let is_dead = |node: &NodeId| !self.cluster_state.nodes[node].alive;
+            let dead = c.in_sync.iter().filter(|m| is_dead(&m.node)).count();
+            let is_given_up = |node: &&NodeId| is_dead(node) && self.cluster_state.nodes[*node].draining;
+            let is_forced = entry.write_quorum.is_some() && removed.iter().all(is_given_up);
+            let loses_writes = entry.write_quorum.is_some_and(|quorum| dead >= quorum)
+                && removed.iter().any(|n| is_dead(n) && c.is_in_sync(**n));
+            assert!(is_forced || !loses_writes, "{effect:?} can lose writes of {c:?}");
+            let enough = match is_voting(c) {
+                true => left.len() >= entry.wanted && alive * 2 > left.len(),
+                false => alive >= entry.wanted || (is_forced && alive > 0),
+            };
+            // A dead replica outside the in-sync set may make room for its replacement.
+            let makes_room = c.replicas.len() == entry.wanted + 2
+                && removed.iter().all(|n| is_dead(n) && !c.is_in_sync(**n))
+                && alive > 0;
+            assert!(enough || makes_room, "{effect:?} leaves {left:?} of {c:?}, {alive} of them alive");
+            assert!(removed.iter().all(|n| Some(**n) != c.primary), "{effect:?}");
+        }
+        let may_evict = |node: &NodeId| {
+            let is_dead = !self.cluster_state.nodes[node].alive;
+            entry.write_quorum.is_some_and(|quorum| quorum > 1 || is_dead)
+        };
+        for node in entry.placed.iter().filter(|n| !placed.contains(n)) {
+            assert!(
+                (!c.is_in_sync(*node) || may_evict(node)) && !replicas.contains(node),
+                "{effect:?} drops data of {c:?}"
+            );
+        }
+        for node in placed.iter().filter(|n| !entry.placed.contains(n)) {
+            assert!(self.cluster_state.nodes[node].alive, "{effect:?}");
+        }
+    }
+
+    /// Asserts the limits on rebuilds: the cluster-wide maximum, and at most one per receiving node. A node on which a
+    /// learner is already catching up must not receive a rebuild.
+    fn check_rebuilds(&self, effects: &[Effect]) {
+        let mut receivers = BTreeSet::new();
+        for effect in effects {
+            let Effect::Place { group, replicas, .. } = effect else {
+                continue;
+            };
+            let before = &self.cluster_state.groups[group].configuration.replicas;
+            for node in replicas.iter().filter(|n| !before.contains(n)) {
+                let busy = self.cluster_state.groups.values().any(|g| {
+                    let c = &g.configuration;
+                    c.replicas.contains(node) && !c.is_in_sync(*node)
+                });
+                assert!(!busy && receivers.insert(*node), "{node} receives two replicas at a time: {effects:?}");
+            }
+        }
+        let running = fulcrum_cluster::placement::assess(&self.cluster_state).rebuilds.len();
+        let most = self.cluster_state.settings.rebuilds;
+        assert!(
+            receivers.len() <= most.saturating_sub(running),
+            "too many rebuilds, {running} already running: {effects:?}"
+        );
+    }
+
+    fn run(&mut self, effect: &Effect) {
+        match effect {
+            Effect::Place { group, placed, replicas, reason, .. } => {
+                let entry = self.cluster_state.groups.get_mut(group).unwrap();
+                entry.placed.clone_from(placed);
+                let c = &mut entry.configuration;
+                c.replicas.clone_from(replicas);
+                if entry.write_quorum.is_some() {
+                    c.in_sync.retain(|m| placed.contains(&m.node));
+                }
+                *c = c.clone().stored_in(c.store_version().next());
+                self.rebuilds += usize::from(*reason == fulcrum_cluster::placement::Reason::Rebuild);
+                self.relocations += usize::from(*reason == fulcrum_cluster::placement::Reason::Rebalance);
+            }
+            Effect::HandOver { group, from, to } => {
+                let c = &mut self.cluster_state.groups.get_mut(group).unwrap().configuration;
+                assert!(c.primary == Some(*from) && c.is_in_sync(*to));
+                c.primary = Some(*to);
+                c.epoch = c.epoch.next();
+                if is_voting(c) {
+                    c.version = ConfigVersion::first_of(c.epoch);
+                }
+                *c = c.clone().stored_in(c.store_version().next());
+                self.hand_overs += 1;
+            }
+        }
+    }
+
+    pub fn led_by(&self, node: u64) -> usize {
+        let groups = self.cluster_state.groups.values();
+        groups.filter(|g| g.configuration.primary == Some(NodeId(node))).count()
+    }
+
+    pub fn replicas_of(&self, node: u64) -> usize {
+        self.cluster_state.groups.values().filter(|g| g.involves(NodeId(node))).count()
+    }
+
+    /// Whether every group has exactly the required number of live replicas.
+    pub fn is_whole(&self) -> bool {
+        let assessment = fulcrum_cluster::placement::assess(&self.cluster_state);
+        let exact = |g: &GroupEntry| g.configuration.replicas.len() == g.wanted && g.placed.len() == g.wanted;
+        assessment.under_replicated.is_empty() && self.cluster_state.groups.values().all(exact)
+    }
+}
+
+fn is_voting(configuration: &GroupConfiguration) -> bool {
+    configuration.version.is_assigned_by_group()
+}
+
+/// Simulates a voting group for one second. If a majority of the voters is alive, the group elects a primary, or the
+/// primary adds or removes one voter.
+fn vote(c: &mut GroupConfiguration, alive: &BTreeSet<NodeId>, joins: impl Fn(NodeId) -> bool) {
+    let has_majority = |voters: &[Member]| voters.iter().filter(|m| alive.contains(&m.node)).count() * 2 > voters.len();
+    if !has_majority(&c.in_sync) {
+        return;
+    }
+    if !c.primary.is_some_and(|primary| alive.contains(&primary)) {
+        c.primary = c.in_sync.iter().map(|m| m.node).find(|node| alive.contains(node));
+        c.epoch = c.epoch.next();
+        c.version = ConfigVersion::first_of(c.epoch);
+        return;
+    }
+    let mut voters = c.in_sync.clone();
+    let is_new = |node: &&NodeId| alive.contains(node) && !c.is_in_sync(**node) && joins(**node);
+    if let Some(node) = c.replicas.iter().find(is_new) {
+        voters.push(Member::new(*node, 1));
+        voters.sort_unstable();
+    } else {
+        let leaves = |m: &Member| !c.replicas.contains(&m.node) && Some(m.node) != c.primary;
+        let removed = voters.iter().copied().find(leaves);
+        voters.retain(|m| Some(*m) != removed);
+    }
+    if voters != c.in_sync && has_majority(&voters) {
+        c.in_sync = voters;
+        c.version = c.version.next();
+    }
+}

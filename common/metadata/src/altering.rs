@@ -1,0 +1,47 @@
+//! Stores the steps of `fulcrum keyspace alter` in the cluster map.
+
+use super::{ClusterStore, Op, StoreError};
+use fulcrum_cluster::keyspace::{Keyspace, KeyspaceSpec};
+use fulcrum_cluster::map::{ClusterMap, MapError};
+use fulcrum_types::KeyspaceId;
+use futures::future::try_join_all;
+use std::sync::Arc;
+
+impl ClusterStore {
+    /// Begins to change the options of a keyspace ([`Keyspace::begin_alter`]). Returns the new map.
+    pub async fn begin_alter(&self, name: &str, spec: &KeyspaceSpec) -> Result<Arc<ClusterMap>, StoreError> {
+        let (_, drained) = self.live_and_drained().await?;
+        let change = |map: &mut ClusterMap, _: &mut Vec<Op>| {
+            let found = map.keyspace_by_name(name);
+            let before = found.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?.clone();
+            before.check_not_scaling()?;
+            let mut keyspace = Keyspace::clone(&before);
+            keyspace.begin_alter(spec).map_err(MapError::from)?;
+            let replication_factor = keyspace.target().replication_factor;
+            let nodes = map.nodes().keys().filter(|node| !drained.contains(node)).count();
+            if replication_factor > before.target().replication_factor && replication_factor as usize > nodes {
+                return Err(MapError::TooFewNodes { replication_factor, nodes }.into());
+            }
+            Ok((keyspace != *before).then(|| map.insert_keyspace(keyspace)))
+        };
+        Ok(self.change_map(change).await?.1)
+    }
+
+    /// Takes the next step of a keyspace's option change if its groups are ready ([`Keyspace::continue_alter`]). Does
+    /// nothing if the keyspace in the store has changed since the map `known` was read.
+    pub async fn continue_alter(&self, known: &ClusterMap, id: KeyspaceId) -> Result<(), StoreError> {
+        let groups = try_join_all(known.groups_of(id).map(|group| self.configuration(group))).await?;
+        let groups: Option<Vec<_>> = groups.into_iter().collect();
+        let (Some(before), Some(groups)) = (known.keyspace(id), groups) else {
+            return Ok(());
+        };
+        let mut keyspace = Keyspace::clone(before);
+        if !keyspace.continue_alter(&groups) {
+            return Ok(());
+        }
+        let change = |map: &mut ClusterMap, _: &mut Vec<Op>| {
+            Ok((map.keyspace(id) == Some(before)).then(|| map.insert_keyspace(keyspace.clone())))
+        };
+        self.change_map(change).await.map(drop)
+    }
+}

@@ -1,0 +1,512 @@
+//! Typed access to the cluster map, group configurations and node leases in a [`Metadata`] store.
+//!
+//! Keys under `/fulcrum/<cluster>/`:
+//! - `map` and `map/keyspaces/<id>`: the cluster map (`stored_map`).
+//! - `groups/<id>/configuration`: the configuration of a group.
+//! - `nodes/<id>`: exists while the node's lease is valid.
+//! - `disks/<id>`: the disk version of a node.
+//! - `placement/...` (module `placing`), `tokens` (module `tokens`), `founding` and `directories/<id>` (`shard-node/src/own_cluster.rs`).
+//! - `losses/<id>`: the acknowledged writes that a group has lost (module `losses`).
+//! - `witnesses/<id>`, `repairs` and `rollback/...`: detection and repair of rollbacks (`rollback`).
+//!
+//! The version of a map or configuration is the revision of its key, so versions never recur. Groups in `raft` and
+//! `paxos` assign the versions of their configurations themselves, and the store holds a copy
+//! ([`GroupConfiguration::store_version`]). One transaction creates a keyspace together with the first configurations
+//! of its groups.
+
+use super::format::{decode_configuration, encode_configuration};
+use super::stored_map::{MapKeys, MapReader, changes, put_head, put_part};
+use super::tokens::tokens_from;
+use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
+use crate::{NotAToken, TokenTable};
+use bytes::Bytes;
+use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
+use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use thiserror::Error;
+use tokio::time::Instant;
+
+/// How long a starting process waits for the cluster map.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two attempts of a starting process to read the cluster map.
+const START_RETRY: Duration = Duration::from_millis(200);
+
+/// Maximum number of attempts to change the map. An attempt fails if the map changes meanwhile.
+const MAP_ATTEMPTS: u32 = 16;
+/// Maximum number of map parts in one transaction. A keyspace's part has up to 20 KiB, a transaction up to 1.5 MiB.
+const PARTS_IN_A_TRANSACTION: usize = 64;
+
+type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
+
+/// Reason why cluster metadata could not be read or changed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum StoreError {
+    /// The store is unavailable. The change was not applied and can be retried.
+    #[error("the request to the metadata store was not applied: {0}")]
+    Unavailable(String),
+    /// The change may or may not have been applied. Read the current state to find out.
+    #[error("the request to the metadata store may have been applied: {0}")]
+    Unknown(String),
+    /// The store was restored from an older state and rejects this change until it is repaired. Nothing was applied.
+    #[error("the change was not applied: {0}")]
+    RolledBack(String),
+    /// The cluster map does not allow the change.
+    #[error(transparent)]
+    Map(#[from] MapError),
+    /// The token or its rights are invalid, or there is no such token.
+    #[error(transparent)]
+    Token(#[from] NotAToken),
+    /// A newer release wrote the value.
+    #[error(
+        "metadata key {key} has format {found}, and this release reads up to {supported}; use the release that wrote \
+         it, or a newer one"
+    )]
+    NewerFormat {
+        /// The key.
+        key: String,
+        /// Format of the stored value.
+        found: u32,
+        /// Newest format that this release can read.
+        supported: u32,
+    },
+    /// The stored value cannot be decoded.
+    #[error("metadata key {key} is corrupt ({detail}); restore the metadata store from a backup")]
+    Corrupt {
+        /// The key.
+        key: String,
+        /// What is wrong with the value.
+        detail: String,
+    },
+}
+
+impl From<MetadataError> for StoreError {
+    fn from(error: MetadataError) -> Self {
+        match error {
+            MetadataError::Unavailable(reason) => StoreError::Unavailable(reason),
+            MetadataError::Unknown(reason) => StoreError::Unknown(reason),
+            MetadataError::RolledBack(reason) => StoreError::RolledBack(reason),
+            other => StoreError::Unavailable(other.to_string()),
+        }
+    }
+}
+
+/// Result of a compare-and-swap of a group's configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CasResult {
+    /// The swap succeeded. Contains the proposed configuration with its new `store_version`.
+    Won(GroupConfiguration),
+    /// The stored version is not the expected one, so nothing was changed. Contains the current configuration.
+    Lost(GroupConfiguration),
+    /// The group no longer exists. Nothing was changed.
+    Dropped,
+}
+
+/// A change of the cluster's metadata, as [`ClusterStore::watch`] reports it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterEvent {
+    /// The new cluster map. Groups that are missing from it were dropped.
+    Map(Arc<ClusterMap>),
+    /// The new configuration of a group.
+    Configuration(GroupId, GroupConfiguration),
+    /// All tokens that are valid now. Tokens that are missing here are no longer valid.
+    Tokens {
+        /// The tokens.
+        table: Arc<TokenTable>,
+        /// When the watcher requested the listing that contained the tokens. `None` if they came from a watch event.
+        asked: Option<Instant>,
+    },
+    /// The store holds tokens that this release cannot read.
+    TokensUnreadable {
+        /// Why the tokens cannot be read.
+        error: StoreError,
+        /// Revision of the unreadable tokens.
+        revision: Revision,
+        /// When the tokens were listed. See [`ClusterEvent::Tokens`].
+        asked: Option<Instant>,
+    },
+}
+
+/// Lease of a registered node. The node counts as alive while the lease is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeLease {
+    pub(super) lease: LeaseId,
+}
+
+/// Typed access to the metadata of one cluster. Clones share the connection.
+#[derive(Clone)]
+pub struct ClusterStore {
+    pub(super) metadata: Arc<dyn Metadata>,
+    cluster_id: ClusterId,
+    pub(super) prefix: String,
+    pub(super) map_keys: MapKeys,
+    /// The map as last read. The next read parses only the parts that have changed.
+    last_read: Arc<Mutex<MapReader>>,
+}
+
+impl ClusterStore {
+    /// Creates the access to an existing cluster, without a call to the store.
+    #[must_use]
+    pub fn new(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Self {
+        let prefix = format!("/fulcrum/{cluster_id}/");
+        let map_keys = MapKeys::new(&prefix);
+        let last_read = Arc::new(Mutex::new(MapReader::new(map_keys.clone(), cluster_id.clone())));
+        Self { metadata, cluster_id, prefix, map_keys, last_read }
+    }
+
+    /// Opens the metadata of a cluster. Creates an empty map if the cluster does not exist yet.
+    pub async fn open(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Result<Self, StoreError> {
+        let store = Self::new(metadata, cluster_id);
+        let empty = put_head(&store.map_keys, &ClusterMap::new(store.cluster_id.clone()))?;
+        let absent = store.map_unchanged(MapVersion::ZERO);
+        // Create the map if it is absent. The read below verifies that it exists, whatever the outcome.
+        match store.metadata.txn(vec![absent], vec![empty]).await {
+            Ok(_) | Err(MetadataError::Unknown(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        store.load_map().await?;
+        Ok(store)
+    }
+
+    /// The name of the cluster.
+    #[must_use]
+    pub fn cluster_id(&self) -> &ClusterId {
+        &self.cluster_id
+    }
+
+    pub(super) fn configuration_key(&self, group: GroupId) -> String {
+        format!("{}groups/{}/configuration", self.prefix, group.0)
+    }
+
+    pub(super) fn node_key(&self, node: NodeId) -> String {
+        format!("{}nodes/{}", self.prefix, node.0)
+    }
+
+    fn disk_key(&self, node: NodeId) -> String {
+        format!("{}disks/{}", self.prefix, node.0)
+    }
+
+    /// Returns the current cluster map.
+    pub async fn load_map(&self) -> Result<Arc<ClusterMap>, StoreError> {
+        self.read_map(|reader| reader.map().map(Arc::new)).await
+    }
+
+    /// Returns the cluster map and the tokens for a process that starts. Takes them from the process's copy of the
+    /// metadata if it has no route to the store. Otherwise tries again for up to 10 s while the store is unavailable,
+    /// for example because `fulcrum metadata repair` is running.
+    pub async fn load_at_start(&self) -> Result<(Arc<ClusterMap>, Arc<TokenTable>), StoreError> {
+        let give_up = Instant::now() + START_TIMEOUT;
+        loop {
+            if let Some(guarded) = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy) {
+                let copy = guarded.copy();
+                let map = self.read_listed(&copy, MapReader::map)?;
+                let tokens = copy.entries.iter().find(|found| found.key == self.tokens_key());
+                let tokens = tokens.map(tokens_from).transpose()?.unwrap_or_default();
+                return Ok((Arc::new(map), Arc::new(tokens)));
+            }
+            match async { Ok((self.load_map().await?, self.tokens().await?)) }.await {
+                Err(StoreError::Unavailable(_) | StoreError::Unknown(_)) if Instant::now() < give_up => {
+                    tokio::time::sleep(START_RETRY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn read_map<T>(&self, read: impl FnOnce(&MapReader) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        let listing = self.metadata.list(self.map_keys.head()).await?;
+        self.read_listed(&listing, read)
+    }
+
+    /// Reads the map from a listing that contains all its keys.
+    pub(super) fn read_listed<T>(&self, listing: &Listing, read: impl FnOnce(&MapReader) -> T) -> T {
+        let mut reader = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        reader.replace(&listing.entries);
+        read(&reader)
+    }
+
+    /// Loads the current map so that the caller can change it. Converts a map of format 1 first.
+    pub(super) async fn load_map_to_change(&self) -> Result<ClusterMap, StoreError> {
+        for _ in 0..MAP_ATTEMPTS {
+            let read = |reader: &MapReader| {
+                let parts: Option<Vec<KeyspaceId>> = reader.is_whole().then(|| reader.parts().collect());
+                Ok((reader.map()?, parts))
+            };
+            match self.read_map(read).await? {
+                (map, None) => return Ok(map),
+                (map, Some(parts)) => self.split_map(&map, parts).await?,
+            }
+        }
+        Err(map_is_busy())
+    }
+
+    /// Converts a map that is stored as a single value (format 1). Writes one part per keyspace, then rewrites the head
+    /// key without the keyspaces. If the map changes meanwhile, the conversion stops and has no effect. `parts` lists
+    /// the parts that an earlier attempt left behind.
+    async fn split_map(&self, map: &ClusterMap, parts: Vec<KeyspaceId>) -> Result<(), StoreError> {
+        let stale = parts.into_iter().filter(|id| map.keyspace(*id).is_none());
+        let mut ops: Vec<Op> = stale.map(|id| Op::Delete { key: self.map_keys.part(id) }).collect();
+        for keyspace in map.keyspaces().values() {
+            ops.push(put_part(&self.map_keys, map, keyspace)?);
+        }
+        let head = [put_head(&self.map_keys, map)?];
+        for ops in ops.chunks(PARTS_IN_A_TRANSACTION).chain([&head[..]]) {
+            let unchanged = vec![self.map_unchanged(map.version())];
+            if let TxnOutcome::Failed { .. } = self.metadata.txn(unchanged, ops.to_vec()).await? {
+                return Ok(());
+            }
+        }
+        tracing::info!(
+            keyspaces = map.keyspaces().len(),
+            "the stored cluster map was split into one part for each keyspace"
+        );
+        Ok(())
+    }
+
+    /// Returns the comparison that holds while the map has this version. [`MapVersion::ZERO`] means that there is no
+    /// map.
+    pub(super) fn map_unchanged(&self, version: MapVersion) -> Compare {
+        Compare::new(self.map_keys.head().to_owned(), Revision(version.0))
+    }
+
+    /// Applies `change` to the map. Retries if the map has changed meanwhile. `change` can add operations for the same
+    /// transaction. `change` returns `None` if there is nothing to change.
+    pub(super) async fn change_map<T>(
+        &self,
+        mut change: impl FnMut(&mut ClusterMap, &mut Vec<Op>) -> Result<Option<T>, StoreError>,
+    ) -> Result<(Option<T>, Arc<ClusterMap>), StoreError> {
+        for _ in 0..MAP_ATTEMPTS {
+            let before = self.load_map_to_change().await?;
+            let mut map = before.clone();
+            let mut others = Vec::new();
+            let Some(result) = change(&mut map, &mut others)? else {
+                return Ok((None, Arc::new(before)));
+            };
+            if let Some(stored) = self.replace_map(&before, map, others).await? {
+                return Ok((Some(result), stored));
+            }
+        }
+        Err(map_is_busy())
+    }
+
+    /// Stores `map` and applies `others` in one transaction, if the stored map is still `before`. Returns the map with
+    /// its new version, or `None` if nothing was changed.
+    pub(super) async fn replace_map(
+        &self,
+        before: &ClusterMap,
+        map: ClusterMap,
+        mut others: Vec<Op>,
+    ) -> Result<Option<Arc<ClusterMap>>, StoreError> {
+        let mut ops = changes(&self.map_keys, before, &map)?;
+        ops.append(&mut others);
+        let unchanged = self.map_unchanged(before.version());
+        Ok(match self.metadata.txn(vec![unchanged], ops).await? {
+            TxnOutcome::Succeeded { revision } => Some(Arc::new(map.with_version(MapVersion(revision.0)))),
+            TxnOutcome::Failed { .. } => None,
+        })
+    }
+
+    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before.
+    pub async fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> CreatedKeyspace {
+        self.create_keyspace_at(name, options, 0).await
+    }
+
+    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map.
+    pub async fn create_keyspace_at(&self, name: &str, options: KeyspaceOptions, now_ms: u64) -> CreatedKeyspace {
+        let (live, drained) = self.live_and_drained().await?;
+        let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
+            map.skip_ids(self.id_gap());
+            let unfit = map.unfit(&live, &drained);
+            let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;
+            map.continue_versions(id, now_ms);
+            for group in map.groups_of(id) {
+                ops.push(self.put_first_configuration(map, group)?);
+            }
+            Ok(Some(id))
+        };
+        let (id, map) = self.change_map(change).await?;
+        id.map(|id| (id, map)).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
+    }
+
+    /// Hides a keyspace from clients. Returns its id and the new map. Its groups continue to exist until
+    /// [`Self::finish_drop`]. An unreadable keyspace is removed at once.
+    pub async fn begin_drop(&self, name: &str) -> Result<(KeyspaceId, Arc<ClusterMap>), StoreError> {
+        let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
+            let Some((id, groups)) = map.drop_unreadable(name) else {
+                return Ok(Some(map.begin_drop(name)?));
+            };
+            let keys = groups.into_iter().map(|group| self.configuration_key(group));
+            ops.extend(keys.take(super::MAX_TXN_OPS - 2).map(|key| Op::Delete { key }));
+            Ok(Some(id))
+        };
+        let (id, map) = self.change_map(change).await?;
+        id.map(|id| (id, map)).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
+    }
+
+    /// Removes a keyspace with all its groups. Returns the new map. `drained` is true if the groups commit no more
+    /// transactions and all participants have resolved the committed ones.
+    pub async fn finish_drop(&self, id: KeyspaceId, drained: bool) -> Result<Arc<ClusterMap>, StoreError> {
+        let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
+            if map.keyspace(id).is_none() {
+                return Ok(None);
+            }
+            let groups = map.finish_drop(id, drained).into_iter();
+            ops.extend(groups.map(|group| Op::Delete { key: self.configuration_key(group) }));
+            Ok(Some(id))
+        };
+        Ok(self.change_map(change).await?.1)
+    }
+
+    /// Drops a keyspace at once. Does not wait for its transactions.
+    pub async fn drop_keyspace(&self, name: &str) -> Result<Arc<ClusterMap>, StoreError> {
+        let (id, _) = self.begin_drop(name).await?;
+        self.finish_drop(id, false).await
+    }
+
+    /// Registers a node in the map with its address and zone, and grants it a lease of duration `ttl`.
+    pub async fn register_node(&self, node: NodeId, info: NodeInfo, ttl: Duration) -> Result<NodeLease, StoreError> {
+        let lease = self.metadata.grant_lease(ttl).await?;
+        let alive = Op::Put { key: self.node_key(node), value: Bytes::from_static(b"{}"), lease: Some(lease) };
+        for _ in 0..MAP_ATTEMPTS {
+            let map = self.load_map().await?;
+            if map.nodes().get(&node) != Some(&info) {
+                // One transaction adds both the node and its lease key. Otherwise, a keyspace created between the two
+                // writes would treat the node as dead and avoid it.
+                let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
+                    map.check_node(node, &info)?;
+                    map.set_node(node, info.clone());
+                    ops.push(alive.clone());
+                    Ok(Some(()))
+                };
+                self.change_map(change).await?;
+                return Ok(NodeLease { lease });
+            }
+            // The map already has this node, so write only its lease key. Writing the map could convert it to a newer
+            // format, and restarting an upgraded node must not trigger that conversion. Still check the map's version,
+            // because an operator may remove the node in the meantime.
+            let unchanged = vec![self.map_unchanged(map.version())];
+            if let TxnOutcome::Succeeded { .. } = self.metadata.txn(unchanged, vec![alive.clone()]).await? {
+                return Ok(NodeLease { lease });
+            }
+        }
+        Err(map_is_busy())
+    }
+
+    /// Renews the lease of a node. Returns false if the lease has expired and the node must register again.
+    pub async fn keep_node_alive(&self, lease: NodeLease) -> Result<bool, StoreError> {
+        match self.metadata.keep_alive(lease.lease).await {
+            Ok(()) => Ok(true),
+            Err(MetadataError::NoSuchLease { .. }) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Ends the lease of a node that stops. The node stays in the map.
+    pub async fn leave_node(&self, lease: NodeLease) -> Result<(), StoreError> {
+        match self.metadata.revoke_lease(lease.lease).await {
+            Ok(()) | Err(MetadataError::NoSuchLease { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the nodes with a valid lease.
+    pub async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, StoreError> {
+        let prefix = format!("{}nodes/", self.prefix);
+        let listing = self.metadata.list(&prefix).await?;
+        Ok(listing.entries.iter().filter_map(|kv| kv.key.strip_prefix(&prefix)?.parse().ok().map(NodeId)).collect())
+    }
+
+    /// Whether a node has a valid lease.
+    pub async fn is_alive(&self, node: NodeId) -> Result<bool, StoreError> {
+        Ok(self.metadata.get(&self.node_key(node)).await?.is_some())
+    }
+
+    /// Returns the highest disk version that a node has recorded, or 0. If the node's disk has a lower version, the
+    /// node was started on an older copy of its disk.
+    pub async fn disk_version(&self, node: NodeId) -> Result<u64, StoreError> {
+        let found = self.metadata.get(&self.disk_key(node)).await?;
+        found.map_or(Ok(0), |kv| disk_version_from(&kv))
+    }
+
+    /// Records the disk version of a node, unless a version at least as high is recorded. The version must already be
+    /// durable on the node's disk.
+    pub async fn record_disk_version(&self, node: NodeId, version: u64) -> Result<(), StoreError> {
+        let key = self.disk_key(node);
+        let found = self.metadata.get(&key).await?;
+        if let Some(found) = &found
+            && disk_version_from(found)? >= version
+        {
+            return Ok(());
+        }
+        let unchanged = Compare::new(key.clone(), found.map_or(Revision::ABSENT, |found| found.mod_revision));
+        // Ignore a failed comparison. If a concurrent write wins, the node records its next disk version later anyway.
+        self.metadata.txn(vec![unchanged], vec![Op::put(key, version.to_string())]).await?;
+        Ok(())
+    }
+
+    /// Returns the current configuration of a group. `None` if the group does not exist.
+    pub async fn configuration(&self, group: GroupId) -> Result<Option<GroupConfiguration>, StoreError> {
+        let found = self.metadata.get(&self.configuration_key(group)).await?;
+        found.map(|kv| configuration_from(&kv)).transpose()
+    }
+
+    /// Returns the configurations of all groups, as of one revision.
+    pub async fn configurations(&self) -> Result<BTreeMap<GroupId, GroupConfiguration>, StoreError> {
+        let listing = self.metadata.list(&format!("{}groups/", self.prefix)).await?;
+        let of_groups = listing.entries.iter().filter_map(|kv| Some((self.group_of_key(&kv.key)?, kv)));
+        of_groups.map(|(group, kv)| Ok((group, configuration_from(kv)?))).collect()
+    }
+
+    /// Replaces a group's configuration if `expected` is its current `store_version`. `raft` and `paxos` groups assign
+    /// their own versions, so the store keeps the version in their `proposal`. For other groups, the store assigns the
+    /// version.
+    ///
+    /// After [`StoreError::Unknown`], the proposal may already be the current configuration or may take effect later.
+    /// After any other error, the proposal never takes effect.
+    pub async fn compare_and_swap(
+        &self,
+        group: GroupId,
+        expected: ConfigVersion,
+        proposal: GroupConfiguration,
+    ) -> Result<CasResult, StoreError> {
+        if expected == ConfigVersion::ZERO {
+            // Reject version 0, because a comparison with revision 0 succeeds if the key is absent. The write would
+            // then recreate a dropped group.
+            return self.lost(group).await;
+        }
+        let key = self.configuration_key(group);
+        let value = encode_configuration(&key, &proposal)?;
+        let unchanged = Compare::new(key.clone(), Revision(expected.0));
+        match self.metadata.txn(vec![unchanged], vec![Op::put(key, value)]).await? {
+            TxnOutcome::Succeeded { revision } => Ok(CasResult::Won(proposal.stored_in(ConfigVersion(revision.0)))),
+            TxnOutcome::Failed { .. } => self.lost(group).await,
+        }
+    }
+
+    async fn lost(&self, group: GroupId) -> Result<CasResult, StoreError> {
+        Ok(self.configuration(group).await?.map_or(CasResult::Dropped, CasResult::Lost))
+    }
+
+    pub(super) fn group_of_key(&self, key: &str) -> Option<GroupId> {
+        let rest = key.strip_prefix(&self.prefix)?.strip_prefix("groups/")?;
+        rest.strip_suffix("/configuration")?.parse().ok().map(GroupId)
+    }
+}
+
+fn map_is_busy() -> StoreError {
+    StoreError::Unavailable("the change was not applied, because the cluster map kept changing; retry".to_owned())
+}
+
+fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
+    let version = std::str::from_utf8(&found.value).ok().and_then(|text| text.parse().ok());
+    version.ok_or_else(|| StoreError::Corrupt {
+        key: found.key.clone(),
+        detail: "the disk version is not a decimal number".to_owned(),
+    })
+}
+
+pub(super) fn configuration_from(found: &KeyValue) -> Result<GroupConfiguration, StoreError> {
+    decode_configuration(&found.key, &found.value, ConfigVersion(found.mod_revision.0))
+}

@@ -1,0 +1,263 @@
+//! Connections to the members of etcd. Selects a member for each request and renews tokens.
+//!
+//! Each call sends one request to one member. The call tries the next member only if the first one cannot have received
+//! the request. It retries on the same member only after a rejected token, because etcd checks tokens before it
+//! proposes a request. Unencrypted connections are kept after a failure, because they reconnect automatically. A TLS
+//! connection is replaced after a failure, so that the new connection uses the current certificate files.
+
+use crate::etcd::config::EtcdConfig;
+use crate::etcd::fate::{Fate, explained, fate_of, is_stale_token, of_read, of_write};
+use crate::etcd::tls;
+use crate::{LeaseId, MetadataError};
+use etcd_client::{Client, ConnectOptions, Error};
+use fulcrum_api::config::{ConfigError, Validate};
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// Interval between keep-alive pings. etcd closes connections of clients that ping more often than every 5 s.
+const PING_EVERY: Duration = Duration::from_secs(10);
+const PONG_WITHIN: Duration = Duration::from_secs(5);
+
+/// The connections to all configured etcd members.
+pub(crate) struct Members {
+    config: EtcdConfig,
+    /// One connection per endpoint, opened on first use.
+    connections: Vec<Mutex<Option<Arc<Connection>>>>,
+    /// Index of the endpoint that the next request tries first.
+    preferred: AtomicUsize,
+}
+
+/// A connection to one member, with its token if a user is configured.
+struct Connection {
+    client: Client,
+    /// Number of token renewals. A request whose token etcd rejected compares this counter, and skips its renewal if
+    /// another request has already renewed the token. Renewals are expensive, because etcd's password check is
+    /// deliberately slow.
+    renewals: Mutex<u64>,
+}
+
+impl Connection {
+    /// Sends a request. If etcd rejects the token, renews the token and sends the request once more.
+    async fn ask<T, F>(&self, request: &impl Fn(Client) -> F) -> Result<T, MemberError>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let renewals = *self.renewals.lock().await;
+        match request(self.client.clone()).await {
+            Err(error) if is_stale_token(&error) => {
+                self.renew(renewals).await.map_err(MemberError::NotSent)?;
+                request(self.client.clone()).await.map_err(MemberError::of)
+            }
+            answer => answer.map_err(MemberError::of),
+        }
+    }
+
+    async fn renew(&self, known: u64) -> Result<(), Error> {
+        let mut renewals = self.renewals.lock().await;
+        if *renewals == known {
+            self.client.refresh_token().await?;
+            *renewals += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Why a member did not answer a request.
+enum MemberError {
+    /// The request was never sent, or the member rejected its token. It is safe to send the request to another member.
+    NotSent(Error),
+    Failed(Error),
+}
+
+impl MemberError {
+    fn of(error: Error) -> Self {
+        match fate_of(&error) {
+            Fate::NotSent => MemberError::NotSent(error),
+            _ => MemberError::Failed(error),
+        }
+    }
+}
+
+impl Members {
+    /// Validates the settings and the TLS files that they refer to. Does not connect.
+    pub(crate) fn new(config: EtcdConfig) -> Result<Self, ConfigError> {
+        config.validate()?;
+        tls::options(&config)?;
+        let connections = config.endpoints.iter().map(|_| Mutex::default()).collect();
+        Ok(Self { config, connections, preferred: AtomicUsize::new(0) })
+    }
+
+    pub(crate) fn config(&self) -> &EtcdConfig {
+        &self.config
+    }
+
+    /// Returns the connection to an endpoint and opens it if necessary. If a user is configured, opening also requests
+    /// a token. If opening fails, the next call tries again.
+    async fn connection(&self, at: usize) -> Result<Arc<Connection>, Error> {
+        let mut slot = self.connections[at].lock().await;
+        if let Some(connection) = &*slot {
+            return Ok(connection.clone());
+        }
+        let connection = Arc::new(Connection {
+            client: Client::connect([&self.config.endpoints[at]], Some(self.options()?)).await?,
+            renewals: Mutex::new(0),
+        });
+        *slot = Some(connection.clone());
+        Ok(connection)
+    }
+
+    fn options(&self) -> Result<ConnectOptions, Error> {
+        let config = &self.config;
+        let mut options = ConnectOptions::new()
+            .with_connect_timeout(config.connect_timeout)
+            .with_keep_alive(PING_EVERY, PONG_WITHIN)
+            // Require a leader. Otherwise, a member that has lost its leader keeps a watch open but sends no changes.
+            .with_require_leader(true);
+        if let (Some(user), Some(password)) = (&config.user, &config.password) {
+            options = options.with_user(user, password);
+        }
+        match tls::options(config) {
+            Ok(Some(tls)) => options = options.with_tls(tls),
+            Ok(None) => {}
+            // The TLS files were valid when the process started. This error therefore means that the files are being
+            // replaced right now, or that their replacements are invalid.
+            Err(error) => return Err(Error::InvalidArgs(error.to_string())),
+        }
+        Ok(options)
+    }
+
+    /// Drops a TLS connection after a failure, so that the next request reads the certificate files again.
+    async fn reconsider(&self, at: usize, connection: &Arc<Connection>) {
+        if self.config.ca_file.is_none() {
+            return;
+        }
+        let mut slot = self.connections[at].lock().await;
+        if slot.as_ref().is_some_and(|kept| Arc::ptr_eq(kept, connection)) {
+            *slot = None;
+        }
+    }
+
+    /// Sends one request within `request_timeout`. Tries the next endpoint only if the previous one cannot have
+    /// received the request.
+    pub(crate) async fn ask<T, F>(&self, request: impl Fn(Client) -> F) -> Answer<T>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut turn = Turn::of(self);
+        let (count, first) = (self.connections.len(), turn.at());
+        let asking = async {
+            let mut reason = String::new();
+            for at in (first..first + count).map(|at| at % count) {
+                turn.at.store(at, Ordering::Relaxed);
+                match self.ask_one(at, &request).await {
+                    Ok(answer) => return Answer::Got(answer),
+                    Err(MemberError::NotSent(error)) => {
+                        reason = format!("{}: {}", self.config.endpoints[at], explained(&error));
+                    }
+                    Err(MemberError::Failed(error)) => return Answer::Failed(error),
+                }
+            }
+            Answer::NotSent(reason)
+        };
+        let within = self.config.request_timeout;
+        let answer = tokio::time::timeout(within, asking).await.unwrap_or_else(|_| {
+            let asked = &self.config.endpoints[turn.at()];
+            Answer::Late(format!("no response from {asked} within {} ms", within.as_millis()))
+        });
+        turn.was_good = !answer.is_a_members_failure();
+        answer
+    }
+
+    async fn ask_one<T, F>(&self, at: usize, request: &impl Fn(Client) -> F) -> Result<T, MemberError>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        // Opening a connection may ask etcd for a token, but it does not send the caller's request. If opening fails,
+        // that request was therefore not sent.
+        let connection = self.connection(at).await.map_err(MemberError::NotSent)?;
+        let answer = connection.ask(request).await;
+        let is_broken = match &answer {
+            Ok(_) => false,
+            Err(MemberError::NotSent(_)) => true,
+            Err(MemberError::Failed(error)) => fate_of(error) == Fate::Unknown,
+        };
+        if is_broken {
+            self.reconsider(at, &connection).await;
+        }
+        answer
+    }
+}
+
+/// Tracks which endpoint handles the current request. If the request fails or the caller drops it, the next request
+/// starts with the following endpoint.
+struct Turn<'a> {
+    members: &'a Members,
+    /// Index of the endpoint.
+    at: AtomicUsize,
+    was_good: bool,
+}
+
+impl<'a> Turn<'a> {
+    fn of(members: &'a Members) -> Self {
+        Self { members, at: AtomicUsize::new(members.preferred.load(Ordering::Relaxed)), was_good: false }
+    }
+
+    fn at(&self) -> usize {
+        self.at.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let next = self.at() + usize::from(!self.was_good);
+        self.members.preferred.store(next % self.members.connections.len(), Ordering::Relaxed);
+    }
+}
+
+/// Result of one request.
+pub(crate) enum Answer<T> {
+    Got(T),
+    Failed(Error),
+    /// The request was never sent.
+    NotSent(String),
+    /// The request exceeded `request_timeout`.
+    Late(String),
+}
+
+impl<T> Answer<T> {
+    /// Whether the request failed for a reason that may be specific to this etcd member, so that another member might
+    /// succeed.
+    fn is_a_members_failure(&self) -> bool {
+        match self {
+            Answer::Got(_) => false,
+            Answer::Failed(error) => matches!(fate_of(error), Fate::Unknown | Fate::NotNow),
+            Answer::NotSent(_) | Answer::Late(_) => true,
+        }
+    }
+
+    pub(crate) fn of_read(self) -> Result<T, MetadataError> {
+        match self {
+            Answer::Got(answer) => Ok(answer),
+            Answer::Failed(error) => Err(of_read(&error)),
+            Answer::NotSent(reason) | Answer::Late(reason) => Err(MetadataError::Unavailable(reason)),
+        }
+    }
+
+    /// Converts the result of a write. `leases` are the leases that the write refers to.
+    pub(crate) fn of_write(self, leases: &[LeaseId]) -> Result<T, MetadataError> {
+        match (self, leases) {
+            (Answer::Got(answer), _) => Ok(answer),
+            // Report `NoSuchLease` only if the write names exactly one lease, because etcd does not say which of
+            // several leases is missing.
+            (Answer::Failed(error), [lease]) if fate_of(&error) == Fate::NoLease => {
+                Err(MetadataError::NoSuchLease { lease: *lease })
+            }
+            (Answer::Failed(error), _) => Err(of_write(&error)),
+            (Answer::NotSent(reason), _) => Err(MetadataError::Unavailable(reason)),
+            (Answer::Late(reason), _) => Err(MetadataError::Unknown(reason)),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Tests against a real etcd: the conformance tests that every metadata store must pass, and tests specific to a store
+//! that runs in another process.
+
+mod certificates;
+mod cluster;
+mod outages;
+mod users;
+
+use crate::conformance::{Subject, next, put, succeeded};
+use crate::etcd::testing::Etcd;
+use crate::etcd::{EtcdConfig, EtcdMetadata};
+use crate::{Metadata, Op, Revision, WatchError};
+use async_trait::async_trait;
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_types::Mono;
+use futures::StreamExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+struct OverEtcd {
+    etcd: Etcd,
+    store: Arc<EtcdMetadata>,
+}
+
+async fn over_etcd() -> Option<OverEtcd> {
+    let etcd = Etcd::start().await?;
+    let store = Arc::new(etcd.metadata());
+    Some(OverEtcd { etcd, store })
+}
+
+#[async_trait]
+impl Subject for OverEtcd {
+    fn store(&self) -> Arc<dyn Metadata> {
+        self.store.clone()
+    }
+
+    fn ttl(&self) -> Duration {
+        Duration::from_secs(3)
+    }
+
+    fn now(&self) -> Mono {
+        SystemClock.now().mono
+    }
+
+    async fn pass(&self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
+
+    async fn forget_changes(&self) {
+        let revision = self.store.list("").await.unwrap().revision;
+        compact(&self.etcd, revision).await;
+    }
+}
+
+mod conformance {
+    use super::over_etcd;
+    crate::metadata_conformance!(over_etcd);
+}
+
+/// Returns a raw `etcd_client` client that bypasses this crate.
+async fn plain_client(etcd: &Etcd) -> etcd_client::Client {
+    etcd_client::Client::connect([etcd.endpoint()], None).await.unwrap()
+}
+
+async fn compact(etcd: &Etcd, revision: Revision) {
+    let revision = i64::try_from(revision.0).unwrap();
+    plain_client(etcd).await.compact(revision, None).await.unwrap();
+}
+
+async fn compact_as(user: &str, password: &str, etcd: &Etcd, revision: Revision) {
+    let options = etcd_client::ConnectOptions::new().with_user(user, password);
+    let client = etcd_client::Client::connect([etcd.endpoint()], Some(options)).await;
+    let revision = i64::try_from(revision.0).unwrap();
+    client.unwrap().compact(revision, None).await.unwrap();
+}
+
+#[tokio::test]
+async fn stores_with_different_prefixes_are_isolated() {
+    let Some(etcd) = Etcd::start().await else { return };
+    let prefixed = |prefix: &str| EtcdMetadata::new(EtcdConfig { prefix: prefix.to_owned(), ..etcd.config() }).unwrap();
+    let (one, other) = (prefixed("one"), prefixed("other"));
+    let mut seen = one.watch("/", Revision(1)).await.unwrap();
+    put(&other, "/a", "theirs").await;
+    let revision = put(&one, "/a", "ours").await;
+    let reported = next(&mut seen).await.unwrap();
+    assert_eq!((reported.key(), reported.revision()), ("/a", revision));
+    assert_eq!(one.list("").await.unwrap().entries.len(), 1);
+    assert_eq!(one.get("/a").await.unwrap().unwrap().value, "ours");
+    assert_eq!(etcd.metadata().list("").await.unwrap().entries.len(), 2);
+}
+
+#[tokio::test]
+async fn a_watch_reports_a_compacted_delete_at_its_first_revision() {
+    let Some(etcd) = Etcd::start().await else { return };
+    let store = etcd.metadata();
+    put(&store, "/a", "1").await;
+    let deleted = succeeded(store.txn(vec![], vec![Op::Delete { key: "/a".to_owned() }]).await);
+    compact(&etcd, deleted).await;
+    let mut earlier = store.watch("/", Revision(deleted.0 - 1)).await.unwrap();
+    let compacted = Err(WatchError::Compacted { compacted: deleted });
+    assert_eq!(next(&mut earlier).await, compacted);
+    let mut changes = store.watch("/", deleted).await.unwrap();
+    assert_eq!(next(&mut changes).await, compacted);
+    assert_eq!(changes.next().await, None);
+}

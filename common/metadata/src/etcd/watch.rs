@@ -1,0 +1,105 @@
+//! Converts etcd's watch responses to the stream of changes that the [`Metadata`](crate::Metadata) trait
+//! defines.
+
+use crate::etcd::fate::explained;
+use crate::{KeyValue, LeaseId, Revision, WatchError, WatchEvent, WatchStream};
+use bytes::Bytes;
+use etcd_client::{WatchResponse, WatchStream as EtcdWatch};
+use futures::StreamExt;
+use std::collections::VecDeque;
+
+/// etcd's messages for a revision that is compacted, and for one that does not exist yet.
+pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+pub(crate) const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
+
+/// Converts a key and its value, and removes the prefix. Returns `None` if the key does not have the prefix or is not
+/// valid UTF-8.
+pub(crate) fn key_value(prefix: &str, found: &etcd_client::KeyValue) -> Option<KeyValue> {
+    Some(KeyValue {
+        key: own_key(prefix, found)?,
+        value: Bytes::copy_from_slice(found.value()),
+        mod_revision: revision_of(found),
+        lease: u64::try_from(found.lease()).ok().filter(|id| *id > 0).map(LeaseId),
+    })
+}
+
+fn own_key(prefix: &str, found: &etcd_client::KeyValue) -> Option<String> {
+    let key = std::str::from_utf8(found.key()).ok();
+    let key = key.and_then(|key| key.strip_prefix(prefix)).map(str::to_owned);
+    if key.is_none() {
+        tracing::warn!(key = ?found.key(), "ignored an etcd key that is outside the configured prefix or is not UTF-8");
+    }
+    key
+}
+
+fn revision_of(found: &etcd_client::KeyValue) -> Revision {
+    Revision(u64::try_from(found.mod_revision()).unwrap_or(0))
+}
+
+/// Builds the change stream of a watch. `first` is etcd's first response. If etcd has compacted the start revision,
+/// `forgotten` holds that revision, and the stream ends immediately with `WatchError::Compacted`.
+pub(crate) fn stream(
+    prefix: String,
+    changes: EtcdWatch,
+    first: Option<WatchResponse>,
+    forgotten: Option<Revision>,
+) -> WatchStream {
+    let mut follower = Follower { prefix, changes, ready: VecDeque::new(), end: None, ended: false };
+    match forgotten {
+        Some(from) => follower.end = Some(WatchError::Compacted { compacted: from }),
+        None => first.iter().for_each(|first| follower.take(first)),
+    }
+    futures::stream::unfold(follower, Follower::next).boxed()
+}
+
+struct Follower {
+    prefix: String,
+    /// The bidirectional gRPC stream. The client must keep its sending half open, because closing that half makes etcd
+    /// end the watch.
+    changes: EtcdWatch,
+    ready: VecDeque<WatchEvent>,
+    /// The error that ends the stream. It is reported after all events in `ready`.
+    end: Option<WatchError>,
+    ended: bool,
+}
+
+impl Follower {
+    async fn next(mut self) -> Option<(Result<WatchEvent, WatchError>, Self)> {
+        loop {
+            if let Some(event) = self.ready.pop_front() {
+                return Some((Ok(event), self));
+            }
+            if self.ended {
+                return None;
+            }
+            if let Some(end) = self.end.take() {
+                self.ended = true;
+                return Some((Err(end), self));
+            }
+            match self.changes.message().await {
+                Ok(Some(message)) => self.take(&message),
+                Ok(None) => self.end = Some(WatchError::Unavailable("etcd closed the watch".to_owned())),
+                Err(error) => self.end = Some(WatchError::Unavailable(explained(&error))),
+            }
+        }
+    }
+
+    fn take(&mut self, message: &WatchResponse) {
+        self.ready.extend(message.events().iter().filter_map(|event| {
+            let found = event.kv()?;
+            // An existing key has a version of at least 1. etcd reports a delete as a key with version 0.
+            match found.version() {
+                0 => Some(WatchEvent::Delete { key: own_key(&self.prefix, found)?, revision: revision_of(found) }),
+                _ => key_value(&self.prefix, found).map(WatchEvent::Put),
+            }
+        }));
+        if message.compact_revision() > 0 {
+            // The compaction revision itself also counts as compacted, because etcd may have dropped its deletes.
+            let compacted = Revision(u64::try_from(message.compact_revision()).unwrap_or(0));
+            self.end = Some(WatchError::Compacted { compacted });
+        } else if message.canceled() {
+            let reason = format!("etcd ended the watch: {}", message.cancel_reason());
+            self.end = Some(WatchError::Unavailable(reason));
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Metadata for a process that cannot reach the metadata store.
+//!
+//! A process with an old cluster map rejects requests or routes them wrongly. Two mechanisms keep its map current:
+//!
+//! - **Relay.** A process that has lost its connection sends its calls to the store through a shard-node (`relay`). It
+//!   then keeps its lease, changes configurations and drives slot moves as usual. The relay is below the rollback
+//!   guard, so the guard checks relayed responses like all others.
+//! - **Exchange of copies.** Every 500 ms, each process compares its copy of the metadata with those of three
+//!   shard-nodes, and takes a newer one. It passes its own copy to a node that is behind and has no route to the store.
+//!   The processes therefore agree on one map even if none of them reaches the store.
+//!
+//! A copy from a disk can contain revoked tokens and dropped keyspaces. A process therefore starts from its copy only
+//! after the copy is **confirmed**: by the store, by a node with a confirmed copy, or by a majority of the nodes.
+//!
+//! `service` is the shard-node's side of both mechanisms. Only the cluster's own processes may call it.
+
+mod relay;
+mod service;
+#[cfg(test)]
+mod tests;
+
+pub(super) use relay::Relay;
+pub use service::MetadataPeerService;
+
+use super::GuardedMetadata;
+use super::rollback::Stamp;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::secret::Internal;
+use fulcrum_api::wire::internal::metadata_peer_client::MetadataPeerClient;
+use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse, ReadCopyRequest};
+use futures::future::join_all;
+use relay::Route;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::{Channel, Endpoint};
+
+/// Minimum time between the starts of two rounds of the exchange.
+const ROUND_EVERY: Duration = Duration::from_millis(500);
+/// Number of shard-nodes in a round, in addition to the current relay.
+const NODES_PER_ROUND: usize = 3;
+/// How long a difference must last before a copy is sent. The store's watch normally removes it sooner.
+const WATCH_DELAY: Duration = Duration::from_millis(50);
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+const KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// Maximum size of a response. A copy or a listing can contain the whole cluster map and every configuration.
+const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
+
+/// How a process reaches the shard-nodes.
+#[derive(Clone)]
+pub struct Peers {
+    /// Returns a connection that opens on first use.
+    pub dial: Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>,
+    /// The secret that the process sends with its calls.
+    pub secret: Internal,
+    /// Addresses of shard-nodes, for a process that has no cluster map yet.
+    pub seeds: Vec<String>,
+}
+
+/// A connection to a shard-node.
+#[derive(Clone)]
+struct Peer {
+    address: String,
+    client: MetadataPeerClient<InterceptedService<Channel, Internal>>,
+}
+
+impl Peers {
+    /// Returns a connection that opens on first use, or `None` if the address is invalid.
+    fn connect(&self, address: &str) -> Option<Peer> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .ok()?
+            .connect_timeout(DESCRIBE_TIMEOUT)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE);
+        let client = MetadataPeerClient::with_interceptor((self.dial)(&endpoint), self.secret.clone());
+        Some(Peer { address: address.to_owned(), client: client.max_decoding_message_size(MAX_RESPONSE_BYTES) })
+    }
+}
+
+impl GuardedMetadata {
+    /// Runs the relay and the exchange of copies forever. Calls `found` whenever the addresses of the other shard-nodes
+    /// in the cluster map have changed.
+    pub async fn follow_peers(self, peers: Peers, found: impl Fn(&[String]) + Send + Sync) {
+        tokio::join!(self.relay().probe(), self.exchange_copies(peers, found));
+    }
+
+    /// Whether this process has a confirmed copy of the metadata, and no route to the store.
+    #[must_use]
+    pub fn serves_from_copy(&self) -> bool {
+        self.relay().is_offline() && self.is_confirmed()
+    }
+
+    fn is_confirmed(&self) -> bool {
+        self.relay().is_confirmed.load(Ordering::Relaxed)
+    }
+
+    /// Describes the problem if this process has no connection of its own to the store.
+    #[must_use]
+    pub fn connection_problem(&self) -> Option<String> {
+        match self.relay().route() {
+            Route::Direct => None,
+            Route::Through(peer) => Some(format!("no connection to etcd (relayed by {})", peer.address)),
+            Route::Lost => Some("no connection to etcd".to_owned()),
+        }
+    }
+
+    async fn exchange_copies(&self, peers: Peers, found: impl Fn(&[String])) {
+        let mut connections: BTreeMap<String, Peer> = BTreeMap::new();
+        let mut confirmers = BTreeMap::new();
+        let mut known = Vec::new();
+        let mut next = usize::from(random_u64() as u16);
+        loop {
+            let (_, mapped) = self.node_addresses();
+            if mapped != known && !mapped.is_empty() {
+                found(&mapped);
+            }
+            known = mapped;
+            // A seed can be the name of several nodes. A new connection in each round reaches another one eventually.
+            connections.retain(|address, _| known.contains(address));
+            // The store decides which nodes belong to the cluster, so the seeds count only if it does not answer.
+            let needs_seeds = !self.is_confirmed() && self.relay().reaches_store() == Some(false);
+            let seeds = peers.seeds.iter().filter(|_| needs_seeds);
+            let addresses = Vec::from_iter(known.iter().chain(seeds).collect::<BTreeSet<_>>());
+            let mut round: Vec<Peer> = self.relay().route().into_peer().into_iter().collect();
+            for _ in 0..addresses.len().min(NODES_PER_ROUND) {
+                next += 1;
+                let address = addresses[next % addresses.len()];
+                let peer = connections.get(address).cloned().or_else(|| peers.connect(address));
+                if let Some(peer) = peer.filter(|_| round.iter().all(|other| other.address != *address)) {
+                    connections.insert(address.clone(), peer.clone());
+                    round.push(peer);
+                }
+            }
+            tokio::join!(self.run_round(&peers, round, &mut confirmers), sleep(ROUND_EVERY));
+        }
+    }
+
+    /// Exchanges copies with the nodes. Then selects the first of them that reaches the store as the relay.
+    ///
+    /// `confirmers` collects the addresses of the nodes that had no newer copy, and whether their copy was confirmed.
+    async fn run_round(&self, peers: &Peers, round: Vec<Peer>, confirmers: &mut BTreeMap<String, bool>) {
+        let results = join_all(round.iter().map(|peer| self.exchange(peer.clone()))).await;
+        let mut relay = None;
+        for (peer, theirs) in round.into_iter().zip(results) {
+            let Some(theirs) = theirs else { continue };
+            let stamp = Stamp::of(&theirs);
+            if theirs.instance == self.instance() && stamp != Stamp::default() && !stamp.is_ahead_of(self.stamp()) {
+                confirmers.insert(peer.address.clone(), theirs.is_confirmed);
+            }
+            relay = relay.or(theirs.reaches_store.then_some(peer));
+        }
+        if !self.is_confirmed() && self.may_confirm(peers, confirmers).await {
+            self.relay().is_confirmed.store(true, Ordering::Relaxed);
+        }
+        if self.relay().fall_back(relay) {
+            self.announce_copy();
+        }
+    }
+
+    async fn may_confirm(&self, peers: &Peers, confirmers: &BTreeMap<String, bool>) -> bool {
+        let (own, others) = self.node_addresses();
+        let votes = others.iter().filter(|other| confirmers.contains_key(*other));
+        let is_majority = 2 * votes.chain(&own).count() > others.iter().chain(&own).count();
+        if !(self.has_read_store() || is_majority || confirmers.values().any(|is_confirmed| *is_confirmed)) {
+            return false;
+        }
+        // A second process with this node's number would make the peers close the links of the first one.
+        let Some(mut own) = own.and_then(|own| peers.connect(&own)) else {
+            return true;
+        };
+        let at_own_address = self.describe(&mut own).await;
+        at_own_address.is_none_or(|found| found.process == self.relay().process)
+    }
+
+    /// Takes the node's copy or passes this process's copy, whichever is newer. Returns what the node said before
+    /// that, or `None` if it does not answer.
+    async fn exchange(&self, mut peer: Peer) -> Option<DescribeResponse> {
+        let described = self.describe(&mut peer).await?;
+        let theirs = Stamp::of(&described);
+        if theirs.is_ahead_of(self.stamp()) {
+            sleep(WATCH_DELAY).await;
+            let known = self.stamp();
+            if theirs.is_ahead_of(known) {
+                let known = Some(known.into());
+                let read = timeout(COPY_TIMEOUT, peer.client.read_copy(ReadCopyRequest { known })).await;
+                self.learn_copy(read.ok()?.ok()?.into_inner()).await;
+            }
+        } else if described.is_offline && described.instance == self.instance() && self.stamp().is_ahead_of(theirs) {
+            // The node cannot ask a router for this copy. If it has lost its own copy, it knows no address at all. The
+            // next round repeats an offer that fails.
+            let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(self.copy_for(theirs))).await;
+        }
+        Some(described)
+    }
+
+    async fn describe(&self, peer: &mut Peer) -> Option<DescribeResponse> {
+        let root = self.relay().root.clone();
+        let described = timeout(DESCRIBE_TIMEOUT, peer.client.describe(DescribeRequest { root })).await;
+        Some(described.ok()?.ok()?.into_inner())
+    }
+}

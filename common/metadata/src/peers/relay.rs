@@ -1,0 +1,268 @@
+//! Sends calls to the metadata store directly, or through a shard-node while the direct connection fails.
+//!
+//! A probe selects the route, and a call never changes its route. The relay therefore repeats no write.
+
+use super::Peer;
+use crate::{
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
+    WatchStream,
+};
+use async_trait::async_trait;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::wire::internal::relay_request::{Call, Txn};
+use fulcrum_api::wire::internal::relay_response::Error;
+use fulcrum_api::wire::internal::{MetadataEntry, RelayRequest, RelayResponse, RelayWatchRequest};
+use fulcrum_api::wire::types::millis;
+use futures::{StreamExt, stream};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Pause between two probes of the direct connection.
+const PROBE_EVERY: Duration = Duration::from_millis(500);
+/// Time limit of a probe or a relayed call. The store's own time limit is normally shorter.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The path of calls to the store.
+#[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "a process has only one route")]
+pub(super) enum Route {
+    Direct,
+    Through(Peer),
+    /// No path is known to work. Calls try the direct connection.
+    Lost,
+}
+
+impl Route {
+    pub(super) fn into_peer(self) -> Option<Peer> {
+        match self {
+            Route::Through(peer) => Some(peer),
+            Route::Direct | Route::Lost => None,
+        }
+    }
+}
+
+/// A metadata store with a choice of routes.
+pub(crate) struct Relay {
+    pub(super) direct: Arc<dyn Metadata>,
+    /// The prefix of the cluster's keys.
+    pub(super) root: String,
+    /// A random id of this process.
+    pub(super) process: u64,
+    /// Whether this process may serve from its copy of the metadata while no route works.
+    pub(super) is_confirmed: AtomicBool,
+    /// The result of the latest probe.
+    probed: watch::Sender<Option<Result<(), String>>>,
+    /// Every notification ends the open watches, because a watch on a failed route can stay silent for 15 s.
+    route: watch::Sender<Route>,
+}
+
+impl Relay {
+    pub(crate) fn new(direct: Arc<dyn Metadata>, root: String) -> Self {
+        Self {
+            direct,
+            root,
+            process: random_u64(),
+            is_confirmed: AtomicBool::new(false),
+            probed: watch::Sender::new(None),
+            route: watch::Sender::new(Route::Direct),
+        }
+    }
+
+    pub(super) fn route(&self) -> Route {
+        self.route.borrow().clone()
+    }
+
+    /// Whether this process reaches the store neither directly nor through a shard-node.
+    pub(crate) fn is_offline(&self) -> bool {
+        matches!(*self.route.borrow(), Route::Lost)
+    }
+
+    /// Whether the direct connection works. `None` before the first probe has ended.
+    pub(super) fn reaches_store(&self) -> Option<bool> {
+        self.probed.borrow().as_ref().map(Result::is_ok)
+    }
+
+    /// Ends the open watches. Their callers list the keys again.
+    pub(crate) fn end_watches(&self) {
+        self.route.send_modify(|_| {});
+    }
+
+    /// Probes the direct connection forever, and selects it whenever it works.
+    pub(super) async fn probe(&self) {
+        loop {
+            let result = match timeout(CALL_TIMEOUT, self.direct.get(&self.root)).await {
+                Ok(found) => found.map(drop).map_err(|error| error.to_string()),
+                Err(elapsed) => Err(elapsed.to_string()),
+            };
+            let works = result.is_ok();
+            self.probed.send_replace(Some(result));
+            if works && !matches!(self.route(), Route::Direct) {
+                tracing::info!("the connection to the metadata store works again");
+                self.route.send_replace(Route::Direct);
+            }
+            sleep(PROBE_EVERY).await;
+        }
+    }
+
+    /// Selects `peer` as the relay if the direct connection has failed. Returns whether this call has found that no
+    /// route is left.
+    pub(super) fn fall_back(&self, peer: Option<Peer>) -> bool {
+        let Some(Err(error)) = self.probed.borrow().clone() else {
+            return false;
+        };
+        match (self.route(), peer) {
+            (Route::Lost, None) => false,
+            (Route::Through(current), Some(peer)) if current.address == peer.address => false,
+            (_, Some(peer)) => {
+                tracing::warn!(
+                    error,
+                    relay = peer.address,
+                    "cannot reach the metadata store; using a shard-node as a relay"
+                );
+                self.route.send_replace(Route::Through(peer));
+                false
+            }
+            (_, None) => {
+                tracing::warn!(error, "cannot reach the metadata store, and found no shard-node that can; retrying");
+                self.route.send_replace(Route::Lost);
+                true
+            }
+        }
+    }
+}
+
+impl Peer {
+    /// Relays one call. If the response is lost, a write has an unknown outcome.
+    async fn call(mut self, call: Call) -> Result<RelayResponse, MetadataError> {
+        let is_read = matches!(call, Call::Get(_) | Call::List(_));
+        let lost = |reason: &str| {
+            let reason = format!("no response from the relay {}: {reason}", self.address);
+            match is_read {
+                true => MetadataError::Unavailable(reason),
+                false => MetadataError::Unknown(reason),
+            }
+        };
+        let request = RelayRequest { call: Some(call) };
+        let mut response = match timeout(CALL_TIMEOUT, self.client.relay(request)).await {
+            Ok(Ok(response)) => response.into_inner(),
+            Ok(Err(status)) => return Err(lost(status.message())),
+            Err(elapsed) => return Err(lost(&elapsed.to_string())),
+        };
+        Err(match response.error.take() {
+            None => return Ok(response),
+            Some(Error::Unavailable(reason)) => MetadataError::Unavailable(reason),
+            Some(Error::Unknown(reason)) => MetadataError::Unknown(reason),
+            Some(Error::Invalid(reason)) => MetadataError::Invalid(reason),
+            Some(Error::NoSuchLease(lease)) => MetadataError::NoSuchLease { lease: LeaseId(lease) },
+        })
+    }
+
+    async fn watch(mut self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
+        let request = RelayWatchRequest { prefix: prefix.to_owned(), from: from.0 };
+        let Ok(Ok(changes)) = timeout(CALL_TIMEOUT, self.client.relay_watch(request)).await else {
+            let reason = format!("the relay {} cannot open a watch", self.address);
+            return Err(MetadataError::Unavailable(reason));
+        };
+        let events = changes.into_inner().map(|change| match change {
+            Ok(MetadataEntry { key, value: None, revision, .. }) => {
+                Ok(WatchEvent::Delete { key, revision: Revision(revision) })
+            }
+            Ok(entry) => Ok(WatchEvent::Put(key_value(entry))),
+            Err(status) => Err(WatchError::Unavailable(status.message().to_owned())),
+        });
+        Ok(events.boxed())
+    }
+}
+
+fn key_value(entry: MetadataEntry) -> KeyValue {
+    KeyValue {
+        key: entry.key,
+        // Copy the value, because a slice would keep the whole response in memory.
+        value: entry.value.unwrap_or_default().to_vec().into(),
+        mod_revision: Revision(entry.revision),
+        lease: entry.lease.map(LeaseId),
+    }
+}
+
+fn txn_to_wire(compare: Vec<Compare>, ops: Vec<Op>) -> Txn {
+    let entry = |key, value, revision: Revision, lease: Option<LeaseId>| MetadataEntry {
+        key,
+        value,
+        revision: revision.0,
+        lease: lease.map(|lease| lease.0),
+    };
+    let compare = compare.into_iter().map(|one| entry(one.key, None, one.mod_revision, None));
+    let ops = ops.into_iter().map(|op| match op {
+        Op::Put { key, value, lease } => entry(key, Some(value), Revision::ABSENT, lease),
+        Op::Delete { key } => entry(key, None, Revision::ABSENT, None),
+    });
+    Txn { compare: compare.collect(), ops: ops.collect() }
+}
+
+#[async_trait]
+impl Metadata for Relay {
+    async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.get(key).await;
+        };
+        Ok(peer.call(Call::Get(key.to_owned())).await?.entries.pop().map(key_value))
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.list(prefix).await;
+        };
+        let response = peer.call(Call::List(prefix.to_owned())).await?;
+        Ok(Listing {
+            revision: Revision(response.revision),
+            entries: response.entries.into_iter().map(key_value).collect(),
+        })
+    }
+
+    async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.txn(compare, ops).await;
+        };
+        let response = peer.call(Call::Txn(txn_to_wire(compare, ops))).await?;
+        let revision = Revision(response.revision);
+        Ok(match response.succeeded {
+            true => TxnOutcome::Succeeded { revision },
+            false => TxnOutcome::Failed { revision },
+        })
+    }
+
+    async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
+        let mut routes = self.route.subscribe();
+        let changes = match self.route() {
+            Route::Through(peer) => peer.watch(prefix, from).await?,
+            Route::Direct | Route::Lost => self.direct.watch(prefix, from).await?,
+        };
+        let changes = changes.take_until(async move { drop(routes.changed().await) });
+        let end = WatchError::Unavailable("the route to the metadata store has changed, or is silent".to_owned());
+        Ok(changes.chain(stream::iter([Err(end)])).boxed())
+    }
+
+    async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.grant_lease(ttl).await;
+        };
+        Ok(LeaseId(peer.call(Call::GrantLeaseMs(millis(ttl))).await?.lease))
+    }
+
+    async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.keep_alive(lease).await;
+        };
+        peer.call(Call::KeepAlive(lease.0)).await.map(drop)
+    }
+
+    async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.revoke_lease(lease).await;
+        };
+        peer.call(Call::RevokeLease(lease.0)).await.map(drop)
+    }
+}

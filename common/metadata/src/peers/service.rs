@@ -1,0 +1,201 @@
+//! The service with which a shard-node shares its copy of the metadata and its connection to the store.
+//!
+//! The node relays calls only for the keys of its own cluster, and only over its direct connection. Calls therefore
+//! cannot travel in a circle.
+//!
+//! A caller borrows the node's credentials for the store, which other applications may share. It can therefore renew
+//! and revoke only leases that it got from this relay, and it cannot change the tokens or repair the store.
+
+use crate::{
+    Compare, GuardedMetadata, KeyValue, LeaseId, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchEvent,
+};
+use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeer;
+use fulcrum_api::wire::internal::relay_request::{Call, Txn};
+use fulcrum_api::wire::internal::relay_response::Error;
+use fulcrum_api::wire::internal::{
+    DescribeRequest, DescribeResponse, MetadataCopy, MetadataEntry, OfferCopyResponse, ReadCopyRequest, RelayRequest,
+    RelayResponse, RelayWatchRequest,
+};
+use fulcrum_cluster::limits::MAX_NODES;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+/// Keys that a caller cannot change, relative to the cluster's prefix. A repair begins with the last one.
+const PROTECTED_KEYS: [&str; 4] = ["tokens", "rollback/changes/tokens", "repairs", "rollback/repairing"];
+/// Maximum duration of a lease. It bounds the number of leases that callers can leave in the store.
+const LONGEST_LEASE: Duration = Duration::from_secs(3600);
+
+/// Implements the gRPC service `MetadataPeer`.
+pub struct MetadataPeerService {
+    metadata: GuardedMetadata,
+    closing: CancellationToken,
+    /// The last leases that this relay has granted. A node whose lease is not among them registers again.
+    leases: Mutex<VecDeque<LeaseId>>,
+}
+
+impl MetadataPeerService {
+    /// Creates the service for a node's metadata. `closing` ends the relayed watches when the node stops.
+    #[must_use]
+    pub fn new(metadata: GuardedMetadata, closing: CancellationToken) -> Self {
+        Self { metadata, closing, leases: Mutex::default() }
+    }
+
+    fn leases(&self) -> MutexGuard<'_, VecDeque<LeaseId>> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
+        if ttl > LONGEST_LEASE {
+            let reason = "a relay grants leases of at most 1 hour; lower times.node_lease";
+            return Err(MetadataError::Invalid(reason.to_owned()));
+        }
+        let lease = self.metadata.relay().direct.grant_lease(ttl).await?;
+        let mut leases = self.leases();
+        leases.push_front(lease);
+        leases.truncate(MAX_NODES);
+        Ok(lease)
+    }
+
+    fn granted(&self, lease: u64) -> Result<LeaseId, MetadataError> {
+        let lease = LeaseId(lease);
+        let is_granted = self.leases().contains(&lease);
+        is_granted.then_some(lease).ok_or(MetadataError::NoSuchLease { lease })
+    }
+
+    fn check_writable(&self, key: &str) -> Result<(), MetadataError> {
+        match key.strip_prefix(&self.metadata.relay().root) {
+            Some(name) if PROTECTED_KEYS.contains(&name) => Err(MetadataError::Invalid(
+                "a relay neither changes tokens nor repairs the store; use a router that reaches etcd".to_owned(),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the direct connection to the store, if all `keys` belong to this cluster.
+    fn store_for<'a>(&self, keys: impl IntoIterator<Item = &'a String>) -> Result<&dyn Metadata, MetadataError> {
+        let relay = self.metadata.relay();
+        match keys.into_iter().find(|key| !key.starts_with(&relay.root)) {
+            None => Ok(&*relay.direct),
+            Some(_) => {
+                Err(MetadataError::Invalid(format!("this node relays only calls for keys under {}", relay.root)))
+            }
+        }
+    }
+
+    async fn call(&self, call: Call) -> Result<RelayResponse, MetadataError> {
+        let mut response = RelayResponse::default();
+        let direct = &*self.metadata.relay().direct;
+        match call {
+            Call::Get(key) => {
+                let found = self.store_for([&key])?.get(&key).await?;
+                response.entries.extend(found.map(entry));
+            }
+            Call::List(prefix) => {
+                let listing = self.store_for([&prefix])?.list(&prefix).await?;
+                response.revision = listing.revision.0;
+                response.entries.extend(listing.entries.into_iter().map(entry));
+            }
+            Call::Txn(Txn { compare, ops }) => {
+                let store = self.store_for(compare.iter().chain(&ops).map(|one| &one.key))?;
+                ops.iter().try_for_each(|op| self.check_writable(&op.key))?;
+                let compare = compare.into_iter().map(|one| Compare::new(one.key, Revision(one.revision)));
+                let outcome = store.txn(compare.collect(), ops.into_iter().map(op).collect()).await?;
+                let (TxnOutcome::Succeeded { revision } | TxnOutcome::Failed { revision }) = outcome;
+                response.revision = revision.0;
+                response.succeeded = matches!(outcome, TxnOutcome::Succeeded { .. });
+            }
+            Call::GrantLeaseMs(ttl) => response.lease = self.grant_lease(Duration::from_millis(ttl)).await?.0,
+            Call::KeepAlive(lease) => direct.keep_alive(self.granted(lease)?).await?,
+            Call::RevokeLease(lease) => direct.revoke_lease(self.granted(lease)?).await?,
+        }
+        Ok(response)
+    }
+}
+
+fn entry(found: KeyValue) -> MetadataEntry {
+    MetadataEntry {
+        key: found.key,
+        value: Some(found.value),
+        revision: found.mod_revision.0,
+        lease: found.lease.map(|lease| lease.0),
+    }
+}
+
+fn op(entry: MetadataEntry) -> Op {
+    let (key, lease) = (entry.key, entry.lease.map(LeaseId));
+    match entry.value {
+        Some(value) => Op::Put { key, value, lease },
+        None => Op::Delete { key },
+    }
+}
+
+fn unavailable(error: impl ToString) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+#[tonic::async_trait]
+impl MetadataPeer for MetadataPeerService {
+    type RelayWatchStream = BoxStream<'static, Result<MetadataEntry, Status>>;
+
+    async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
+        self.store_for([&request.get_ref().root]).map_err(unavailable)?;
+        let relay = self.metadata.relay();
+        Ok(Response::new(DescribeResponse {
+            stamp: Some(self.metadata.stamp().into()),
+            reaches_store: relay.reaches_store() == Some(true),
+            is_offline: relay.is_offline(),
+            is_confirmed: self.metadata.is_confirmed(),
+            instance: self.metadata.instance(),
+            process: relay.process,
+        }))
+    }
+
+    async fn read_copy(&self, request: Request<ReadCopyRequest>) -> Result<Response<MetadataCopy>, Status> {
+        let known = request.into_inner().known.unwrap_or_default();
+        Ok(Response::new(self.metadata.copy_for(known.into())))
+    }
+
+    async fn offer_copy(&self, request: Request<MetadataCopy>) -> Result<Response<OfferCopyResponse>, Status> {
+        // With a route to the store, the node would take a false copy for the proof of a rollback.
+        if self.metadata.relay().is_offline() {
+            self.metadata.learn_copy(request.into_inner()).await;
+        }
+        Ok(Response::new(OfferCopyResponse {}))
+    }
+
+    async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
+        let call = request.into_inner().call;
+        let call = call.ok_or_else(|| Status::invalid_argument("the request to the relay contains no call"))?;
+        let error = match self.call(call).await {
+            Ok(response) => return Ok(Response::new(response)),
+            Err(MetadataError::Unavailable(reason) | MetadataError::RolledBack(reason)) => Error::Unavailable(reason),
+            Err(MetadataError::Unknown(reason)) => Error::Unknown(reason),
+            Err(MetadataError::Invalid(reason)) => Error::Invalid(reason),
+            Err(MetadataError::NoSuchLease { lease }) => Error::NoSuchLease(lease.0),
+        };
+        Ok(Response::new(RelayResponse { error: Some(error), ..RelayResponse::default() }))
+    }
+
+    async fn relay_watch(
+        &self,
+        request: Request<RelayWatchRequest>,
+    ) -> Result<Response<Self::RelayWatchStream>, Status> {
+        let RelayWatchRequest { prefix, from } = request.into_inner();
+        let store = self.store_for([&prefix]).map_err(unavailable)?;
+        let changes = store.watch(&prefix, Revision(from)).await.map_err(unavailable)?;
+        let changes = changes.take_until(self.closing.clone().cancelled_owned());
+        let entries = changes.map(|change| match change {
+            Ok(WatchEvent::Put(found)) => Ok(entry(found)),
+            Ok(WatchEvent::Delete { key, revision }) => {
+                Ok(MetadataEntry { key, revision: revision.0, ..MetadataEntry::default() })
+            }
+            Err(error) => Err(unavailable(error)),
+        });
+        Ok(Response::new(entries.boxed()))
+    }
+}

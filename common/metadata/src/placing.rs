@@ -1,0 +1,258 @@
+//! Metadata for placement: the cluster state as of one revision, the placement leader, drained nodes and placement
+//! timeouts.
+//!
+//! Keys, in addition to those in `cluster_store`:
+//! - `placement/leader`: the node that acts as placement leader. Attached to that node's lease.
+//! - `placement/settings`: the placement timeouts.
+//! - `placement/drained/<node>`: exists while the node is drained.
+//!
+//! A group's replicas are stored in two places. The map lists the nodes that keep the group's data, and the
+//! configuration lists the members of the group. One transaction changes both. It fails if the map, the configuration
+//! or the placement leader has changed since they were read.
+
+use super::cluster_store::{ClusterStore, NodeLease, StoreError, configuration_from};
+use super::format::{decode_settings, encode_configuration, encode_settings};
+use super::rollback::retire_witness;
+use super::stored_map::{MapReader, changes};
+use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
+use bytes::Bytes;
+use fulcrum_cluster::map::{ClusterMap, MapError};
+use fulcrum_cluster::placement::{ClusterState, GroupEntry, NodeEntry, PlacementTimeouts};
+use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, MapVersion, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The placement leader: the only node that changes the placement of replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leader {
+    /// The node.
+    pub node: NodeId,
+    revision: Revision,
+}
+
+/// Input of placement decisions, as of one revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementView {
+    /// State of all nodes and groups.
+    pub cluster_state: ClusterState,
+    /// The placement leader. `None` if no node leads placement.
+    pub leader: Option<Leader>,
+}
+
+/// A change of a group's replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replacement {
+    /// The group.
+    pub group: GroupId,
+    /// [Store version](GroupConfiguration::store_version) of the configuration on which the change is based.
+    pub expected: ConfigVersion,
+    /// New list of nodes that keep the group's data, for the cluster map.
+    pub placed: Vec<NodeId>,
+    /// New list of replicas for the group's configuration.
+    pub replicas: Vec<NodeId>,
+}
+
+impl ClusterStore {
+    fn leader_key(&self) -> String {
+        format!("{}placement/leader", self.prefix)
+    }
+
+    fn settings_key(&self) -> String {
+        format!("{}placement/settings", self.prefix)
+    }
+
+    fn drained_prefix(&self) -> String {
+        format!("{}placement/drained/", self.prefix)
+    }
+
+    /// Returns the placement leader, if there is one.
+    pub async fn placement_leader(&self) -> Result<Option<Leader>, StoreError> {
+        let found = self.metadata.get(&self.leader_key()).await?;
+        Ok(found.as_ref().and_then(leader))
+    }
+
+    /// Reads the state of all nodes and groups, and the placement leader, as of one revision.
+    pub async fn placement_view(&self) -> Result<PlacementView, StoreError> {
+        let listing = self.metadata.list(&self.prefix).await?;
+        let (mut alive, mut drained) = (BTreeSet::new(), BTreeSet::new());
+        let mut view = PlacementView::default();
+        let mut configurations = BTreeMap::new();
+        let (settings_key, leader_key) = (self.settings_key(), self.leader_key());
+        let (nodes_prefix, drained_prefix) = (format!("{}nodes/", self.prefix), self.drained_prefix());
+        for kv in &listing.entries {
+            if kv.key == settings_key {
+                view.cluster_state.settings = decode_settings(&kv.key, &kv.value)?;
+            } else if kv.key == leader_key {
+                view.leader = leader(kv);
+            } else if let Some(group) = self.group_of_key(&kv.key) {
+                // Placement leaves a group with an unreadable configuration alone. The watcher logs the error.
+                configurations.extend(configuration_from(kv).map(|found| (group, found)));
+            } else if let Some(node) = numbered(kv, &nodes_prefix) {
+                alive.insert(node);
+            } else if let Some(node) = numbered(kv, &drained_prefix) {
+                drained.insert(node);
+            }
+        }
+        let map = self.read_listed(&listing, MapReader::map)?;
+        fill(&mut view.cluster_state, &map, configurations, (&alive, &drained));
+        Ok(view)
+    }
+
+    /// Makes a node the placement leader if there is none. It leads until its lease ends. The next [`PlacementView`]
+    /// shows whether it won.
+    pub async fn lead_placement(&self, node: NodeId, lease: NodeLease) -> Result<(), StoreError> {
+        let key = self.leader_key();
+        let absent = Compare::new(key.clone(), Revision::ABSENT);
+        let put = Op::Put { key, value: Bytes::from(node.0.to_string()), lease: Some(lease.lease) };
+        self.metadata.txn(vec![absent], vec![put]).await?;
+        Ok(())
+    }
+
+    /// Changes a group's replicas in the map and in its configuration, in one transaction. Returns false if the map or
+    /// the configuration has changed, or if `leader` no longer leads placement. The caller must then read a new view.
+    pub async fn replace_replicas(&self, leader: Leader, change: &Replacement) -> Result<bool, StoreError> {
+        let Some(current) = self.configuration(change.group).await? else {
+            return Ok(false);
+        };
+        let map = self.load_map_to_change().await?;
+        let mut changed = map.clone();
+        if current.store_version() != change.expected || !changed.set_replicas(change.group, change.placed.clone()) {
+            return Ok(false);
+        }
+        let key = self.configuration_key(change.group);
+        let mut configuration = GroupConfiguration { replicas: change.replicas.clone(), ..current };
+        // A leaderless group has no primary that could remove the member. A member that keeps its data removes itself.
+        if map.is_leaderless(change.group) {
+            let in_sync = &mut configuration.in_sync;
+            in_sync.retain(|member| change.placed.contains(&member.node));
+        }
+        let mut ops = changes(&self.map_keys, &map, &changed)?;
+        ops.push(Op::put(key.clone(), encode_configuration(&key, &configuration)?));
+        let others = [(key, Revision(change.expected.0)), (self.leader_key(), leader.revision)];
+        let mut compare = vec![self.map_unchanged(map.version())];
+        compare.extend(others.map(|(key, mod_revision)| Compare { key, mod_revision }));
+        let outcome = self.metadata.txn(compare, ops).await?;
+        Ok(matches!(outcome, TxnOutcome::Succeeded { .. }))
+    }
+
+    /// Returns the placement timeouts.
+    pub async fn placement_settings(&self) -> Result<PlacementTimeouts, StoreError> {
+        let key = self.settings_key();
+        match self.metadata.get(&key).await? {
+            Some(found) => decode_settings(&key, &found.value),
+            None => Ok(PlacementTimeouts::default()),
+        }
+    }
+
+    /// Replaces the placement timeouts. If two calls run concurrently, the last write wins.
+    pub async fn set_placement_settings(&self, settings: &PlacementTimeouts) -> Result<(), StoreError> {
+        settings.validate().map_err(MapError::Placement)?;
+        let key = self.settings_key();
+        let value = encode_settings(&key, settings)?;
+        self.metadata.txn(Vec::new(), vec![Op::put(key, value)]).await?;
+        Ok(())
+    }
+
+    /// Starts or cancels the drain of a node.
+    pub async fn set_drained(&self, node: NodeId, drained: bool) -> Result<(), StoreError> {
+        if !self.load_map().await?.nodes().contains_key(&node) {
+            return Err(MapError::NoSuchNode(node).into());
+        }
+        let key = format!("{}{}", self.drained_prefix(), node.0);
+        let op = match drained {
+            true => Op::put(key, Bytes::from_static(b"{}")),
+            false => Op::Delete { key },
+        };
+        self.metadata.txn(Vec::new(), vec![op]).await?;
+        Ok(())
+    }
+
+    /// Removes a stopped node without replicas from the cluster map, and deletes its drain mark. Returns the new map.
+    /// If the node starts again, it registers as a new node.
+    ///
+    /// # Errors
+    /// The node is not in the map, is alive, or still belongs to groups. Nothing was changed.
+    pub async fn remove_node(&self, node: NodeId) -> Result<Arc<ClusterMap>, StoreError> {
+        let map = self.load_map_to_change().await?;
+        let cluster_state = self.placement_view().await?.cluster_state;
+        if !map.nodes().contains_key(&node) {
+            return Err(MapError::NoSuchNode(node).into());
+        }
+        if cluster_state.is_alive(node) {
+            return Err(MapError::NodeAlive(node).into());
+        }
+        let groups =
+            cluster_state.groups.values().filter(|group| group.involves(node)).count().max(map.groups_on(node).count());
+        // The node may hold replicas of an unreadable keyspace.
+        map.check_readable(None)?;
+        if groups > 0 {
+            return Err(MapError::NodeInUse { node, groups }.into());
+        }
+        let mut changed = map.clone();
+        changed.remove_node(node);
+        // The transaction checks again that the node is stopped and has no replicas. A new replica would change the
+        // map's version, and a started node would have a lease.
+        let no_lease = Compare::new(self.node_key(node), Revision::ABSENT);
+        let mut ops = changes(&self.map_keys, &map, &changed)?;
+        ops.push(Op::Delete { key: format!("{}{}", self.drained_prefix(), node.0) });
+        ops.extend(retire_witness(&*self.metadata, &self.prefix, node).await?);
+        let unchanged = vec![self.map_unchanged(map.version()), no_lease];
+        match self.metadata.txn(unchanged, ops).await? {
+            TxnOutcome::Succeeded { revision } => Ok(Arc::new(changed.with_version(MapVersion(revision.0)))),
+            TxnOutcome::Failed { .. } => Err(StoreError::Unavailable(
+                "the change was not applied because of a concurrent update to the cluster map; retry".to_owned(),
+            )),
+        }
+    }
+
+    /// Returns the nodes with a valid lease, and the drained nodes.
+    pub(super) async fn live_and_drained(&self) -> Result<(BTreeSet<NodeId>, BTreeSet<NodeId>), StoreError> {
+        let prefix = self.drained_prefix();
+        let drained = self.metadata.list(&prefix).await?;
+        let drained = drained.entries.iter().filter_map(|kv| numbered(kv, &prefix));
+        Ok((self.live_nodes().await?, drained.collect()))
+    }
+}
+
+fn numbered(kv: &KeyValue, prefix: &str) -> Option<NodeId> {
+    kv.key.strip_prefix(prefix)?.parse().ok().map(NodeId)
+}
+
+fn leader(kv: &KeyValue) -> Option<Leader> {
+    let node = std::str::from_utf8(&kv.value).ok()?.parse().ok().map(NodeId)?;
+    Some(Leader { node, revision: kv.mod_revision })
+}
+
+fn fill(
+    cluster_state: &mut ClusterState,
+    map: &ClusterMap,
+    mut configurations: BTreeMap<GroupId, GroupConfiguration>,
+    (alive, drained): (&BTreeSet<NodeId>, &BTreeSet<NodeId>),
+) {
+    for (id, info) in map.nodes() {
+        let entry = NodeEntry { zone: info.zone.clone(), alive: alive.contains(id), draining: drained.contains(id) };
+        cluster_state.nodes.insert(*id, entry);
+    }
+    for (id, group) in map.groups() {
+        let (Some(keyspace), Some(configuration)) = (map.keyspace_of(*id), configurations.remove(id)) else {
+            continue;
+        };
+        // A group can name a node that the map lacks, usually because the node was removed. Add an entry for the node,
+        // so that placement replaces its replicas.
+        for node in group.replicas.iter().chain(&configuration.replicas) {
+            cluster_state.nodes.entry(*node).or_insert_with(|| NodeEntry {
+                zone: None,
+                alive: alive.contains(node),
+                draining: drained.contains(node),
+            });
+        }
+        let entry = GroupEntry {
+            wanted: keyspace.target().replication_factor as usize,
+            placed: group.replicas.clone(),
+            configuration,
+            moving: keyspace.scaling.current.is_some(),
+            write_quorum: Some(keyspace.options.write_quorum as usize).filter(|_| keyspace.is_leaderless()),
+        };
+        cluster_state.groups.insert(*id, entry);
+    }
+}

@@ -1,0 +1,217 @@
+//! Protection against a metadata store that was restored from an older snapshot.
+//!
+//! Such a store lacks the latest keyspaces, configurations and tokens, and it reuses their revisions. A node that
+//! trusted it would delete replicas with acknowledged data. Each process therefore checks the store through
+//! [`GuardedMetadata`]:
+//!
+//! 1. It keeps a [copy] of the cluster's keys in memory. A shard-node also writes the copy to its disk (`keeper`).
+//!    Processes that cannot reach the store take newer copies from each other (`exchange`).
+//! 2. It compares every listing with the copy. A lower revision, an older value or a lower *witness* proves a rollback.
+//!    A witness is a counter in the store. Each shard-node increments its own witness after every change that it has
+//!    seen. A witness reveals a rollback even if later writes have raised the store's revision above the revision
+//!    before the rollback, or if the node was down in the meantime.
+//! 3. When a process detects a rollback, it saves its copy in the store and marks the store as rolled back (`saved`).
+//!    All processes then use the saved copy (`frozen`). Groups can fail over and nodes can start, but everything else
+//!    is frozen. Every process adds the changes made during the rollback to its own copy, so a second restore does not
+//!    lose them.
+//! 4. [`Metadata::repair`] writes the saved copy back and removes the mark (`repair`).
+//!
+//! Limit: a node writes its copy to disk up to 50 ms after a change, or later if its disk is slow. If the store is
+//! rolled back and all nodes crash within that time, the change is lost.
+
+mod copy;
+mod exchange;
+mod file;
+mod frozen;
+mod guard;
+mod keeper;
+mod own_claim;
+mod repair;
+mod saved;
+#[cfg(test)]
+mod tests;
+
+pub(super) use exchange::Stamp;
+pub use guard::GuardedMetadata;
+pub use repair::Repair;
+
+use super::cluster_store::ClusterStore;
+use super::{KeyValue, Listing, Metadata, MetadataError, Op, Revision};
+use fulcrum_cluster::map::ClusterId;
+use fulcrum_types::NodeId;
+use std::sync::Arc;
+
+impl ClusterStore {
+    /// Returns an explanation if the store was restored from an older state.
+    #[must_use]
+    pub fn rollback(&self) -> Option<String> {
+        self.metadata.rollback()
+    }
+
+    /// Repairs a store that was restored from an older state, by writing the newest known state back. `force` skips the
+    /// check that all shard-nodes have reported their copies of the metadata.
+    ///
+    /// # Errors
+    /// - [`MetadataError::Invalid`] - some nodes have not reported, or the store is more than 1,000,000 revisions
+    ///   behind.
+    /// - [`MetadataError::RolledBack`] - the store belongs to another cluster.
+    /// - Any other error: the repair was not completed and can be repeated.
+    pub async fn repair(&self, force: bool) -> Result<Repair, MetadataError> {
+        self.metadata.repair(force).await
+    }
+
+    /// The store below this typed layer.
+    #[must_use]
+    pub fn untyped(&self) -> Arc<dyn Metadata> {
+        self.metadata.clone()
+    }
+}
+
+/// Names of the cluster's keys that this module uses.
+#[derive(Clone, Debug)]
+struct Keys {
+    root: String,
+}
+
+impl Keys {
+    fn of(cluster: &ClusterId) -> Self {
+        Self { root: format!("/fulcrum/{cluster}/") }
+    }
+
+    fn cluster(&self) -> &str {
+        self.root.rsplit('/').nth(1).unwrap_or_default()
+    }
+
+    /// The key that exists while the store is marked as rolled back. See [`saved::Mark`].
+    fn mark(&self) -> String {
+        format!("{}rollback/mark", self.root)
+    }
+
+    /// Prefix of all keys that exist only during a rollback.
+    fn rollback(&self) -> String {
+        format!("{}rollback/", self.root)
+    }
+
+    fn saved(&self, id: u64) -> String {
+        format!("{}rollback/copies/{id:016x}/", self.root)
+    }
+
+    /// The key that exists while a repair runs. It is attached to the repair's lease, so a crashed repair blocks
+    /// failovers for at most 10 s.
+    fn repairing(&self) -> String {
+        format!("{}rollback/repairing", self.root)
+    }
+
+    /// Key prefix of the nodes' rollback reports. With its report, a node confirms that the metadata copy saved in the
+    /// store includes everything the node knows.
+    fn reports(&self) -> String {
+        format!("{}rollback/reports/", self.root)
+    }
+
+    /// The key that counts the completed repairs.
+    fn repairs(&self) -> String {
+        format!("{}repairs", self.root)
+    }
+
+    fn witnesses(&self) -> String {
+        format!("{}witnesses/", self.root)
+    }
+
+    fn witness(&self, node: NodeId) -> String {
+        format!("{}{}", self.witnesses(), node.0)
+    }
+
+    fn claim(&self, node: NodeId) -> String {
+        format!("{}directories/{}", self.root, node.0)
+    }
+
+    fn cluster_instance(&self) -> String {
+        format!("{}founding", self.root)
+    }
+
+    /// Whether the key is attached to a node's lease. Such keys show which nodes are alive now, so they are always read
+    /// from the store.
+    fn is_liveness(&self, key: &str) -> bool {
+        key.starts_with(&self.nodes())
+    }
+
+    fn nodes(&self) -> String {
+        format!("{}nodes/", self.root)
+    }
+
+    fn is_group(&self, key: &str) -> bool {
+        let key = key.strip_prefix(&self.root);
+        key.is_some_and(|key| key.starts_with("groups/"))
+    }
+
+    /// Prefix of the values that changed during a rollback.
+    fn changes(&self) -> String {
+        format!("{}rollback/changes/", self.root)
+    }
+
+    /// Returns the key under which changes to `key` are stored during a rollback. Returns `None` if `key` is read-only
+    /// during a rollback.
+    fn change(&self, key: &str) -> Option<String> {
+        let key = key.strip_prefix(&self.root)?;
+        let can_change = ["groups/", "directories/", "disks/"].iter().any(|kind| key.starts_with(kind));
+        can_change.then(|| format!("{}{key}", self.changes()))
+    }
+
+    /// Maps a key under `rollback/changes/` back to the original key. Returns `None` for other keys.
+    fn changed(&self, change: &str) -> Option<String> {
+        let key = change.strip_prefix(&self.changes())?;
+        Some(format!("{}{key}", self.root))
+    }
+
+    /// Whether the node must save its copy of the metadata to disk soon after this key changes.
+    ///
+    /// False for internal keys and disk versions. An outdated disk version in the copy is harmless: if a repair puts it
+    /// back into the store, the node soon records a higher one. A node that writes does so every 500 ms.
+    fn is_important(&self, key: &str) -> bool {
+        !self.is_internal(key) && !key.starts_with(&format!("{}disks/", self.root))
+    }
+
+    /// Whether only this module uses the key.
+    fn is_internal(&self, key: &str) -> bool {
+        key.strip_prefix(&self.root)
+            .is_some_and(|key| key.starts_with("witnesses/") || key.starts_with("rollback/") || key == "repairs")
+    }
+}
+
+fn find<'a>(listing: &'a Listing, key: &str) -> Option<&'a KeyValue> {
+    let at = listing.entries.binary_search_by(|entry| entry.key.as_str().cmp(key));
+    at.ok().map(|at| &listing.entries[at])
+}
+
+/// Reads a counter. Returns 0 if it is absent or invalid.
+fn count(found: Option<&KeyValue>) -> u64 {
+    let text = found.and_then(|found| std::str::from_utf8(&found.value).ok());
+    let number = text.and_then(|text| text.split(' ').next()?.parse().ok());
+    number.unwrap_or(0)
+}
+
+/// Suffix that is appended to a node's witness counter in the store when the node is removed from the cluster.
+const REMOVED: &str = " removed";
+
+/// Returns the operation that marks a node's witness counter as removed, so that a repair does not wait for that node's
+/// report. The counter keeps its value, so that the node can still detect a rollback if it returns.
+pub(super) async fn retire_witness(
+    metadata: &dyn Metadata,
+    prefix: &str,
+    node: NodeId,
+) -> Result<Option<Op>, MetadataError> {
+    let key = Keys { root: prefix.to_owned() }.witness(node);
+    let found = metadata.get(&key).await?;
+    Ok(found.map(|found| Op::put(key, format!("{}{REMOVED}", count(Some(&found))))))
+}
+
+fn key_of(op: &Op) -> &str {
+    match op {
+        Op::Put { key, .. } | Op::Delete { key } => key,
+    }
+}
+
+/// Returns the revision of a key, or [`Revision::ABSENT`] if it does not exist.
+fn revision_of(found: Option<&KeyValue>) -> Revision {
+    found.map_or(Revision::ABSENT, |found| found.mod_revision)
+}

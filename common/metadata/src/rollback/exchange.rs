@@ -1,0 +1,167 @@
+//! Passes copies of the metadata between processes.
+//!
+//! A process takes a copy only if that copy could be a later state of its own. The test is the one that detects a
+//! rollback of the store. A process that has followed a restored store therefore cannot pass that state on.
+
+use super::super::peers::Relay;
+use super::super::stored_map::{MapKeys, MapReader};
+use super::super::{KeyValue, Listing, Revision};
+use super::copy::StoreCopy;
+use super::guard::{GuardedMetadata, Memory, lock};
+use super::keeper::save_copy;
+use bytes::Bytes;
+use fulcrum_api::wire::internal::{CopyStamp, DescribeResponse, MetadataCopy};
+use fulcrum_cluster::map::{ClusterId, ClusterMap};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use tokio::sync::watch;
+
+/// Orders copies of the metadata.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Stamp {
+    repairs: u64,
+    revision: Revision,
+    /// Sum of the revisions of the keys that processes act on. It also orders two copies of one revision, if one of
+    /// them has received only a part of the last transaction.
+    sum: u64,
+}
+
+impl Stamp {
+    pub(crate) fn of(described: &DescribeResponse) -> Self {
+        described.stamp.unwrap_or_default().into()
+    }
+
+    /// Whether this copy is newer in a key that processes act on.
+    pub(crate) fn is_ahead_of(self, other: Self) -> bool {
+        self > other && self.sum != other.sum
+    }
+}
+
+impl From<Stamp> for CopyStamp {
+    fn from(stamp: Stamp) -> Self {
+        Self { repairs: stamp.repairs, revision: stamp.revision.0, sum: stamp.sum }
+    }
+}
+
+impl From<CopyStamp> for Stamp {
+    fn from(wire: CopyStamp) -> Self {
+        Self { repairs: wire.repairs, revision: Revision(wire.revision), sum: wire.sum }
+    }
+}
+
+impl GuardedMetadata {
+    pub(crate) fn relay(&self) -> &Relay {
+        &self.shared.store
+    }
+
+    /// Names the cluster instance that this node's data belongs to. Discards a copy of another instance, because its
+    /// map would make the node delete that data.
+    pub fn bind_to_instance(&self, instance: &str) {
+        let mut memory = lock(&self.shared.memory);
+        let found = memory.copy.get(&self.shared.keys.cluster_instance());
+        if found.is_some_and(|found| found.value != instance) {
+            tracing::error!("the local copy of the metadata belongs to another cluster; ignoring it");
+            *memory = Memory::default();
+        }
+        memory.bound_instance = Bytes::from(instance.to_owned());
+    }
+
+    /// Returns the id of this process's cluster instance. It is empty if the process knows none.
+    pub(crate) fn instance(&self) -> Bytes {
+        self.instance_in(&lock(&self.shared.memory))
+    }
+
+    fn instance_in(&self, memory: &Memory) -> Bytes {
+        let found = memory.copy.get(&self.shared.keys.cluster_instance());
+        found.map_or(&memory.bound_instance, |found| &found.value).clone()
+    }
+
+    pub(crate) fn stamp(&self) -> Stamp {
+        let keys = &self.shared.keys;
+        let memory = &mut *lock(&self.shared.memory);
+        let (repairs, revision) = memory.copy.version(keys);
+        let sum = *memory.sum.get_or_insert_with(|| memory.copy.sum(keys));
+        Stamp { repairs, revision, sum }
+    }
+
+    /// Returns the addresses of the shard-nodes in this process's copy: its own, and all others.
+    #[must_use]
+    pub fn node_addresses(&self) -> (Option<String>, Vec<String>) {
+        let own = self.shared.node.as_ref().map(|(node, _)| node);
+        let map = self.map_head();
+        let nodes = map.iter().flat_map(ClusterMap::nodes);
+        let mut addresses: BTreeMap<_, _> = nodes.map(|(id, info)| (id, info.address.clone())).collect();
+        let own = own.and_then(|own| addresses.remove(own));
+        (own, addresses.into_values().collect())
+    }
+
+    /// Returns the cluster map in this process's copy, without its keyspaces. `None` if the copy has no map.
+    fn map_head(&self) -> Option<ClusterMap> {
+        let keys = MapKeys::new(&self.shared.keys.root);
+        let head = lock(&self.shared.memory).copy.get(keys.head())?.clone();
+        let mut reader = MapReader::new(keys, ClusterId::new(self.shared.keys.cluster()).ok()?);
+        reader.put(&head);
+        reader.map().ok()
+    }
+
+    /// Returns this process's copy, in order to serve from it. It can be outdated.
+    pub(crate) fn copy(&self) -> Listing {
+        self.shared.has_used_copy.store(true, Ordering::Relaxed);
+        lock(&self.shared.memory).copy.listing()
+    }
+
+    /// Returns the keys with a prefix in this process's copy.
+    pub(crate) fn copy_of(&self, prefix: &str) -> Vec<KeyValue> {
+        lock(&self.shared.memory).copy.with_prefix(prefix).cloned().collect()
+    }
+
+    /// Returns a receiver that is notified when the copy may contain changes that the store's watch does not deliver.
+    pub(crate) fn copy_changes(&self) -> watch::Receiver<()> {
+        self.shared.copy_changed.subscribe()
+    }
+
+    pub(crate) fn announce_copy(&self) {
+        self.shared.copy_changed.send_replace(());
+    }
+
+    /// Encodes this process's copy for a process that has the copy `known`.
+    pub(crate) fn copy_for(&self, known: Stamp) -> MetadataCopy {
+        let memory = lock(&self.shared.memory);
+        // A repair gives all keys new revisions, which can be lower.
+        let is_comparable = memory.copy.version(&self.shared.keys).0 == known.repairs;
+        let since = if is_comparable { known.revision } else { Revision::ABSENT };
+        MetadataCopy { since: since.0, encoded: memory.copy.without_values_before(since).encode().into() }
+    }
+
+    /// Replaces this process's copy by that of another process, if that copy is a later state of the same store.
+    pub(crate) async fn learn_copy(&self, offered: MetadataCopy) {
+        if self.replace_copy(&offered).is_none() {
+            return;
+        }
+        self.announce_copy();
+        save_copy(&self.shared).await;
+        // The store's watch has missed these changes, so it is probably broken. End it only now, because a watch that
+        // ends writes an unsaved copy on the event loop's thread.
+        self.relay().end_watches();
+    }
+
+    fn replace_copy(&self, offered: &MetadataCopy) -> Option<()> {
+        let (shared, keys) = (&self.shared, &self.shared.keys);
+        let partial = StoreCopy::decode(&offered.encoded)?;
+        let mut memory = lock(&shared.memory);
+        let known = &memory.copy;
+        let copy = partial.with_values_before(Revision(offered.since), known)?;
+        let own = self.instance_in(&memory);
+        let is_same_cluster = match copy.get(&keys.cluster_instance()) {
+            // Only the store can tell a new node which cluster it joins.
+            _ if own.is_empty() => shared.node.is_none(),
+            found => found.is_some_and(|found| found.value == own),
+        };
+        let order = |copy: &StoreCopy| (copy.version(keys), copy.sum(keys));
+        if !is_same_cluster || order(&copy) <= order(known) || shared.proof(&memory, &copy.listing()).is_some() {
+            return None;
+        }
+        shared.install(&mut memory, copy);
+        Some(())
+    }
+}

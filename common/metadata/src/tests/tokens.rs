@@ -1,0 +1,119 @@
+//! Tests of tokens in the metadata store, and of the events that a watch reports.
+
+use super::*;
+use crate::{NotAToken, TokenRecord, TokenTable};
+use fulcrum_api::secret::{Secret, TokenId};
+use fulcrum_cluster::rights::Grant;
+
+fn record(name: &str, grants: &[&str], expires_ms: Option<u64>) -> TokenRecord {
+    TokenRecord {
+        name: name.to_owned(),
+        hash: Secret::random().unwrap().hash(),
+        grants: grants.iter().map(|grant| grant.parse::<Grant>().unwrap()).collect(),
+        created_ms: 5,
+        expires_ms,
+    }
+}
+
+async fn open() -> (Arc<dyn Metadata>, ClusterStore) {
+    let metadata: Arc<dyn Metadata> =
+        Arc::new(EmbeddedMetadata::in_memory(cluster_id(), Arc::new(ManualClock::default())));
+    let store = ClusterStore::open(metadata.clone(), cluster_id()).await.unwrap();
+    (metadata, store)
+}
+
+#[tokio::test]
+async fn a_token_can_be_created_changed_and_revoked() {
+    let (_, store) = open().await;
+    assert_eq!(*store.tokens().await.unwrap(), TokenTable::default());
+    let app = record("app", &["orders:read", "*:write"], Some(9));
+    let made = store.create_token(TokenId(7), app.clone(), 6).await.unwrap();
+    assert_eq!(made.tokens[&TokenId(7)], app);
+    assert_eq!(store.tokens().await.unwrap(), made, "the store must contain the returned table");
+
+    let grants = ["orders:admin".parse().unwrap()];
+    let (id, changed) = store.set_token_rights("app", &grants).await.unwrap();
+    assert_eq!((id, &changed.tokens[&id].grants[..]), (TokenId(7), &grants[..]));
+    assert!(changed.revision > made.revision);
+
+    let by_id = TokenId(7).to_string();
+    let (id, left) = store.revoke_token(&by_id).await.unwrap();
+    assert_eq!((id, left.tokens.len()), (TokenId(7), 0));
+    let gone = store.revoke_token("app").await.unwrap_err();
+    assert_eq!(gone, StoreError::Token(NotAToken::Unknown("app".into())));
+}
+
+#[tokio::test]
+async fn invalid_tokens_are_rejected_and_change_nothing() {
+    let (_, store) = open().await;
+    store.create_token(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
+    let refused = async |record| store.create_token(TokenId(2), record, 0).await.unwrap_err().to_string();
+    assert!(refused(record("a", &["k:read"], None)).await.contains("named 'a'"));
+    assert!(refused(record("no spaces", &["k:read"], None)).await.contains("not a valid token name"));
+    assert!(refused(record("b", &[], None)).await.contains("rights"));
+    assert!(refused(record("b", &["No Keyspace:read"], None)).await.contains("not a valid keyspace name"));
+    assert!(store.set_token_rights("a", &[]).await.is_err());
+    let kept = store.tokens().await.unwrap();
+    assert_eq!(kept.tokens.len(), 1);
+    assert_eq!(kept.tokens[&TokenId(1)].grants, ["k:read".parse().unwrap()]);
+}
+
+#[tokio::test]
+async fn the_name_of_an_expired_token_can_be_reused() {
+    let (_, store) = open().await;
+    store.create_token(TokenId(1), record("a", &["k:read"], Some(10)), 0).await.unwrap();
+    let again = store.create_token(TokenId(2), record("a", &["k:read"], None), 10).await;
+    assert_eq!(again.unwrap().tokens.keys().collect::<Vec<_>>(), [&TokenId(2)]);
+}
+
+#[tokio::test]
+async fn a_watch_reports_every_change_of_the_tokens() {
+    let (_, store) = open().await;
+    let mut events = store.watch();
+    let mut next = async || {
+        loop {
+            if let ClusterEvent::Tokens { table, .. } = events.next().await.unwrap() {
+                return table;
+            }
+        }
+    };
+    let made = store.create_token(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
+    assert_eq!(next().await, made);
+    let (_, revoked) = store.revoke_token("a").await.unwrap();
+    assert_eq!(next().await, revoked);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleting_the_key_of_the_tokens_revokes_all() {
+    let (metadata, store) = open().await;
+    let mut events = store.watch();
+    let mut next = async || {
+        loop {
+            if let ClusterEvent::Tokens { table, .. } = events.next().await.unwrap() {
+                return table;
+            }
+        }
+    };
+    let made = store.create_token(TokenId(1), record("a", &["k:read"], None), 0).await.unwrap();
+    assert_eq!(next().await, made);
+    metadata.txn(vec![], vec![delete(&store.tokens_key())]).await.unwrap();
+    let reported = tokio::time::timeout(std::time::Duration::from_secs(60), next());
+    let reported = reported.await.expect("the watch must report the deletion");
+    assert!(reported.tokens.is_empty() && reported.revision > made.revision);
+    let again = store.create_token(TokenId(2), record("a", &["k:read"], None), 0).await.unwrap();
+    assert_eq!(next().await, again);
+}
+
+#[tokio::test]
+async fn the_secret_is_not_in_the_store() {
+    let (metadata, store) = open().await;
+    let secret = Secret::random().unwrap();
+    let kept = TokenRecord { hash: secret.hash(), ..record("a", &["k:read"], None) };
+    store.create_token(TokenId(1), kept, 0).await.unwrap();
+    let text = secret.to_text(&TokenId(1).to_string());
+    let digits = text.rsplit('_').next().unwrap();
+    for entry in metadata.list("").await.unwrap().entries {
+        let value = String::from_utf8_lossy(&entry.value).into_owned();
+        assert!(!value.contains(digits), "{}", entry.key);
+    }
+}

@@ -1,0 +1,224 @@
+//! Turns the changes of the cluster's keys into [`ClusterEvent`]s. They come from the store's watch, and from the copies
+//! of other processes.
+
+use super::cluster_store::configuration_from;
+use super::stored_map::MapReader;
+use super::tokens::tokens_from;
+use super::{ClusterEvent, ClusterStore, GuardedMetadata, KeyValue, Listing, Revision, WatchError, WatchEvent};
+use crate::TokenTable;
+use fulcrum_types::MapVersion;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+
+const EVENTS_BUFFERED: usize = 256;
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+
+impl ClusterStore {
+    /// Reports the current metadata, then every change.
+    ///
+    /// After an interruption or compaction, the watcher lists all keys again and reports only newer values. The
+    /// exception is the token table, which it reports after every listing, because a restored store can hold an older
+    /// table. If a value changes several times in a short time, the watcher may report only the last change.
+    ///
+    /// While the store is unreachable, the watcher reports this process's copy of the metadata and the newer copies of
+    /// other processes. Configurations can then be outdated or repeated.
+    ///
+    /// Logs and skips values that cannot be read, except tokens ([`ClusterEvent::TokensUnreadable`]). Must be called
+    /// within a Tokio runtime. The watch runs until the stream is dropped.
+    #[must_use]
+    pub fn watch(&self) -> BoxStream<'static, ClusterEvent> {
+        let (sender, receiver) = mpsc::channel(EVENTS_BUFFERED);
+        let watcher = || Watcher {
+            map: MapReader::new(self.map_keys.clone(), self.cluster_id().clone()),
+            store: self.clone(),
+            reported: BTreeMap::new(),
+            sender: sender.clone(),
+        };
+        tokio::spawn(watcher().run());
+        if let Some(guarded) = self.metadata.guarded() {
+            tokio::spawn(watcher().follow_copies(guarded));
+        }
+        // Either source can be ahead of the other.
+        let mut newest = None::<MapVersion>;
+        let is_news = move |event: &ClusterEvent| {
+            let ClusterEvent::Map(map) = event else {
+                return std::future::ready(true);
+            };
+            let is_newer = newest < Some(map.version());
+            newest = newest.max(Some(map.version()));
+            std::future::ready(is_newer)
+        };
+        ReceiverStream::new(receiver).filter(is_news).boxed()
+    }
+}
+
+/// Background task of [`ClusterStore::watch`].
+struct Watcher {
+    store: ClusterStore,
+    map: MapReader,
+    reported: BTreeMap<String, Revision>,
+    sender: mpsc::Sender<ClusterEvent>,
+}
+
+/// The receiver of the events was dropped.
+struct ReceiverDropped;
+
+impl Watcher {
+    /// Reports the process's copy of the metadata whenever the store's watch may be behind it.
+    async fn follow_copies(mut self, guarded: GuardedMetadata) -> Result<(), ReceiverDropped> {
+        let mut changes = guarded.copy_changes();
+        if guarded.relay().is_offline() {
+            changes.mark_changed();
+        }
+        loop {
+            tokio::select! {
+                () = self.sender.closed() => return Err(ReceiverDropped),
+                _ = changes.changed() => {}
+            }
+            let mut copy = guarded.copy();
+            // A configuration without members tells a replica that its group has no data. Only the store can tell that.
+            let has_no_members = |found: &KeyValue| {
+                let is_configuration = self.store.group_of_key(&found.key).is_some();
+                is_configuration && configuration_from(found).is_ok_and(|found| found.in_sync.is_empty())
+            };
+            let is_reported = |found: &KeyValue| self.reported.get(&found.key) >= Some(&found.mod_revision);
+            copy.entries.retain(|found| is_reported(found) || !has_no_members(found));
+            self.reported.retain(|key, _| copy.entries.binary_search_by(|found| found.key.cmp(key)).is_ok());
+            self.report_all(&copy, None).await?;
+        }
+    }
+
+    /// Reports the values of a listing that contains all keys.
+    async fn report_all(&mut self, listing: &Listing, asked: Option<Instant>) -> Result<(), ReceiverDropped> {
+        // Load all parts of the map first, because `report` assembles the map when it sees the head key. Report the map
+        // before the configurations, because receivers need the map to use a configuration.
+        self.map.replace(&listing.entries);
+        let map_key = self.store.map_keys.head();
+        let (maps, others): (Vec<_>, Vec<_>) = listing.entries.iter().partition(|kv| kv.key == map_key);
+        for found in maps.into_iter().chain(others) {
+            self.report(found, asked).await?;
+        }
+        Ok(())
+    }
+
+    async fn run(mut self) {
+        let mut pause = FIRST_PAUSE;
+        while !self.sender.is_closed() {
+            let error = match self.list_and_follow(&mut pause).await {
+                Err(ReceiverDropped) => return,
+                Ok(error) => error,
+            };
+            tracing::debug!(%error, "the watch of the cluster's metadata was interrupted; retrying");
+            tokio::select! {
+                () = self.sender.closed() => return,
+                () = tokio::time::sleep(pause) => pause = (pause * 2).min(LONGEST_PAUSE),
+            }
+        }
+    }
+
+    /// Lists all keys and follows their changes. Returns the reason when the watch is interrupted.
+    async fn list_and_follow(&mut self, pause: &mut Duration) -> Result<String, ReceiverDropped> {
+        let prefix = self.store.prefix.clone();
+        let asked = Some(Instant::now());
+        let listing = match self.store.metadata.list(&prefix).await {
+            Ok(listing) => listing,
+            Err(error) => return Ok(error.to_string()),
+        };
+        let is_there = |key: &String| listing.entries.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
+        let (map_key, tokens_key) = (self.store.map_keys.head().to_owned(), self.store.tokens_key());
+        // Detect a vanished token table. Either an operator deleted its key, or the store was restored to a state
+        // before the first token. All previously reported tokens are then invalid. If the map is missing too, the store
+        // has lost all its data, so keep the tokens until a listing contains a map again.
+        let has_map = is_there(&map_key);
+        let removed = self.reported.contains_key(&tokens_key) && !is_there(&tokens_key) && has_map;
+        self.reported.retain(|key, _| is_there(key) || (*key == tokens_key && !has_map));
+        if removed {
+            let table = Arc::new(TokenTable { revision: listing.revision, ..TokenTable::default() });
+            let sent = self.sender.send(ClusterEvent::Tokens { table, asked }).await;
+            sent.map_err(|_| ReceiverDropped)?;
+        }
+        self.report_all(&listing, asked).await?;
+        let mut changes = match self.store.metadata.watch(&prefix, listing.revision.next()).await {
+            Ok(changes) => changes,
+            Err(error) => return Ok(error.to_string()),
+        };
+        // Check that the store was not restored from a snapshot since the listing. A restored store has a lower
+        // revision than the listing, so the watch would report nothing until the store reached the listing's revision
+        // again.
+        match self.store.metadata.list(&tokens_key).await {
+            Ok(now) if now.revision < listing.revision => {
+                return Ok("the metadata store was restored to an earlier state".to_owned());
+            }
+            Ok(_) => {}
+            Err(error) => return Ok(error.to_string()),
+        }
+        loop {
+            let change = tokio::select! {
+                () = self.sender.closed() => return Err(ReceiverDropped),
+                change = changes.next() => change,
+            };
+            match change {
+                Some(Ok(WatchEvent::Put(found))) => {
+                    self.map.put(&found);
+                    self.report(&found, None).await?;
+                }
+                Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens_key() => {
+                    *pause = FIRST_PAUSE;
+                    return Ok("the metadata key that stores the tokens was deleted".to_owned());
+                }
+                Some(Ok(WatchEvent::Delete { key, .. })) => {
+                    self.map.delete(&key);
+                    self.reported.remove(&key);
+                }
+                Some(Err(error @ WatchError::Compacted { .. })) => {
+                    *pause = FIRST_PAUSE;
+                    return Ok(error.to_string());
+                }
+                Some(Err(error)) => return Ok(error.to_string()),
+                None => return Ok("the watch ended".to_owned()),
+            }
+            *pause = FIRST_PAUSE;
+        }
+    }
+
+    /// Reports a value unless it was reported before. `asked` is the time of the request if the value comes from a
+    /// listing, and `None` if it comes from a watch.
+    async fn report(&mut self, found: &KeyValue, asked: Option<Instant>) -> Result<(), ReceiverDropped> {
+        let reported = self.reported.get(&found.key);
+        let is_old = reported.is_some_and(|reported| *reported >= found.mod_revision);
+        let is_of_tokens = found.key == self.store.tokens_key();
+        if is_old && !(is_of_tokens && asked.is_some()) {
+            return Ok(());
+        }
+        let event = if found.key == self.store.map_keys.head() {
+            self.map.map().map(|map| ClusterEvent::Map(Arc::new(map)))
+        } else if let Some(group) = self.store.group_of_key(&found.key) {
+            configuration_from(found).map(|config| ClusterEvent::Configuration(group, config))
+        } else if is_of_tokens {
+            let tokens = tokens_from(found).map(Arc::new);
+            let event = tokens.map(|table| ClusterEvent::Tokens { table, asked });
+            Ok(event.unwrap_or_else(|error| ClusterEvent::TokensUnreadable {
+                error,
+                revision: found.mod_revision,
+                asked,
+            }))
+        } else {
+            return Ok(());
+        };
+        self.reported.insert(found.key.clone(), found.mod_revision);
+        match event {
+            Ok(event) => self.sender.send(event).await.map_err(|_| ReceiverDropped),
+            Err(error) => {
+                tracing::error!(%error, "cannot decode a value in the metadata store; ignoring this change");
+                Ok(())
+            }
+        }
+    }
+}

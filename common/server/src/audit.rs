@@ -1,0 +1,274 @@
+//! Audit log of operator actions, as lines of JSON. It records every action that needs the `admin` right, whether
+//! performed or rejected.
+//!
+//! # Guarantees
+//! An action is logged *before* it starts and again when its outcome is known. The entries go to a file, if one is
+//! configured, and always to the normal log (target `fulcrum::audit`). If the process crashes during the action, the
+//! second entry is missing. If the client disconnects, the second entry has the outcome `abandoned`. A rejected action
+//! has a single entry. Entries are on disk before the caller receives the response.
+//!
+//! Any client with a token can cause rejected actions at any rate. At most 100 per 10 minutes are logged individually.
+//! The rest are counted, and an entry states their number.
+//!
+//! If the first entry cannot be written, for example on a full disk, the action is rejected before it starts. With
+//! `audit.required = false`, the action runs anyway. If only the second entry fails, the caller still gets the
+//! response, because the action has happened. The normal log still has that entry.
+//!
+//! Entries contain no values and no secrets. Calls without a valid token are not logged here, so that unauthenticated
+//! clients cannot fill the file. The authentication layer logs them.
+
+mod config;
+mod file;
+mod line;
+
+pub use config::AuditConfig;
+
+use crate::auth::{Caller, Verb};
+use crate::log_rate_limiter::LogRateLimiter;
+use crate::tls::ConnectionInfo;
+use file::Writer;
+use fulcrum_api::clock::Clock;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::wire::status::{error_from_status, error_to_status};
+use fulcrum_metadata::error::StartError;
+use fulcrum_types::{Mono, Now, RequestError};
+use line::{AuditPhase, Line};
+use serde_json::Value;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tonic::{Request, Status};
+
+/// Maximum number of individually logged rejections within `REJECTION_WINDOW`. Short bursts are logged completely, and
+/// one day's rejections take at most a few megabytes.
+const MAX_REJECTIONS: u64 = 100;
+const REJECTION_WINDOW: Duration = Duration::from_secs(10 * 60);
+
+/// Audit log of one service.
+#[derive(Clone)]
+pub struct Audit {
+    writer: Option<Writer>,
+    /// Whether an action is rejected if its entry cannot be written.
+    required: bool,
+    rejections: Arc<RejectionLimit>,
+    clock: Arc<dyn Clock>,
+}
+
+/// Rate limit for entries about rejected actions.
+struct RejectionLimit {
+    lines: Mutex<LogRateLimiter>,
+    /// Number of rejections that were not logged individually since the last summary entry.
+    left_out: AtomicU64,
+}
+
+/// A requested operator action, with its caller, address and arguments.
+#[derive(Clone, Debug)]
+pub struct AuditedCall {
+    verb: Verb,
+    caller: Caller,
+    peer: Option<SocketAddr>,
+    arguments: Value,
+}
+
+impl AuditedCall {
+    /// Collects the audit data of a request. `arguments` must not contain data that clients have stored.
+    ///
+    /// # Errors
+    /// If the service was set up without an authentication layer.
+    pub fn by<T>(request: &Request<T>, verb: Verb, arguments: Value) -> Result<Self, Status> {
+        Ok(Self {
+            verb,
+            caller: Caller::of(request)?,
+            peer: request.extensions().get::<ConnectionInfo>().and_then(|from| from.peer),
+            arguments,
+        })
+    }
+
+    /// Checks that the caller may perform the action on this keyspace, or on the cluster if `keyspace` is `None`.
+    ///
+    /// # Errors
+    /// If a right is missing.
+    pub fn permitted(&self, keyspace: Option<&str>) -> Result<(), RequestError> {
+        self.caller.may_use(self.verb, keyspace)
+    }
+}
+
+impl Audit {
+    /// Opens the configured file, if there is one.
+    ///
+    /// # Errors
+    /// If the file cannot be opened for writing.
+    pub fn open(config: &AuditConfig, clock: Arc<dyn Clock>) -> Result<Self, StartError> {
+        let writer = config.file.as_deref().map(Writer::start).transpose()?;
+        Ok(Self {
+            writer,
+            required: config.required,
+            rejections: Arc::new(RejectionLimit {
+                lines: Mutex::new(LogRateLimiter::new(MAX_REJECTIONS, REJECTION_WINDOW)),
+                left_out: AtomicU64::new(0),
+            }),
+            clock,
+        })
+    }
+
+    /// Checks the caller's rights, then performs and logs the action of a request. `keyspace` is `None` for actions on
+    /// the cluster.
+    ///
+    /// # Errors
+    /// See [`Self::perform`]. Also fails if the service was set up without an authentication layer.
+    pub async fn verb<R: Sync, T>(
+        &self,
+        request: &Request<R>,
+        verb: Verb,
+        arguments: Value,
+        keyspace: Option<&str>,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let call = AuditedCall::by(request, verb, arguments)?;
+        let permitted = call.permitted(keyspace);
+        self.perform(call, permitted, work).await
+    }
+
+    /// Performs the action if `permitted` is `Ok`, and logs it.
+    ///
+    /// # Errors
+    /// If the action is not permitted, cannot be logged, or fails.
+    pub async fn perform<T>(
+        &self,
+        call: AuditedCall,
+        permitted: Result<(), RequestError>,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let begun = self.clock.now();
+        let line = Line::new(&call, random_u64());
+        if let Err(error) = permitted {
+            self.refused(&line, begun, &error).await;
+            return Err(error_to_status(&error));
+        }
+        let begin = line.to_json(begun.wall_ms, AuditPhase::Begin, None, None);
+        // Create the `AuditScope` guard before writing the first entry, because the client can disconnect during the
+        // write.
+        let mut scope = AuditScope { audit: self, line, begun: begun.mono, ended: false };
+        if let Err(reason) = self.write(begin, AuditPhase::Begin).await
+            && self.required
+        {
+            let reason = format!("cannot write the audit log ({reason})");
+            let error = RequestError::Stopped { reason };
+            // The write of the `begin` entry was reported as failed, but may still complete on a slow disk. Queue an
+            // `end` entry to record that the action did not start.
+            self.write_later(scope.end((error.code(), error.to_string())));
+            return Err(error_to_status(&error));
+        }
+        let result = work.await;
+        let outcome = match &result {
+            Ok(_) => ("done", String::new()),
+            Err(status) => {
+                let error = error_from_status(status);
+                (error.code(), error.to_string())
+            }
+        };
+        let end = scope.end(outcome);
+        // The action has happened, so the caller gets its result even if the file cannot be written. The normal log has
+        // the entry.
+        let _ = self.write(end, AuditPhase::End).await;
+        result
+    }
+
+    /// Logs a rejected action, or only counts it if the rate limit is reached. The first rejection over the limit
+    /// schedules the summary entry.
+    async fn refused(&self, line: &Line, at: Now, error: &RequestError) {
+        let lines = &self.rejections.lines;
+        let (shown, _) = lines.lock().unwrap_or_else(PoisonError::into_inner).one_more(at.mono);
+        if shown {
+            let outcome = (error.code(), error.to_string());
+            // Ignore a write error, because the action is rejected anyway. The normal log reports the error.
+            let line = line.to_json(at.wall_ms, AuditPhase::Refused, Some(outcome), None);
+            let _ = self.write(line, AuditPhase::Refused).await;
+        } else if self.rejections.left_out.fetch_add(1, Ordering::Relaxed) == 0 {
+            let summary = RejectionSummary(self.clone());
+            tokio::spawn(async move {
+                tokio::time::sleep(REJECTION_WINDOW).await;
+                drop(summary);
+            });
+        }
+    }
+
+    /// Writes an entry to the normal log and, if configured, to the file. Returns the reason if the file cannot be
+    /// written. Entries about rejected actions may use only part of the writer's queue.
+    async fn write(&self, line: Value, phase: AuditPhase) -> Result<(), String> {
+        let line = log_line(line);
+        let Some(writer) = &self.writer else { return Ok(()) };
+        let written = match phase {
+            AuditPhase::Refused => writer.write_rejection(line).await,
+            AuditPhase::Begin | AuditPhase::End => writer.write(line).await,
+        };
+        written.inspect_err(|reason| log_failure(writer, reason))
+    }
+
+    /// Writes an entry without waiting for the file.
+    fn write_later(&self, line: Value) {
+        let line = log_line(line);
+        if let Some(writer) = &self.writer {
+            writer.write_later(line);
+        }
+    }
+}
+
+/// Writes the entry to the normal log and returns it as text.
+fn log_line(line: Value) -> String {
+    let line = line.to_string();
+    tracing::info!(target: "fulcrum::audit", %line);
+    line
+}
+
+fn log_failure(writer: &Writer, reason: &str) {
+    tracing::error!(
+        %reason,
+        file = %writer.path(),
+        "cannot write the audit log; free disk space or set another audit.file"
+    );
+}
+
+/// A guard that, when dropped, writes the summary entry with the number of unlogged rejections. It is dropped after
+/// `REJECTION_WINDOW`, or when the service stops.
+struct RejectionSummary(Audit);
+
+impl Drop for RejectionSummary {
+    fn drop(&mut self) {
+        let count = self.0.rejections.left_out.swap(0, Ordering::Relaxed);
+        self.0.write_later(line::left_out(self.0.clock.now().wall_ms, count));
+    }
+}
+
+/// A guard for a started action. If the client disconnects, dropping the guard logs the action as `abandoned`.
+struct AuditScope<'a> {
+    audit: &'a Audit,
+    line: Line,
+    begun: Mono,
+    ended: bool,
+}
+
+impl AuditScope<'_> {
+    fn end(&mut self, outcome: (&str, String)) -> Value {
+        self.ended = true;
+        let now = self.audit.clock.now();
+        let took = now.mono.since(self.begun);
+        self.line.to_json(now.wall_ms, AuditPhase::End, Some(outcome), Some(took))
+    }
+}
+
+impl Drop for AuditScope<'_> {
+    fn drop(&mut self) {
+        if self.ended {
+            return;
+        }
+        let why = "the client disconnected; the action may or may not have been performed".to_owned();
+        let line = self.end(("abandoned", why));
+        self.audit.write_later(line);
+    }
+}
+
+#[cfg(test)]
+mod tests;

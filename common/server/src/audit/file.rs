@@ -1,0 +1,227 @@
+//! The audit file and the thread that writes it. The service's other threads never block on this file's I/O.
+//!
+//! A line counts as written after it is appended and synced. A failed write may leave an incomplete line, so the next
+//! write begins with a newline. The writer reopens the path if the file was moved or replaced, so log rotation only
+//! needs to rename the file.
+
+use fulcrum_metadata::error::StartError;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+/// Maximum number of lines queued for the writer thread.
+const QUEUE: usize = 256;
+/// Maximum number of queued lines about rejected actions. Any client with a token can cause rejections, and these lines
+/// must not displace lines about performed actions.
+const MAX_REJECTIONS: usize = 32;
+/// Permissions of a new file. Its group can read it.
+const MODE: u32 = 0o640;
+/// Time limit for a write. A slower write counts as failed.
+const WITHIN: Duration = Duration::from_secs(5);
+
+struct Job {
+    line: String,
+    written: Option<oneshot::Sender<io::Result<()>>>,
+    /// The permit from the `MAX_REJECTIONS` semaphore, if this line is about a rejected action. The permit is released
+    /// when the line is written, even if no caller waits for the result.
+    _place: Option<OwnedSemaphorePermit>,
+}
+
+/// Sends lines to the writer thread.
+#[derive(Clone)]
+pub(super) struct Writer {
+    path: Arc<Path>,
+    jobs: SyncSender<Job>,
+    rejections: Arc<Semaphore>,
+}
+
+impl Writer {
+    pub(super) fn start(path: &Path) -> Result<Self, StartError> {
+        let cannot = |error| StartError::file("write the audit log", path, error);
+        let mut file = Appended::open(path).map_err(cannot)?;
+        let (jobs, waiting) = sync_channel::<Job>(QUEUE);
+        std::thread::Builder::new()
+            .name("fulcrum-audit".into())
+            .spawn(move || {
+                for job in waiting {
+                    let result = file.append(&job.line);
+                    if let Some(written) = job.written {
+                        // The caller may have stopped waiting for the result.
+                        let _ = written.send(result);
+                    }
+                }
+            })
+            .map_err(cannot)?;
+        Ok(Self::to(path, jobs))
+    }
+
+    fn to(path: &Path, jobs: SyncSender<Job>) -> Self {
+        Self { path: path.into(), jobs, rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)) }
+    }
+
+    pub(super) fn path(&self) -> std::path::Display<'_> {
+        self.path.display()
+    }
+
+    /// Writes a line and waits until it is on disk.
+    pub(super) async fn write(&self, line: String) -> Result<(), String> {
+        self.write_at(line, None).await
+    }
+
+    /// Like [`Writer::write`], but for a line about a rejected action. Fails if `MAX_REJECTIONS` such lines are already
+    /// queued.
+    pub(super) async fn write_rejection(&self, line: String) -> Result<(), String> {
+        let place = self.rejections.clone().try_acquire_owned();
+        let place =
+            place.map_err(|_| "too many audit entries for rejected actions are queued for writing".to_owned())?;
+        self.write_at(line, Some(place)).await
+    }
+
+    async fn write_at(&self, line: String, place: Option<OwnedSemaphorePermit>) -> Result<(), String> {
+        let (written, answer) = oneshot::channel();
+        self.send(Job { line, written: Some(written), _place: place })?;
+        match tokio::time::timeout(WITHIN, answer).await {
+            Ok(Ok(result)) => result.map_err(|error| error.to_string()),
+            Ok(Err(_)) => Err("the audit thread has stopped".to_owned()),
+            Err(_) => Err(format!("the disk did not respond within {} s", WITHIN.as_secs())),
+        }
+    }
+
+    /// Queues a line without waiting for the result.
+    pub(super) fn write_later(&self, line: String) {
+        let job = Job { line, written: None, _place: None };
+        if let Err(reason) = self.send(job) {
+            tracing::error!(%reason, "cannot write an entry to the audit file; it appears only in this log");
+        }
+    }
+
+    fn send(&self, job: Job) -> Result<(), String> {
+        self.jobs.try_send(job).map_err(|error| match error {
+            TrySendError::Full(_) => "the audit write queue is full".to_owned(),
+            TrySendError::Disconnected(_) => "the audit thread has stopped".to_owned(),
+        })
+    }
+}
+
+/// A file in append mode.
+struct Appended {
+    path: PathBuf,
+    file: File,
+    /// Device and inode of the open file. The writer compares them with those of `path` to detect that the file was
+    /// replaced, for example by log rotation.
+    identity: (u64, u64),
+    /// Whether the last line may be incomplete.
+    torn: bool,
+}
+
+impl Appended {
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = OpenOptions::new().create(true).append(true).mode(MODE).open(path)?;
+        let about = file.metadata()?;
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            identity: (about.dev(), about.ino()),
+            // A previous process may have crashed in the middle of a line. If `torn` is set needlessly, the file only
+            // gets an extra empty line.
+            torn: about.len() > 0 && !ends_with_line(path),
+        })
+    }
+
+    fn append(&mut self, line: &str) -> io::Result<()> {
+        let there = std::fs::metadata(&self.path).map(|about| (about.dev(), about.ino()));
+        if there.ok() != Some(self.identity) {
+            *self = Self::open(&self.path)?;
+        }
+        let begin = if self.torn { "\n" } else { "" };
+        self.torn = true;
+        self.file.write_all(format!("{begin}{line}\n").as_bytes())?;
+        self.file.sync_data()?;
+        self.torn = false;
+        Ok(())
+    }
+}
+
+/// Whether the file ends with a complete line. Returns `false` if the file cannot be read.
+fn ends_with_line(path: &Path) -> bool {
+    use std::io::{Read, Seek, SeekFrom};
+    let last = || -> io::Result<u8> {
+        let mut file = File::open(path)?;
+        file.seek(SeekFrom::End(-1))?;
+        let mut byte = [0];
+        file.read_exact(&mut byte)?;
+        Ok(byte[0])
+    };
+    last().is_ok_and(|byte| byte == b'\n')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(path: &Path) -> Vec<String> {
+        std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
+    }
+
+    #[tokio::test]
+    async fn lines_are_appended_and_a_renamed_file_is_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, old) = (folder.path().join("audit"), folder.path().join("audit.1"));
+        let writer = Writer::start(&path).unwrap();
+        writer.write("a".into()).await.unwrap();
+        std::fs::rename(&path, &old).unwrap();
+        writer.write("b".into()).await.unwrap();
+        assert_eq!((lines(&old), lines(&path)), (vec!["a".to_owned()], vec!["b".to_owned()]));
+        let another = Writer::start(&path).unwrap();
+        another.write("c".into()).await.unwrap();
+        assert_eq!(lines(&path), ["b", "c"], "a restart must append to the file");
+    }
+
+    #[tokio::test]
+    async fn rejections_leave_room_for_permitted_actions() {
+        let (jobs, waiting) = sync_channel(QUEUE);
+        let writer = Writer::to(Path::new("audit"), jobs);
+        let mut rejections: Vec<_> = (0..2 * QUEUE).map(|_| Box::pin(writer.write_rejection("r".into()))).collect();
+        let mut reported = 0;
+        for rejection in &mut rejections {
+            reported += usize::from(futures::poll!(rejection).is_ready());
+        }
+        assert_eq!(reported, 2 * QUEUE - MAX_REJECTIONS, "rejections above the limit must fail at once");
+        let mut permitted = Box::pin(writer.write("p".into()));
+        assert!(futures::poll!(&mut permitted).is_pending(), "a permitted action must still be queued");
+        assert_eq!(waiting.try_iter().count(), MAX_REJECTIONS + 1);
+    }
+
+    #[tokio::test]
+    async fn other_users_cannot_read_the_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        let _writer = Writer::start(&path).unwrap();
+        assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o007, 0);
+    }
+
+    #[tokio::test]
+    async fn a_new_line_follows_an_incomplete_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        std::fs::write(&path, "{\"half").unwrap();
+        let writer = Writer::start(&path).unwrap();
+        writer.write("whole".into()).await.unwrap();
+        assert_eq!(lines(&path), ["{\"half", "whole"]);
+    }
+
+    #[tokio::test]
+    async fn a_full_disk_is_reported() {
+        if !Path::new("/dev/full").exists() {
+            return;
+        }
+        let writer = Writer::start(Path::new("/dev/full")).unwrap();
+        writer.write("a".into()).await.unwrap_err();
+        assert!(Writer::start(Path::new("/no/such/folder/audit")).is_err());
+    }
+}

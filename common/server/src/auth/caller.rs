@@ -1,0 +1,179 @@
+//! The authenticated caller of a request, and its rights.
+
+use super::rejection_log::RejectionLog;
+use super::verbs::Verb;
+use fulcrum_api::secret::TokenId;
+use fulcrum_cluster::rights::{Grant, Scope, allows, authorize};
+use fulcrum_metadata::TokenRecord;
+use fulcrum_types::{RequestError, Right};
+use std::sync::{Arc, OnceLock};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
+
+/// A valid token. All calls that use the token share this value.
+#[derive(Debug)]
+pub(super) struct InForce {
+    pub(super) id: TokenId,
+    pub(super) record: TokenRecord,
+    rejections: Arc<RejectionLog>,
+    /// Why the calls that use this token were cancelled. Unset while the token is valid and unchanged.
+    why: OnceLock<Over>,
+    over: CancellationToken,
+}
+
+/// Why the calls and streams of a token are ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Over {
+    /// The token was revoked or has expired.
+    Gone,
+    /// The token is valid, but its rights have changed. The client must open its streams again.
+    Changed,
+}
+
+impl InForce {
+    pub(super) fn new(id: TokenId, record: TokenRecord, rejections: Arc<RejectionLog>) -> Self {
+        Self { id, record, rejections, why: OnceLock::new(), over: CancellationToken::new() }
+    }
+
+    /// Ends all calls and streams of the token. If called more than once, the first reason is kept.
+    pub(super) fn end(&self, why: Over) {
+        let _ = self.why.set(why);
+        self.over.cancel();
+    }
+}
+
+/// The authenticated caller of a request.
+#[derive(Clone, Debug)]
+pub struct Caller(CallerKind);
+
+#[derive(Clone, Debug)]
+enum CallerKind {
+    /// An unauthenticated caller of a service that does not require tokens.
+    Anyone,
+    Root,
+    Token(Arc<InForce>),
+}
+
+const EVERYTHING: &[Grant] = &[Grant::of_root()];
+
+impl Caller {
+    /// An unauthenticated caller with all rights, for services that do not require tokens.
+    #[must_use]
+    pub const fn anyone() -> Self {
+        Self(CallerKind::Anyone)
+    }
+
+    pub(super) const fn root() -> Self {
+        Self(CallerKind::Root)
+    }
+
+    pub(super) fn with(token: Arc<InForce>) -> Self {
+        Self(CallerKind::Token(token))
+    }
+
+    /// The caller of this request. The [`AuthenticationCheck`](super::AuthenticationCheck) in front of the service
+    /// stores the caller in the request.
+    ///
+    /// # Errors
+    /// If the service was set up without an authentication check, which is a bug.
+    pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
+        request.extensions().get::<Self>().cloned().ok_or_else(|| {
+            tracing::error!("rejected a call: the service has no authentication check; this is a bug");
+            Status::internal("internal error: the service has no authentication check; the request was not applied")
+        })
+    }
+
+    /// Checks that the caller has a right in the keyspace with this name.
+    ///
+    /// # Errors
+    /// If the right is missing. The error is counted and logged.
+    pub fn may(&self, right: Right, keyspace: &str) -> Result<(), RequestError> {
+        self.log_denial(authorize(self.grants(), keyspace, right))
+    }
+
+    fn log_denial(&self, decided: Result<(), RequestError>) -> Result<(), RequestError> {
+        if let (Err(error), CallerKind::Token(token)) = (&decided, &self.0) {
+            token.rejections.denied(token.id, &token.record.name, error);
+        }
+        decided
+    }
+
+    /// Checks that the caller may perform an operator action on a keyspace, or on the cluster if `keyspace` is `None`.
+    ///
+    /// # Errors
+    /// If the right is missing.
+    pub fn may_use(&self, verb: Verb, keyspace: Option<&str>) -> Result<(), RequestError> {
+        let scope = keyspace.filter(|_| verb.is_of_one_keyspace()).unwrap_or(Scope::ALL);
+        self.may(Right::Admin, scope)
+    }
+
+    /// Checks that the caller may read at least one keyspace. This is required to list the nodes and the caller's
+    /// readable keyspaces.
+    ///
+    /// # Errors
+    /// If the caller cannot read any keyspace.
+    pub fn may_look(&self) -> Result<(), RequestError> {
+        if self.grants().iter().any(|grant| grant.right.covers(Right::Read)) {
+            return Ok(());
+        }
+        self.log_denial(Err(RequestError::Denied { scope: "any keyspace".to_owned(), right: Right::Read }))
+    }
+
+    /// Whether the caller has any right in the keyspace. Such a caller may see where the keyspace's keys are stored.
+    #[must_use]
+    pub fn knows(&self, keyspace: &str) -> bool {
+        let has = |right: Right| allows(self.grants(), keyspace, right);
+        Right::ALL.into_iter().any(has)
+    }
+
+    /// Whether the keyspace is visible to the caller in lists and status output.
+    #[must_use]
+    pub fn sees(&self, keyspace: &str) -> bool {
+        allows(self.grants(), keyspace, Right::Read)
+    }
+
+    /// Id and name of the token, for the audit log.
+    #[must_use]
+    pub fn token(&self) -> (Option<String>, &str) {
+        match &self.0 {
+            CallerKind::Anyone => (None, "anyone"),
+            CallerKind::Root => (Some(fulcrum_api::secret::ROOT.to_owned()), "root"),
+            CallerKind::Token(token) => (Some(token.id.to_string()), &token.record.name),
+        }
+    }
+
+    fn grants(&self) -> &[Grant] {
+        match &self.0 {
+            CallerKind::Anyone | CallerKind::Root => EVERYTHING,
+            CallerKind::Token(token) => &token.record.grants,
+        }
+    }
+
+    /// Returns a `CancellationToken` that fires when the caller's token becomes invalid or its rights change. `None`
+    /// for the root token and for unauthenticated callers.
+    pub(super) fn ends(&self) -> Option<&CancellationToken> {
+        match &self.0 {
+            CallerKind::Anyone | CallerKind::Root => None,
+            CallerKind::Token(token) => Some(&token.over),
+        }
+    }
+
+    /// Waits until the caller's token becomes invalid or its rights change. Never completes for the root token and for
+    /// unauthenticated callers.
+    pub async fn ended(&self) {
+        match self.ends() {
+            Some(ends) => ends.cancelled().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// The error for calls and streams that end because their token was revoked, has expired or has new rights.
+    pub(super) fn end_error(&self) -> RequestError {
+        match &self.0 {
+            CallerKind::Token(token) if token.why.get() == Some(&Over::Changed) => {
+                RequestError::Unknown { reason: "the rights of the caller's token have changed".to_owned() }
+            }
+            _ => RequestError::Unauthenticated,
+        }
+    }
+}

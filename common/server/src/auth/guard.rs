@@ -1,0 +1,315 @@
+//! Authenticates callers against the service's in-memory token table. Authenticating a call never reads the metadata
+//! store.
+
+use super::caller::{Caller, InForce, Over};
+use super::config::AuthConfig;
+use super::rejection_log::{Reason, RejectionLog};
+use crate::metrics::Metrics;
+use fulcrum_api::clock::Clock;
+use fulcrum_api::secret::TokenId;
+use fulcrum_api::secret::{self, INTERNAL, ROOT, Secret, SecretHash};
+use fulcrum_api::secret::{Internal, InternalSecret};
+use fulcrum_metadata::TokenTable;
+use fulcrum_metadata::error::StartError;
+use fulcrum_metadata::{Revision, StoreError};
+use fulcrum_types::RequestError;
+use prometheus::IntGauge;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval of the check for expired tokens. Streams of an expired token end after at most this time.
+const EXPIRY_CHECK: Duration = Duration::from_millis(500);
+/// Number of expiry checks between two log lines about unreadable tokens (60 s).
+const CHECKS_BETWEEN_ERRORS: u32 = 120;
+const SCHEME: &str = "Bearer ";
+
+/// Authenticates the callers of one service.
+#[derive(Debug)]
+pub struct Guard {
+    required: bool,
+    root: Option<SecretHash>,
+    internal: Option<InternalSecret>,
+    known: RwLock<Known>,
+    clock: Clocked,
+    rejections: Arc<RejectionLog>,
+    /// Gauge that is 1 while this process cannot read the token table in the metadata store.
+    unreadable: IntGauge,
+}
+
+/// A wrapper that implements `Debug` for the clock.
+struct Clocked(Arc<dyn Clock>);
+
+impl std::fmt::Debug for Clocked {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Clock")
+    }
+}
+
+/// The valid tokens. Until the first table arrives, no token is accepted.
+#[derive(Debug, Default)]
+struct Known {
+    revision: Option<Revision>,
+    /// When a direct call to the metadata store last returned a newer token table. `None` if all tables so far came
+    /// from the metadata watch.
+    answered: Option<Instant>,
+    tokens: HashMap<TokenId, Arc<InForce>>,
+    /// The error, if the latest token table in the metadata store could not be read.
+    unreadable: Option<String>,
+}
+
+/// How a received token table compares with the known table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum News {
+    None,
+    Newer,
+    /// The table is older, because the metadata store was restored to an earlier state.
+    RolledBack,
+}
+
+impl Known {
+    fn news(&self, revision: Revision, asked: Option<Instant>) -> News {
+        let is_older = self.revision.is_some_and(|known| known > revision);
+        let answered_since = asked.is_some_and(|asked| self.answered.is_some_and(|answered| answered > asked));
+        match asked {
+            None if is_older || self.revision == Some(revision) => News::None,
+            Some(_) if is_older && answered_since => News::None,
+            Some(_) if is_older => News::RolledBack,
+            _ => News::Newer,
+        }
+    }
+}
+
+/// Authentication data of a call.
+pub(super) struct Shown<'a> {
+    pub(super) authorization: Option<&'a [u8]>,
+    pub(super) peer: Option<SocketAddr>,
+    pub(super) path: &'a str,
+}
+
+impl Guard {
+    /// Creates a guard and reads the secret files from `config`. The guard counts rejected calls in `metrics`.
+    ///
+    /// # Errors
+    /// If a file cannot be read or contains no valid secret, or if the settings contradict each other.
+    pub fn open(config: &AuthConfig, clock: Arc<dyn Clock>, metrics: &Metrics) -> Result<Arc<Self>, StartError> {
+        use fulcrum_api::config::Validate;
+        config.validate()?;
+        let root = config.root_token_file.as_deref();
+        let root = root.map(|path| super::files::hash_in_file("auth.root_token_file", path, ROOT));
+        let internal = config.internal_secret_file.as_deref();
+        let internal = internal.map(|path| super::files::secret_in_file("auth.internal_secret_file", path, INTERNAL));
+        let rejections = RejectionLog::new(metrics, clock.clone())?;
+        let help = "1 while this process cannot read the tokens in the metadata store. It uses the last known tokens.";
+        let unreadable = metrics.gauge("fulcrum_auth_tokens_unreadable", help, &[]);
+        Ok(Arc::new(Self {
+            required: config.required,
+            root: root.transpose()?,
+            internal: internal.transpose()?.as_ref().map(InternalSecret::new),
+            known: RwLock::default(),
+            clock: Clocked(clock),
+            rejections: Arc::new(rejections),
+            unreadable: unreadable?.with_label_values(&[] as &[&str]),
+        }))
+    }
+
+    /// The secret that this service sends with its calls to other services.
+    #[must_use]
+    pub fn to_show(&self) -> Internal {
+        self.internal.as_ref().map(InternalSecret::to_show).unwrap_or_default()
+    }
+
+    /// Logs a warning if other machines can connect and tokens are not required.
+    pub fn warn_if_open(&self, listen: SocketAddr) {
+        if !self.required && !listen.ip().is_loopback() {
+            tracing::warn!(
+                %listen,
+                "any machine that can connect here has all rights; set auth.required (see docs/security-tokens.md)"
+            );
+        }
+    }
+
+    /// Stores a token table that the metadata store returned to a direct call, unless a newer one is known. Ends the
+    /// calls and streams of tokens that were removed or changed.
+    pub fn learn(&self, table: &TokenTable) {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        if known.revision.is_none_or(|revision| revision < table.revision) {
+            known.answered = Some(Instant::now());
+            self.replace(&mut known, table);
+        }
+    }
+
+    /// Stores a token table that the metadata watch delivered. If the table comes from a change event, `asked` is
+    /// `None`, and the table is ignored unless it is newer than the known one.
+    ///
+    /// If the table comes from a complete listing, `asked` is the time at which the listing was requested. The listing
+    /// replaces the known table even if its revision is lower, because restoring the store from a snapshot rolls the
+    /// revision back. The exception is a newer table that a direct call returned after `asked`.
+    pub fn hear(&self, table: &TokenTable, asked: Option<Instant>) {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let news = known.news(table.revision, asked);
+        if news == News::RolledBack {
+            tracing::warn!(
+                known = ?known.revision,
+                found = %table.revision,
+                "the metadata store was restored to an earlier state, so revoked tokens may be valid again; \
+                 check `fulcrum token list` and revoke them again (see docs/security-tokens.md)"
+            );
+        }
+        if news != News::None {
+            self.replace(&mut known, table);
+        }
+    }
+
+    /// Records that the token table in the metadata store cannot be read. The previously known tokens stay valid: no
+    /// token can be created or revoked meanwhile, so rejecting all clients would only cause an outage. The guard sets a
+    /// metric and logs an error every 60 s.
+    pub fn cannot_read(&self, error: &StoreError, revision: Revision, asked: Option<Instant>) {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        // Store the revision of the unreadable table, so that the table counts as newer once it is repaired. The
+        // revision of the last readable table is not a safe reference: a restore of the metadata store can roll the
+        // revision back.
+        if known.news(revision, asked) != News::None {
+            known.revision = Some(revision);
+        }
+        known.unreadable = Some(error.to_string());
+        self.unreadable.set(1);
+        log_unreadable(&known);
+    }
+
+    fn replace(&self, known: &mut Known, table: &TokenTable) {
+        known.unreadable = None;
+        self.unreadable.set(0);
+        let mut before = std::mem::take(&mut known.tokens);
+        for (id, record) in &table.tokens {
+            let kept = before.remove(id).filter(|old| {
+                let same = old.record == *record;
+                if !same {
+                    old.end(Over::Changed);
+                }
+                same
+            });
+            let token = kept.unwrap_or_else(|| Arc::new(InForce::new(*id, record.clone(), self.rejections.clone())));
+            known.tokens.insert(*id, token);
+        }
+        before.values().for_each(|gone| gone.end(Over::Gone));
+        known.revision = Some(table.revision);
+    }
+
+    /// Ends the calls and streams of tokens as they expire. Runs until the future is dropped.
+    pub async fn end_expired(self: Arc<Self>) {
+        let mut checks = tokio::time::interval(EXPIRY_CHECK);
+        checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        for check in 1.. {
+            checks.tick().await;
+            if check % CHECKS_BETWEEN_ERRORS == 0 {
+                log_unreadable(&self.known.read().unwrap_or_else(PoisonError::into_inner));
+            }
+            self.end_those_expired_by(self.clock.0.now().wall_ms);
+        }
+    }
+
+    /// Ends the calls and streams of expired tokens. The tokens stay in the table, so that they become valid again if a
+    /// wall clock that ran ahead is corrected.
+    fn end_those_expired_by(&self, wall_ms: u64) {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let expired = |token: &&mut Arc<InForce>| token.record.is_expired(wall_ms) && Arc::strong_count(token) > 1;
+        for token in known.tokens.values_mut().filter(expired) {
+            let fresh = InForce::new(token.id, token.record.clone(), self.rejections.clone());
+            std::mem::replace(token, Arc::new(fresh)).end(Over::Gone);
+        }
+    }
+
+    /// Authenticates the client of an HTTP request that does not pass an
+    /// [`AuthenticationCheck`](super::AuthenticationCheck). A long response must end with [`Caller::ended`].
+    ///
+    /// # Errors
+    /// If tokens are required and the request has no valid one. The error is counted and logged.
+    pub fn http_client<B>(&self, request: &http::Request<B>, peer: SocketAddr) -> Result<Caller, RequestError> {
+        let authorization = request.headers().get(http::header::AUTHORIZATION);
+        self.client(&Shown {
+            authorization: authorization.map(http::HeaderValue::as_bytes),
+            peer: Some(peer),
+            path: request.uri().path(),
+        })
+    }
+
+    /// Authenticates the caller of a client request.
+    pub(super) fn client(&self, shown: &Shown<'_>) -> Result<Caller, RequestError> {
+        if !self.required {
+            return Ok(Caller::anyone());
+        }
+        let (id, secret) = self.read(shown)?;
+        self.recognise(id, &secret).map_err(|reason| self.refuse(reason, Some(id), shown))
+    }
+
+    /// Checks that the caller is another service of the cluster.
+    pub(super) fn service(&self, shown: &Shown<'_>) -> Result<(), RequestError> {
+        let Some(internal) = self.internal.as_ref().filter(|_| self.required) else {
+            return Ok(());
+        };
+        let (id, secret) = self.read(shown)?;
+        match internal.is(&secret) && id == INTERNAL {
+            true => Ok(()),
+            false => Err(self.refuse(Reason::NotInternal, Some(id), shown)),
+        }
+    }
+
+    fn read<'a>(&self, shown: &Shown<'a>) -> Result<(&'a str, Secret), RequestError> {
+        let header = shown.authorization.ok_or_else(|| self.refuse(Reason::Missing, None, shown))?;
+        std::str::from_utf8(header)
+            .ok()
+            .and_then(|header| secret::parse(header.strip_prefix(SCHEME)?))
+            .ok_or_else(|| self.refuse(Reason::Malformed, None, shown))
+    }
+
+    /// Authenticates a token. Always computes one hash, so that the response time does not reveal whether the token
+    /// exists.
+    fn recognise(&self, id: &str, secret: &Secret) -> Result<Caller, Reason> {
+        if id == ROOT {
+            let hash = self.root.unwrap_or(SecretHash::PLACEHOLDER);
+            let is_root = hash.is_of(secret) && self.root.is_some();
+            return is_root.then(Caller::root).ok_or(match self.root {
+                Some(_) => Reason::WrongSecret,
+                None => Reason::Unknown,
+            });
+        }
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let token = secret::id_of(id).and_then(|id| known.tokens.get(&id));
+        let hash = token.map_or(SecretHash::PLACEHOLDER, |token| token.record.hash);
+        let right = hash.is_of(secret);
+        match token {
+            None if known.revision.is_none() => Err(Reason::NoTokensKnown),
+            None => Err(Reason::Unknown),
+            Some(_) if !right => Err(Reason::WrongSecret),
+            Some(token) if token.record.is_expired(self.clock.0.now().wall_ms) => Err(Reason::Expired),
+            Some(token) => Ok(Caller::with(token.clone())),
+        }
+    }
+
+    /// Counts and logs a rejected call. Omits a malformed token id from the log, because the client could put any text
+    /// there.
+    fn refuse(&self, reason: Reason, id: Option<&str>, shown: &Shown<'_>) -> RequestError {
+        let id = id.filter(|id| [ROOT, INTERNAL].contains(id) || secret::id_of(id).is_some());
+        self.rejections.note(reason, id, shown.peer, shown.path);
+        match reason {
+            // The token may be valid, so the client must retry.
+            Reason::NoTokensKnown => RequestError::NotReady,
+            _ => RequestError::Unauthenticated,
+        }
+    }
+}
+
+fn log_unreadable(known: &Known) {
+    if let Some(error) = &known.unreadable {
+        tracing::error!(
+            %error,
+            known = ?known.revision,
+            "cannot read the tokens in the metadata store; the last known tokens stay valid, but tokens cannot be \
+             created or revoked; restore the metadata key that stores them, or delete that key to revoke all tokens \
+             (see docs/security-tokens.md)"
+        );
+    }
+}

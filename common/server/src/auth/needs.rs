@@ -1,0 +1,159 @@
+//! Checks the rights that each request of the public API needs, per keyspace. This check comes before any other
+//! processing.
+//!
+//! A conditional write or an increment also requires the read right, because its outcome reveals data. Looking up the
+//! outcome of a write or transaction requires the write right. A write of a restore requires the admin right.
+
+use crate::auth::Caller;
+use fulcrum_api::wire::status::error_to_status;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::rights::Scope;
+use fulcrum_types::{RequestError, Right, WriteOp};
+use tonic::{Request, Status};
+
+/// A request that requires rights.
+pub trait Needs {
+    /// Checks that `caller` has all required rights.
+    ///
+    /// # Errors
+    /// Names the first missing right.
+    fn check(&self, caller: &Caller) -> Result<(), RequestError>;
+}
+
+/// Returns the request if its caller has the required rights.
+///
+/// # Errors
+/// The missing right, as a gRPC status.
+pub fn permitted<T: Needs>(request: Request<T>) -> Result<T, Status> {
+    let caller = Caller::of(&request)?;
+    let request = request.into_inner();
+    let checked = request.check(&caller);
+    checked.map(|()| request).map_err(|error| error_to_status(&error))
+}
+
+fn with_context(caller: &Caller, keyspace: &str, context: &[u8]) -> Result<(), RequestError> {
+    match WriteOp::restore_floor(context) {
+        Some(_) => caller.may(Right::Admin, keyspace),
+        None => Ok(()),
+    }
+}
+
+impl Needs for v1::GetRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.may(Right::Read, &self.keyspace)
+    }
+}
+
+impl Needs for v1::BatchGetRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.may(Right::Read, &self.keyspace)
+    }
+}
+
+impl Needs for v1::ScanRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.may(Right::Read, &self.keyspace)
+    }
+}
+
+impl Needs for v1::WatchRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.may(Right::Read, &self.keyspace)
+    }
+}
+
+impl Needs for v1::PutRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        with_context(caller, &self.keyspace, &self.context)?;
+        write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
+    }
+}
+
+impl Needs for v1::DeleteRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        with_context(caller, &self.keyspace, &self.context)?;
+        write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
+    }
+}
+
+impl Needs for v1::IncrementRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        write(caller, &self.keyspace, true)
+    }
+}
+
+impl Needs for v1::BatchWriteRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        let reveals_data = |one: &v1::Write| {
+            is_conditional(one.condition.as_ref()) || matches!(one.mutation, Some(v1::write::Mutation::Increment(_)))
+        };
+        (self.writes.iter()).try_for_each(|one| with_context(caller, &self.keyspace, &one.context))?;
+        write(caller, &self.keyspace, self.writes.iter().any(reveals_data))
+    }
+}
+
+impl Needs for v1::GetOutcomeRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.may(Right::Write, &self.keyspace)
+    }
+}
+
+impl Needs for v1::pipeline_op::Op {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        match self {
+            Self::Get(get) => get.check(caller),
+            Self::Put(put) => put.check(caller),
+            Self::Delete(delete) => delete.check(caller),
+            Self::Increment(increment) => increment.check(caller),
+        }
+    }
+}
+
+impl Needs for v1::TransactionReadRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        self.keys.iter().try_for_each(|key| caller.may(Right::Read, &key.keyspace))
+    }
+}
+
+impl Needs for v1::CommitRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        let reads = self.reads.iter().map(|read| &read.keyspace);
+        let conditions = self.conditions.iter().map(|condition| &condition.keyspace);
+        reads.chain(conditions).try_for_each(|keyspace| caller.may(Right::Read, keyspace))?;
+        self.writes.iter().try_for_each(|one| {
+            let condition = one.write.as_ref().and_then(|write| write.condition.as_ref());
+            write(caller, &one.keyspace, is_conditional(condition))
+        })
+    }
+}
+
+impl Needs for v1::TransactionOutcomeRequest {
+    /// Without `first_written`, the home group is unknown and the lookup asks every group. Such a lookup requires the
+    /// write right in all keyspaces.
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        let keyspace = self.first_written.as_ref().map(|key| key.keyspace.as_str());
+        caller.may(Right::Write, keyspace.unwrap_or(Scope::ALL))
+    }
+}
+
+impl Needs for v1::ListInDoubtRequest {
+    /// A request without a keyspace needs no right, because the response lists only keyspaces that the caller can read.
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        match self.keyspace.as_str() {
+            "" => Ok(()),
+            keyspace => caller.may(Right::Read, keyspace),
+        }
+    }
+}
+
+fn is_conditional(condition: Option<&v1::Condition>) -> bool {
+    condition.is_some_and(|condition| condition.must.is_some())
+}
+
+fn write(caller: &Caller, keyspace: &str, reveals_data: bool) -> Result<(), RequestError> {
+    caller.may(Right::Write, keyspace)?;
+    match reveals_data {
+        true => caller.may(Right::Read, keyspace),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,129 @@
+//! Counts and logs calls that failed authentication or authorization.
+//!
+//! Only the log contains the reason for a rejection. The client never learns it. The log is rate-limited, so that
+//! unauthenticated clients cannot fill the disk. A summary line states how many lines were suppressed.
+
+use crate::log_rate_limiter::LogRateLimiter;
+use crate::metrics::{MetricError, Metrics};
+use fulcrum_api::clock::Clock;
+use fulcrum_api::secret::TokenId;
+use fulcrum_types::RequestError;
+use prometheus::IntCounterVec;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Maximum number of characters of a request's path in a log line.
+const PATH_SHOWN: usize = 100;
+
+/// Why a call was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reason {
+    Missing,
+    Malformed,
+    Unknown,
+    WrongSecret,
+    Expired,
+    NoTokensKnown,
+    NotInternal,
+    /// The caller was authenticated but lacks a right.
+    Denied,
+}
+
+impl Reason {
+    const ALL: [Self; 8] = [
+        Self::Missing,
+        Self::Malformed,
+        Self::Unknown,
+        Self::WrongSecret,
+        Self::Expired,
+        Self::NoTokensKnown,
+        Self::NotInternal,
+        Self::Denied,
+    ];
+
+    fn label(self) -> &'static str {
+        match self {
+            Reason::Missing => "missing",
+            Reason::Malformed => "malformed",
+            Reason::Unknown => "unknown",
+            Reason::WrongSecret => "wrong_secret",
+            Reason::Expired => "expired",
+            Reason::NoTokensKnown => "no_tokens_known",
+            Reason::NotInternal => "not_internal",
+            Reason::Denied => "denied",
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Reason::Missing => "no authorization header",
+            Reason::Malformed => "the authorization header is not `Bearer fulcrum_<id>_<secret>`",
+            Reason::Unknown => "no such token; it was revoked or never existed",
+            Reason::WrongSecret => "wrong secret for the token",
+            Reason::Expired => "the token has expired",
+            Reason::NoTokensKnown => {
+                "this service has not received any tokens yet; check its connection to the metadata store"
+            }
+            Reason::NotInternal => {
+                "the caller did not send the cluster's internal secret; compare auth.internal_secret_file of all \
+                 services: the secret must be the same"
+            }
+            Reason::Denied => "the token lacks a right",
+        })
+    }
+}
+
+pub(super) struct RejectionLog {
+    clock: Arc<dyn Clock>,
+    count: IntCounterVec,
+    recent: Mutex<LogRateLimiter>,
+}
+
+impl fmt::Debug for RejectionLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RejectionLog").finish_non_exhaustive()
+    }
+}
+
+impl RejectionLog {
+    pub(super) fn new(metrics: &Metrics, clock: Arc<dyn Clock>) -> Result<Self, MetricError> {
+        let help = "Rejected calls, by reason. The reason `denied` means that the token lacks a right.";
+        let count = metrics.counter("fulcrum_auth_refused_total", help, &["reason"])?;
+        for reason in Reason::ALL {
+            count.with_label_values(&[reason.label()]);
+        }
+        Ok(Self { clock, count, recent: Mutex::default() })
+    }
+
+    /// Records a rejected call. `id` is the id of the call's token, if that id is well-formed. The secret is never
+    /// logged.
+    pub(super) fn note(&self, reason: Reason, id: Option<&str>, peer: Option<SocketAddr>, path: &str) {
+        if self.counts(reason) {
+            let peer = peer.map_or_else(|| "unknown".to_owned(), |peer| peer.to_string());
+            let path: String = path.chars().take(PATH_SHOWN).collect();
+            tracing::warn!(%reason, token = id.unwrap_or("-"), %peer, %path, "rejected a call: authentication failed");
+        }
+    }
+
+    /// Records a call that lacked a right. The log line also names the token.
+    pub(super) fn denied(&self, id: TokenId, name: &str, error: &RequestError) {
+        if self.counts(Reason::Denied) {
+            tracing::warn!(token = %id, name, %error, "rejected a call: the token lacks a right");
+        }
+    }
+
+    /// Increments the rejection metric. Returns whether the rate limit allows a log line for this call.
+    fn counts(&self, reason: Reason) -> bool {
+        self.count.with_label_values(&[reason.label()]).inc();
+        let now = self.clock.now().mono;
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let (shown, left_out) = recent.one_more(now);
+        if left_out > 0 {
+            tracing::warn!(left_out, "suppressed log lines about rejected calls");
+        }
+        shown
+    }
+}

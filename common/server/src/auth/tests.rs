@@ -1,0 +1,331 @@
+//! Tests of the authentication check: which calls it accepts, which errors rejected calls get, and when it ends running
+//! calls.
+
+use super::*;
+use crate::metrics::Metrics;
+use bytes::Bytes;
+use fulcrum_api::ManualClock;
+use fulcrum_api::secret::TokenId;
+use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
+use fulcrum_cluster::rights::Scope;
+use fulcrum_metadata::Revision;
+use fulcrum_metadata::{TokenRecord, TokenTable};
+use fulcrum_types::{Now, RequestError, Right};
+use futures::future::BoxFuture;
+use http_body_util::BodyExt;
+use hyper::body::Frame;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::{Code, Status};
+
+mod store;
+
+/// A fake service that echoes the request's body and reports the caller.
+#[derive(Clone)]
+struct Echo(mpsc::Sender<Option<Caller>>);
+
+impl Service<http::Request<Body>> for Echo {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        assert!(request.headers().get("authorization").is_none(), "the service must not receive the token");
+        let caller = request.extensions().get::<Caller>().cloned();
+        let _ = self.0.try_send(caller);
+        Box::pin(std::future::ready(Ok(http::Response::new(request.into_body()))))
+    }
+}
+
+struct World {
+    clock: Arc<ManualClock>,
+    metrics: Metrics,
+    guard: Arc<Guard>,
+    root: Secret,
+    internal: Secret,
+    app: Secret,
+    calls: mpsc::Receiver<Option<Caller>>,
+    echo: Echo,
+}
+
+const APP: TokenId = TokenId(0xa);
+const EXPIRES: u64 = 2_000;
+
+fn file(folder: &Path, name: &str, text: &str) -> std::path::PathBuf {
+    let path = folder.join(name);
+    std::fs::write(&path, text).unwrap();
+    path
+}
+
+impl World {
+    fn new(required: bool) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let secrets = [(); 3].map(|()| Secret::random().unwrap());
+        let [root, internal, app] = secrets;
+        let config = AuthConfig {
+            required,
+            root_token_file: Some(file(folder.path(), "root", &root.to_text(ROOT))),
+            internal_secret_file: Some(file(folder.path(), "internal", &internal.to_text(INTERNAL))),
+        };
+        let clock = Arc::new(ManualClock::new(Now { wall_ms: 1_000, ..Now::default() }));
+        let metrics = Metrics::new();
+        let guard = Guard::open(&config, clock.clone(), &metrics).unwrap();
+        let (sender, calls) = mpsc::channel(16);
+        Self { clock, metrics, guard, root, internal, app, calls, echo: Echo(sender) }
+    }
+
+    /// Gives the guard a table with one token at this revision.
+    fn learn(&self, revision: u64, grants: &[&str], expires_ms: Option<u64>) {
+        let record = TokenRecord {
+            name: "app".into(),
+            hash: self.app.hash(),
+            grants: grants.iter().map(|grant| grant.parse().unwrap()).collect(),
+            created_ms: 0,
+            expires_ms,
+        };
+        let mut table = TokenTable { revision: Revision(revision), ..TokenTable::default() };
+        table.tokens.insert(APP, record);
+        self.guard.learn(&table);
+    }
+
+    fn bearer(&self) -> String {
+        format!("Bearer {}", self.app.to_text(&APP.to_string()))
+    }
+
+    async fn call(&self, authorization: Option<&str>, body: Body) -> http::Response<Body> {
+        let mut request = http::Request::new(body);
+        if let Some(shown) = authorization {
+            request.headers_mut().insert("authorization", shown.parse().unwrap());
+        }
+        AuthenticationCheck::for_clients(&self.guard, self.echo.clone()).call(request).await.unwrap()
+    }
+
+    /// The error that a client receives. `None` if the call is accepted.
+    async fn reported(&self, authorization: Option<&str>) -> Option<(Code, String)> {
+        let response = self.call(authorization, Body::empty()).await;
+        let status = Status::from_header_map(response.headers())?;
+        Some((status.code(), status.message().to_owned()))
+    }
+
+    fn refused(&self, reason: &str) -> u64 {
+        let families = self.metrics.registry().gather();
+        let all = families.iter().flat_map(|family| family.get_metric());
+        let one = all.filter(|metric| metric.get_label().iter().any(|label| label.value() == reason));
+        one.map(|metric| metric.get_counter().get_value() as u64).sum()
+    }
+}
+
+#[tokio::test]
+async fn all_authentication_failures_return_the_same_error() {
+    let world = World::new(true);
+    let app = world.bearer();
+    assert_eq!(
+        world.reported(Some(&app)).await.map(|(code, _)| code),
+        Some(Code::Unavailable),
+        "no token is accepted before the first table arrives"
+    );
+    assert_eq!(world.refused("no_tokens_known"), 1);
+    world.learn(1, &["orders:read"], Some(EXPIRES));
+    assert_eq!(world.reported(Some(&app)).await, None);
+
+    let wrong = Secret::random().unwrap();
+    let digits = wrong.to_text("x").rsplit('_').next().unwrap().to_owned();
+    let attempts = [
+        (None, "missing"),
+        (Some("Bearer".to_owned()), "malformed"),
+        (Some(format!("Basic {}", &app[7..])), "malformed"),
+        (Some(format!("Bearer {digits}")), "malformed"),
+        (Some(format!("{app}0")), "malformed"),
+        (Some(format!("Bearer {}", wrong.to_text(&APP.to_string()))), "wrong_secret"),
+        (Some(format!("Bearer {}", wrong.to_text(ROOT))), "wrong_secret"),
+        (Some(format!("Bearer {}", wrong.to_text("000000000000000b"))), "unknown"),
+        (Some(format!("Bearer {}", world.internal.to_text(INTERNAL))), "unknown"),
+    ];
+    let mut reported = BTreeSet::new();
+    for (shown, reason) in attempts {
+        let before = world.refused(reason);
+        let (code, message) = world.reported(shown.as_deref()).await.expect(reason);
+        assert_eq!(code, Code::Unauthenticated);
+        reported.insert(message);
+        assert_eq!(world.refused(reason), before + 1, "{reason}: {shown:?}");
+    }
+    world.clock.advance(Duration::from_millis(EXPIRES));
+    reported.insert(world.reported(Some(&app)).await.unwrap().1);
+    assert_eq!(world.refused("expired"), 1);
+    assert_eq!(reported.len(), 1, "the errors must not differ: {reported:?}");
+}
+
+#[tokio::test]
+async fn a_caller_has_the_rights_of_its_token() {
+    let mut world = World::new(true);
+    world.learn(1, &["orders:read"], None);
+    assert_eq!(world.reported(Some(&world.bearer())).await, None);
+    let app = world.calls.recv().await.unwrap().unwrap();
+    assert!(app.may(Right::Read, "orders").is_ok() && app.sees("orders") && !app.sees("users"));
+    let denied = RequestError::Denied { scope: "orders".into(), right: Right::Write };
+    assert_eq!(world.refused("denied"), 0, "checking what is visible must not count as a rejection");
+    assert_eq!(app.may(Right::Write, "orders"), Err(denied));
+    assert_eq!(world.refused("denied"), 1);
+    assert!(app.may_use(Verb::DropKeyspace, Some("orders")).is_err());
+    assert_eq!(app.token(), (Some("000000000000000a".into()), "app"));
+
+    let root = format!("Bearer {}", world.root.to_text(ROOT));
+    assert_eq!(world.reported(Some(&root)).await, None);
+    let root = world.calls.recv().await.unwrap().unwrap();
+    assert!(Verb::ALL.into_iter().all(|verb| root.may_use(verb, Some("orders")).is_ok()));
+}
+
+#[test]
+fn admin_in_one_keyspace_does_not_allow_cluster_actions() {
+    let world = World::new(true);
+    world.learn(1, &["orders:admin"], None);
+    let app = world.bearer();
+    let shown = guard::Shown { authorization: Some(app.as_bytes()), peer: None, path: "/" };
+    let caller = world.guard.client(&shown).unwrap();
+    for verb in Verb::ALL {
+        assert_eq!(caller.may_use(verb, Some("orders")).is_ok(), verb.is_of_one_keyspace(), "{verb:?}");
+        assert!(caller.may_use(verb, Some("users")).is_err(), "{verb:?}");
+        assert!(caller.may_use(verb, None).is_err(), "{verb:?}");
+    }
+}
+
+#[tokio::test]
+async fn tokens_are_ignored_if_they_are_not_required() {
+    let mut world = World::new(false);
+    for shown in [None, Some("Bearer nonsense")] {
+        assert_eq!(world.reported(shown).await, None);
+        let caller = world.calls.recv().await.unwrap().unwrap();
+        assert!(caller.may(Right::Admin, Scope::ALL).is_ok());
+    }
+}
+
+#[tokio::test]
+async fn internal_services_accept_only_the_secret_of_the_cluster() {
+    let world = World::new(true);
+    world.learn(1, &["*:admin"], None);
+    let call = async |authorization: Option<String>| {
+        let mut request = http::Request::new(Body::empty());
+        if let Some(shown) = authorization {
+            request.headers_mut().insert("authorization", shown.parse().unwrap());
+        }
+        let mut check = AuthenticationCheck::for_services(&world.guard, world.echo.clone());
+        Status::from_header_map(check.call(request).await.unwrap().headers()).map(|status| status.code())
+    };
+    let bearer = |secret: &Secret, id: &str| Some(format!("Bearer {}", secret.to_text(id)));
+    let refused = Some(Code::Unauthenticated);
+    assert_eq!(call(None).await, refused);
+    assert_eq!(call(Some(world.bearer())).await, refused);
+    assert_eq!(call(bearer(&world.root, ROOT)).await, refused);
+    assert_eq!(call(bearer(&world.internal, ROOT)).await, refused);
+    assert_eq!(call(bearer(&world.internal, INTERNAL)).await, None);
+
+    // Build the header with the interceptor that services use.
+    let request = tonic::service::Interceptor::call(&mut world.guard.to_show(), tonic::Request::new(())).unwrap();
+    let shown = request.metadata().get("authorization").unwrap().to_str().unwrap();
+    assert_eq!(call(Some(shown.to_owned())).await, None);
+    assert!(!format!("{:?} {request:?}", world.guard).contains(&shown[shown.len() - 64..]));
+}
+
+/// Opens a bidirectional stream to the echo service.
+async fn stream(world: &World) -> (mpsc::Sender<Result<Frame<Bytes>, Status>>, Body) {
+    let (send, frames) = mpsc::channel(4);
+    let body = Body::new(http_body_util::StreamBody::new(ReceiverStream::new(frames)));
+    let mut response = world.call(Some(&world.bearer()), body).await.into_body();
+    send.send(Ok(Frame::data(Bytes::from_static(b"a")))).await.unwrap();
+    let first = response.frame().await.unwrap().unwrap();
+    assert_eq!(first.into_data().unwrap(), "a");
+    (send, response)
+}
+
+async fn end(mut response: Body) -> Code {
+    let waited = tokio::time::timeout(Duration::from_secs(5), response.frame());
+    match waited.await.expect("the stream must end") {
+        Some(Ok(frame)) => {
+            Status::from_header_map(frame.trailers_ref().expect("the last frame must have trailers")).unwrap().code()
+        }
+        // The request stream was cancelled first, and the echo service passed that error on in its response.
+        Some(Err(status)) => status.code(),
+        None => panic!("the stream ended without a status"),
+    }
+}
+
+#[tokio::test]
+async fn streams_end_when_their_token_is_revoked() {
+    let world = World::new(true);
+    world.learn(1, &["orders:read"], None);
+    let (send, response) = stream(&world).await;
+    world.learn(2, &["orders:read"], None);
+    send.send(Ok(Frame::data(Bytes::from_static(b"b")))).await.unwrap();
+    let mut response = response;
+    assert!(response.frame().await.unwrap().is_ok(), "a new table with the same token must not end the stream");
+
+    world.guard.learn(&TokenTable { revision: Revision(3), ..TokenTable::default() });
+    assert_eq!(end(response).await, Code::Unauthenticated);
+    assert!(send.is_closed(), "the service must stop reading the stream");
+    assert!(world.reported(Some(&world.bearer())).await.is_some());
+    world.learn(2, &["orders:read"], None);
+    assert!(world.reported(Some(&world.bearer())).await.is_some(), "an older table must not restore the token");
+}
+
+#[tokio::test]
+async fn streams_end_when_the_rights_of_their_token_change() {
+    let world = World::new(true);
+    world.learn(1, &["orders:read"], None);
+    let (_send, response) = stream(&world).await;
+    world.learn(2, &["orders:write"], None);
+    assert_eq!(end(response).await, Code::Unknown);
+    assert_eq!(world.reported(Some(&world.bearer())).await, None, "new calls with the token must be accepted");
+}
+
+#[tokio::test]
+async fn streams_end_when_their_token_expires() {
+    let world = World::new(true);
+    world.learn(1, &["orders:read"], Some(EXPIRES));
+    let checking = tokio::spawn(world.guard.clone().end_expired());
+    let (_send, response) = stream(&world).await;
+    world.clock.advance(Duration::from_millis(EXPIRES));
+    assert_eq!(end(response).await, Code::Unauthenticated);
+    checking.abort();
+}
+
+#[tokio::test]
+async fn a_token_is_valid_again_after_the_wall_clock_is_corrected() {
+    let world = World::new(true);
+    world.learn(1, &["orders:read"], Some(EXPIRES));
+    let checking = tokio::spawn(world.guard.clone().end_expired());
+    let (_send, response) = stream(&world).await;
+    world.clock.set_wall(EXPIRES);
+    assert_eq!(end(response).await, Code::Unauthenticated);
+    assert!(world.reported(Some(&world.bearer())).await.is_some());
+    world.clock.set_wall(1_000);
+    let (_send, _response) = stream(&world).await;
+    checking.abort();
+}
+
+/// The documentation for operators must list every operator action with the right that it needs.
+#[test]
+fn every_operator_action_is_documented() {
+    let page = include_str!("../../../../docs/security-tokens.md");
+    for verb in Verb::ALL {
+        let needs = match verb.is_of_one_keyspace() {
+            true => "`admin` in the keyspace",
+            false => "`admin` in `*`",
+        };
+        let mut rows = page.lines().filter(|line| line.starts_with("| "));
+        let row = rows.find(|line| line.contains(&format!("`{}`", verb.name())));
+        let row = row.unwrap_or_else(|| panic!("{} is not in docs/security-tokens.md", verb.name()));
+        assert!(row.contains(needs), "{}: {row}", verb.name());
+    }
+}

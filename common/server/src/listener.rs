@@ -1,0 +1,131 @@
+//! The standard features of every gRPC port: the health service, reflection, typed errors for expired deadlines
+//! ([`DeadlineLayer`]), connection limits ([`ConnectionLimits`]) and the memory budget ([`MemoryLayer`]).
+//!
+//! The health service reports each served API by name, and the whole process under the empty name, as the gRPC standard
+//! requires. A service that stops reports `NOT_SERVING` under every name and ends all health watches. Otherwise these
+//! endless streams would delay its shutdown.
+//!
+//! Reflection is available as `v1` and, for older tools, as `v1alpha`. It lists only the services of this port, but
+//! describes the messages of all services.
+
+mod connection_limits;
+mod deadline_layer;
+mod memory_layer;
+mod preface;
+mod stream_messages;
+
+pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionsConfig, Place};
+pub use deadline_layer::DeadlineLayer;
+pub use memory_layer::MemoryLayer;
+pub use preface::PrefaceTimeout;
+pub use stream_messages::{Batches, StreamMessages};
+
+use fulcrum_api::wire::DESCRIPTORS;
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
+use tonic_health::server::HealthReporter;
+use tonic_reflection::server::{Builder, Error, v1, v1alpha};
+
+/// The empty service name. In the gRPC health protocol, it stands for the whole process.
+const WHOLE: &str = "";
+const HEALTH: &str = "grpc.health.v1.Health";
+
+/// Health status of the services on one port.
+#[derive(Debug)]
+pub struct Health {
+    reporter: HealthReporter,
+    services: &'static [&'static str],
+}
+
+impl Health {
+    /// Reports all services as serving. Also returns the gRPC service that answers health checks.
+    pub async fn serving(services: &'static [&'static str]) -> (Self, HealthServer<impl HealthApi>) {
+        let (reporter, server) = tonic_health::server::health_reporter();
+        for name in services {
+            reporter.set_service_status(name, ServingStatus::Serving).await;
+        }
+        (Self { reporter, services }, server)
+    }
+
+    /// Reports all services as not serving, and ends the health watches.
+    pub async fn stops(mut self) {
+        for name in self.services.iter().chain([&WHOLE]) {
+            self.reporter.set_service_status(name, ServingStatus::NotServing).await;
+            // Clearing the status ends the watches after they have delivered `NOT_SERVING`. The status is then set
+            // again for later health checks.
+            self.reporter.clear_service_status(name).await;
+            self.reporter.set_service_status(name, ServingStatus::NotServing).await;
+        }
+    }
+}
+
+/// Creates the reflection services in both versions. They list these `services`.
+///
+/// # Errors
+/// If the compiled descriptors are invalid.
+pub fn reflection(
+    services: &[&str],
+) -> Result<
+    (
+        v1::ServerReflectionServer<impl v1::ServerReflection + use<>>,
+        v1alpha::ServerReflectionServer<impl v1alpha::ServerReflection + use<>>,
+    ),
+    Error,
+> {
+    let of = |own: &str| {
+        let described = Builder::configure()
+            .register_encoded_file_descriptor_set(DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+        let listed = services.iter().copied().chain([HEALTH, own]);
+        listed.fold(described, Builder::with_service_name)
+    };
+    Ok((
+        of("grpc.reflection.v1.ServerReflection").build_v1()?,
+        of("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::StreamExt;
+    use tonic::{Code, Request};
+    use tonic_health::pb::HealthCheckRequest;
+    use tonic_health::pb::health_check_response::ServingStatus as OnWire;
+
+    #[tokio::test]
+    async fn health_watches_report_a_stopping_service_and_end() {
+        // Start a real server, because the health service can be called only over a connection.
+        let (health, server) = Health::serving(&["fulcrum.v1.Kv"]).await;
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
+        let serving = tonic::transport::Server::builder().add_service(server);
+        tokio::spawn(serving.serve_with_incoming(incoming));
+        let channel = tonic::transport::Channel::from_shared(format!("http://{address}")).unwrap();
+        let mut client = tonic_health::pb::health_client::HealthClient::new(channel.connect_lazy());
+
+        let asked = |service: &str| Request::new(HealthCheckRequest { service: service.into() });
+        let mut watches = Vec::new();
+        for name in ["fulcrum.v1.Kv", ""] {
+            let mut watch = client.watch(asked(name)).await.unwrap().into_inner();
+            assert_eq!(watch.next().await.unwrap().unwrap().status(), OnWire::Serving);
+            watches.push(watch);
+        }
+        let unknown = client.check(asked("fulcrum.v1.Other")).await.unwrap_err();
+        assert_eq!(unknown.code(), Code::NotFound);
+
+        health.stops().await;
+        for mut watch in watches {
+            assert_eq!(watch.next().await.unwrap().unwrap().status(), OnWire::NotServing);
+            assert!(watch.next().await.is_none(), "the watch must end");
+        }
+        let after = client.check(asked("")).await.unwrap().into_inner();
+        assert_eq!(after.status(), OnWire::NotServing);
+    }
+
+    #[test]
+    fn reflection_accepts_the_descriptors_in_both_versions() {
+        assert!(reflection(&["fulcrum.v1.Kv"]).is_ok());
+    }
+}

@@ -1,0 +1,282 @@
+//! Charges the memory of every call to an [`Account`].
+//!
+//! The layer reads a request message only when the pool has room for it. Meanwhile, the stream's HTTP/2 window holds
+//! the client back. Before the service decodes the message, the layer estimates the result and reserves that too. It
+//! charges each response until the socket has taken it.
+//!
+//! Calls of the internal services pass unchanged. Their senders have budgets, and they are authenticated before their
+//! body is read.
+
+use super::stream_messages::StreamMessages;
+use crate::tls::ConnectionInfo;
+use bytes::{Buf, Bytes, BytesMut};
+use fulcrum_api::budget::{Account, Awaits, Charge, Pool};
+use fulcrum_api::wire::decoded_size::Method;
+use fulcrum_api::wire::status::error_to_status;
+use fulcrum_api::wire::timeout;
+use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_types::RequestError;
+use futures::future::BoxFuture;
+use futures::{FutureExt, stream};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body as HttpBody, Frame};
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+
+/// Memory of an open call without its headers and messages.
+const CALL_BYTES: usize = 8 * 1024;
+/// The layer reserves memory for a message after this much of it has arrived. A bare length therefore holds nothing.
+const FIRST_BYTES: usize = 4 * 1024;
+/// The due time of a message begins again after each eighth of it, but at most once for so many bytes.
+const PART_BYTES_MIN: usize = 128 * 1024;
+/// Maximum size of a message to the services that need no token: health and reflection.
+const OPEN_MESSAGE_BYTES: usize = 4 * 1024;
+/// Length of the prefix of a gRPC message: a flag for compression, and the length.
+pub(super) const PREFIX_BYTES: usize = 5;
+
+/// A layer around the services of a port that limits the memory of their calls.
+#[derive(Clone, Debug)]
+pub struct MemoryLayer<S> {
+    inner: S,
+    window_bytes: usize,
+}
+
+impl<S> MemoryLayer<S> {
+    /// Wraps `inner`. `window_bytes` is the server's HTTP/2 window of one stream.
+    pub fn new(inner: S, window_bytes: u32) -> Self {
+        let window_bytes = window_bytes as usize;
+        Self { inner, window_bytes }
+    }
+}
+
+impl<S> Service<http::Request<Body>> for MemoryLayer<S>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let info = request.extensions().get::<ConnectionInfo>();
+        let account = match info.and_then(|info| info.client.as_ref()) {
+            Some(client) if !request.uri().path().starts_with("/fulcrum.internal.") => Account::open(client),
+            _ => return self.inner.call(request).boxed(),
+        };
+        let (mut head, body) = request.into_parts();
+        let headers = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        let call = match account.admit(CALL_BYTES + headers.sum::<usize>()) {
+            Ok(charge) => Arc::new(charge),
+            Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
+        };
+        let messages = StreamMessages::new(account.clone());
+        head.extensions.insert(messages.clone());
+        let time = timeout::in_headers(&head.headers).map(timeout::in_time);
+        let intake = Intake {
+            body,
+            rest: Bytes::new(),
+            method: Method::at(head.uri.path()),
+            messages: messages.clone(),
+            until: Instant::now() + time.unwrap_or(timeout::LONGEST_DEADLINE).min(timeout::LONGEST_DEADLINE),
+            window_bytes: self.window_bytes,
+            unread_window: None,
+            has_message: false,
+        };
+        let frames = stream::try_unfold(intake, |mut intake| async move {
+            let message = intake.next().await?;
+            Ok::<_, Status>(message.map(|message| (Frame::data(message), intake)))
+        });
+        let request = http::Request::from_parts(head, Body::new(StreamBody::new(frames)));
+        let response = account.scope(self.inner.call(request));
+        let charge =
+            |response: http::Response<Body>| response.map(|body| Body::new(ChargedBody { body, messages, call }));
+        response.map(|response| response.map(charge)).boxed()
+    }
+}
+
+/// Reads the messages of a request.
+struct Intake {
+    body: Body,
+    /// The unused part of the last frame.
+    rest: Bytes,
+    /// `None` for health and reflection.
+    method: Option<Method>,
+    messages: StreamMessages,
+    /// When a call with one request stops waiting for memory.
+    until: Instant,
+    window_bytes: usize,
+    /// The charge for what the client can send while the service does not ask for the next message.
+    unread_window: Option<Charge>,
+    has_message: bool,
+}
+
+fn invalid(reason: String) -> Status {
+    error_to_status(&RequestError::Invalid { reason })
+}
+
+impl Intake {
+    fn is_stream(&self) -> bool {
+        self.method.is_none_or(|method| method.is_pipeline)
+    }
+
+    /// Returns the next message with its prefix.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        self.unread_window = None;
+        if (std::mem::replace(&mut self.has_message, true) && !self.is_stream()) || !self.refill().await? {
+            return Ok(None);
+        }
+        let (framed, mut encoded) = self.receive().await?;
+        // tonic waits for the end of the request, so the client must send that in time too.
+        if !self.is_stream() && self.refill().await? {
+            return Err(invalid("this method takes one request; none was applied".into()));
+        }
+        let Some(method) = self.method else {
+            self.leave_unread();
+            return Ok(Some(framed));
+        };
+        let measured = method.measure(framed.slice(PREFIX_BYTES..));
+        let (message, decoded_bytes) = measured.map_err(|malformed| error_to_status(&malformed.into()))?;
+        if method.is_long_lived {
+            // A watch can stay forever, so other requests must not wait for its memory.
+            let account = &self.messages.account;
+            let charge = account.admit(message.len() + decoded_bytes);
+            account.keep(charge.map_err(|error| error_to_status(&error))?);
+            return Ok(Some(framed));
+        }
+        let account = match method.is_pipeline {
+            true => self.messages.account.for_message(),
+            false => self.messages.account.clone(),
+        };
+        let is_large = decoded_bytes > message.len().max(FIRST_BYTES);
+        let unreserved = if is_large { 0 } else { decoded_bytes };
+        encoded.renew(encoded.bytes() + unreserved, Awaits::Cluster);
+        account.keep(encoded);
+        if is_large {
+            account.keep(self.reserve(decoded_bytes, true).await?);
+        }
+        if !method.is_pipeline {
+            return Ok(Some(framed));
+        }
+        self.leave_unread();
+        Ok(Some(self.messages.divert_request(message, account)))
+    }
+
+    fn leave_unread(&mut self) {
+        self.unread_window = Some(self.messages.account.take(Pool::Calls, self.window_bytes));
+    }
+
+    /// Reads one message with its prefix. The charge also covers the copy that goes to a shard-node.
+    async fn receive(&mut self) -> Result<(Bytes, Charge), Status> {
+        let mut framed = BytesMut::new();
+        self.fill(&mut framed, PREFIX_BYTES).await?;
+        let length = (&framed[1..]).get_u32() as usize;
+        let limit = self.method.map_or(OPEN_MESSAGE_BYTES, |_| MAX_MESSAGE_BYTES);
+        if length > limit {
+            let reason = format!("the message has {length} bytes, the limit is {limit}; it was not applied");
+            return Err(invalid(reason));
+        }
+        if framed[0] != 0 {
+            return Err(invalid("the message is compressed; it was not applied; turn compression off".into()));
+        }
+        self.fill(&mut framed, PREFIX_BYTES + length.min(FIRST_BYTES)).await?;
+        let class = self.method.map_or(0, |method| method.class(&framed[PREFIX_BYTES..]));
+        self.messages.account.set_class(class);
+        let mut charge = self.reserve(2 * length, false).await?;
+        framed.reserve(PREFIX_BYTES + length - framed.len());
+        let step = PART_BYTES_MIN.max(length / 8);
+        for part in (step..length).step_by(step) {
+            self.fill(&mut framed, PREFIX_BYTES + part).await?;
+            charge.renew(2 * length, Awaits::Sender);
+        }
+        self.fill(&mut framed, PREFIX_BYTES + length).await?;
+        Ok((framed.freeze(), charge))
+    }
+
+    /// Reserves memory for a message. If it must wait, it charges the window that the client fills meanwhile.
+    async fn reserve(&mut self, bytes: usize, is_received: bool) -> Result<Charge, Status> {
+        let (is_stream, until, window_bytes) = (self.is_stream(), self.until, self.window_bytes);
+        let account = &self.messages.account;
+        let mut reserved = pin!(account.reserve_request(bytes, is_received));
+        let charge = async {
+            if let Some(at_once) = reserved.as_mut().now_or_never() {
+                return at_once;
+            }
+            // An error would end a pipeline with all its operations.
+            if is_stream {
+                let _window = account.take(Pool::Calls, window_bytes);
+                return reserved.await;
+            }
+            let _window = account.admit(window_bytes)?;
+            let in_time = tokio::time::timeout_at(until, reserved).await;
+            in_time.unwrap_or(Err(RequestError::Overloaded))
+        };
+        charge.await.map_err(|error| error_to_status(&error))
+    }
+
+    /// Reads until `buffer` has `length` bytes.
+    async fn fill(&mut self, buffer: &mut BytesMut, length: usize) -> Result<(), Status> {
+        buffer.reserve(length - buffer.len());
+        while buffer.len() < length {
+            if !self.refill().await? {
+                return Err(invalid("the request ends within a message, which was not applied".into()));
+            }
+            let part = self.rest.len().min(length - buffer.len());
+            buffer.extend_from_slice(&self.rest.split_to(part));
+        }
+        Ok(())
+    }
+
+    /// Waits for unused bytes. Returns `false` at the end of the request.
+    async fn refill(&mut self) -> Result<bool, Status> {
+        while self.rest.is_empty() {
+            // An empty slice would keep the connection's read buffer alive.
+            self.rest = Bytes::new();
+            let Some(frame) = self.body.frame().await else {
+                return Ok(false);
+            };
+            self.rest = frame?.into_data().unwrap_or_default();
+        }
+        Ok(true)
+    }
+}
+
+/// A response body whose frames are charged until they are sent.
+struct ChargedBody {
+    body: Body,
+    messages: StreamMessages,
+    /// The charge of the open call. An unsent frame keeps the stream and tonic's buffer in memory after the body ends.
+    call: Arc<Charge>,
+}
+
+impl HttpBody for ChargedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(message) = self.messages.next_response() {
+            return Poll::Ready(Some(Ok(Frame::data(message))));
+        }
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let charged = |data| match self.messages.next_response() {
+            // The data consists of placeholders.
+            Some(message) => message,
+            None => self.call.share(self.messages.account.charge_response(data)),
+        };
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(charged))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}

@@ -1,0 +1,99 @@
+//! Passes the messages of long-lived streams around the buffers of tonic.
+//!
+//! tonic's buffers grow to the largest message of a stream and never shrink. An idle pipeline could keep 32 MiB that no
+//! budget can free. tonic therefore sees an empty placeholder for each message, and the message takes a detour between
+//! the [`MemoryLayer`](super::MemoryLayer) and the service. Errors and the end of a stream still pass through tonic and
+//! the authentication check.
+
+use super::memory_layer::PREFIX_BYTES;
+use bytes::{BufMut, Bytes};
+use fulcrum_api::budget::{Account, Pool};
+use fulcrum_api::wire::batch::Batch;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
+use prost::Message;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tonic::{Request, Status, Streaming};
+
+/// The messages of a pipeline. Each has an account that keeps the message charged.
+pub type Batches<M> = BoxStream<'static, Result<(Batch<M>, Account), Status>>;
+
+/// The detour of one call. For a call that has not passed the layer, all messages go through tonic.
+#[derive(Clone, Debug, Default)]
+pub struct StreamMessages {
+    pub(super) account: Account,
+    diverted: Option<Arc<Mutex<Diverted>>>,
+}
+
+#[derive(Debug, Default)]
+struct Diverted {
+    /// tonic asks for the next message only after it has returned the previous one, so one place is enough.
+    request: Option<(Bytes, Account)>,
+    /// Encoded responses with their prefixes.
+    responses: VecDeque<Bytes>,
+}
+
+impl StreamMessages {
+    pub(super) fn new(account: Account) -> Self {
+        let diverted = Some(Arc::default());
+        Self { account, diverted }
+    }
+
+    /// Returns the detour of a call.
+    #[must_use]
+    pub fn of<T>(request: &Request<T>) -> Self {
+        request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    fn diverted(&self) -> Option<MutexGuard<'_, Diverted>> {
+        Some(self.diverted.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Stores a message for the service. Returns its placeholder.
+    pub(super) fn divert_request(&self, message: Bytes, account: Account) -> Bytes {
+        if let Some(mut diverted) = self.diverted() {
+            diverted.request = Some((message, account));
+        }
+        Bytes::from_static(&[0; PREFIX_BYTES])
+    }
+
+    pub(super) fn next_response(&self) -> Option<Bytes> {
+        self.diverted()?.responses.pop_front()
+    }
+
+    /// Returns the messages of a pipeline. A service must read its pipelines through this method.
+    #[must_use]
+    pub fn requests<M: 'static>(&self, placeholders: Streaming<Batch<M>>) -> Batches<M> {
+        let this = self.clone();
+        let replace = move |batch: Result<Batch<M>, Status>| {
+            let diverted = this.diverted().and_then(|mut diverted| diverted.request.take());
+            batch.map(|batch| match diverted {
+                Some((message, account)) => (Batch::of(message), account),
+                None => (batch, Account::default()),
+            })
+        };
+        placeholders.map(replace).boxed()
+    }
+
+    /// Returns the stream that the service passes to tonic instead of `responses`.
+    pub fn responses<M: Message + Default + 'static>(
+        self,
+        responses: impl Stream<Item = Result<M, Status>> + Send + 'static,
+    ) -> BoxStream<'static, Result<M, Status>> {
+        let divert = move |message: M| {
+            let Some(mut diverted) = self.diverted() else {
+                return message;
+            };
+            let length = message.encoded_len();
+            let charge = self.account.take(Pool::Responses, PREFIX_BYTES + length);
+            let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
+            framed.put_u8(0);
+            framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+            message.encode_raw(&mut framed);
+            diverted.responses.push_back(charge.attach(framed.into()));
+            M::default()
+        };
+        responses.map(move |response| response.map(&divert)).boxed()
+    }
+}

@@ -1,0 +1,95 @@
+//! Rate-limits log lines that remote peers can trigger, and counts the suppressed lines.
+
+use fulcrum_types::Mono;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Allows `most` lines per interval of length `within`.
+#[derive(Clone, Copy, Debug)]
+pub struct LogRateLimiter {
+    most: u64,
+    within: Duration,
+    since: Mono,
+    lines: u64,
+}
+
+/// Allows 5 lines per second.
+impl Default for LogRateLimiter {
+    fn default() -> Self {
+        Self::new(5, Duration::from_secs(1))
+    }
+}
+
+impl LogRateLimiter {
+    /// Allows `most` lines per interval of length `within`.
+    #[must_use]
+    pub const fn new(most: u64, within: Duration) -> Self {
+        Self { most, within, since: Mono(0), lines: 0 }
+    }
+
+    /// Counts a line. Returns whether to write it, and how many lines were suppressed in the interval that has just
+    /// ended.
+    pub fn one_more(&mut self, now: Mono) -> (bool, u64) {
+        let mut left_out = 0;
+        if now.since(self.since) >= self.within {
+            left_out = self.lines.saturating_sub(self.most);
+            (self.since, self.lines) = (now, 0);
+        }
+        self.lines += 1;
+        (self.lines <= self.most, left_out)
+    }
+}
+
+/// Separate limits for several kinds of lines: 20 lines of each kind per 10 s. It needs no [`Clock`](fulcrum_api::Clock).
+#[derive(Debug)]
+pub struct LogRateLimiters {
+    began: Instant,
+    kinds: Mutex<BTreeMap<&'static str, LogRateLimiter>>,
+}
+
+impl Default for LogRateLimiters {
+    fn default() -> Self {
+        Self { began: Instant::now(), kinds: Mutex::default() }
+    }
+}
+
+impl LogRateLimiters {
+    const EACH: LogRateLimiter = LogRateLimiter::new(20, Duration::from_secs(10));
+
+    /// Counts a line of this kind. Returns `None` if the line must be suppressed. Otherwise returns the number of lines
+    /// suppressed in the interval that has just ended, if any.
+    pub fn admits(&self, kind: &'static str) -> Option<u64> {
+        let now = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
+        let (shown, left_out) = kinds.entry(kind).or_insert(Self::EACH).one_more(Mono(now));
+        shown.then_some(left_out)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allows_a_few_lines_per_second_and_counts_the_rest() {
+        let mut limiter = LogRateLimiter::default();
+        let at = |ms: u64| Mono(ms * 1_000_000);
+        let shown = (0..20).filter(|ms| limiter.one_more(at(5_000 + ms)).0).count();
+        assert_eq!(shown, 5);
+        assert_eq!(limiter.one_more(at(6_100)), (true, 15));
+        assert_eq!(limiter.one_more(at(7_200)), (true, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limits_each_kind_of_line_separately() {
+        let limiters = LogRateLimiters::default();
+        let shown = (0..1000).filter(|_| limiters.admits("flood").is_some());
+        assert_eq!(shown.count(), 20);
+        assert_eq!(limiters.admits("another kind"), Some(0));
+        tokio::time::advance(Duration::from_secs(10)).await;
+        assert_eq!(limiters.admits("flood"), Some(980), "the number of suppressed lines must be reported");
+        assert_eq!(limiters.admits("flood"), Some(0));
+    }
+}

@@ -1,0 +1,151 @@
+//! Startup and shutdown code shared by all processes: settings, telemetry, the runtime, signals and exit codes.
+//!
+//! Processes find each other through etcd, so their settings need no other remote address. The first process of a new
+//! cluster creates an empty cluster map.
+
+pub mod arguments;
+pub mod waiting;
+
+use crate::telemetry::{self, TelemetryConfig};
+use fulcrum_metadata::StartError;
+use std::fmt;
+use std::future::Future;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Why a process stopped unexpectedly.
+#[derive(Debug)]
+pub enum ExitReason {
+    /// Invalid arguments or settings. Exit code 2.
+    Settings(String),
+    /// The service cannot start or continue. Exit code 1.
+    Service(String),
+}
+
+impl From<StartError> for ExitReason {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Config(_) => ExitReason::Settings(error.to_string()),
+            other => ExitReason::Service(other.to_string()),
+        }
+    }
+}
+
+impl fmt::Display for ExitReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ExitReason::Settings(reason) | ExitReason::Service(reason) => f.write_str(reason),
+        }
+    }
+}
+
+impl ExitReason {
+    /// The error for a service that stopped unexpectedly.
+    #[must_use]
+    pub fn of_end(ended: Result<(), String>) -> Self {
+        let reason = ended.err();
+        ExitReason::Service(reason.unwrap_or_else(|| "the service stopped without a reason".to_owned()))
+    }
+
+    fn exit_code(&self) -> ExitCode {
+        match self {
+            ExitReason::Settings(_) => ExitCode::from(2),
+            ExitReason::Service(_) => ExitCode::FAILURE,
+        }
+    }
+}
+
+/// Runs a service until it ends, and returns the exit code. Sets up the runtime and telemetry.
+///
+/// A single-threaded runtime suffices, because services have their own threads. Only the etcd client uses this runtime.
+pub fn run<S, F>(
+    name: &'static str,
+    settings: Result<S, ExitReason>,
+    telemetry: fn(&S) -> TelemetryConfig,
+    serve: fn(S, Signals) -> F,
+) -> ExitCode
+where
+    F: Future<Output = Result<(), ExitReason>>,
+{
+    let ended = settings.and_then(|settings| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime =
+            runtime.map_err(|error| ExitReason::Service(format!("cannot start the async runtime: {error}")))?;
+        let ended = runtime.block_on(async {
+            let guard = telemetry::init(name, &telemetry(&settings))?;
+            let ended = serve(settings, Signals::listen()?).await;
+            if let Err(failure) = &ended {
+                tracing::error!(%failure, "service stopped after an error");
+            }
+            guard.shutdown().await;
+            ended
+        });
+        runtime.shutdown_background();
+        ended
+    });
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            // If standard error is closed, the message is lost.
+            let _ = writeln!(std::io::stderr(), "{name}: {failure}");
+            failure.exit_code()
+        }
+    }
+}
+
+/// Listens for `SIGTERM` and `SIGINT` (Ctrl-C).
+#[derive(Debug)]
+pub struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    fn listen() -> Result<Self, ExitReason> {
+        let listen = |kind| {
+            signal(kind).map_err(|error| ExitReason::Service(format!("cannot install a signal handler: {error}")))
+        };
+        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
+    }
+
+    /// Waits for the next signal.
+    pub async fn next(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+
+    /// Waits for an orderly shutdown.
+    ///
+    /// # Errors
+    /// A second signal arrived before the shutdown was complete.
+    pub async fn while_stopping<T>(&mut self, stopping: impl Future<Output = T>) -> Result<T, ExitReason> {
+        tracing::info!("shutting down");
+        tokio::select! {
+            ended = stopping => Ok(ended),
+            () = self.next() => Err(ExitReason::Service("stopped by a second signal during shutdown".to_owned())),
+        }
+    }
+}
+
+/// Prints the addresses of a service that is ready, as one line of JSON on standard output. The line has the field
+/// `console` only if the service has a console.
+///
+/// # Errors
+/// Standard output is closed.
+pub fn announce(
+    what: &str,
+    address: SocketAddr,
+    metrics: Option<SocketAddr>,
+    console: Option<SocketAddr>,
+) -> Result<(), ExitReason> {
+    let metrics = metrics.map_or("null".to_owned(), |metrics| format!("\"{metrics}\""));
+    let console = console.map_or(String::new(), |console| format!(",\"console\":\"{console}\""));
+    let line = format!("{{\"serving\":\"{what}\",\"address\":\"{address}\",\"metrics\":{metrics}{console}}}\n");
+    let mut stdout = std::io::stdout().lock();
+    let written = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
+    written.map_err(|error| ExitReason::Service(format!("cannot write to standard output: {error}")))
+}

@@ -1,0 +1,146 @@
+//! Finds the first cluster map of a router or coordinator. During the wait, the process does not listen for clients. It
+//! tells health probes that it is alive but not ready, and why.
+//!
+//! Without etcd, the process takes the copy of the metadata that the shard-nodes have. It needs only their addresses,
+//! from the setting `nodes` or from a file of its last run. It keeps no map and no tokens on disk, because they could
+//! be months old at the next start.
+
+use crate::auth::{AuthConfig, Guard};
+use crate::metrics::Metrics;
+use crate::metrics_server::{MetricsServer, Readiness};
+use crate::process::ExitReason;
+use crate::tls::{Dialer, Tls, TlsConfig};
+use fulcrum_api::SystemClock;
+use fulcrum_cluster::ClusterId;
+use fulcrum_metadata::durable_file;
+use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
+use fulcrum_metadata::{ClusterStore, Metadata, StartError, StoreError};
+use fulcrum_metadata::{GuardedMetadata, Peers};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// The settings with which a process reaches the cluster's metadata.
+pub struct Sources {
+    /// The metadata store.
+    pub etcd: EtcdConfig,
+    /// Addresses of shard-nodes. If empty, the process uses those of its last run.
+    pub nodes: Vec<String>,
+    /// Encryption of the connections to the shard-nodes.
+    pub tls: TlsConfig,
+    /// Names the secret for calls to the shard-nodes.
+    pub auth: AuthConfig,
+}
+
+/// Waits for the cluster's metadata. Meanwhile, logs the reason for the wait and serves that reason to health probes on
+/// the address `probed`.
+///
+/// # Errors
+/// The metadata is invalid, the port is not available, or the certificates cannot be used.
+pub async fn for_metadata(
+    sources: Sources,
+    cluster: ClusterId,
+    probed: Option<SocketAddr>,
+) -> Result<ClusterStore, ExitReason> {
+    let Sources { etcd, nodes, tls, auth } = sources;
+    // Load the certificates before the wait, so that an invalid certificate is reported immediately.
+    let metrics = Metrics::new();
+    let tls = Tls::open(&tls, &metrics).map_err(StartError::from)?;
+    let file = NodesFile::of(&cluster, &etcd).filter(|_| nodes.is_empty());
+    let peers = Peers {
+        dial: Dialer::of(tls.as_ref()).to_function(),
+        secret: Guard::open(&auth, Arc::new(SystemClock), &metrics)?.to_show(),
+        seeds: file.as_ref().map_or(nodes, NodesFile::read),
+    };
+    let shown = etcd.shown();
+    tracing::info!(%cluster, etcd = %shown, "using etcd as the metadata store");
+    let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd).map_err(StartError::from)?);
+    let guarded = GuardedMetadata::new(etcd, &cluster);
+    let remember = move |addresses: &[String]| file.iter().for_each(|file| file.write(addresses));
+    tokio::spawn(guarded.clone().follow_peers(peers, remember));
+    let metadata: Arc<dyn Metadata> = Arc::new(guarded.clone());
+    let reason = Arc::new(Mutex::new(format!("waiting for the cluster's metadata in etcd at {shown}")));
+    let (scraped, ready) = (metrics.registry().clone(), not_ready(reason.clone()));
+    let server = MetricsServer::start_if(probed, tls.as_ref(), scraped, ready).await?;
+    let mut pause = FIRST_PAUSE;
+    let store = loop {
+        match ClusterStore::open(metadata.clone(), cluster.clone()).await {
+            Ok(store) => break store,
+            Err(_) if guarded.serves_from_copy() && !guarded.node_addresses().1.is_empty() => {
+                tracing::warn!(etcd = %shown, "cannot reach etcd; starting from a shard-node's copy of the metadata");
+                break ClusterStore::new(metadata, cluster);
+            }
+            Err(error @ (StoreError::Unavailable(_) | StoreError::Unknown(_))) => {
+                tracing::warn!(etcd = %shown, %error, "waiting for the cluster's metadata");
+                *reason.lock().unwrap_or_else(PoisonError::into_inner) = format!(
+                    "waiting for the cluster's metadata in etcd at {shown}, or for a majority of the nodes: {error}"
+                );
+            }
+            Err(error) => return Err(ExitReason::Service(error.to_string())),
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(LONGEST_PAUSE);
+    };
+    if let Some(server) = server {
+        server.stop().await;
+    }
+    Ok(store)
+}
+
+/// The file in which a process keeps the addresses of the shard-nodes for its next start.
+#[derive(Clone)]
+struct NodesFile {
+    directory: PathBuf,
+    name: String,
+}
+
+impl NodesFile {
+    /// Selects the file in systemd's or the user's state directory. Returns `None` if the environment names neither.
+    /// Other users must not be able to write the file, because the process sends its secret to these addresses.
+    fn of(cluster: &ClusterId, etcd: &EtcdConfig) -> Option<Self> {
+        let under = |variable: &str, path: &str| {
+            let base = std::env::var_os(variable).filter(|base| !base.is_empty())?;
+            Some(PathBuf::from(base).join(path))
+        };
+        let directory = under("STATE_DIRECTORY", "")
+            .or_else(|| under("XDG_STATE_HOME", "fulcrum"))
+            .or_else(|| under("HOME", ".local/state/fulcrum"))?;
+        // Clusters in different stores can have the same name.
+        let store = format!("{} {}", etcd.endpoints.join(","), etcd.prefix);
+        let hash = store.bytes().fold(0u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+        let name = format!("nodes-{cluster}-{hash:08x}");
+        Some(Self { directory, name })
+    }
+
+    fn read(&self) -> Vec<String> {
+        let text = std::fs::read_to_string(self.directory.join(&self.name)).unwrap_or_default();
+        text.lines().map(str::to_owned).collect()
+    }
+
+    /// Replaces the file on another thread.
+    fn write(&self, addresses: &[String]) {
+        let (Self { directory, name }, text) = (self.clone(), addresses.join("\n") + "\n");
+        tokio::task::spawn_blocking(move || {
+            let created = std::fs::create_dir_all(&directory);
+            let written = created.and_then(|()| durable_file::replace(&directory, &name, &[text.as_bytes()]));
+            // Another process of the cluster may have renamed the draft. It writes the same addresses.
+            if let Err(error) = written
+                && !std::fs::read_to_string(directory.join(&name)).is_ok_and(|found| found == text)
+            {
+                tracing::warn!(
+                    directory = %directory.display(),
+                    %error,
+                    "cannot store the addresses of the shard-nodes; set --nodes, or a start will need etcd"
+                );
+            }
+        });
+    }
+}
+
+fn not_ready(reason: Arc<Mutex<String>>) -> Readiness {
+    Arc::new(move || Err(reason.lock().unwrap_or_else(PoisonError::into_inner).clone()))
+}

@@ -1,0 +1,93 @@
+//! Detects nodes that are down, paused or partitioned, so that requests to `leaderless` groups use other replicas.
+//!
+//! A node is **suspected** when its stream fails, or when it answers neither its requests nor a probe. Any response
+//! ends the suspicion. A slow request alone proves nothing, because it may wait for a disk. Only requests to
+//! `leaderless` groups cause probes.
+
+use super::{NodeClient, Outbox};
+use fulcrum_api::routing::AttemptError;
+use fulcrum_api::wire::internal::GroupTimesRequest;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+/// A node is probed if it has unanswered requests and has sent no response for this long. This is also the pause
+/// between two probes of a suspected node.
+const QUIET: Duration = Duration::from_millis(50);
+/// Time limit of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// What happens to a request if its node stops responding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnSilence {
+    /// The request waits for its timeout.
+    Wait,
+    /// The request waits for its timeout, but the node is probed, so that later requests can avoid it.
+    Suspect,
+    /// The request fails as soon as the node is suspected, so that it can continue at another replica.
+    Leave,
+}
+
+/// Whether a node responds.
+#[derive(Default)]
+pub(super) struct Liveness {
+    suspected: AtomicBool,
+    /// Number of messages and probe responses received.
+    responses: AtomicU64,
+    check: Notify,
+}
+
+impl Liveness {
+    /// Returns whether the node is suspected. If it is, it will be probed again.
+    pub(super) fn is_suspected(&self) -> bool {
+        let suspected = self.suspected.load(Ordering::Relaxed);
+        if suspected {
+            self.check_soon();
+        }
+        suspected
+    }
+
+    /// Wakes [`monitor`].
+    pub(super) fn check_soon(&self) {
+        self.check.notify_one();
+    }
+
+    pub(super) fn responded(&self) {
+        self.responses.fetch_add(1, Ordering::Relaxed);
+        self.suspected.store(false, Ordering::Relaxed);
+    }
+
+    /// Suspects the node. Returns whether the suspicion is new.
+    pub(super) fn suspect(&self) -> bool {
+        !self.suspected.swap(true, Ordering::Relaxed)
+    }
+
+    fn responses(&self) -> u64 {
+        self.responses.load(Ordering::Relaxed)
+    }
+}
+
+/// Probes the node when it is quiet or suspected, until the outbox is closed.
+pub(super) async fn monitor(mut client: NodeClient, outbox: Arc<Outbox>) {
+    let liveness = &outbox.liveness;
+    while !outbox.is_closed() {
+        liveness.check.notified().await;
+        let before = liveness.responses();
+        sleep(QUIET).await;
+        let is_in_question = outbox.has_unanswered() || liveness.suspected.load(Ordering::Relaxed);
+        if !is_in_question || liveness.responses() != before {
+            continue;
+        }
+        // The node's event loop answers this call, so a paused node fails it, too.
+        if let Ok(Ok(_)) = timeout(PROBE_TIMEOUT, client.group_times(GroupTimesRequest {})).await {
+            liveness.responded();
+        }
+        // Requests to a node that was already suspected had no better replica, so they keep waiting.
+        if liveness.responses() == before && liveness.suspect() {
+            let silent = AttemptError::Lost(format!("{} does not respond", outbox.node));
+            outbox.end(|_, request| request.on_silence == OnSilence::Leave, &silent);
+        }
+    }
+}

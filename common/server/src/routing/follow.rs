@@ -1,0 +1,39 @@
+//! Keeps a routing table up to date from the metadata store. While the store is down, requests still reach new
+//! primaries by following redirects from shard-nodes. The receipts in the responses then update the table.
+
+use crate::auth::Guard;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::{ClusterEvent, ClusterStore};
+use futures::StreamExt;
+use std::sync::Arc;
+
+/// Watches the store forever and applies its changes to `table`. Calls `newer` with every map before the map is used
+/// for routing. Passes every change of the access tokens to `guard`.
+pub async fn follow(
+    store: ClusterStore,
+    table: Arc<RoutingTable>,
+    guard: Option<Arc<Guard>>,
+    newer: impl Fn(&ClusterMap) + Send,
+) {
+    let mut events = store.watch();
+    while let Some(event) = events.next().await {
+        match event {
+            ClusterEvent::Map(map) => {
+                newer(&map);
+                table.set_map(map);
+            }
+            ClusterEvent::Configuration(group, configuration) => table.set_configuration(group, &configuration),
+            ClusterEvent::Tokens { table, asked } => {
+                if let Some(guard) = &guard {
+                    guard.hear(&table, asked);
+                }
+            }
+            ClusterEvent::TokensUnreadable { error, revision, asked } => {
+                if let Some(guard) = &guard {
+                    guard.cannot_read(&error, revision, asked);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Requests in flight. The first attempt of a request needs no task or timer of its own. If that attempt fails, the
+//! request continues in a new task.
+
+use super::RoutedRequestRef;
+use super::backends::{Attempt, Backends, Outcome, ResponseHandler};
+use super::request::not_in_map;
+use fulcrum_api::budget::Account;
+use fulcrum_api::routing::{AttemptError, Attempts, Next, RoutingTable, RoutingView};
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_types::{MapVersion, NodeId, RequestError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Owns a request in flight, checks the receipt of its response, and receives the result.
+pub trait RequestOwner: Send + Sized + 'static {
+    /// Returns the request.
+    fn request(&self) -> RoutedRequestRef<'_>;
+
+    /// Returns the account that pays for the response. It is the current one during [`Self::complete`].
+    fn account(&self) -> &Account;
+
+    /// Returns the cluster map and the connections for further attempts.
+    fn routes(&self) -> (&RoutingTable, &Backends);
+
+    /// Returns the response if its receipt proves the requested guarantees.
+    ///
+    /// # Errors
+    /// The receipt does not prove the requested guarantees.
+    fn check(&self, reply: Reply) -> Result<Reply, RequestError> {
+        Ok(reply)
+    }
+
+    /// Called when the first attempt fails. Does nothing by default.
+    fn first_failed(&mut self, _node: NodeId, _failure: &AttemptError) {}
+
+    /// Receives the result. `first` is the node of the first attempt, and `took` is the time since the request was
+    /// submitted. Called exactly once.
+    fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration);
+}
+
+/// A request in flight. It completes when its response arrives.
+pub struct InFlightRequest<O> {
+    owner: O,
+    attempts: Attempts,
+    started: Instant,
+    /// Map version and node of the first attempt.
+    map_version: MapVersion,
+    node: NodeId,
+    is_leaderless: bool,
+}
+
+impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
+    fn attempt(&self) -> Attempt<'_> {
+        let request = self.owner.request();
+        request.attempt(self.map_version, self.is_leaderless, self.started)
+    }
+
+    fn answered(mut self: Box<Self>, outcome: Outcome, now: Instant) {
+        let failure = match outcome {
+            Ok(reply) => {
+                let checked = self.owner.check(reply);
+                return self.end(now, checked);
+            }
+            Err(failure) => failure,
+        };
+        self.owner.first_failed(self.node, &failure);
+        let view = self.owner.routes().0.view();
+        let spent = now.saturating_duration_since(self.started);
+        let next = self.attempts.after(&view, self.node, failure, spent);
+        self.go_on(next);
+    }
+}
+
+impl<O: RequestOwner> InFlightRequest<O> {
+    /// Sends a request. Its owner gets the result, at the latest shortly after the deadline.
+    pub fn submit(backends: &Backends, view: &RoutingView, now: Instant, mut attempts: Attempts, owner: O) {
+        let group = owner.request().to.group;
+        let is_leaderless = view.map.is_leaderless(group);
+        if is_leaderless {
+            attempts.avoid(backends.suspects(view.map.replicas(group)));
+        }
+        let next = attempts.next(view);
+        let mut submitted = Box::new(Self {
+            owner,
+            attempts,
+            started: now,
+            map_version: view.map.version(),
+            node: NodeId::default(),
+            is_leaderless,
+        });
+        let node = match next {
+            Next::Send(node) if now < submitted.owner.request().until => node,
+            Next::Send(_) => {
+                let error = submitted.attempts.out_of_time();
+                return submitted.end(now, Err(error));
+            }
+            other => return submitted.go_on(other),
+        };
+        submitted.node = node;
+        let allowance = submitted.owner.account().guess_allowance(submitted.owner.request().operation);
+        match view.map.address(node) {
+            Some(address) => backends.submit(node, address, submitted, allowance),
+            None => submitted.answered(Err(not_in_map(node)), now),
+        }
+    }
+
+    /// Continues in a new task after a failed attempt.
+    fn go_on(mut self: Box<Self>, next: Next) {
+        self.owner.account().clone().spawn(async move {
+            let request = self.owner.request();
+            let (table, backends) = self.owner.routes();
+            let reply = request.run(table, backends, &mut self.attempts, next, self.started);
+            let result = reply.await.and_then(|reply| self.owner.check(reply));
+            self.end(Instant::now(), result);
+        });
+    }
+
+    fn end(self, now: Instant, result: Result<Reply, RequestError>) {
+        let took = now.saturating_duration_since(self.started);
+        let account = self.owner.account().clone();
+        account.enter(|| self.owner.complete(result, &self.attempts, self.node, took));
+    }
+}

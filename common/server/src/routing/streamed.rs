@@ -1,0 +1,163 @@
+//! Implements [`GroupClient`] with a view of the cluster and streams to its shard-nodes.
+
+use super::request::understood;
+use super::{Backends, GroupCall, GroupClient, InFlightRequest, RequestOwner, ResponseCallback, RoutedRequestRef};
+use async_trait::async_trait;
+use fulcrum_api::budget::Account;
+use fulcrum_api::routing::{Attempts, RequestKind, RoutingTable, home_slot};
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Implements [`GroupClient`] over streams to the shard-nodes. Do not share it between Tokio runtimes, because each
+/// connection in its [`Backends`] runs on the runtime that first uses the connection.
+pub struct StreamedGroupClient {
+    table: Arc<RoutingTable>,
+    backends: Backends,
+    rotation: AtomicU64,
+}
+
+impl StreamedGroupClient {
+    /// Creates a client that reads the primaries from `table`. The caller keeps that table up to date.
+    #[must_use]
+    pub fn new(table: Arc<RoutingTable>, backends: Backends) -> Self {
+        Self { table, backends, rotation: AtomicU64::new(0) }
+    }
+
+    /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
+    async fn call(&self, mut call: GroupCall) -> Result<Answered, RequestError> {
+        let started = Instant::now();
+        let mut in_doubt = false;
+        loop {
+            let request = RoutedRequestRef {
+                to: call.to,
+                operation: &call.operation,
+                kind: RequestKind::of(&call.operation),
+                until: started + call.deadline,
+                passthrough: false,
+                trace: call.trace,
+            };
+            let mut attempts = self.attempts(&call).of_doubt(in_doubt);
+            let first = attempts.next(&self.table.view());
+            let reply = request.run(&self.table, &self.backends, &mut attempts, first, started);
+            let result = reply.await;
+            let has_moved = matches!(result, Err(RequestError::WrongGroup { .. }));
+            match has_moved.then(|| self.new_home(&call)).flatten() {
+                Some(home) => (call.to, in_doubt) = (home, attempts.is_in_doubt()),
+                None => return conclude(result, &attempts),
+            }
+        }
+    }
+
+    /// Returns the owner of the call's home slot, if the call was sent to another group.
+    fn new_home(&self, call: &GroupCall) -> Option<Participant> {
+        let slot = home_slot(&call.operation)?;
+        let group = self.table.view().map.keyspace(call.to.keyspace)?.slots.group_of(slot);
+        (group != call.to.group).then_some(Participant { group, ..call.to })
+    }
+
+    fn attempts(&self, call: &GroupCall) -> Attempts {
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        Attempts::for_operation(call.to.group, &call.operation, rotation)
+    }
+}
+
+/// Returns the result of a call. `WrongGroup` states that nothing was applied, so it cannot follow a lost attempt.
+fn conclude(result: Result<Reply, RequestError>, attempts: &Attempts) -> Result<Answered, RequestError> {
+    match result {
+        Err(error @ RequestError::WrongGroup { .. }) => Err(attempts.finally(error)),
+        result => understood(result?),
+    }
+}
+
+#[async_trait]
+impl GroupClient for StreamedGroupClient {
+    async fn ask(&self, to: Participant, operation: Operation, deadline: Duration) -> Result<Answered, RequestError> {
+        let call = GroupCall { to, operation, deadline, trace: None };
+        self.call(call).await
+    }
+
+    fn submit(self: Arc<Self>, to: Participant, operation: Operation, deadline: Duration, callback: ResponseCallback) {
+        let request = GroupCall { to, operation, deadline, trace: None };
+        self.submit_traced(request, callback);
+    }
+
+    fn submit_traced(self: Arc<Self>, request: GroupCall, callback: ResponseCallback) {
+        if home_slot(&request.operation).is_some() {
+            tokio::spawn(async move { callback(self.call(request).await) });
+            return;
+        }
+        let started = Instant::now();
+        let kind = RequestKind::of(&request.operation);
+        let attempts = self.attempts(&request);
+        let call = CallInFlight {
+            groups: self.clone(),
+            kind,
+            until: started + request.deadline,
+            request,
+            account: Account::current(),
+            callback,
+        };
+        InFlightRequest::submit(&self.backends, &self.table.view(), started, attempts, call);
+    }
+}
+
+/// A request in flight, with the callback for its response.
+struct CallInFlight {
+    groups: Arc<StreamedGroupClient>,
+    request: GroupCall,
+    kind: RequestKind,
+    until: Instant,
+    account: Account,
+    callback: ResponseCallback,
+}
+
+impl RequestOwner for CallInFlight {
+    fn request(&self) -> RoutedRequestRef<'_> {
+        RoutedRequestRef {
+            to: self.request.to,
+            operation: &self.request.operation,
+            kind: self.kind,
+            until: self.until,
+            passthrough: false,
+            trace: self.request.trace,
+        }
+    }
+
+    fn account(&self) -> &Account {
+        &self.account
+    }
+
+    fn routes(&self) -> (&RoutingTable, &Backends) {
+        (&self.groups.table, &self.groups.backends)
+    }
+
+    fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, _: NodeId, _: Duration) {
+        (self.callback)(conclude(result, attempts));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{AbortCause, Decide, Level, TransactionId, TransactionOperation};
+
+    #[test]
+    fn recorded_steps_go_to_the_primary_and_can_be_repeated() {
+        let id = TransactionId::default();
+        let decide = TransactionOperation::Decide(Decide {
+            id,
+            fingerprint: None,
+            cause: AbortCause::Operator,
+            home_slot: None,
+        });
+        let of = |step| RequestKind::of(&Operation::Transaction(step));
+        assert_eq!(of(decide), RequestKind::Write { idempotent: true });
+        let list = TransactionOperation::List { limit: 1 };
+        assert_eq!(of(list), RequestKind::ReadAtPrimary(Level::Linearizable));
+        assert_eq!(of(TransactionOperation::LookUp(id)), RequestKind::Read(Level::Eventual));
+    }
+}

@@ -1,0 +1,140 @@
+//! TLS settings of a service: the section `[tls]`.
+
+use super::role::check_role_name;
+use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
+use fulcrum_api::tls::check_server_name;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::time::Duration;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The section `[tls]`. Connections are encrypted only if `cert`, `key` and `ca` are set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TlsConfig {
+    /// Certificate of this process, followed by the intermediate certificates up to the authority (PEM).
+    pub cert: Option<PathBuf>,
+    /// Private key of that certificate (PEM).
+    pub key: Option<PathBuf>,
+    /// Certificate of the authority that signs certificates for servers, services and clients (PEM). The file can
+    /// contain several authorities during a CA rotation.
+    pub ca: Option<PathBuf>,
+    /// Whether clients of a router must present a certificate.
+    pub client_certificates: ClientCertificates,
+    /// Allows clients with a CA-signed certificate to use the client API of shard-nodes and coordinators.
+    pub direct_clients: bool,
+    /// DNS name that identifies the cluster's own processes. Their certificates must contain it.
+    pub service_name: String,
+    /// Name to expect in a server's certificate, instead of the host name in the server's address.
+    pub server_name: Option<String>,
+    /// Encrypts the metrics port, too.
+    pub metrics: bool,
+    /// Interval at which the files are checked for changes.
+    #[serde(with = "duration")]
+    pub reload_every: Duration,
+    /// How long before the expiry of its own certificate this process starts to log warnings.
+    #[serde(with = "duration")]
+    pub warn_before: Duration,
+}
+
+/// Whether clients must present a certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ClientCertificates {
+    /// A client must present a certificate signed by the authority.
+    #[default]
+    Required,
+    /// A client may connect without a certificate. If it presents one, the authority must have signed it.
+    Optional,
+    /// The server does not request certificates.
+    None,
+}
+
+impl Default for TlsConfig {
+    fn default() -> Self {
+        Self {
+            cert: None,
+            key: None,
+            ca: None,
+            client_certificates: ClientCertificates::default(),
+            direct_clients: false,
+            service_name: "fulcrum-service".to_owned(),
+            server_name: None,
+            metrics: false,
+            reload_every: Duration::from_secs(5),
+            warn_before: 14 * DAY,
+        }
+    }
+}
+
+impl TlsConfig {
+    /// Whether connections are encrypted.
+    #[must_use]
+    pub fn is_on(&self) -> bool {
+        self.cert.is_some()
+    }
+}
+
+impl Validate for TlsConfig {
+    fn validate(&self) -> Result<(), ConfigError> {
+        let files = [("tls.cert", &self.cert), ("tls.key", &self.key), ("tls.ca", &self.ca)];
+        let given = files.iter().any(|(_, file)| file.is_some());
+        if let Some((missing, _)) = files.iter().find(|(_, file)| given && file.is_none()) {
+            let reason = "TLS needs tls.cert, tls.key and tls.ca; set this one too, or remove all three to disable TLS";
+            return Err(invalid(*missing, reason));
+        }
+        if !given && (self.direct_clients || self.metrics || self.client_certificates != ClientCertificates::default())
+        {
+            let reason = "TLS options are set, but TLS is disabled; set tls.cert, tls.key and tls.ca to enable it";
+            return Err(invalid("tls", reason));
+        }
+        if self.reload_every.is_zero() {
+            return Err(invalid(
+                "tls.reload_every",
+                "with 0, the certificate files are reloaded continuously; use 1s or more",
+            ));
+        }
+        check_role_name(&self.service_name).map_err(|reason| invalid("tls.service_name", reason))?;
+        check_server_name("tls.server_name", self.server_name.as_deref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(change: impl FnOnce(&mut TlsConfig), words: &[&str]) {
+        let file = || Some(PathBuf::from("file.pem"));
+        let mut config = TlsConfig { cert: file(), key: file(), ca: file(), ..TlsConfig::default() };
+        assert_eq!(config.validate(), Ok(()));
+        change(&mut config);
+        let message = config.validate().unwrap_err().to_string();
+        for word in words {
+            assert!(message.contains(word), "'{word}' is not in: {message}");
+        }
+    }
+
+    #[test]
+    fn errors_about_incomplete_settings_name_the_missing_key() {
+        assert_eq!(TlsConfig::default().validate(), Ok(()), "a configuration without encryption must be valid");
+        refused(|c| c.ca = None, &["tls.ca", "set this one"]);
+        refused(|c| c.key = None, &["tls.key"]);
+        refused(|c| c.cert = None, &["tls.cert"]);
+        refused(
+            |c| {
+                (c.cert, c.key, c.ca) = (None, None, None);
+                c.client_certificates = ClientCertificates::Optional;
+            },
+            &["tls", "TLS is disabled"],
+        );
+    }
+
+    #[test]
+    fn errors_about_invalid_settings_name_the_key() {
+        refused(|c| c.reload_every = Duration::ZERO, &["tls.reload_every"]);
+        refused(|c| c.server_name = Some("no name".into()), &["tls.server_name", "no name"]);
+        refused(|c| c.service_name = String::new(), &["tls.service_name"]);
+        refused(|c| c.service_name = "a.b".into(), &["tls.service_name", "wildcard"]);
+    }
+}

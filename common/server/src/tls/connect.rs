@@ -1,0 +1,197 @@
+//! Outgoing connections. With `[tls]` they are always encrypted, without a fallback to plain text.
+
+use super::live::Tls;
+use fulcrum_api::error::chain_of;
+use fulcrum_api::tls::{Encrypted, handshake};
+use futures::future::BoxFuture;
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tonic::codegen::Service;
+use tonic::transport::{Channel, Endpoint};
+
+/// Opens a service's connections to other processes of the cluster. `Dialer::default` opens unencrypted connections.
+#[derive(Clone, Default)]
+pub struct Dialer {
+    tls: Option<Arc<Tls>>,
+}
+
+impl Dialer {
+    /// Returns [`Self::lazy`] as a function, for code that does not know this type.
+    #[must_use]
+    pub fn to_function(&self) -> Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync> {
+        let dialer = self.clone();
+        Arc::new(move |endpoint| dialer.lazy(endpoint))
+    }
+
+    /// Uses TLS if `tls` is set.
+    #[must_use]
+    pub fn of(tls: Option<&Arc<Tls>>) -> Self {
+        Self { tls: tls.cloned() }
+    }
+
+    /// Returns a channel that connects on first use and reconnects after failures.
+    #[must_use]
+    pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
+        match &self.tls {
+            None => endpoint.connect_lazy(),
+            Some(tls) => endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), heard: None }),
+        }
+    }
+
+    /// Connects at once and waits until the server has sent its first data.
+    ///
+    /// # Errors
+    /// If the connection fails.
+    pub async fn now(&self, endpoint: &Endpoint) -> Result<Channel, String> {
+        let describe = |error: tonic::transport::Error| chain_of(error.to_string(), &error);
+        let Some(tls) = &self.tls else {
+            return endpoint.connect().await.map_err(describe);
+        };
+        let (heard, word) = oneshot::channel();
+        let connector = Connector { tls: tls.clone(), heard: Some(heard) };
+        let channel = endpoint.connect_with_connector(connector).await.map_err(describe)?;
+        // This wait ends even if the server stays silent, because HTTP/2 keepalive closes such a connection.
+        match word.await {
+            Ok(word) => word.map(|()| channel),
+            Err(_) => Err("the server closed the connection before it sent anything".to_owned()),
+        }
+    }
+}
+
+/// Opens the TLS connections of a channel.
+struct Connector {
+    tls: Arc<Tls>,
+    /// Receives the outcome of the first read on the channel's first connection.
+    heard: Option<oneshot::Sender<Result<(), String>>>,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Encrypted>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<TokioIo<Encrypted>>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, address: Uri) -> Self::Future {
+        let (tls, waits) = (self.tls.clone(), self.heard.take());
+        Box::pin(async move { dial(&tls, &address, waits).await.map(TokioIo::new) })
+    }
+}
+
+async fn dial(
+    tls: &Arc<Tls>,
+    address: &Uri,
+    waits: Option<oneshot::Sender<Result<(), String>>>,
+) -> io::Result<Encrypted> {
+    let host = address.host().unwrap_or_default();
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let name = tls.server_name(host).map_err(io::Error::other)?;
+    let stream = TcpStream::connect((host, address.port_u16().unwrap_or(443))).await?;
+    stream.set_nodelay(true)?;
+    let at = address.authority().map(ToString::to_string).unwrap_or_default();
+    let (of_word, to) = (tls.clone(), at.clone());
+    let heard = move |word: Result<(), String>| {
+        if let Err(reason) = &word {
+            of_word.log_failure(&to, reason);
+        }
+        // Only `Dialer::now` waits for this outcome, so there is usually no receiver.
+        let _ = waits.map(|waits| waits.send(word));
+    };
+    handshake(tls.client(), name, stream, heard).await.map_err(|reason| {
+        tls.log_failure(&at, &reason);
+        io::Error::other(reason)
+    })
+}
+
+impl Tls {
+    /// Logs a failed connection attempt. Channels retry constantly, so the log lines are rate-limited.
+    fn log_failure(&self, address: &str, reason: &str) {
+        if self.dialling.admits("dialling").is_some() {
+            tracing::warn!(%address, reason, "cannot connect to another process of the cluster; retrying");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::listener::{ConnectionLimits, ConnectionsConfig, Health};
+    use crate::metrics::Metrics;
+    use crate::tls::{Port, TlsConfig, connections};
+    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+    use std::path::Path;
+    use tonic::service::Routes;
+
+    /// A test certificate authority that signs certificates for the processes of a test.
+    struct Authority {
+        folder: tempfile::TempDir,
+        issuer: Issuer<'static, KeyPair>,
+    }
+
+    impl Authority {
+        fn new() -> Self {
+            let folder = tempfile::tempdir().unwrap();
+            let mut params = CertificateParams::new(Vec::new()).unwrap();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+            let key = KeyPair::generate().unwrap();
+            write(&folder.path().join("ca.pem"), &params.self_signed(&key).unwrap().pem());
+            let issuer = Issuer::new(params, key);
+            Self { folder, issuer }
+        }
+
+        /// Returns the `Tls` of a process whose certificate contains the DNS name `role`.
+        fn process(&self, role: &str) -> Arc<Tls> {
+            let file = |name: &str| self.folder.path().join(format!("{role}-{name}"));
+            let mut params = CertificateParams::new([role.to_owned(), "127.0.0.1".to_owned()]).unwrap();
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+            let key = KeyPair::generate().unwrap();
+            write(&file("cert.pem"), &params.signed_by(&key, &self.issuer).unwrap().pem());
+            write(&file("key.pem"), &key.serialize_pem());
+            let config = TlsConfig {
+                cert: Some(file("cert.pem")),
+                key: Some(file("key.pem")),
+                ca: Some(self.folder.path().join("ca.pem")),
+                service_name: role.to_owned(),
+                ..TlsConfig::default()
+            };
+            Tls::open(&config, &Metrics::new()).unwrap().unwrap()
+        }
+    }
+
+    fn write(path: &Path, text: &str) {
+        std::fs::write(path, text).unwrap();
+    }
+
+    /// Runs a server that accepts every client with a CA-signed certificate. Returns its endpoint.
+    async fn serving(tls: &Arc<Tls>) -> Endpoint {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let config = ConnectionsConfig::default();
+        let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
+        let (_health, service) = Health::serving(&[]).await;
+        let incoming = connections(listener, Some(tls.acceptor(Port::Clients)), limits);
+        let routes = Routes::new(service).prepare();
+        tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
+        endpoint
+    }
+
+    #[tokio::test]
+    async fn a_server_without_the_service_name_in_its_certificate_is_rejected() {
+        let authority = Authority::new();
+        let own = authority.process("fulcrum-service");
+        let dialer = Dialer::of(Some(&own));
+        let peer = serving(&authority.process("fulcrum-service")).await;
+        dialer.now(&peer).await.unwrap();
+        let stranger = serving(&authority.process("another-service")).await;
+        let refused = dialer.now(&stranger).await.map(drop).unwrap_err();
+        assert!(refused.contains("tls.service_name"), "{refused}");
+    }
+}

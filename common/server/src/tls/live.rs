@@ -1,0 +1,229 @@
+//! Certificates that can be replaced without a restart.
+//!
+//! A task reads the files periodically and compares their contents. It does not rely on modification times, because a
+//! mounted Kubernetes secret changes through a symbolic link. New connections use the new files if they are valid.
+//! Existing connections continue. The certificate and the key are often replaced one after the other, so they can
+//! briefly mismatch. The task therefore logs invalid files only if a second check finds the same contents.
+
+use super::config::TlsConfig;
+use super::handshake_failures::HandshakeFailures;
+use super::material::Material;
+use super::role::RoleName;
+use super::serve::{Acceptor, Port};
+use crate::log_rate_limiter::LogRateLimiters;
+use crate::metrics::Metrics;
+use fulcrum_api::config::{ConfigError, Validate, invalid};
+use fulcrum_api::tls::material::{Contents, wall};
+use fulcrum_api::tls::name_of;
+use fulcrum_metadata::secret_files::warn_if_open;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ServerConfig};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_128;
+
+/// Minimum time between two warnings that the certificate expires soon.
+const WARN_EVERY: Duration = Duration::from_secs(60 * 60);
+
+/// TLS for all incoming and outgoing connections of one service.
+pub struct Tls {
+    config: TlsConfig,
+    role: RoleName,
+    material: RwLock<Arc<Material>>,
+    warned: Mutex<Option<Instant>>,
+    pub(super) handshake_failures: HandshakeFailures,
+    /// Rate limit for log lines about failed connection attempts.
+    pub(super) dialling: LogRateLimiters,
+}
+
+impl Tls {
+    /// Loads the configured files and starts a task that reloads them until the returned `Tls` is dropped. Returns
+    /// `None` if TLS is not configured. Call this within a Tokio runtime that lives as long as the `Tls`.
+    ///
+    /// # Errors
+    /// If a file cannot be read, the key does not match the certificate, or other processes would reject the
+    /// certificate.
+    pub fn open(config: &TlsConfig, metrics: &Metrics) -> Result<Option<Arc<Self>>, ConfigError> {
+        config.validate()?;
+        if !config.is_on() {
+            return Ok(None);
+        }
+        let contents = read(config)?;
+        if let Some(key) = &config.key {
+            warn_if_open("tls.key", key);
+        }
+        let role = RoleName::new(&config.service_name).map_err(|reason| invalid("tls.service_name", reason))?;
+        let material = Material::of(config, &role, &contents)?;
+        let tls = Arc::new(Self {
+            role,
+            config: config.clone(),
+            material: RwLock::new(Arc::new(material)),
+            warned: Mutex::default(),
+            handshake_failures: HandshakeFailures::new(metrics).map_err(|error| invalid("tls", error.to_string()))?,
+            dialling: LogRateLimiters::default(),
+        });
+        tls.report_expiry();
+        tokio::spawn(reload_files(Arc::downgrade(&tls), contents.fingerprint()));
+        Ok(Some(tls))
+    }
+
+    /// Returns the TLS acceptor for a port of this service.
+    #[must_use]
+    pub fn acceptor(self: &Arc<Self>, port: Port) -> Acceptor {
+        Acceptor::new(self.clone(), port)
+    }
+
+    /// Returns the TLS acceptor for the metrics port, if `tls.metrics` is set.
+    #[must_use]
+    pub fn of_metrics(self: &Arc<Self>) -> Option<Acceptor> {
+        self.config.metrics.then(|| self.acceptor(Port::Metrics))
+    }
+
+    fn material(&self) -> Arc<Material> {
+        self.material.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn server(&self, port: Port) -> Arc<ServerConfig> {
+        self.material().server(port)
+    }
+
+    pub(super) fn client(&self) -> Arc<ClientConfig> {
+        self.material().client.clone()
+    }
+
+    pub(super) fn role(&self) -> &RoleName {
+        &self.role
+    }
+
+    /// The name that the certificate of the server at `host` must contain.
+    pub(super) fn server_name(&self, host: &str) -> Result<ServerName<'static>, ConfigError> {
+        name_of(self.config.server_name.as_deref().unwrap_or(host))
+    }
+
+    /// Publishes the expiry of this process's certificate, and logs a warning if it expires soon.
+    fn report_expiry(&self) {
+        let not_after = self.material().not_after;
+        self.handshake_failures.expires(not_after);
+        let Some(left) = not_after.map(|end| end.saturating_sub(wall().as_secs())) else {
+            return;
+        };
+        if left > self.config.warn_before.as_secs() {
+            return;
+        }
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        if warned.is_some_and(|before| now.saturating_duration_since(before) < WARN_EVERY) {
+            return;
+        }
+        *warned = Some(now);
+        match left {
+            0 => {
+                tracing::error!(
+                    "the certificate in tls.cert has expired, and other processes reject it; replace the file"
+                )
+            }
+            left => {
+                tracing::warn!(
+                    days_left = left / 86_400,
+                    hours_left = left / 3_600,
+                    "the certificate in tls.cert is about to expire; replace the file"
+                )
+            }
+        }
+    }
+
+    fn replace(&self, material: Material) {
+        *self.material.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(material);
+        *self.warned.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        tracing::info!("new connections use the new certificate files");
+    }
+}
+
+fn read(config: &TlsConfig) -> Result<Contents, ConfigError> {
+    let (Some(cert), Some(key), Some(ca)) = (&config.cert, &config.key, &config.ca) else {
+        return Err(invalid("tls", "TLS needs tls.cert, tls.key and tls.ca"));
+    };
+    Contents::read(ca, Some((cert, key)))
+}
+
+/// Tracks, by fingerprint, which file contents are in use and which invalid contents were already logged.
+#[derive(Debug, Default)]
+struct Found {
+    in_force: u128,
+    /// Fingerprint of the invalid contents that the last check found.
+    refused: Option<u128>,
+    reported: Option<u128>,
+}
+
+impl Found {
+    /// Returns whether to log an error for the invalid file contents with this fingerprint. Returns `true` only once
+    /// per fingerprint: on the second consecutive check that finds these contents.
+    fn must_report(&mut self, fingerprint: u128) -> bool {
+        let again = self.refused.replace(fingerprint) == Some(fingerprint);
+        again && self.reported.replace(fingerprint) != Some(fingerprint)
+    }
+
+    fn takes(&mut self, fingerprint: u128) {
+        *self = Self { in_force: fingerprint, ..Self::default() };
+    }
+}
+
+/// Checks the files periodically until the [`Tls`] is dropped.
+async fn reload_files(tls: Weak<Tls>, fingerprint: u128) {
+    let mut found = Found::default();
+    found.takes(fingerprint);
+    loop {
+        let Some(config) = tls.upgrade().map(|tls| tls.config.clone()) else {
+            return;
+        };
+        tokio::time::sleep(config.reload_every).await;
+        let Ok(contents) = tokio::task::spawn_blocking(move || read(&config)).await else {
+            // The runtime is shutting down.
+            return;
+        };
+        let Some(tls) = tls.upgrade() else { return };
+        check_files(&tls, &mut found, contents);
+        tls.report_expiry();
+    }
+}
+
+fn check_files(tls: &Tls, found: &mut Found, contents: Result<Contents, ConfigError>) {
+    let (fingerprint, made) = match &contents {
+        Ok(contents) if contents.fingerprint() == found.in_force => return found.takes(found.in_force),
+        Ok(contents) => (contents.fingerprint(), Material::of(&tls.config, &tls.role, contents)),
+        Err(error) => (xxh3_128(error.to_string().as_bytes()), Err(error.clone())),
+    };
+    match made {
+        Ok(material) => {
+            found.takes(fingerprint);
+            tls.replace(material);
+        }
+        Err(error) if found.must_report(fingerprint) => {
+            tracing::error!(
+                %error,
+                "cannot use the new certificate files; the previous ones stay in use; correct the new ones"
+            );
+        }
+        Err(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_files_are_reported_once_when_found_for_the_second_time() {
+        let mut found = Found::default();
+        found.takes(1);
+        assert!(!found.must_report(2), "the file may be incomplete, so the first check must not report it");
+        assert!(found.must_report(2));
+        assert!(!found.must_report(2));
+        assert!(!found.must_report(3));
+        assert!(found.must_report(3), "other invalid contents must be reported");
+        found.takes(4);
+        assert!(!found.must_report(3));
+        assert!(found.must_report(3), "the same invalid file must be reported again after a valid one");
+    }
+}

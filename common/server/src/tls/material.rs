@@ -1,0 +1,126 @@
+//! Creates the rustls configurations of a service from its CA, certificate and key files. Rejects files that other
+//! processes would not accept.
+
+use super::config::{ClientCertificates, TlsConfig};
+use super::role::{RoleName, ServersWithRole, ServicesOnly};
+use super::serve::Port;
+use fulcrum_api::config::{ConfigError, invalid};
+use fulcrum_api::tls::explain::own_certificate;
+use fulcrum_api::tls::material::{
+    CertificateAndKey, Contents, HTTP_2, VERSIONS, as_client, authorities, client_config, mismatch, provider, wall,
+};
+use fulcrum_api::tls::validity;
+use rustls::client::WebPkiServerVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use std::sync::Arc;
+
+const HTTP_1: &[u8] = b"http/1.1";
+
+/// All TLS configurations of a service.
+pub(super) struct Material {
+    clients: Arc<ServerConfig>,
+    services: Arc<ServerConfig>,
+    metrics: Arc<ServerConfig>,
+    console: Arc<ServerConfig>,
+    pub(super) client: Arc<ClientConfig>,
+    /// Last second in which the service's certificate is valid, in seconds since the Unix epoch.
+    pub(super) not_after: Option<u64>,
+}
+
+impl Material {
+    /// Creates the configurations. Rejects a certificate that other processes would not accept.
+    pub(super) fn of(config: &TlsConfig, role: &RoleName, contents: &Contents) -> Result<Self, ConfigError> {
+        let roots = authorities(contents)?;
+        let Some((cert, key)) = &contents.identity else {
+            return Err(invalid("tls.cert", "a service needs a certificate; set tls.cert and tls.key"));
+        };
+        let identity = CertificateAndKey::of(cert, key)?;
+        check(&roots, &identity, role)?;
+        let by_authority =
+            || WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).clear_root_hint_subjects();
+        let impossible = |error: rustls::server::VerifierBuilderError| invalid("tls.ca", error.to_string());
+        let required = by_authority().build().map_err(impossible)?;
+        let clients = match config.client_certificates {
+            ClientCertificates::Required => Some(required.clone()),
+            ClientCertificates::Optional => {
+                let optional = by_authority().allow_unauthenticated();
+                Some(optional.build().map_err(impossible)?)
+            }
+            ClientCertificates::None => None,
+        };
+        let services: Arc<dyn ClientCertVerifier> = match config.direct_clients {
+            true => required,
+            false => Arc::new(ServicesOnly::new(required, role.clone())),
+        };
+        let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build();
+        let servers = ServersWithRole::new(servers.map_err(impossible)?, role.clone());
+        Ok(Self {
+            console: server_config(&identity, clients.clone(), HTTP_1)?,
+            clients: server_config(&identity, clients, HTTP_2)?,
+            services: server_config(&identity, Some(services), HTTP_2)?,
+            metrics: server_config(&identity, None, HTTP_1)?,
+            not_after: identity.chain.first().and_then(|own| validity::not_after(&roots, own)),
+            client: client_config(roots, Some(&identity), Some(Arc::new(servers)))?,
+        })
+    }
+
+    pub(super) fn server(&self, port: Port) -> Arc<ServerConfig> {
+        match port {
+            Port::Clients => self.clients.clone(),
+            Port::Services => self.services.clone(),
+            Port::Metrics => self.metrics.clone(),
+            Port::Console => self.console.clone(),
+        }
+    }
+}
+
+fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
+    let (own, behind) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    rustls::client::verify_server_cert_signed_by_trust_anchor(
+        &ParsedCertificate::try_from(own)?,
+        roots,
+        behind,
+        wall(),
+        provider().signature_verification_algorithms.all,
+    )
+}
+
+/// Checks that the certificate is valid for both server and client authentication, because a service both accepts and
+/// opens connections. Without this check, each peer would reject a bad certificate separately, and the cause would be
+/// hard to find.
+fn check(roots: &Arc<RootCertStore>, identity: &CertificateAndKey, role: &RoleName) -> Result<(), ConfigError> {
+    let judged = as_client(roots, identity).and_then(|()| as_server(roots, identity));
+    judged.map_err(|error| invalid("tls.cert", own_certificate(&error)))?;
+    match identity.chain.first().is_some_and(|own| role.is_in(own)) {
+        true => Ok(()),
+        false => {
+            let reason = format!(
+                "the certificate lacks the DNS name '{role}', which identifies the cluster's own processes; issue it \
+                 with that name, or set tls.service_name"
+            );
+            Err(invalid("tls.cert", reason))
+        }
+    }
+}
+
+fn server_config(
+    identity: &CertificateAndKey,
+    clients: Option<Arc<dyn ClientCertVerifier>>,
+    protocol: &[u8],
+) -> Result<Arc<ServerConfig>, ConfigError> {
+    let (chain, key) = identity.pair();
+    let builder = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&VERSIONS)
+        .map_err(|error| invalid("tls", error.to_string()))?;
+    let builder = match clients {
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
+        None => builder.with_no_client_auth(),
+    };
+    let mut config = builder.with_single_cert(chain, key).map_err(|error| mismatch(&error))?;
+    config.alpn_protocols = vec![protocol.to_vec()];
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}

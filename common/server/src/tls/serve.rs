@@ -1,0 +1,293 @@
+//! Accepts connections to a service and performs the TLS handshake if TLS is configured.
+//!
+//! Handshakes run concurrently, with a time limit of 5 s. A silent client cannot block others. At 512 concurrent
+//! handshakes, the oldest is dropped for each new one. A rejected client receives only a TLS alert.
+
+use super::live::Tls;
+use super::role::PeerRole;
+use crate::listener::{ConnectionLimits, Place, PrefaceTimeout};
+use fulcrum_api::budget::{ClientConnection, TICK};
+use fulcrum_api::sockets;
+use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
+use futures::Stream;
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Interval, MissedTickBehavior};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tonic::transport::server::Connected;
+
+/// Time limit for a TLS handshake. It needs two round trips, which can take seconds on a bad link or a busy machine.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent handshakes. Each uses about 20 KiB.
+const HANDSHAKES_MAX: usize = 512;
+/// Time for a rejected client to read the alert and close the connection.
+const ALERT_READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of reads while draining the socket of a rejected client.
+const ALERT_READS_MAX: usize = 64;
+const PAUSE_AFTER_ACCEPT_ERROR: Duration = Duration::from_millis(20);
+
+/// Purpose of a port. It determines which peers may connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// The client API. `tls.client_certificates` determines which certificates are required.
+    Clients,
+    /// For the cluster's own processes. With `tls.direct_clients`, clients with a CA-signed certificate may also
+    /// connect.
+    Services,
+    /// Metrics and health probes, without client certificates.
+    Metrics,
+    /// The web console. It requires the same certificates as [`Port::Clients`], and uses HTTP/1.1.
+    Console,
+}
+
+/// Performs the TLS handshakes of a port.
+#[derive(Clone)]
+pub struct Acceptor {
+    tls: Arc<Tls>,
+    port: Port,
+}
+
+impl Acceptor {
+    pub(super) fn new(tls: Arc<Tls>, port: Port) -> Self {
+        Self { tls, port }
+    }
+
+    /// Performs a handshake on a port that limits its connections itself. If the handshake fails, counts and logs the
+    /// reason and returns `None`.
+    pub async fn accept(&self, stream: TcpStream, peer: SocketAddr) -> Option<Connection> {
+        self.handshake(stream, peer, None).await
+    }
+
+    /// Performs a handshake. If it fails, counts and logs the reason and returns `None`.
+    async fn handshake(&self, stream: TcpStream, peer: SocketAddr, place: Option<Place>) -> Option<Connection> {
+        let acceptor = TlsAcceptor::from(self.tls.server(self.port));
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await {
+            Ok(Ok(stream)) => {
+                let caller = self.tls.role().caller(stream.get_ref().1.peer_certificates());
+                Some(Connection::Encrypted(Box::new(stream), caller, place))
+            }
+            Ok(Err((error, stream))) => {
+                self.tls.handshake_failures.record(peer, explain::handshake_failure(&error), &error);
+                let _ = tokio::time::timeout(ALERT_READ_TIMEOUT, await_alert_read(stream)).await;
+                None
+            }
+            Err(late) => {
+                self.tls.handshake_failures.record(peer, TOO_SLOW, &late);
+                None
+            }
+        }
+    }
+}
+
+/// Drains the socket of a rejected client, so that the client can read the TLS alert. Clients send data before they
+/// learn of the rejection. Closing a socket with unread data resets the connection, and the client would then lose the
+/// alert.
+async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
+    stream.shutdown().await?;
+    let mut unread = [0; 1024];
+    for _ in 0..ALERT_READS_MAX {
+        if stream.read(&mut unread).await? == 0 {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// A connection to a service.
+pub enum Connection {
+    /// An unencrypted connection, with its permit from the port's connection limit.
+    Plain(TcpStream, Option<Place>),
+    /// An encrypted connection after its handshake, with the peer's role and its permit from the port's connection
+    /// limit.
+    Encrypted(Box<TlsStream<TcpStream>>, PeerRole, Option<Place>),
+}
+
+/// A handshake in flight.
+struct Handshake {
+    peer: SocketAddr,
+    task: AbortHandle,
+}
+
+struct Accepting {
+    listener: TcpListener,
+    acceptor: Option<Acceptor>,
+    limits: ConnectionLimits,
+    /// Drives the memory budget in `limits`.
+    ticks: Interval,
+    handshakes: JoinSet<Option<Connection>>,
+    /// The handshakes, oldest first. Completed ones are removed later.
+    order: VecDeque<Handshake>,
+}
+
+/// Returns a stream of accepted connections, up to the connection limit. Disables Nagle's algorithm on each connection,
+/// and encrypts it if `acceptor` is set. A connection fails if its client does not send the HTTP/2 preface in time.
+/// Dropping the stream cancels the TLS handshakes in flight.
+pub fn connections(
+    listener: TcpListener,
+    acceptor: Option<Acceptor>,
+    limits: ConnectionLimits,
+) -> impl Stream<Item = io::Result<PrefaceTimeout<Connection>>> {
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let accepting = Accepting { listener, acceptor, limits, ticks, handshakes: JoinSet::new(), order: VecDeque::new() };
+    futures::stream::unfold(accepting, |mut accepting| async {
+        let connection = accepting.next().await;
+        Some((Ok(PrefaceTimeout::new(connection)), accepting))
+    })
+}
+
+impl Accepting {
+    async fn next(&mut self) -> Connection {
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept() => match accepted {
+                    Ok((stream, peer)) => {
+                        let Some(place) = self.limits.place(&stream, peer) else { continue };
+                        sockets::without_delay(&stream);
+                        match self.acceptor.clone() {
+                            None => return Connection::Plain(stream, Some(place)),
+                            Some(acceptor) => self.handshake(acceptor, stream, peer, place),
+                        }
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot accept a connection; retrying");
+                        tokio::time::sleep(PAUSE_AFTER_ACCEPT_ERROR).await;
+                    }
+                },
+                _ = self.ticks.tick() => self.limits.tick(),
+                Some(completed) = self.handshakes.join_next() => if let Ok(Some(connection)) = completed {
+                    return connection;
+                },
+            }
+        }
+    }
+
+    fn handshake(&mut self, acceptor: Acceptor, stream: TcpStream, peer: SocketAddr, place: Place) {
+        self.make_room(&acceptor);
+        let handshake = async move { acceptor.handshake(stream, peer, Some(place)).await };
+        let task = self.handshakes.spawn(handshake);
+        self.order.push_back(Handshake { peer, task });
+    }
+
+    fn make_room(&mut self, acceptor: &Acceptor) {
+        while let Some(oldest) = self.order.front() {
+            if !oldest.task.is_finished() {
+                if self.handshakes.len() < HANDSHAKES_MAX {
+                    return;
+                }
+                oldest.task.abort();
+                let handshake_failures = &acceptor.tls.handshake_failures;
+                handshake_failures.record(
+                    oldest.peer,
+                    CROWDED_OUT,
+                    &format_args!("dropped in favour of a newer handshake"),
+                );
+                self.order.pop_front();
+                return;
+            }
+            self.order.pop_front();
+        }
+    }
+}
+
+/// Information about a connection, available in the extensions of each of its requests.
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    /// Address of the peer.
+    pub peer: Option<SocketAddr>,
+    /// Role of the peer.
+    pub role: PeerRole,
+    /// The connection's entry in the memory budget, if the port has one.
+    pub client: Option<Arc<ClientConnection>>,
+}
+
+impl Connection {
+    fn client(&self) -> Option<&Arc<ClientConnection>> {
+        let (Connection::Plain(_, place) | Connection::Encrypted(_, _, place)) = self;
+        Some(&place.as_ref()?.client)
+    }
+
+    /// Fails if the memory budget has evicted the connection.
+    fn check_eviction(&self, cx: &Context<'_>) -> io::Result<()> {
+        match self.client().is_some_and(|client| client.must_close(cx.waker())) {
+            true => Err(io::ErrorKind::OutOfMemory.into()),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        let (stream, role) = match self {
+            Connection::Plain(stream, _) => (stream, PeerRole::Unencrypted),
+            Connection::Encrypted(stream, role, _) => (stream.get_ref().0, *role),
+        };
+        ConnectionInfo { peer: stream.peer_addr().ok(), role, client: self.client().cloned() }
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(cx)?;
+        match self.get_mut() {
+            Connection::Plain(stream, _) => Pin::new(stream).poll_read(cx, buffer),
+            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_read(cx, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_eviction(cx)?;
+        match self.get_mut() {
+            Connection::Plain(stream, _) => Pin::new(stream).poll_write(cx, bytes),
+            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.check_eviction(cx)?;
+        match self.get_mut() {
+            Connection::Plain(stream, _) => Pin::new(stream).poll_write_vectored(cx, slices),
+            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_write_vectored(cx, slices),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        match self {
+            Connection::Plain(stream, _) => stream.is_write_vectored(),
+            Connection::Encrypted(stream, ..) => stream.is_write_vectored(),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(cx)?;
+        match self.get_mut() {
+            Connection::Plain(stream, _) => Pin::new(stream).poll_flush(cx),
+            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(cx)?;
+        match self.get_mut() {
+            Connection::Plain(stream, _) => Pin::new(stream).poll_shutdown(cx),
+            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
+}

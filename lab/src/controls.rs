@@ -1,0 +1,242 @@
+//! The lab's extension of the console: the routes below `lab/`, and the value `lab` in the page's state.
+//!
+//! `access` decides whether a request may use a control, and `request` decodes it. This module executes it. A scenario
+//! or the trade-off measurement excludes the other controls while it runs, because they would change its result.
+
+mod access;
+mod request;
+#[cfg(test)]
+mod tests;
+
+use crate::lab::{Lab, LabError, require_loopback};
+use crate::lock;
+use crate::scenarios::{self, Report};
+use crate::tradeoff::{self, Condition, Matrix};
+use access::LabKey;
+use bytes::Bytes;
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_router::console::{Console, ConsoleOptions, Extension, RunningConsole, reply};
+use http::{Request, Response, StatusCode};
+use request::{Control, NodeAction};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
+
+/// Interval between two updates of the page.
+const UPDATE_EVERY: Duration = Duration::from_millis(250);
+
+/// The console of a lab, with controls. It stops when dropped.
+pub struct LabPage {
+    console: RunningConsole,
+    key: LabKey,
+}
+
+impl LabPage {
+    /// Serves the page of `lab` on a loopback address, with a new key.
+    ///
+    /// # Errors
+    /// The address is not a free loopback address.
+    pub async fn start(lab: &Lab, listen: SocketAddr) -> Result<Self, LabError> {
+        require_loopback(listen)?;
+        let key = LabKey::random()?;
+        let options = ConsoleOptions {
+            interval: UPDATE_EVERY,
+            extension: Some(Arc::new(Controls::new(lab.clone(), key.clone()))),
+            ..ConsoleOptions::new(listen)
+        };
+        let console = Console::start(lab.cluster().await?.router(), options).await?;
+        Ok(Self { console, key })
+    }
+
+    /// The address of the page. The key is in its fragment, which browsers never send to a server.
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("{}#key={}", self.console.url(), self.key.text())
+    }
+}
+
+/// Why a control was not executed.
+#[derive(Debug)]
+struct Rejection {
+    status: StatusCode,
+    code: &'static str,
+    message: String,
+}
+
+impl Rejection {
+    fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { status, code, message }
+    }
+}
+
+impl From<LabError> for Rejection {
+    fn from(error: LabError) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "CONTROL_FAILED", error.0)
+    }
+}
+
+/// The progress or the result of the last scenario.
+#[derive(Serialize)]
+struct ScenarioRun {
+    began_ms: u64,
+    #[serde(flatten)]
+    report: Report,
+}
+
+/// The progress or the result of the last trade-off measurement.
+#[derive(Serialize)]
+struct TradeoffRun {
+    running: bool,
+    conditions_total: usize,
+    error: Option<String>,
+    matrix: Option<Matrix>,
+}
+
+#[derive(Clone)]
+struct Controls {
+    lab: Lab,
+    key: LabKey,
+    /// The lab's runtime. Controls run on it, so that they finish even if the browser disconnects.
+    runtime: Handle,
+    /// A scenario or a measurement holds this lock exclusively. Every fault control holds it shared.
+    activity: Arc<RwLock<()>>,
+    scenario: Arc<Mutex<Option<ScenarioRun>>>,
+    tradeoff: Arc<Mutex<Option<TradeoffRun>>>,
+}
+
+#[async_trait::async_trait]
+impl Extension for Controls {
+    fn state(&self) -> Value {
+        let mut state = self.lab.faults_json();
+        state["clients"] = json!(self.lab.load());
+        state["scenarios"] = json!(scenarios::all());
+        state["run"] = json!(*lock(&self.scenario));
+        state["tradeoff"] = json!(*lock(&self.tradeoff));
+        state
+    }
+
+    async fn handle(&self, request: Request<Bytes>) -> Response<Bytes> {
+        match self.respond(&request).await {
+            Ok(body) => reply::json(StatusCode::OK, &body),
+            Err(rejection) => reply::error(rejection.status, rejection.code, &rejection.message),
+        }
+    }
+}
+
+impl Controls {
+    fn new(lab: Lab, key: LabKey) -> Self {
+        Self {
+            lab,
+            key,
+            runtime: Handle::current(),
+            activity: Arc::default(),
+            scenario: Arc::default(),
+            tradeoff: Arc::default(),
+        }
+    }
+
+    async fn respond(&self, request: &Request<Bytes>) -> Result<Value, Rejection> {
+        self.key.check(request)?;
+        let control = Control::decode(request.uri().path(), request.body(), &self.lab.nodes())?;
+        let executed = self.runtime.spawn(self.clone().execute(control)).await;
+        executed.map_err(|error| LabError(format!("the control may have been applied: {error}")))?
+    }
+
+    async fn execute(self, control: Control) -> Result<Value, Rejection> {
+        let lab = &self.lab;
+        let _shared = match control {
+            Control::Write(_) | Control::Scenario(_) | Control::Tradeoff => None,
+            _ => Some(self.activity.try_read().map_err(|_| busy())?),
+        };
+        match control {
+            Control::Node(node, NodeAction::Kill) => lab.kill(node).await,
+            Control::Node(node, NodeAction::Pause) => lab.pause(node),
+            Control::Node(node, NodeAction::Restart) => lab.restart(node).await?,
+            Control::Node(node, NodeAction::Isolate) => lab.isolate(node),
+            Control::Clock(node, seconds) => lab.set_clock(node, seconds),
+            Control::NodeMetadata(node, up) => lab.set_node_metadata(node, up),
+            Control::Links(links, link) => lab.set_links(links, link),
+            Control::Metadata(up) => lab.set_metadata(up),
+            Control::Coordinator => lab.kill_busy_coordinator().await?,
+            Control::Load(clients) => lab.set_load(clients),
+            Control::Heal => lab.heal().await?,
+            Control::Write(write) => {
+                let keyspace = lab.client().keyspace(write.keyspace);
+                let written = keyspace.put(write.key, write.value).await;
+                let written = written.map_err(|error| write_failed(&error))?;
+                return Ok(json!({ "receipt": fulcrum_router::console::json::receipt(&written.receipt) }));
+            }
+            Control::Scenario(scenario) => {
+                let (exclusive, controls) = (self.exclusive()?, self.clone());
+                tokio::spawn(async move { controls.play(scenario, exclusive).await });
+            }
+            Control::Tradeoff => {
+                let (exclusive, controls) = (self.exclusive()?, self.clone());
+                tokio::spawn(async move { controls.measure(exclusive).await });
+            }
+        }
+        Ok(json!({}))
+    }
+
+    fn exclusive(&self) -> Result<OwnedRwLockWriteGuard<()>, Rejection> {
+        self.activity.clone().try_write_owned().map_err(|_| busy())
+    }
+
+    async fn play(&self, scenario: &'static scenarios::Scenario, exclusive: OwnedRwLockWriteGuard<()>) {
+        let began_ms = SystemClock.now().wall_ms;
+        // The page enables its controls when it sees an outcome, so the outcome is published after the lock is free.
+        let observer = |report: &Report| {
+            if report.outcome.is_none() {
+                let report = report.clone();
+                *lock(&self.scenario) = Some(ScenarioRun { began_ms, report });
+            }
+        };
+        let report = scenario.play(&self.lab, observer).await;
+        let mut published = lock(&self.scenario);
+        drop(exclusive);
+        *published = Some(ScenarioRun { began_ms, report });
+    }
+
+    /// Measures the matrix on a second cluster. The workload of the page pauses, so that it does not add latency.
+    async fn measure(&self, exclusive: OwnedRwLockWriteGuard<()>) {
+        *lock(&self.tradeoff) =
+            Some(TradeoffRun { running: true, conditions_total: Condition::ALL.len(), error: None, matrix: None });
+        let observer = |matrix: &Matrix| {
+            if let Some(run) = &mut *lock(&self.tradeoff) {
+                run.matrix = Some(matrix.clone());
+            }
+        };
+        let clients = self.lab.load();
+        self.lab.set_load(0);
+        let measured = async {
+            let lab = tradeoff::start_lab().await?;
+            let matrix = tradeoff::measure(&lab, &Condition::ALL, tradeoff::DEFAULT_DURATION, observer).await;
+            lab.stop().await;
+            matrix
+        };
+        let error = measured.await.err().map(|error| error.0);
+        self.lab.set_load(clients);
+        if let Some(run) = &mut *lock(&self.tradeoff) {
+            drop(exclusive);
+            (run.running, run.error) = (false, error);
+        }
+    }
+}
+
+fn busy() -> Rejection {
+    let message = "a scenario, a measurement or another control is running; nothing was changed; wait until it ends";
+    Rejection::new(StatusCode::CONFLICT, "BUSY", message)
+}
+
+fn write_failed(error: &fulcrum_client::Error) -> Rejection {
+    let status = match error.action() {
+        fulcrum_types::ErrorAction::FixRequest => StatusCode::BAD_REQUEST,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Rejection::new(status, error.code(), error.to_string())
+}

@@ -1,0 +1,179 @@
+//! Sends requests to the controls of a real lab, and checks their effect on its cluster.
+
+use super::access::KEY_HEADER;
+use super::*;
+use fulcrum_types::{Level, NodeId};
+use http::request::Builder;
+use tokio::time::{Instant, sleep};
+
+const HOST: &str = "127.0.0.1:7480";
+const ORIGIN: &str = "http://127.0.0.1:7480";
+/// The limit is long because test machines can be overloaded.
+const WITHIN: Duration = Duration::from_secs(60);
+const N1: NodeId = NodeId(1);
+
+/// Starts a lab of 3 nodes with one group for each mode.
+async fn start() -> Controls {
+    Controls::new(tradeoff::start_lab().await.unwrap(), LabKey::random().unwrap())
+}
+
+impl Controls {
+    async fn send(&self, request: Builder, body: &str) -> (u16, Value) {
+        let request = request.header("host", HOST).body(Bytes::from(body.to_owned()));
+        let response = self.handle(request.unwrap()).await;
+        (response.status().as_u16(), serde_json::from_slice(response.body()).unwrap())
+    }
+
+    async fn post(&self, route: &str, body: &str) -> (u16, Value) {
+        let request = Request::post(format!("/lab/{route}")).header("origin", ORIGIN);
+        self.send(request.header(KEY_HEADER, self.key.text()), body).await
+    }
+
+    async fn apply(&self, route: &str, body: &str) {
+        assert_eq!(self.post(route, body).await, (200, json!({})), "{route} {body}");
+    }
+
+    /// The labels of the faults that are in effect.
+    fn labels(&self) -> Vec<Value> {
+        let spans = self.state()["faults"].as_array().unwrap().clone();
+        let current = spans.into_iter().filter(|span| span["to_ms"].is_null());
+        current.map(|span| span["label"].clone()).collect()
+    }
+}
+
+async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+    let until = Instant::now() + WITHIN;
+    while !condition().await {
+        assert!(Instant::now() < until, "timed out waiting until {what}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_rejected_request_changes_nothing() {
+    let controls = start().await;
+    let (key, kill) = (controls.key.text(), r#"{"do":"kill"}"#);
+    let other_key = LabKey::random().unwrap();
+    for (method, origin, key, code) in [
+        ("GET", Some(ORIGIN), Some(key), "WRONG_METHOD"),
+        ("POST", None, Some(key), "WRONG_ORIGIN"),
+        ("POST", Some("null"), Some(key), "WRONG_ORIGIN"),
+        ("POST", Some("http://127.0.0.1:7481"), Some(key), "WRONG_ORIGIN"),
+        ("POST", Some("http://127.0.0.1:7480.example"), Some(key), "WRONG_ORIGIN"),
+        ("POST", Some(ORIGIN), None, "WRONG_KEY"),
+        ("POST", Some(ORIGIN), Some(&key[..31]), "WRONG_KEY"),
+        ("POST", Some(ORIGIN), Some(other_key.text()), "WRONG_KEY"),
+    ] {
+        let mut request = Request::builder().method(method).uri("/lab/nodes/1");
+        for (name, value) in [("origin", origin), (KEY_HEADER, key)] {
+            request = value.into_iter().fold(request, |to, value| to.header(name, value));
+        }
+        let (status, body) = controls.send(request, kill).await;
+        assert!(status > 400 && body["error"]["code"] == code, "{code}: {status} {body}");
+    }
+    for (route, body, status) in [
+        ("nodes/4", kill, 404),
+        ("scenarios/unknown", "{}", 404),
+        ("nodes/1", r#"{"do":"format"}"#, 400),
+        ("nodes/1", r#"{"clock_s":-9223372036854775808}"#, 400),
+        ("links", r#"{"from":1,"to":1,"cut":true}"#, 400),
+        ("links", r#"{"from":1,"to":2,"delay_ms":2001}"#, 400),
+        ("links", r#"{"form":1,"cut":true}"#, 400),
+        ("load", r#"{"clients":33}"#, 400),
+        ("metadata", "", 400),
+    ] {
+        assert_eq!(controls.post(route, body).await.0, status, "{route} {body}");
+    }
+    let running = controls.exclusive().unwrap();
+    for route in ["nodes/1", "tradeoff", "scenarios/lose-a-write"] {
+        assert_eq!(controls.post(route, kill).await.0, 409, "{route}");
+    }
+    drop(running);
+    assert_eq!(controls.state()["faults"], json!([]));
+    assert!(controls.lab.cluster().await.unwrap().node_address(N1).is_some());
+
+    controls.apply("nodes/1", kill).await;
+    assert_eq!(controls.labels(), ["n1 killed"]);
+    assert!(controls.lab.cluster().await.unwrap().node_address(N1).is_none());
+    controls.lab.stop().await;
+}
+
+#[tokio::test]
+async fn the_lab_listens_only_on_loopback() {
+    let listen = SocketAddr::from(([0, 0, 0, 0], 0));
+    let options = crate::LabOptions { listen, ..Default::default() };
+    assert!(Lab::start(options).await.is_err_and(|error| error.0.contains("loopback")));
+    let lab = start().await.lab;
+    let page = LabPage::start(&lab, listen).await;
+    assert!(page.is_err_and(|error| error.0.contains("loopback")));
+    lab.stop().await;
+}
+
+#[tokio::test]
+async fn controls_break_and_heal_the_cluster() {
+    let controls = start().await;
+    let lab = &controls.lab;
+    let read = async |timeout| lab.read_at(N1, "feed", "k", Level::Eventual, None, timeout).await;
+
+    // A write that is acknowledged by a second replica has crossed two slow links.
+    controls.apply("links", r#"{"delay_ms":30}"#).await;
+    eventually("a write is acknowledged", async || {
+        let began = Instant::now();
+        let write = r#"{"keyspace":"ledger","key":"k","value":"v"}"#;
+        let (status, body) = controls.post("write", write).await;
+        assert!(began.elapsed() >= Duration::from_millis(60) || status != 200);
+        body["receipt"]["mode"] == "raft"
+    })
+    .await;
+
+    controls.apply("links", "{}").await;
+    controls.apply("nodes/1", r#"{"do":"pause"}"#).await;
+    assert_eq!(controls.labels(), ["n1 paused"]);
+    assert!(read(Duration::from_millis(300)).await.is_err());
+    controls.apply("nodes/1", r#"{"do":"restart"}"#).await;
+    eventually("n1 answers", async || read(WITHIN).await.is_ok()).await;
+
+    let faults = lab.cluster().await.unwrap().node_faults(N1).unwrap();
+    let reaches_store = async || fulcrum_metadata::Metadata::get(&*faults, "k").await.is_ok();
+    controls.apply("nodes/1", r#"{"clock_s":3600}"#).await;
+    assert!(SystemClock.now().wall_ms + 3_000_000 < faults.now().wall_ms);
+    controls.apply("nodes/1", r#"{"do":"isolate"}"#).await;
+    assert!(!reaches_store().await && lab.map().await.is_ok());
+    controls.apply("nodes/2", r#"{"do":"kill"}"#).await;
+    controls.apply("metadata", r#"{"up":false}"#).await;
+    assert!(lab.map().await.is_err());
+    assert_eq!(controls.post("nodes/2", r#"{"do":"restart"}"#).await.0, 503);
+    let labels = ["clock of n1 +1 h", "n1 cut off", "n2 killed", "metadata store down"];
+    assert_eq!(controls.labels(), labels);
+
+    controls.apply("heal", "{}").await;
+    assert_eq!(controls.labels(), [""; 0]);
+    assert!(reaches_store().await && faults.now().wall_ms < SystemClock.now().wall_ms + 600_000);
+    lab.settle().await.unwrap();
+    lab.stop().await;
+}
+
+#[tokio::test]
+async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
+    let controls = start().await;
+    let (lab, began) = (&controls.lab, Instant::now());
+    controls.apply("load", r#"{"clients":2}"#).await;
+    eventually("5 kinds of writes and 18 kinds of reads succeed", async || {
+        let answered = lab.samples(began).into_iter().filter(|sample| sample.receipt.is_some());
+        let kinds: std::collections::BTreeSet<_> = answered.map(|sample| (sample.mode, sample.level)).collect();
+        kinds.len() == 5 + 18
+    })
+    .await;
+    lab.finish_load().await;
+    let (keyspace, mode) = crate::KEYSPACES[0];
+    let mut writes = lab.samples(began);
+    writes.retain(|sample| sample.mode == mode && sample.level.is_none() && sample.receipt.is_some());
+    let mut keys: Vec<String> = writes.into_iter().map(|write| write.key).collect();
+    keys.insert(1, "never written".to_owned());
+    eventually("only one key is missing", async || {
+        let missing = lab.missing(keyspace, &keys).await;
+        missing.is_ok_and(|missing| missing == ["never written"])
+    })
+    .await;
+    lab.stop().await;
+}

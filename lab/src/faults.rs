@@ -1,0 +1,221 @@
+//! Breaks and heals the lab's cluster.
+//!
+//! Every control changes one [`FaultState`]. The cluster and the console both follow that state, so the page cannot
+//! show other faults than those in effect. Faults of links affect only messages between shard-nodes. Routers and
+//! clients reach every node that runs.
+
+mod coordinator;
+mod state;
+
+pub use state::Link;
+pub(crate) use state::all_links;
+
+use crate::lab::{Lab, LabError};
+use crate::local_cluster::{LocalCluster, Network, NodeFaults};
+use crate::lock;
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_metadata::EmbeddedMetadata;
+use fulcrum_types::NodeId;
+use serde_json::{Value, json};
+use state::{FaultHistory, FaultState};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+/// The faults, and the parts of the cluster that simulate them.
+pub(crate) struct Faults {
+    state: Mutex<FaultState>,
+    history: Mutex<FaultHistory>,
+    network: Network,
+    metadata: EmbeddedMetadata,
+    nodes: Vec<(NodeId, Arc<NodeFaults>)>,
+    /// The address of the second router, while it runs.
+    coordinator: Mutex<Option<SocketAddr>>,
+}
+
+impl Faults {
+    pub(crate) fn of(cluster: &LocalCluster) -> Self {
+        let nodes = cluster.nodes();
+        Self {
+            state: Mutex::default(),
+            history: Mutex::default(),
+            network: cluster.network().clone(),
+            metadata: cluster.metadata().clone(),
+            nodes: nodes.filter_map(|node| Some((node, cluster.node_faults(node)?))).collect(),
+            coordinator: Mutex::default(),
+        }
+    }
+}
+
+impl Lab {
+    /// Changes the fault state, applies it to the cluster and records it in the history.
+    fn change(&self, change: impl FnOnce(&mut FaultState)) {
+        let faults = &self.inner.faults;
+        let mut state = lock(&faults.state);
+        let was_stopped = state.metadata_stopped;
+        change(&mut state);
+        for (from, to) in self.all_links() {
+            match state.links.get(&(from, to)) {
+                None | Some(Link::Open) => faults.network.heal_one_way(from, to),
+                Some(Link::Cut) => faults.network.partition_one_way(from, to),
+                Some(Link::Slow(delay)) => faults.network.delay_one_way(from, to, *delay),
+            }
+        }
+        faults.network.delay_votes(state.late_votes);
+        for (node, node_faults) in &faults.nodes {
+            faults.network.set_paused(*node, state.paused.contains(node));
+            node_faults.partition_metadata(state.without_metadata.contains(node));
+            node_faults.shift_wall_clock(state.clocks.get(node).map_or(0, |seconds| seconds.saturating_mul(1000)));
+        }
+        match (was_stopped, state.metadata_stopped) {
+            (false, true) => faults.metadata.stop(),
+            (true, false) => faults.metadata.resume(),
+            _ => {}
+        }
+        lock(&faults.history).update(state.labels(&self.nodes()), SystemClock.now().wall_ms);
+    }
+
+    /// Crashes a node. The node loses what it has not synced.
+    pub async fn kill(&self, node: NodeId) {
+        let Ok(mut cluster) = self.cluster().await else { return };
+        if cluster.crash_node(node).await {
+            self.change(|state| {
+                state.paused.remove(&node);
+                state.killed.insert(node);
+            });
+        }
+    }
+
+    /// Stops the event loop of a running node until [`Self::restart`]. Its connections stay open.
+    pub fn pause(&self, node: NodeId) {
+        self.change(|state| {
+            let is_running = !state.killed.contains(&node);
+            set(&mut state.paused, node, is_running);
+        });
+    }
+
+    /// Resumes a paused node, or starts a killed node on its data.
+    ///
+    /// # Errors
+    /// The node cannot start, or cannot register its new address in the metadata store.
+    pub async fn restart(&self, node: NodeId) -> Result<(), LabError> {
+        let mut cluster = self.cluster().await?;
+        let state = lock(&self.inner.faults.state).clone();
+        if state.killed.contains(&node) && (state.metadata_stopped || state.without_metadata.contains(&node)) {
+            return Err(LabError(format!(
+                "{node} was not restarted, because it must register its new address; let it reach the metadata store"
+            )));
+        }
+        let restarted = cluster.restart_node(node).await;
+        self.change(|state| {
+            state.paused.remove(&node);
+            set(&mut state.killed, node, cluster.node_address(node).is_none());
+        });
+        Ok(restarted?)
+    }
+
+    /// Every link, as sender and receiver.
+    #[must_use]
+    pub fn all_links(&self) -> Vec<(NodeId, NodeId)> {
+        all_links(&self.nodes())
+    }
+
+    /// The links on which `node` sends.
+    #[must_use]
+    pub fn links_from(&self, node: NodeId) -> Vec<(NodeId, NodeId)> {
+        self.all_links().into_iter().filter(|(from, _)| *from == node).collect()
+    }
+
+    /// The links on which `node` receives.
+    #[must_use]
+    pub fn links_to(&self, node: NodeId) -> Vec<(NodeId, NodeId)> {
+        self.all_links().into_iter().filter(|(_, to)| *to == node).collect()
+    }
+
+    /// Cuts, slows or opens links. Each pair of sender and receiver is one direction.
+    pub fn set_links(&self, links: impl IntoIterator<Item = (NodeId, NodeId)>, link: Link) {
+        self.change(|state| {
+            state.links.extend(links.into_iter().map(|pair| (pair, link)));
+            state.links.retain(|_, link| *link != Link::Open);
+        });
+    }
+
+    /// Partitions a node from all other nodes and from the metadata store.
+    pub fn isolate(&self, node: NodeId) {
+        self.set_links([self.links_from(node), self.links_to(node)].concat(), Link::Cut);
+        self.set_node_metadata(node, false);
+    }
+
+    /// Starts or stops delaying each request for a vote until its election is over.
+    pub fn delay_votes(&self, delayed: bool) {
+        self.change(|state| state.late_votes = delayed);
+    }
+
+    /// Stops or resumes the metadata store.
+    pub fn set_metadata(&self, up: bool) {
+        self.change(|state| state.metadata_stopped = !up);
+    }
+
+    /// Partitions one node from the metadata store, or ends the partition.
+    pub fn set_node_metadata(&self, node: NodeId, up: bool) {
+        self.change(|state| set(&mut state.without_metadata, node, !up));
+    }
+
+    /// Sets the wall clock of a node ahead, or behind if `seconds` is negative.
+    pub fn set_clock(&self, node: NodeId, seconds: i64) {
+        self.change(|state| {
+            state.clocks.insert(node, seconds);
+        });
+    }
+
+    /// Ends every fault and restarts the killed nodes. [`Self::settle`] waits until the groups have recovered.
+    ///
+    /// # Errors
+    /// A node cannot start.
+    pub async fn heal(&self) -> Result<(), LabError> {
+        self.change(|state| state.killed = std::mem::take(state).killed);
+        let killed = lock(&self.inner.faults.state).killed.clone();
+        for node in killed {
+            self.restart(node).await?;
+        }
+        Ok(())
+    }
+
+    /// The faults in effect and their history, for the page.
+    pub(crate) fn faults_json(&self) -> Value {
+        let state = lock(&self.inner.faults.state);
+        let nodes = self.nodes().into_iter().map(|node| {
+            let running = match (state.killed.contains(&node), state.paused.contains(&node)) {
+                (true, _) => "down",
+                (false, true) => "paused",
+                (false, false) => "up",
+            };
+            json!({
+                "id": node.0,
+                "state": running,
+                "clock_s": state.clocks.get(&node).unwrap_or(&0),
+                "metadata": !state.without_metadata.contains(&node),
+            })
+        });
+        let links = state.links.iter().map(|((from, to), link)| {
+            let delay_ms = match link {
+                Link::Slow(delay) => delay.as_millis(),
+                Link::Open | Link::Cut => 0,
+            };
+            json!({ "from": from.0, "to": to.0, "cut": *link == Link::Cut, "delay_ms": delay_ms })
+        });
+        json!({
+            "metadata": !state.metadata_stopped,
+            "nodes": nodes.collect::<Value>(),
+            "links": links.collect::<Value>(),
+            "faults": *lock(&self.inner.faults.history),
+        })
+    }
+}
+
+fn set(nodes: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
+    match is_member {
+        true => nodes.insert(node),
+        false => nodes.remove(&node),
+    };
+}

@@ -1,0 +1,262 @@
+//! Starts and stops the lab's cluster, and waits until its groups are healthy.
+
+use crate::faults::Faults;
+use crate::local_cluster::{LocalCluster, LocalClusterOptions};
+use crate::workload::Workload;
+use fulcrum_client::{Client, ClusterStatus, Config, GroupStatus, KeyspaceSpec, PlacementChange};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::ClusterStore;
+use fulcrum_metadata::StartError;
+use fulcrum_types::{GroupId, Mode, NodeId};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use thiserror::Error;
+use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::time::{Instant, sleep};
+
+/// The keyspaces of the workload, one for each mode.
+pub const KEYSPACES: [(&str, Mode); 5] = [
+    ("orders", Mode::Sync),
+    ("feed", Mode::Async),
+    ("ledger", Mode::Raft),
+    ("stock", Mode::Paxos),
+    ("carts", Mode::Leaderless),
+];
+
+const SETTLE_WITHIN: Duration = Duration::from_secs(30);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// Why an operation of the lab failed.
+#[derive(Clone, Debug, Error)]
+#[error("{0}")]
+pub struct LabError(pub String);
+
+impl From<fulcrum_client::Error> for LabError {
+    fn from(error: fulcrum_client::Error) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<StartError> for LabError {
+    fn from(error: StartError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// Options of a lab. No option can name an existing cluster or data directory.
+#[derive(Clone, Copy, Debug)]
+pub struct LabOptions {
+    /// Number of shard-nodes, at least 3. Default: 5.
+    pub nodes: u64,
+    /// Number of groups of each keyspace. Default: 3.
+    pub groups: u32,
+    /// Loopback address of the router. Default: a free port.
+    pub listen: SocketAddr,
+}
+
+impl Default for LabOptions {
+    fn default() -> Self {
+        Self { nodes: 5, groups: 3, listen: SocketAddr::from(([127, 0, 0, 1], 0)) }
+    }
+}
+
+/// A cluster in this process, with its faults and its workload. Clones refer to the same cluster.
+#[derive(Clone)]
+pub struct Lab {
+    pub(crate) inner: Arc<LabInner>,
+}
+
+pub(crate) struct LabInner {
+    /// `None` after [`Lab::stop`].
+    cluster: Mutex<Option<LocalCluster>>,
+    nodes: Vec<NodeId>,
+    router: SocketAddr,
+    store: ClusterStore,
+    client: Client,
+    pub(crate) faults: Faults,
+    pub(crate) workload: Workload,
+}
+
+impl Lab {
+    /// Starts a cluster in a temporary directory and creates the [`KEYSPACES`]. Returns when all groups serve
+    /// requests. The workload is off.
+    ///
+    /// # Errors
+    /// The address is not a free loopback address, or the cluster does not become healthy.
+    pub async fn start(options: LabOptions) -> Result<Self, LabError> {
+        require_loopback(options.listen)?;
+        let cluster = LocalCluster::start(cluster_options(options)).await?;
+        let setup = Config::new(cluster.router_address().to_string()).deadline(SETTLE_WITHIN);
+        let admin = Client::connect(setup).await?.admin();
+        // A primary that moves for load balancing would look like an effect of a fault.
+        let no_rebalancing = PlacementChange { rebalance_interval: Some(Duration::ZERO), ..PlacementChange::default() };
+        admin.placement(no_rebalancing).await?;
+        for (name, mode) in KEYSPACES {
+            admin.create_keyspace(name, spec(mode, options.groups)).await?;
+        }
+        let client = connect(cluster.router_address()).await?;
+        let lab = Self {
+            inner: Arc::new(LabInner {
+                nodes: cluster.nodes().collect(),
+                router: cluster.router_address(),
+                store: cluster.store().clone(),
+                faults: Faults::of(&cluster),
+                workload: Workload::start(&client),
+                client,
+                cluster: Mutex::new(Some(cluster)),
+            }),
+        };
+        lab.settle().await?;
+        Ok(lab)
+    }
+
+    /// Stops the cluster and deletes its data.
+    pub async fn stop(&self) {
+        self.set_load(0);
+        let Some(mut cluster) = self.inner.cluster.lock().await.take() else {
+            return;
+        };
+        // The data is deleted anyway, and a node with a fault could not shut down cleanly.
+        for node in self.nodes() {
+            cluster.crash_node(node).await;
+        }
+        cluster.stop().await;
+    }
+
+    pub(crate) async fn cluster(&self) -> Result<MappedMutexGuard<'_, LocalCluster>, LabError> {
+        MutexGuard::try_map(self.inner.cluster.lock().await, Option::as_mut)
+            .map_err(|_| LabError("the lab has stopped; nothing was changed".to_owned()))
+    }
+
+    /// All nodes, up or down.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.inner.nodes.clone()
+    }
+
+    /// The address of the first router. No fault affects this router.
+    #[must_use]
+    pub fn router_address(&self) -> SocketAddr {
+        self.inner.router
+    }
+
+    /// A client of the first router.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.inner.client
+    }
+
+    /// The status of all nodes and groups. The call takes 2 s while a node is paused.
+    ///
+    /// # Errors
+    /// The router does not answer.
+    pub async fn status(&self) -> Result<ClusterStatus, LabError> {
+        Ok(self.client().admin().status(None).await?)
+    }
+
+    /// The current cluster map.
+    ///
+    /// # Errors
+    /// The metadata store is stopped.
+    pub async fn map(&self) -> Result<Arc<ClusterMap>, LabError> {
+        let map = self.inner.store.load_map().await;
+        map.map_err(|error| LabError(format!("cannot read the cluster map: {error}")))
+    }
+
+    /// Creates a keyspace and waits until all groups are healthy.
+    ///
+    /// # Errors
+    /// The name is taken or the options are invalid. See also [`Self::settle`].
+    pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<(), LabError> {
+        self.client().admin().create_keyspace(name, spec).await?;
+        self.settle().await.map(drop)
+    }
+
+    /// Waits until every group serves requests, and all its replicas are in sync.
+    ///
+    /// # Errors
+    /// A group is not healthy after 30 s.
+    pub async fn settle(&self) -> Result<ClusterStatus, LabError> {
+        let until = Instant::now() + SETTLE_WITHIN;
+        loop {
+            let status = self.status().await?;
+            match status.groups.iter().find(|group| !is_healthy(group)) {
+                None => return Ok(status),
+                Some(group) if Instant::now() >= until => {
+                    return Err(LabError(format!(
+                        "{} of '{}' is not healthy after {} s; the machine may be overloaded: try again",
+                        group.id,
+                        group.keyspace,
+                        SETTLE_WITHIN.as_secs()
+                    )));
+                }
+                Some(_) => sleep(CHECK_EVERY).await,
+            }
+        }
+    }
+
+    /// Makes `node` the primary of `group` by a planned change, and waits until all groups are healthy.
+    ///
+    /// # Errors
+    /// The node has not become primary after 30 s.
+    pub async fn move_primary(&self, group: GroupId, node: NodeId) -> Result<(), LabError> {
+        let until = Instant::now() + SETTLE_WITHIN;
+        let leads = |status: &GroupStatus| status.id == group && status.primary == Some(node);
+        while !self.settle().await?.groups.iter().any(leads) {
+            let promoted = self.client().admin().promote(group, Some(node)).await;
+            if Instant::now() >= until {
+                let reason = promoted.map_or_else(|error| error.to_string(), |_| "it lost the role again".to_owned());
+                return Err(LabError(format!("cannot make {node} the primary of {group}: {reason}")));
+            }
+            sleep(CHECK_EVERY).await;
+        }
+        Ok(())
+    }
+}
+
+/// The options of a keyspace of the lab. A `leaderless` keyspace has quorums of 1, so that any replica serves alone.
+pub(crate) fn spec(mode: Mode, groups: u32) -> KeyspaceSpec {
+    let quorum = (!mode.is_ordered()).then_some(1);
+    KeyspaceSpec {
+        mode: Some(mode.name().to_owned()),
+        groups: Some(groups),
+        write_quorum: quorum,
+        read_quorum: quorum,
+        ..KeyspaceSpec::default()
+    }
+}
+
+/// Rejects an address that other machines can reach. The lab has no option to allow one.
+pub(crate) fn require_loopback(address: SocketAddr) -> Result<(), LabError> {
+    match address.ip().is_loopback() {
+        true => Ok(()),
+        false => Err(LabError(format!(
+            "other machines can reach {address}; the lab listens only on loopback addresses, such as 127.0.0.1"
+        ))),
+    }
+}
+
+pub(crate) async fn connect(router: SocketAddr) -> Result<Client, LabError> {
+    Ok(Client::connect(Config::new(router.to_string())).await?)
+}
+
+/// Users of the lab cause one fault after the other. The options therefore shorten the two waits that protect a
+/// production cluster from flapping. All other timeouts keep their defaults.
+fn cluster_options(options: LabOptions) -> LocalClusterOptions {
+    let mut cluster =
+        LocalClusterOptions { nodes: options.nodes, listen: options.listen, ..LocalClusterOptions::default() };
+    cluster.times.failover_pause = Duration::from_secs(1);
+    cluster.times.failover_pause_max = cluster.times.failover_pause;
+    cluster.slow_replicas.return_after = Duration::from_secs(2);
+    cluster
+}
+
+fn is_healthy(group: &GroupStatus) -> bool {
+    // The in-sync set of a `raft` or `paxos` group also lists voters that are behind. A replica that can prove a
+    // staleness bound follows the current primary. In a leaderless group, it has repaired itself from all its peers.
+    group.ready
+        && group.replicas.iter().all(|replica| {
+            group.in_sync.contains(&replica.node) && replica.epoch == group.epoch && replica.staleness.is_some()
+        })
+}

@@ -1,0 +1,412 @@
+//! Starts, crashes, restarts and stops the parts of a cluster.
+
+use crate::local_cluster::node_faults::NodeFaults;
+use crate::local_cluster::options::{LocalClusterOptions, MetricsPorts, loopback};
+use fulcrum_api::clock::{Clock, SystemClock};
+use fulcrum_metadata::error::StartError;
+use fulcrum_metadata::{ClusterEvent, ClusterStore, EmbeddedMetadata, Metadata, StoreError};
+use fulcrum_router::{Router, RouterConfig, RunningRouter};
+use fulcrum_server::audit::AuditConfig;
+use fulcrum_server::auth::AuthConfig;
+use fulcrum_server::tls::TlsConfig;
+use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig, default_memory};
+use fulcrum_types::NodeId;
+use futures::StreamExt;
+use futures::future::{join_all, select_all};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// Interval between checks for expired node leases.
+const EXPIRE_EVERY: Duration = Duration::from_millis(500);
+/// Time for started nodes to appear in the cluster map.
+const REGISTER_WITHIN: Duration = Duration::from_secs(15);
+
+/// A running cluster. Dropping this value crashes the cluster.
+pub struct LocalCluster {
+    clock: Arc<dyn Clock>,
+    metadata: EmbeddedMetadata,
+    store: ClusterStore,
+    nodes: BTreeMap<NodeId, NodeSlot>,
+    network: Network,
+    router: RunningRouter,
+    more_routers: BTreeMap<SocketAddr, RunningRouter>,
+    metrics: MetricsPorts,
+    auth: AuthConfig,
+    audit: AuditConfig,
+    tls: TlsConfig,
+    data_dir: PathBuf,
+    /// Deletes the temporary data directory when the cluster is dropped.
+    _temporary: Option<TempDir>,
+}
+
+/// A node and its configuration. The configuration is kept while the node is down.
+struct NodeSlot {
+    config: ShardNodeConfig,
+    faults: Arc<NodeFaults>,
+    running: Option<RunningShardNode>,
+}
+
+impl LocalCluster {
+    /// Starts all parts. Returns once the router serves and knows every node.
+    /// The current Tokio runtime must live as long as the cluster.
+    ///
+    /// # Errors
+    /// A port or directory cannot be used, or an option is invalid. The error says what to do.
+    pub async fn start(options: LocalClusterOptions) -> Result<Self, StartError> {
+        Self::start_with_clock(options, Arc::new(SystemClock)).await
+    }
+
+    /// Like [`Self::start`], but all parts use `clock` instead of the system clock.
+    ///
+    /// # Errors
+    /// See [`Self::start`].
+    pub async fn start_with_clock(options: LocalClusterOptions, clock: Arc<dyn Clock>) -> Result<Self, StartError> {
+        if options.nodes == 0 {
+            return Err(StartError::Config("a cluster needs at least 1 node".to_owned()));
+        }
+        let (data_dir, temporary) = data_dir(options.data_dir.as_deref())?;
+        let metadata = open_metadata(data_dir.join("metadata"), Arc::clone(&clock)).await?;
+        metadata.spawn_expiry(EXPIRE_EVERY);
+        let cluster_id = metadata.cluster_id().clone();
+        let shared: Arc<dyn Metadata> = Arc::new(metadata.clone());
+        let store = ClusterStore::open(shared, cluster_id.clone()).await;
+        let store = store.map_err(no_metadata)?;
+        check_nodes(&store, &data_dir, options.nodes).await?;
+
+        let network = Network::new();
+        let mut nodes = BTreeMap::new();
+        for number in 1..=options.nodes {
+            let config = ShardNodeConfig {
+                node: number,
+                cluster_id: cluster_id.to_string(),
+                listen: loopback(),
+                metrics_listen: options.metrics.address(number)?,
+                insecure_listen: options.insecure_listen,
+                data_dir: data_dir.join(format!("node-{number}")),
+                zone: (options.zones > 0).then(|| format!("z{}", (number - 1) % options.zones + 1)),
+                memory: options.memory.or_else(|| Some(default_memory(options.nodes))),
+                times: options.times.clone(),
+                slow_replicas: options.slow_replicas.clone(),
+                auth: options.auth.clone(),
+                tls: options.tls.clone(),
+                ..ShardNodeConfig::default()
+            };
+            let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock)));
+            let node = ShardNode::start_in(network.clone(), config.clone(), faults.clone(), faults.clone()).await?;
+            nodes.insert(NodeId(number), NodeSlot { config, faults, running: Some(node) });
+        }
+        let router = RouterConfig {
+            listen: options.listen,
+            metrics_listen: router_metrics(options.metrics)?,
+            insecure_listen: options.insecure_listen,
+            auth: options.auth.clone(),
+            audit: options.audit.clone(),
+            tls: options.tls.clone(),
+            ..RouterConfig::default()
+        };
+        let router = Router::start(router, store.clone(), Arc::clone(&clock)).await?;
+        let cluster = Self {
+            clock,
+            metadata,
+            store,
+            nodes,
+            network,
+            router,
+            more_routers: BTreeMap::new(),
+            metrics: options.metrics,
+            auth: options.auth,
+            audit: options.audit,
+            tls: options.tls,
+            data_dir,
+            _temporary: temporary,
+        };
+        let all: Vec<NodeId> = cluster.nodes.keys().copied().collect();
+        cluster.wait_until_known(&all).await?;
+        Ok(cluster)
+    }
+
+    /// The first router.
+    #[must_use]
+    pub fn router(&self) -> &RunningRouter {
+        &self.router
+    }
+
+    /// The listen address of the first router.
+    #[must_use]
+    pub fn router_address(&self) -> SocketAddr {
+        self.router.address()
+    }
+
+    /// The address of the first router's metrics, if they are served.
+    #[must_use]
+    pub fn router_metrics_address(&self) -> Option<SocketAddr> {
+        self.router.metrics_address()
+    }
+
+    /// The address of a node's services. `None` while the node is down.
+    #[must_use]
+    pub fn node_address(&self, node: NodeId) -> Option<SocketAddr> {
+        Some(self.running(node)?.local_addr())
+    }
+
+    /// The address of a node's metrics, if they are served and the node is up.
+    #[must_use]
+    pub fn node_metrics_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.running(node)?.metrics_addr()
+    }
+
+    /// All nodes, up or down.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.keys().copied()
+    }
+
+    /// The cluster's metadata store.
+    #[must_use]
+    pub fn store(&self) -> &ClusterStore {
+        &self.store
+    }
+
+    /// The data directory.
+    #[must_use]
+    pub fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    fn running(&self, node: NodeId) -> Option<&RunningShardNode> {
+        self.nodes.get(&node)?.running.as_ref()
+    }
+
+    /// Starts another router with its own coordinator, on any free port. Returns its address for clients.
+    ///
+    /// # Errors
+    /// See [`LocalCluster::start`].
+    pub async fn add_router(&mut self) -> Result<SocketAddr, StartError> {
+        let config = RouterConfig {
+            listen: loopback(),
+            // `MetricsPorts::From` has ports only for the first router and the nodes, so this router takes any free
+            // port.
+            metrics_listen: (self.metrics != MetricsPorts::None).then(loopback),
+            auth: self.auth.clone(),
+            audit: self.audit.clone(),
+            tls: self.tls.clone(),
+            ..RouterConfig::default()
+        };
+        let router = Router::start(config, self.store.clone(), Arc::clone(&self.clock)).await?;
+        let address = router.address();
+        self.more_routers.insert(address, router);
+        Ok(address)
+    }
+
+    /// The address of an added router's metrics, if they are served.
+    #[must_use]
+    pub fn added_router_metrics_address(&self, router: SocketAddr) -> Option<SocketAddr> {
+        self.more_routers.get(&router)?.metrics_address()
+    }
+
+    /// Crashes an added router and its coordinator without a shutdown, like a kill. Returns false if there is no such
+    /// router.
+    pub async fn crash_router(&mut self, router: SocketAddr) -> bool {
+        let Some(running) = self.more_routers.remove(&router) else {
+            return false;
+        };
+        // Ignore the result. `crash` waits until the router's thread has ended, even if it ends with a panic.
+        let _ = tokio::task::spawn_blocking(move || running.crash()).await;
+        true
+    }
+
+    /// The network between the nodes. It can drop and delay messages, and pause nodes.
+    #[must_use]
+    pub fn network(&self) -> &Network {
+        &self.network
+    }
+
+    /// The wall clock of a node and its connection to the metadata store. Their faults survive a restart of the node.
+    #[must_use]
+    pub fn node_faults(&self, node: NodeId) -> Option<Arc<NodeFaults>> {
+        Some(self.nodes.get(&node)?.faults.clone())
+    }
+
+    /// The embedded metadata store, which can simulate an outage.
+    #[must_use]
+    pub fn metadata(&self) -> &EmbeddedMetadata {
+        &self.metadata
+    }
+
+    /// Drops all messages from this node to other nodes until [`LocalCluster::heal_network`].
+    /// Clients and the metadata store still reach the node.
+    pub fn silence_node(&self, node: NodeId) {
+        for other in self.nodes.keys().filter(|other| **other != node) {
+            self.network.partition_one_way(node, *other);
+        }
+    }
+
+    /// Lets all nodes reach each other again.
+    pub fn heal_network(&self) {
+        self.network.heal();
+    }
+
+    /// Simulates an outage of the metadata store until [`LocalCluster::resume_metadata`]. All calls to it fail, and no
+    /// lease expires. Nodes and routers keep running.
+    pub fn stop_metadata(&self) {
+        self.metadata.stop();
+    }
+
+    /// Resumes the metadata store with all its data.
+    pub fn resume_metadata(&self) {
+        self.metadata.resume();
+    }
+
+    /// Crashes a node without a shutdown, like a kill. Unsynced data is lost. Returns false if the node was down.
+    pub async fn crash_node(&mut self, node: NodeId) -> bool {
+        let Some(running) = self.nodes.get_mut(&node).and_then(|slot| slot.running.take()) else {
+            return false;
+        };
+        running.crash().await;
+        true
+    }
+
+    /// Starts one more node, with the settings of the last one and without a metrics endpoint. Returns once the cluster
+    /// map has its address.
+    ///
+    /// # Errors
+    /// See [`LocalCluster::start`].
+    pub async fn add_node(&mut self, zone: Option<&str>) -> Result<NodeId, StartError> {
+        let Some((last, slot)) = self.nodes.last_key_value() else {
+            return Err(StartError::Config("the cluster has no node".to_owned()));
+        };
+        let node = NodeId(last.0 + 1);
+        let config = ShardNodeConfig {
+            node: node.0,
+            metrics_listen: None,
+            data_dir: self.data_dir.join(format!("node-{}", node.0)),
+            zone: zone.map(str::to_owned),
+            ..slot.config.clone()
+        };
+        let faults = Arc::new(NodeFaults::new(self.metadata.clone(), Arc::clone(&self.clock)));
+        let running = None;
+        self.nodes.insert(node, NodeSlot { config, faults, running });
+        self.restart_node(node).await.map(|()| node)
+    }
+
+    /// Restarts a node on its own data. Returns once the cluster map has its new address.
+    ///
+    /// # Errors
+    /// See [`LocalCluster::start`].
+    pub async fn restart_node(&mut self, node: NodeId) -> Result<(), StartError> {
+        let Some(slot) = self.nodes.get_mut(&node) else {
+            return Err(StartError::Config(format!("the cluster has no node {node}")));
+        };
+        if slot.running.is_some() {
+            return Ok(());
+        }
+        let (metadata, clock) = (slot.faults.clone(), slot.faults.clone());
+        let started = ShardNode::start_in(self.network.clone(), slot.config.clone(), metadata, clock);
+        slot.running = Some(started.await?);
+        self.wait_until_known(&[node]).await
+    }
+
+    /// Waits until any node stops unexpectedly. Returns the node and the reason.
+    pub async fn node_ended(&self) -> (NodeId, String) {
+        let ends = self.nodes.iter().filter_map(|(node, slot)| {
+            let running = slot.running.as_ref()?;
+            Some(Box::pin(async move {
+                let why = running.ended().await.err().unwrap_or_else(|| "the node was stopped".to_owned());
+                (*node, why)
+            }))
+        });
+        let ends: Vec<_> = ends.collect();
+        if ends.is_empty() {
+            return std::future::pending().await;
+        }
+        select_all(ends).await.0
+    }
+
+    /// Marks a node that ended by itself as down, so that it can be restarted.
+    pub fn forget_node(&mut self, node: NodeId) {
+        if let Some(slot) = self.nodes.get_mut(&node) {
+            slot.running = None;
+        }
+    }
+
+    /// Shuts the cluster down: first the routers, then all nodes at once. Returns the nodes that did not end cleanly.
+    pub async fn stop(self) -> Vec<(NodeId, String)> {
+        let Self { nodes, router, more_routers, .. } = self;
+        let routers = std::iter::once(router).chain(more_routers.into_values());
+        let stops = routers.map(|router| tokio::task::spawn_blocking(move || router.shutdown()));
+        // A router's thread has ended or panicked. In both cases, the router no longer runs.
+        join_all(stops).await;
+        let stops = nodes.into_iter().filter_map(|(node, slot)| {
+            let running = slot.running?;
+            Some(async move { Some((node, running.shutdown().await.err()?)) })
+        });
+        join_all(stops).await.into_iter().flatten().collect()
+    }
+
+    /// Waits until the cluster map has the current addresses of these nodes.
+    async fn wait_until_known(&self, nodes: &[NodeId]) -> Result<(), StartError> {
+        let waited = tokio::time::timeout(REGISTER_WITHIN, async {
+            let mut events = self.store.watch();
+            while let Some(event) = events.next().await {
+                let ClusterEvent::Map(map) = event else { continue };
+                let is_known = |node: &NodeId| {
+                    let address = self.node_address(*node).map(|address| address.to_string());
+                    address.is_some() && map.address(*node) == address.as_deref()
+                };
+                if nodes.iter().all(is_known) {
+                    return;
+                }
+            }
+        });
+        waited.await.map_err(|_| {
+            let within = REGISTER_WITHIN.as_secs();
+            StartError::Config(format!(
+                "not all nodes registered within {within} s; the machine may be overloaded: try again"
+            ))
+        })
+    }
+}
+
+fn router_metrics(metrics: MetricsPorts) -> Result<Option<SocketAddr>, StartError> {
+    metrics.address(0)
+}
+
+fn data_dir(wanted: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StartError> {
+    match wanted {
+        Some(path) => {
+            std::fs::create_dir_all(path).map_err(|error| StartError::file("create", path, error))?;
+            Ok((path.to_owned(), None))
+        }
+        None => {
+            let made = tempfile::Builder::new().prefix("fulcrum-").tempdir();
+            let made = made.map_err(|error| StartError::file("create a directory in", &std::env::temp_dir(), error))?;
+            Ok((made.path().to_owned(), Some(made)))
+        }
+    }
+}
+
+async fn open_metadata(directory: PathBuf, clock: Arc<dyn Clock>) -> Result<EmbeddedMetadata, StartError> {
+    let shown = directory.clone();
+    let opened = tokio::task::spawn_blocking(move || EmbeddedMetadata::open(&directory, None, clock)).await;
+    opened.map_err(|error| StartError::Config(format!("cannot open {}: {error}", shown.display())))?
+}
+
+fn no_metadata(error: StoreError) -> StartError {
+    StartError::Config(error.to_string())
+}
+
+/// Rejects a start with fewer nodes than the cluster has, because its groups would wait for the missing ones.
+async fn check_nodes(store: &ClusterStore, data_dir: &Path, nodes: u64) -> Result<(), StartError> {
+    let map = store.load_map().await.map_err(no_metadata)?;
+    let known = map.nodes().keys().map(|node| node.0).max().unwrap_or(0);
+    if known > nodes {
+        return Err(StartError::Config(format!(
+            "{} contains a cluster of {known} nodes, not {nodes}: start it with at least {known} nodes",
+            data_dir.display()
+        )));
+    }
+    Ok(())
+}

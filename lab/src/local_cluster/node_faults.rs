@@ -1,0 +1,96 @@
+//! One node's view of the clock and of the metadata store, with faults that affect only this node.
+
+use async_trait::async_trait;
+use fulcrum_api::clock::Clock;
+use fulcrum_metadata::{
+    Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
+    WatchError, WatchStream,
+};
+use fulcrum_types::Now;
+use futures::StreamExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
+
+const PARTITIONED: &str = "this node is partitioned from the metadata store";
+
+/// The clock and the metadata store of one node. Both pass every call through until a fault is set.
+pub struct NodeFaults {
+    metadata: EmbeddedMetadata,
+    partitioned: Arc<AtomicBool>,
+    clock: Arc<dyn Clock>,
+    ahead_ms: AtomicI64,
+}
+
+impl NodeFaults {
+    pub(crate) fn new(metadata: EmbeddedMetadata, clock: Arc<dyn Clock>) -> Self {
+        Self { metadata, partitioned: Arc::default(), clock, ahead_ms: AtomicI64::new(0) }
+    }
+
+    /// Sets the node's wall clock ahead, or behind if `ahead_ms` is negative. The monotonic clock does not change.
+    pub fn shift_wall_clock(&self, ahead_ms: i64) {
+        self.ahead_ms.store(ahead_ms, Ordering::Relaxed);
+    }
+
+    /// Partitions the node from the metadata store, or ends the partition. During a partition, the node's calls fail,
+    /// its watches deliver no changes, and its node lease expires.
+    pub fn partition_metadata(&self, partitioned: bool) {
+        self.partitioned.store(partitioned, Ordering::SeqCst);
+    }
+
+    fn store(&self) -> Result<&EmbeddedMetadata, MetadataError> {
+        match self.partitioned.load(Ordering::SeqCst) {
+            true => Err(MetadataError::Unavailable(PARTITIONED.to_owned())),
+            false => Ok(&self.metadata),
+        }
+    }
+}
+
+impl Clock for NodeFaults {
+    fn now(&self) -> Now {
+        let now = self.clock.now();
+        Now { wall_ms: now.wall_ms.saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed)), ..now }
+    }
+}
+
+#[async_trait]
+impl Metadata for NodeFaults {
+    async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
+        self.store()?.get(key).await
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
+        self.store()?.list(prefix).await
+    }
+
+    async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
+        self.store()?.txn(compare, ops).await
+    }
+
+    /// During a partition, the watch ends with an error in place of its next change.
+    async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
+        let partitioned = self.partitioned.clone();
+        let changes = self.store()?.watch(prefix, from).await?;
+        let changes = changes.scan(false, move |ended, change| {
+            let change = match partitioned.load(Ordering::SeqCst) {
+                true => Err(WatchError::Unavailable(PARTITIONED.to_owned())),
+                false => change,
+            };
+            let had_ended = std::mem::replace(ended, change.is_err());
+            std::future::ready((!had_ended).then_some(change))
+        });
+        Ok(changes.boxed())
+    }
+
+    async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
+        self.store()?.grant_lease(ttl).await
+    }
+
+    async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
+        self.store()?.keep_alive(lease).await
+    }
+
+    async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
+        self.store()?.revoke_lease(lease).await
+    }
+}

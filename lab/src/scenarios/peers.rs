@@ -1,0 +1,106 @@
+//! Selects a leaderless group for a script, and sends requests directly to its replicas.
+//!
+//! An eventual read asks only the replica that receives it. These reads therefore repair nothing, and a script observes
+//! background repair alone.
+
+use super::stage::{Failure, Stage, Wait};
+use super::target::{REQUEST_WITHIN, new_key};
+use super::words::list;
+use crate::direct::put_request;
+use bytes::Bytes;
+use fulcrum_api::wire::v1;
+use fulcrum_client::{Error, SiblingsResult};
+use fulcrum_types::{Level, NodeId, Receipt};
+
+/// The replicas of a leaderless group, and a key of the group that only this run uses.
+pub(super) struct Peers<'a> {
+    /// The replica that the script's faults affect.
+    pub(super) chosen: NodeId,
+    /// Another replica.
+    pub(super) other: NodeId,
+    pub(super) key: String,
+    replicas: Vec<NodeId>,
+    keyspace: &'static str,
+    stage: &'a Stage<'a>,
+}
+
+impl<'a> Peers<'a> {
+    /// Selects a group of `keyspace`. If `chosen` is given, the group has a replica on that node.
+    pub(super) async fn select(
+        stage: &'a Stage<'a>,
+        keyspace: &'static str,
+        chosen: Option<NodeId>,
+    ) -> Result<Self, Failure> {
+        let (status, map) = (stage.lab.settle().await?, stage.lab.map().await?);
+        let mut groups = status.groups.iter().filter(|group| group.keyspace == keyspace);
+        let found = groups.find_map(|group| {
+            let replicas = &group.in_sync;
+            let chosen = *replicas.iter().find(|node| chosen.is_none_or(|chosen| chosen == **node))?;
+            Some((group, chosen, *replicas.iter().find(|node| **node != chosen)?))
+        });
+        let (group, chosen, other) = found
+            .ok_or_else(|| Failure::not_shown(format!("no group of {keyspace} fits; start the lab with 5 nodes")))?;
+        let (id, replicas) = (group.id, list(&group.in_sync));
+        stage.note(format!("{keyspace}/{id} (leaderless, W = R = 1) has replicas on {replicas}"));
+        Ok(Self { chosen, other, key: new_key(&map, group.id), replicas: group.in_sync.clone(), keyspace, stage })
+    }
+
+    /// Writes the key at one replica, and adds a note. The write replaces the values that `context` covers.
+    pub(super) async fn write(&self, node: NodeId, value: &str, context: &Bytes) -> Result<Receipt, Failure> {
+        let put = v1::PutRequest { context: context.clone(), ..put_request(self.keyspace, &self.key, value) };
+        let receipt = self.stage.lab.put_at(node, put, REQUEST_WITHIN).await?;
+        let (key, durable) = (&self.key, list(&receipt.acknowledged_by));
+        self.stage.note(format!("{node} sets {key} to {value} (receipt: durable on {durable})"));
+        Ok(receipt)
+    }
+
+    /// Reads the key at one replica.
+    pub(super) async fn read(&self, node: NodeId, level: Level) -> Result<SiblingsResult, Error> {
+        let lab = self.stage.lab;
+        lab.read_siblings_at(node, self.keyspace, &self.key, level, REQUEST_WITHIN).await
+    }
+
+    /// Waits until the replica on `node` has exactly the `expected` values, which are sorted. Returns their context.
+    pub(super) async fn until_at(&self, node: NodeId, expected: &[&str]) -> Result<Bytes, Failure> {
+        let wait = Wait::new(format!("{} as the values at {node}", list(expected)));
+        loop {
+            let read = self.read(node, Level::Eventual).await?;
+            if values(&read) == expected {
+                return Ok(read.context);
+            }
+            wait.pause().await?;
+        }
+    }
+
+    /// Like [`Self::until_at`], for all replicas. Adds a note.
+    pub(super) async fn until_everywhere(&self, expected: &[&str]) -> Result<Bytes, Failure> {
+        let mut context = Bytes::new();
+        for node in &self.replicas {
+            context = self.until_at(*node, expected).await?;
+        }
+        self.stage.note(format!("every replica returns {}", expected.join(" and ")));
+        Ok(context)
+    }
+
+    /// Keeps the current partition for a moment, and then checks that a replica still has only `expected`.
+    pub(super) async fn keeps_only(&self, node: NodeId, expected: &str) -> Result<(), Failure> {
+        self.stage.linger().await;
+        let found = values(&self.read(node, Level::Eventual).await?);
+        if found != [expected] {
+            return Err(Failure::not_shown(format!(
+                "despite the partition, {node} returns [{}] instead of {expected}",
+                list(found)
+            )));
+        }
+        self.stage.note(format!("{node} returns only {expected}"));
+        Ok(())
+    }
+}
+
+/// Returns the values of a read as sorted text.
+pub(super) fn values(read: &SiblingsResult) -> Vec<String> {
+    let texts = read.values.iter().map(|one| String::from_utf8_lossy(&one.value));
+    let mut values: Vec<String> = texts.map(Into::into).collect();
+    values.sort();
+    values
+}

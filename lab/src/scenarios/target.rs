@@ -1,0 +1,258 @@
+//! Selects the groups that a script uses, gives their replicas the roles that it needs, and sends requests directly to
+//! these replicas. A router would hide a replica's errors by retrying elsewhere.
+
+use super::stage::{Failure, Stage, Wait};
+use super::words::{self, list};
+use crate::Lab;
+use fulcrum_client::{ClusterStatus, Error, GetResult, GroupStatus, Session};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_types::{Epoch, GroupId, Level, NodeId, Receipt, RequestError, Role};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Deadline of one request. It exceeds the 2 s after which a primary without a quorum answers with an error.
+pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum duration of a failover, from the moment at which the faults allow it. It usually takes 1.3 s.
+const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
+
+/// Makes keys unique, so that a run never sees the values of an earlier run.
+static NEXT_KEY: AtomicU64 = AtomicU64::new(1);
+
+/// A group that a script uses, with the roles that its replicas had before the first fault.
+pub(super) struct Target {
+    pub(super) keyspace: String,
+    pub(super) group: GroupId,
+    pub(super) epoch: Epoch,
+    pub(super) primary: NodeId,
+    pub(super) backups: Vec<NodeId>,
+    /// A key of the group that only this run uses. [`Stage::arrange`] sets it to 1.
+    pub(super) key: String,
+    lab: Lab,
+    map: Arc<ClusterMap>,
+}
+
+/// A read that returned an older value than the last acknowledged write.
+pub(super) struct StaleRead {
+    pub(super) got: GetResult,
+    /// The last write and its receipt.
+    pub(super) written: (u64, Receipt),
+    /// Time from the acknowledgement of that write to the start of the read.
+    pub(super) age: Duration,
+}
+
+impl Stage<'_> {
+    /// Selects a node and one group of each keyspace. Moves primaries until the node has the wanted role in each group.
+    pub(super) async fn arrange<const N: usize>(
+        &self,
+        wanted: [(&str, Role); N],
+    ) -> Result<(NodeId, [Target; N]), Failure> {
+        let status = self.lab.settle().await?;
+        let (node, groups) = select(&status, &wanted)
+            .ok_or_else(|| Failure::not_shown("no node has a replica of each keyspace; start the lab with 5 nodes"))?;
+        for (group, (_, role)) in groups.iter().zip(wanted) {
+            let fits = |replica: &&NodeId| (**replica == node) == (role == Role::Primary);
+            if let Some(primary) = group.primary.iter().chain(&group.in_sync).find(fits) {
+                self.lab.move_primary(group.id, *primary).await?;
+            }
+        }
+        let (moved, map) = (self.lab.settle().await?, self.lab.map().await?);
+        let mut targets = Vec::new();
+        for group in groups {
+            let group = moved.groups.iter().find(|moved| moved.id == group.id).unwrap_or(group);
+            let target = Target::new(self.lab, &map, group)?;
+            target.write("1").await?;
+            targets.push(target);
+        }
+        let roles = targets.iter().zip(wanted);
+        let roles = roles.map(|(target, (_, role))| format!("{role} of {target}"));
+        self.note(format!("{node} is {}", list(roles)));
+        let targets = targets.try_into().ok().expect("`select` returns one group per keyspace");
+        Ok((node, targets))
+    }
+}
+
+/// Returns the node that needs the fewest changes of primary to get the wanted roles, and its group in each keyspace.
+fn select<'a>(status: &'a ClusterStatus, wanted: &[(&str, Role)]) -> Option<(NodeId, Vec<&'a GroupStatus>)> {
+    let choices = status.nodes.iter().filter_map(|node| {
+        let groups = wanted.iter().map(|(keyspace, role)| {
+            let groups = status.groups.iter();
+            let hosted = groups.filter(|group| group.keyspace == *keyspace && group.in_sync.contains(&node.id));
+            let must_move = |group: &GroupStatus| (group.primary == Some(node.id)) != (*role == Role::Primary);
+            hosted.map(|group| (must_move(group), group)).min_by_key(|(moves, _)| *moves)
+        });
+        Some((node.id, groups.collect::<Option<Vec<_>>>()?))
+    });
+    let (node, groups) = choices.min_by_key(|(_, groups)| groups.iter().filter(|(moves, _)| *moves).count())?;
+    Some((node, groups.into_iter().map(|(_, group)| group).collect()))
+}
+
+/// Returns an unused key that belongs to `group`. The group must be in `map`.
+pub(super) fn new_key(map: &ClusterMap, group: GroupId) -> String {
+    let keyspace = map.keyspace_of(group).expect("the group is in the map").id;
+    loop {
+        let key = format!("scenario/{}", NEXT_KEY.fetch_add(1, Ordering::Relaxed));
+        if map.group_of(keyspace, key.as_bytes()) == Some(group) {
+            return key;
+        }
+    }
+}
+
+impl Target {
+    fn new(lab: &Lab, map: &Arc<ClusterMap>, group: &GroupStatus) -> Result<Self, Failure> {
+        let primary = group.primary.filter(|_| map.keyspace_of(group.id).is_some());
+        let primary = primary.ok_or_else(|| Failure::not_shown(format!("{} has no primary", group.id)))?;
+        Ok(Self {
+            keyspace: group.keyspace.clone(),
+            group: group.id,
+            epoch: group.epoch,
+            primary,
+            backups: group.in_sync.iter().copied().filter(|node| *node != primary).collect(),
+            key: new_key(map, group.id),
+            lab: lab.clone(),
+            map: Arc::clone(map),
+        })
+    }
+
+    /// Returns another unused key of the group.
+    pub(super) fn new_key(&self) -> String {
+        new_key(&self.map, self.group)
+    }
+
+    /// Sends one write to a replica.
+    pub(super) async fn write_at(&self, node: NodeId, key: &str, value: &str) -> Result<Receipt, Error> {
+        self.lab.write_at(node, &self.keyspace, key, value, REQUEST_WITHIN).await
+    }
+
+    /// Sends one read of [`Target::key`] to a replica.
+    pub(super) async fn read_at(
+        &self,
+        node: NodeId,
+        level: Level,
+        session: Option<&Session>,
+    ) -> Result<GetResult, Error> {
+        let (keyspace, key) = (&self.keyspace, &self.key);
+        self.lab.read_at(node, keyspace, key, level, session, REQUEST_WITHIN).await
+    }
+
+    /// Sets [`Target::key`] at the primary. Retries until the primary acknowledges the write.
+    pub(super) async fn write(&self, value: &str) -> Result<Receipt, Failure> {
+        self.write_at_any(&[self.primary], &self.key, value).await
+    }
+
+    async fn write_at_any(&self, nodes: &[NodeId], key: &str, value: &str) -> Result<Receipt, Failure> {
+        let wait = Wait::new(format!("an acknowledged write to {self} at {}", list(nodes)));
+        loop {
+            for node in nodes {
+                if let Ok(receipt) = self.write_at(*node, key, value).await {
+                    return Ok(receipt);
+                }
+            }
+            wait.pause().await?;
+        }
+    }
+
+    /// Waits until a former backup acknowledges a write. Returns its receipt and the time since `since`. Fails if the
+    /// wait takes more than 10 s.
+    pub(super) async fn failover(&self, since: Instant) -> Result<(Receipt, Duration), Failure> {
+        let began = Instant::now();
+        let receipt = self.write_at_any(&self.backups, &self.new_key(), "1").await?;
+        if began.elapsed() > FAILOVER_WITHIN {
+            let (took, limit) = (words::span(began.elapsed()), FAILOVER_WITHIN.as_secs());
+            return Err(Failure::not_shown(format!("the failover of {self} took {took}, and the limit is {limit} s")));
+        }
+        Ok((receipt, since.elapsed()))
+    }
+
+    /// Like [`Self::failover`], but also checks that [`Target::key`] still has `value`, and adds a note.
+    pub(super) async fn lossless_failover(
+        &self,
+        stage: &Stage<'_>,
+        since: Instant,
+        value: &str,
+    ) -> Result<Duration, Failure> {
+        let (receipt, took) = self.failover(since).await?;
+        self.note_failover(stage, &receipt, took);
+        let found = words::value(&self.read_at(receipt.replica, Level::Linearizable, None).await?);
+        if found != value {
+            let key = &self.key;
+            return Err(Failure::broken(format!(
+                "{self} acknowledged {key} = {value}, and returns {found} after the failover"
+            )));
+        }
+        Ok(took)
+    }
+
+    /// Adds a note about the first write that a new primary acknowledged.
+    pub(super) fn note_failover(&self, stage: &Stage<'_>, receipt: &Receipt, took: Duration) {
+        let (node, took, receipt) = (receipt.replica, words::span(took), words::written(receipt));
+        stage.note(format!("{self}: {node} acknowledges a write after {took} ({receipt})"));
+    }
+
+    /// Tries to write at the former backups for `time`. Each of them must answer that it is not the primary.
+    pub(super) async fn stays_without_primary(&self, time: Duration) -> Result<(), Failure> {
+        let (until, key) = (Instant::now() + time, self.new_key());
+        let wait = Wait::new(format!("answers from the backups of {self}"));
+        while Instant::now() < until {
+            for node in &self.backups {
+                let instead = match self.write_at(*node, &key, "1").await {
+                    Err(Error::Request(RequestError::NotPrimary { .. } | RequestError::NoMajority { .. })) => continue,
+                    Err(error) => format!("failed with {}", words::refused(&error)),
+                    Ok(_) => "succeeded".to_owned(),
+                };
+                return Err(Failure::not_shown(format!(
+                    "{self} was expected to have no primary, but a write at {node} {instead}"
+                )));
+            }
+            wait.pause().await?;
+        }
+        Ok(())
+    }
+
+    /// Increments [`Target::key`] from `after`, and reads it at a delayed `backup` `pause` later. Repeats both until
+    /// the backup returns an old value, because a busy machine can delay the read more than the link delays the write.
+    pub(super) async fn stale_read(
+        &self,
+        backup: NodeId,
+        level: Level,
+        after: u64,
+        pause: Duration,
+    ) -> Result<StaleRead, Failure> {
+        let wait = Wait::new(format!("an old value from {backup}"));
+        let mut value = after;
+        loop {
+            value += 1;
+            let receipt = self.write(&value.to_string()).await?;
+            let acknowledged = Instant::now();
+            sleep(pause).await;
+            let age = acknowledged.elapsed();
+            if let Ok(got) = self.read_at(backup, level, None).await
+                && got.value.is_some()
+                && words::value(&got) != value.to_string()
+            {
+                let written = (value, receipt);
+                return Ok(StaleRead { got, written, age });
+            }
+            wait.pause().await?;
+        }
+    }
+
+    /// Waits until `backup` has a value for [`Target::key`].
+    pub(super) async fn replicated_to(&self, backup: NodeId) -> Result<(), Failure> {
+        let wait = Wait::new(format!("a value of {} at {backup}", self.key));
+        while self.read_at(backup, Level::Eventual, None).await?.value.is_none() {
+            wait.pause().await?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let keyspace = self.map.keyspace_of(self.group);
+        let mode = keyspace.map_or("", |keyspace| keyspace.options.mode.name());
+        write!(f, "{}/{} ({mode})", self.keyspace, self.group)
+    }
+}

@@ -1,0 +1,53 @@
+//! Options of a console, and the extension point for the controls of `fulcrum lab`.
+
+use crate::RouterConfig;
+use bytes::Bytes;
+use http::{Request, Response};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Options of a console. The console takes its TLS and token settings from the router.
+#[derive(Clone)]
+pub struct ConsoleOptions {
+    /// Listen address. Port 0 selects a free port.
+    pub listen: SocketAddr,
+    /// Whether the console shows keys and values. Default: true.
+    pub values: bool,
+    /// DNS names that the `Host` header may have. IP addresses and `localhost` are always accepted.
+    pub hosts: Vec<String>,
+    /// Time between two polls. Default: 1 s.
+    pub interval: Duration,
+    /// Serves the paths below `lab/`. Without an extension, these paths do not exist.
+    pub extension: Option<Arc<dyn Extension>>,
+}
+
+impl ConsoleOptions {
+    /// The default options for a console at `listen`.
+    #[must_use]
+    pub fn new(listen: SocketAddr) -> Self {
+        Self { listen, values: true, hosts: Vec::new(), interval: Duration::from_secs(1), extension: None }
+    }
+
+    /// The options in a router's configuration, or `None` if it enables no console.
+    #[must_use]
+    pub fn of(config: &RouterConfig) -> Option<Self> {
+        let hosts = config.console_hosts.split(',').map(str::trim);
+        Some(Self {
+            values: config.console_values,
+            hosts: hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect(),
+            ..Self::new(config.console_listen?)
+        })
+    }
+}
+
+/// Adds state and request handlers to a console. Both methods run on the console's thread and must not block it.
+#[async_trait::async_trait]
+pub trait Extension: Send + Sync + 'static {
+    /// The value that pages receive as `lab`. The console calls this once per poll.
+    fn state(&self) -> serde_json::Value;
+
+    /// Handles a request whose path starts with `/lab/`. The body has at most 64 KiB. The console has checked only the
+    /// `Host` header, so the extension must authenticate the request.
+    async fn handle(&self, request: Request<Bytes>) -> Response<Bytes>;
+}

@@ -1,0 +1,222 @@
+//! Converts a status response to nodes, groups and keyspaces, and decides which groups accept writes.
+
+use crate::console::model::{Certificate, Disk, Group, GroupState, Keyspace, Node, Quorums, Replica};
+use fulcrum_api::wire::types::{millis, role};
+use fulcrum_api::wire::v1::{StatusResponse, status_response as wire};
+use fulcrum_cluster::{ClusterMap, KeyspaceOptions};
+use fulcrum_types::{GroupId, Mode, Role};
+use std::collections::BTreeMap;
+
+/// The read levels that the key browser offers, strongest first.
+const LEVELS: &[&str] = &["linearizable", "bounded:500ms", "session", "eventual"];
+/// The same for `leaderless`. Its replicas prove a staleness bound by repair, which takes seconds.
+const LEADERLESS_LEVELS: &[&str] = &["bounded:5s", "session", "eventual"];
+/// Time without a message from which a leaderless replica counts as silent. An idle one sends every 1 to 3 s.
+const PEER_SILENT_MS: u64 = 5_000;
+
+/// Remembers since when nodes have been unreachable and groups have not accepted writes.
+#[derive(Default)]
+pub(crate) struct ClusterTracker {
+    down_since: BTreeMap<u64, u64>,
+    paused_since: BTreeMap<u64, u64>,
+}
+
+impl ClusterTracker {
+    pub(crate) fn nodes(&mut self, status: &StatusResponse, now_ms: u64) -> Vec<Node> {
+        let down = status.nodes.iter().filter(|node| !node.reachable);
+        self.down_since = since(&self.down_since, down.map(|node| node.id), now_ms);
+        let node = |node: &wire::Node| Node {
+            id: node.id,
+            address: node.address.clone(),
+            zone: node.zone.clone(),
+            reachable: node.reachable,
+            error: node.error.clone(),
+            leased: status.placement.is_some().then_some(node.leased),
+            metadata_problem: node.metadata_problem.clone(),
+            draining: node.draining,
+            primaries: node.primaries,
+            replicas: node.replicas,
+            disk: node.disk.map(|disk| Disk { free_bytes: disk.free_bytes, size_bytes: disk.size_bytes }),
+            disk_healthy: node.disk_healthy,
+            commit_waits: node.commit_waits,
+            invalid_aborts: node.invalid_aborts,
+            down_since_ms: self.down_since.get(&node.id).copied(),
+        };
+        status.nodes.iter().map(node).collect()
+    }
+
+    /// Omits retired groups, and the groups of keyspaces that are being dropped.
+    pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
+        let convert = |wire: &wire::Group| {
+            let keyspace = map.keyspace_of(GroupId(wire.id)).filter(|keyspace| !keyspace.dropping && !wire.retired)?;
+            Some(group(wire, &keyspace.options))
+        };
+        let mut groups: Vec<Group> = status.groups.iter().filter_map(convert).collect();
+        let paused = groups.iter().filter(|group| !group.writable);
+        self.paused_since = since(&self.paused_since, paused.map(|group| group.id), now_ms);
+        for group in &mut groups {
+            group.paused_since_ms = self.paused_since.get(&group.id).copied();
+        }
+        groups
+    }
+}
+
+/// Returns the known start for each id, or `now_ms` for a new id.
+fn since(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64) -> BTreeMap<u64, u64> {
+    ids.map(|id| (id, known.get(&id).copied().unwrap_or(now_ms))).collect()
+}
+
+fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
+    let quorums =
+        (!options.mode.is_ordered()).then_some(Quorums { write: options.write_quorum, read: options.read_quorum });
+    let silent_from = quorums.map_or(millis(options.timing.lease / 2), |_| PEER_SILENT_MS);
+    let replica = |replica: &wire::Replica| Replica {
+        node: replica.node,
+        reachable: replica.reachable,
+        role: role(replica.role).ok().filter(|_| replica.reachable).map(Role::name),
+        epoch: replica.epoch,
+        commit_index: replica.commit_index,
+        lag_entries: replica.lag_entries,
+        lag_ms: replica.lag_ms,
+        silent: replica.silent_ms >= silent_from,
+    };
+    // As in `fulcrum status`, the size is that of the primary, or else of the most advanced replica.
+    let reachable = wire.replicas.iter().filter(|replica| replica.reachable);
+    let newest = reachable.max_by_key(|replica| (replica.node == wire.primary, replica.applied_index, replica.keys));
+    let (state, waits_for) = state(wire, options);
+    Group {
+        id: wire.id,
+        keyspace: wire.keyspace.clone(),
+        mode: options.mode.name(),
+        epoch: wire.epoch,
+        primary: (wire.primary != 0).then_some(wire.primary),
+        ready: wire.ready,
+        in_sync: wire.in_sync.clone(),
+        missing_voters: wire.missing_voters.clone(),
+        needs_forced_start: wire.needs_forced_start,
+        quorums,
+        writable: state == GroupState::Ok,
+        state,
+        waits_for,
+        paused_since_ms: None,
+        keys: newest.map_or(0, |replica| replica.keys),
+        bytes: newest.map_or(0, |replica| replica.data_bytes),
+        replicas: wire.replicas.iter().map(replica).collect(),
+        wanted: options.replication_factor as usize,
+    }
+}
+
+/// Returns the state of a group, and the replicas that its writes wait for.
+fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64>) {
+    if !options.mode.is_ordered() {
+        return (leaderless_state(group, options.write_quorum), Vec::new());
+    }
+    // An `async` primary acknowledges writes until its lease ends. All other modes wait for replicas at once.
+    let lease = millis(options.timing.lease);
+    let blocks_from = if options.mode.may_lose_writes() { lease } else { lease / 2 };
+    let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= blocks_from);
+    let silent = silent.map(|replica| replica.node);
+    let silent: Vec<u64> = silent.filter(|node| group.in_sync.contains(node)).collect();
+    let tolerated = match options.mode.is_voting() {
+        true => group.in_sync.len().saturating_sub(1) / 2,
+        false => 0,
+    };
+    let state = if group.needs_forced_start {
+        GroupState::NeedsForcedStart
+    } else if !group.ready && !group.missing_voters.is_empty() {
+        GroupState::NoMajority
+    } else if !group.ready {
+        GroupState::NoPrimary
+    } else if group.in_sync.len() < options.min_in_sync as usize {
+        GroupState::BelowMinimum
+    } else if silent.len() > tolerated {
+        return (GroupState::Waiting, silent);
+    } else {
+        GroupState::Ok
+    };
+    (state, Vec::new())
+}
+
+/// A replica counts for the write quorum if it has taken over the data. A silent one is enough only for a quorum of 1.
+fn leaderless_state(group: &wire::Group, write_quorum: u32) -> GroupState {
+    let serving = group.replicas.iter().filter(|replica| {
+        let is_heard = write_quorum == 1 || replica.silent_ms < PEER_SILENT_MS;
+        replica.reachable && role(replica.role).is_ok_and(|role| role == Role::Peer) && is_heard
+    });
+    match serving.count() >= write_quorum as usize {
+        true => GroupState::Ok,
+        false => GroupState::NoQuorum,
+    }
+}
+
+/// Returns the keyspaces with the sums of their groups and certificates.
+pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Certificate]) -> Vec<Keyspace> {
+    let mut by_keyspace: BTreeMap<&str, Vec<&Group>> = BTreeMap::new();
+    for group in groups {
+        by_keyspace.entry(&group.keyspace).or_default().push(group);
+    }
+    let in_use = map.keyspaces().values().filter(|keyspace| !keyspace.dropping);
+    in_use
+        .map(|keyspace| {
+            let options = &keyspace.options;
+            let groups = by_keyspace.remove(keyspace.name.as_str()).unwrap_or_default();
+            let losses = || certificates.iter().filter(|one| one.keyspace == keyspace.name);
+            Keyspace {
+                name: keyspace.name.clone(),
+                mode: options.mode.name(),
+                groups: groups.iter().map(|group| group.id).collect(),
+                replication_factor: options.replication_factor,
+                min_in_sync: options.min_in_sync,
+                default_level: options.default_level.to_string(),
+                levels: match options.mode {
+                    Mode::Leaderless => LEADERLESS_LEVELS,
+                    mode => &LEVELS[usize::from(!mode.is_strict())..],
+                },
+                keys: groups.iter().map(|group| group.keys).sum(),
+                bytes: groups.iter().map(|group| group.bytes).sum(),
+                lost: losses().map(|one| one.acknowledged_lost).sum(),
+                lost_unknown: losses().any(|one| !one.extent_known),
+                scale: None,
+                retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
+                hot_slots: Vec::new(),
+            }
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::console::testing::Recording;
+
+    fn state_with_silence(mode: Mode, silent_ms: [u64; 2]) -> (GroupState, Vec<u64>) {
+        let mut group = Recording::healthy().status.groups.remove(0);
+        (group.replicas[1].silent_ms, group.replicas[2].silent_ms) = silent_ms.into();
+        state(&group, &KeyspaceOptions::of(mode, 3))
+    }
+
+    #[test]
+    fn the_mode_decides_which_silent_replicas_stop_writes() {
+        use GroupState::{Ok, Waiting};
+        assert_eq!(state_with_silence(Mode::Sync, [100, 100]), (Ok, vec![]));
+        assert_eq!(state_with_silence(Mode::Sync, [600, 100]), (Waiting, vec![2]));
+        assert_eq!(state_with_silence(Mode::Async, [600, 600]), (Ok, vec![]));
+        assert_eq!(state_with_silence(Mode::Async, [0, 1100]), (Waiting, vec![3]));
+        assert_eq!(state_with_silence(Mode::Raft, [5000, 100]), (Ok, vec![]));
+        assert_eq!(state_with_silence(Mode::Paxos, [600, 600]), (Waiting, vec![2, 3]));
+    }
+
+    #[test]
+    fn an_outage_keeps_the_time_of_its_first_poll_until_it_ends() {
+        let (healthy, broken) = (Recording::healthy(), Recording::healthy().without_node(1));
+        let mut tracker = ClusterTracker::default();
+        let mut poll = |recording: &Recording, now| {
+            let paused = tracker.groups(&recording.map, &recording.status, now)[0].paused_since_ms;
+            (tracker.nodes(&recording.status, now)[0].down_since_ms, paused)
+        };
+        assert_eq!(poll(&broken, 1), (Some(1), Some(1)));
+        assert_eq!(poll(&broken, 2), (Some(1), Some(1)));
+        assert_eq!(poll(&healthy, 3), (None, None));
+        assert_eq!(poll(&broken, 4), (Some(4), Some(4)));
+    }
+}

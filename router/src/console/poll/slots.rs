@@ -1,0 +1,64 @@
+//! Adds the scales in progress and the hot slots to the keyspaces.
+
+use crate::console::model::{HotSlot, Keyspace, Scale};
+use fulcrum_api::wire::v1::StatusResponse;
+use fulcrum_api::wire::v1::list_moves_response::Report;
+use fulcrum_types::Traffic;
+use std::collections::BTreeMap;
+
+/// Maximum number of hot slots per keyspace.
+const SLOTS_SHOWN: usize = 3;
+/// A slot is hot from this share of its keyspace's requests on. Even traffic gives each slot about 0.001.
+const HOT_SHARE: f64 = 0.05;
+/// A slot with fewer requests per second is never hot.
+const HOT_REQUESTS: u64 = 50;
+
+/// Remembers since when the move of each keyspace has been waiting.
+#[derive(Default)]
+pub(crate) struct SlotTracker {
+    waiting_since: BTreeMap<String, u64>,
+}
+
+impl SlotTracker {
+    pub(crate) fn add(&mut self, keyspaces: &mut [Keyspace], status: &StatusResponse, scales: &[Report], now_ms: u64) {
+        let known = std::mem::take(&mut self.waiting_since);
+        let mut traffic: BTreeMap<&str, Vec<Traffic>> = BTreeMap::new();
+        for group in &status.groups {
+            let reported = group.replicas.iter().filter_map(|replica| replica.traffic.as_ref());
+            traffic.entry(&group.keyspace).or_default().extend(reported.map(Traffic::from));
+        }
+        for keyspace in keyspaces {
+            let name = &keyspace.name;
+            keyspace.hot_slots = hot_slots(&Traffic::sum(traffic.get(name.as_str()).into_iter().flatten()));
+            keyspace.scale = scales.iter().find(|report| report.keyspace == *name).and_then(scale);
+            if let Some(scale) = keyspace.scale.as_mut().filter(|scale| !scale.waiting.is_empty()) {
+                let since = known.get(name).copied().unwrap_or(now_ms);
+                scale.waiting_ms = now_ms.saturating_sub(since);
+                self.waiting_since.insert(name.clone(), since);
+            }
+        }
+    }
+}
+
+fn scale(report: &Report) -> Option<Scale> {
+    let plan = report.scale.as_ref()?;
+    Some(Scale {
+        from_groups: plan.from_groups,
+        to_groups: plan.to_groups,
+        cancelled: plan.cancelled,
+        done: report.done,
+        time_left_ms: report.time_left_ms,
+        waiting: report.moves.first()?.waiting.clone(),
+        waiting_ms: 0,
+    })
+}
+
+fn hot_slots(traffic: &Traffic) -> Vec<HotSlot> {
+    let slots = traffic.hot_slots.iter().take(SLOTS_SHOWN).map(|(slot, rate)| HotSlot {
+        slot: slot.0,
+        requests: rate.requests,
+        bytes: rate.bytes,
+        share: rate.requests as f64 / traffic.total.requests.max(1) as f64,
+    });
+    slots.filter(|hot| hot.share >= HOT_SHARE && hot.requests >= HOT_REQUESTS).collect()
+}

@@ -1,0 +1,173 @@
+//! Computes rates, latencies and shares from the differences between readings of the router's metrics.
+
+use super::counters::{Counters, RequestCounters};
+use crate::console::model::{Cost, Rejections, Traffic};
+use fulcrum_cluster::ClusterMap;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Window of the rates and latencies in the costs. It is short, so that a slow replica shows quickly.
+const SHORT: Duration = Duration::from_secs(5);
+/// Window of the share of answered requests, the staleness and the errors. A failover stays visible for this long.
+const LONG: Duration = Duration::from_secs(60);
+/// Order of the levels in the costs.
+const LEVELS: [&str; 5] = ["write", "linearizable", "bounded", "session", "eventual"];
+/// Minimum number of commit waits in the short window from which a node can count as the slowest.
+const COMMIT_WAITS_MIN: u64 = 4;
+
+/// The readings of the last 60 s, oldest first.
+#[derive(Default)]
+pub(super) struct TrafficMeter {
+    readings: VecDeque<(Instant, Counters)>,
+}
+
+impl TrafficMeter {
+    /// Adds a reading and returns the traffic up to it. A window is shorter if the polls began within it.
+    pub(super) fn measure(&mut self, map: &ClusterMap, now: Instant, counters: Counters) -> Traffic {
+        let window = |length: Duration| {
+            let readings = self.readings.iter();
+            let start = readings.rev().find(|(at, _)| now - *at >= length).or(self.readings.front());
+            start.map_or((0.0, &counters), |(at, start)| ((now - *at).as_secs_f64(), start))
+        };
+        let traffic = between(map, [Duration::ZERO, SHORT, LONG].map(window), &counters);
+        self.readings.push_back((now, counters));
+        while self.readings.get(1).is_some_and(|(at, _)| now - *at >= LONG) {
+            self.readings.pop_front();
+        }
+        traffic
+    }
+}
+
+/// Each window is its length in seconds and the reading at its start: the previous poll, `SHORT` and `LONG`.
+fn between(map: &ClusterMap, windows: [(f64, &Counters); 3], now: &Counters) -> Traffic {
+    let [(seconds, _), (short_seconds, short_start), (_, long_start)] = windows;
+    let mut traffic = Traffic {
+        seconds,
+        slowest_node: slowest_node(short_start, now),
+        rejections: rejections(long_start.rejections, now.rejections),
+        receipts_violated: now.receipts_violated,
+        tokens_unreadable: now.tokens_unreadable,
+        tls_expires: now.tls_expires,
+        ..Traffic::default()
+    };
+    for (key @ (name, level), total) in &now.requests {
+        let Some(keyspace) = map.keyspace_by_name(name) else {
+            continue;
+        };
+        let [last, short, long] = windows.map(|(_, start)| total.since(start.requests.get(key)));
+        let rates = traffic.rates.entry(name.clone()).or_default();
+        rates.ok += per_second(last.ok, seconds);
+        rates.failed += per_second(last.failed, seconds);
+        if level == "write" {
+            rates.writes = per_second(last.ok, seconds);
+            traffic.write_latencies.insert(name.clone(), short.latencies.clone());
+        }
+        let outcomes = traffic.outcomes.entry(name.clone()).or_default();
+        outcomes.requests += long.ok + long.failed;
+        outcomes.latencies.add(&long.latencies);
+        traffic.costs.push(Cost {
+            keyspace: name.clone(),
+            mode: keyspace.options.mode.name(),
+            level: level.clone(),
+            rate: per_second(short.ok, short_seconds),
+            p50_ms: short.latencies.quantile_ms(0.5),
+            p99_ms: short.latencies.quantile_ms(0.99),
+            answered: answered(&long),
+            stale_ms: stale_ms(&long),
+        });
+    }
+    for (key @ (name, cause), total) in &now.errors {
+        let errors = total.saturating_sub(long_start.errors.get(key).copied().unwrap_or(0));
+        let outcomes = traffic.outcomes.entry(name.clone()).or_default();
+        outcomes.errors.insert(cause.clone(), errors);
+    }
+    traffic.costs.sort_by_cached_key(|cost| {
+        let keyspace = map.keyspace_by_name(&cost.keyspace).map(|keyspace| keyspace.id);
+        (keyspace, LEVELS.iter().position(|level| *level == cost.level))
+    });
+    traffic
+}
+
+/// A rate with one decimal. 0 for an empty window.
+fn per_second(count: u64, seconds: f64) -> f64 {
+    match seconds > 0.0 {
+        true => (count as f64 / seconds * 10.0).round() / 10.0,
+        false => 0.0,
+    }
+}
+
+fn answered(requests: &RequestCounters) -> Option<f64> {
+    let all = requests.ok + requests.failed;
+    (all > 0).then(|| requests.ok as f64 / all as f64)
+}
+
+fn stale_ms(requests: &RequestCounters) -> Option<f64> {
+    let bound = requests.staleness.highest()?;
+    Some(if bound.is_finite() { (bound * 1e3).round() } else { -1.0 })
+}
+
+fn rejections(start: Rejections, now: Rejections) -> Rejections {
+    Rejections {
+        handshakes: now.handshakes.saturating_sub(start.handshakes),
+        calls: now.calls.saturating_sub(start.calls),
+        connections: now.connections.saturating_sub(start.connections),
+    }
+}
+
+/// The node with at least 80 % of the commit waits. Among equally fast nodes, the waits spread evenly.
+fn slowest_node(start: &Counters, now: &Counters) -> Option<u64> {
+    let new = |(node, total): (&u64, &u64)| {
+        let before = start.commit_waits.get(node).unwrap_or(total);
+        (total.saturating_sub(*before), *node)
+    };
+    let waits = || now.commit_waits.iter().map(new);
+    let (most, node) = waits().max()?;
+    let all: f64 = waits().map(|(waits, _)| waits as f64).sum();
+    (most >= COMMIT_WAITS_MIN && most as f64 >= 0.8 * all).then_some(node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::console::model::Rates;
+    use crate::console::testing::Recording;
+
+    /// A reading with these totals for the writes of `orders`, and for the commit waits of the nodes 2 and 3.
+    fn reading(ok: u64, failed: u64, waits: [u64; 2]) -> Counters {
+        let writes = RequestCounters { ok, failed, ..RequestCounters::default() };
+        Counters {
+            requests: [(("orders".to_owned(), "write".to_owned()), writes)].into(),
+            commit_waits: [(2, waits[0]), (3, waits[1])].into(),
+            ..Counters::default()
+        }
+    }
+
+    #[test]
+    fn each_figure_covers_its_own_window_and_nothing_before_the_first_poll() {
+        let (map, start) = (Recording::healthy().map, Instant::now());
+        let mut meter = TrafficMeter::default();
+        let mut at = |second, counters| meter.measure(&map, start + Duration::from_secs(second), counters);
+        let first = at(0, reading(1000, 1000, [0, 0]));
+        assert_eq!((first.seconds, first.costs[0].rate, first.costs[0].answered), (0.0, 0.0, None));
+
+        let failing = at(1, reading(1075, 1025, [0, 0]));
+        let (ok, writes, failed) = (75.0, 75.0, 25.0);
+        assert_eq!(failing.rates["orders"], Rates { ok, writes, failed });
+        assert_eq!(failing.costs[0].answered, Some(0.75));
+
+        let mut later = (2..=61).map(|second| at(second, reading(1065 + 10 * second, 1025, [0, 0])).costs.remove(0));
+        let after_6_s = later.nth(4).unwrap();
+        assert_eq!((after_6_s.rate, after_6_s.answered), (10.0, Some(125.0 / 150.0)));
+        assert_eq!(later.last().unwrap().answered, Some(1.0));
+        assert_eq!(meter.readings.len(), 61);
+    }
+
+    #[test]
+    fn a_node_is_the_slowest_only_if_it_has_nearly_all_new_commit_waits() {
+        let slowest = |waits| slowest_node(&reading(0, 0, [50, 0]), &reading(0, 0, waits));
+        assert_eq!(slowest([51, 9]), Some(3));
+        assert_eq!(slowest([55, 6]), None);
+        assert_eq!(slowest([50, 3]), None);
+    }
+}

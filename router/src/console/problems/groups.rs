@@ -1,0 +1,179 @@
+//! Problems of groups: no writes, less redundancy, slow replicas, and stuck slot moves.
+
+use super::Severity::{Critical, Warning};
+use super::{Problem, counted, names};
+use crate::console::model::{Group, GroupState, Keyspace};
+use crate::console::view::View;
+
+/// Lag from which a replica counts as behind.
+const LAG_MS: u64 = 5_000;
+/// Age from which the repair backlog of a leaderless replica is a problem. A few seconds are normal.
+const BACKLOG_MS: u64 = 60_000;
+/// A slot move that has waited this long counts as stuck. Short waits, for example for locks, are normal.
+const STUCK_MS: u64 = 5_000;
+/// Median write latency from which the slowest replica is a problem.
+const SLOW_WRITE_MS: f64 = 25.0;
+
+/// The groups that match, or `None` if there are none.
+fn matching<'a>(view: &View<'a>, matches: impl Fn(&Group) -> bool) -> Option<Vec<&'a Group>> {
+    let groups: Vec<&Group> = view.groups.iter().copied().filter(|group| matches(group)).collect();
+    (!groups.is_empty()).then_some(groups)
+}
+
+fn group_names(groups: &[&Group]) -> String {
+    names('g', groups.iter().map(|group| group.id))
+}
+
+/// "g1 has" or "g1 and g2 have".
+fn have(groups: &[&Group]) -> String {
+    let verb = if groups.len() == 1 { "has" } else { "have" };
+    format!("{} {verb}", group_names(groups))
+}
+
+/// One problem for each reason why groups do not accept writes.
+pub(super) fn unavailable(view: &View<'_>) -> Vec<Problem> {
+    type Describe = fn(&View<'_>, &[&Group]) -> Problem;
+    let reasons: [(GroupState, Describe); 6] = [
+        (GroupState::NeedsForcedStart, needs_forced_start),
+        (GroupState::NoMajority, no_majority),
+        (GroupState::NoPrimary, no_primary),
+        (GroupState::NoQuorum, no_quorum),
+        (GroupState::BelowMinimum, below_minimum),
+        (GroupState::Waiting, waiting),
+    ];
+    let problem = |(state, describe): (GroupState, Describe)| {
+        let groups = matching(view, |group| group.state == state)?;
+        Some(describe(view, &groups).about_groups(&groups))
+    };
+    reasons.into_iter().filter_map(problem).collect()
+}
+
+fn needs_forced_start(_: &View<'_>, groups: &[&Group]) -> Problem {
+    let what = format!("{} no in-sync replica with data.", have(groups));
+    let effect = "Writes fail until an operator forces a start, which can lose acknowledged writes.";
+    Problem::new("needs-forced-start", Critical, what, effect).runbook("group-without-primary")
+}
+
+fn no_majority(_: &View<'_>, groups: &[&Group]) -> Problem {
+    let missing = names('n', groups.iter().flat_map(|group| group.missing_voters.clone()));
+    let what = format!("{} no majority: no answer from {missing}.", have(groups));
+    let effect = "Writes and linearizable reads fail until a majority of the replicas answers.";
+    Problem::new("majority-lost", Critical, what, effect)
+}
+
+fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
+    let needs_store = groups.iter().any(|group| matches!(group.mode, "sync" | "async"));
+    let effect = if groups.iter().any(|group| group.epoch > 0 && group.live_in_sync() == 0) {
+        "Writes and linearizable reads wait until an in-sync replica is back."
+    } else if needs_store && !view.snapshot.cluster.metadata {
+        "Writes wait. In sync and async keyspaces, no backup can take over without the metadata store."
+    } else {
+        "Writes and linearizable reads wait until another replica takes over."
+    };
+    let what = format!("{} no primary.", have(groups));
+    Problem::new("group-without-primary", Critical, what, effect)
+}
+
+fn no_quorum(_: &View<'_>, groups: &[&Group]) -> Problem {
+    let what = format!("{} fewer ready replicas than the write quorum.", have(groups));
+    let effect = "Writes fail until more replicas answer. Eventual reads continue at the remaining replicas.";
+    Problem::new("no-quorum", Critical, what, effect).runbook("process-down")
+}
+
+fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
+    let what = format!("{} fewer in-sync replicas than the setting min_in_sync requires.", have(groups));
+    let effect = "Writes fail until another replica is in sync. Reads continue.";
+    Problem::new("in-sync-below-minimum", Critical, what, effect)
+}
+
+fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
+    let silent = names('n', groups.iter().flat_map(|group| group.waits_for.clone()));
+    let what = format!("Writes to {} wait for {silent}.", group_names(groups));
+    let effect = match view.snapshot.cluster.metadata {
+        true => {
+            "A replica does not answer its primary. Writes continue when the group drops it from the in-sync set or changes its primary."
+        }
+        false => {
+            "A replica does not answer its primary. Without the metadata store, the group cannot drop it from the in-sync set."
+        }
+    };
+    Problem::new("writes-wait", Critical, what, effect).runbook("replication-lag")
+}
+
+/// Groups that accept writes with fewer live in-sync replicas than their replication factor.
+pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
+    let groups = matching(view, |group| group.writable && group.live_in_sync() < group.wanted)?;
+    let worst = groups.iter().min_by_key(|group| group.live_in_sync())?;
+    let (live, wanted) = (worst.live_in_sync(), worst.wanted);
+    let same = |group: &&Group| (group.live_in_sync(), group.wanted) == (live, wanted);
+    let least = if groups.iter().all(same) { "" } else { "as few as " };
+    let what = format!("{} {least}{live} of {wanted} replicas in sync.", have(&groups));
+    let has_spare = |group: &&Group| group.quorums.is_some_and(|of| group.live_in_sync() > of.write as usize);
+    let effect = match groups.iter().all(has_spare) {
+        true => "Writes continue, with fewer copies.",
+        false => "Writes continue, but one more failure can stop them.",
+    };
+    Some(Problem::new("under-replicated", Warning, what, effect).about_groups(&groups))
+}
+
+/// Nodes that answer, but whose replicas are more than 5 s behind.
+pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
+    let problem = |node: u64| {
+        let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
+        let groups = matching(view, |group| group.quorums.is_none() && lag(group) > LAG_MS)?;
+        let seconds = groups.iter().map(|group| lag(group)).max()? / 1000;
+        let what = format!("n{node} is {seconds} s behind in {}.", counted(groups.len() as u64, "group"));
+        let effect = "Reads from these replicas can return old values until they have caught up.";
+        let problem = Problem::new("replication-lag", Warning, what, effect);
+        Some(problem.about_groups(&groups).about_node(node))
+    };
+    let reachable = view.snapshot.nodes.iter().filter(|node| node.reachable);
+    reachable.filter_map(|node| problem(node.id)).collect()
+}
+
+/// Nodes whose leaderless replicas have lacked writes for more than a minute, whether or not they answer.
+pub(super) fn repair_backlogs(view: &View<'_>) -> Vec<Problem> {
+    let problem = |node: u64| {
+        let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
+        let groups = matching(view, |group| group.quorums.is_some() && lag(group) > BACKLOG_MS)?;
+        let replicas = groups.iter().filter_map(|group| group.replica(node));
+        let writes = counted(replicas.map(|replica| replica.lag_entries).sum(), "write");
+        let what = format!("n{node} lacks {writes} of {}.", group_names(&groups));
+        let effect =
+            "Its eventual reads return old values, and the other replicas cannot free the space of deleted keys.";
+        let problem = Problem::new("repair-backlog", Warning, what, effect);
+        Some(problem.about_groups(&groups).about_node(node))
+    };
+    view.snapshot.nodes.iter().filter_map(|node| problem(node.id)).collect()
+}
+
+/// Keyspaces whose scale makes no progress.
+pub(super) fn stuck_moves(view: &View<'_>) -> Vec<Problem> {
+    let problem = |keyspace: &&Keyspace| {
+        let scale = keyspace.scale.as_ref().filter(|scale| scale.waiting_ms >= STUCK_MS)?;
+        let what = format!("The scale of {} makes no progress: {}.", keyspace.name, scale.waiting);
+        let effect = "It continues when the cause is gone. Requests for the slots that are changing groups can fail.";
+        let problem = Problem::new("move-stuck", Warning, what, effect).command("fulcrum move list");
+        Some(problem.about_keyspace(&keyspace.name))
+    };
+    view.keyspaces.iter().filter_map(problem).collect()
+}
+
+/// The node that the commits of slow `sync` keyspaces wait for.
+pub(super) fn slow_replica(view: &View<'_>) -> Option<Problem> {
+    let node = view.snapshot.traffic.slowest_node?;
+    let write_ms = |group: &Group| {
+        let mut writes = view.costs.iter().filter(|cost| cost.level == "write");
+        let cost = writes.find(|cost| cost.keyspace == group.keyspace);
+        cost.and_then(|cost| cost.p50_ms).unwrap_or(0.0)
+    };
+    let follows = |group: &Group| group.primary != Some(node) && group.in_sync.contains(&node);
+    let groups = matching(view, |group| {
+        group.mode == "sync" && group.writable && follows(group) && write_ms(group) >= SLOW_WRITE_MS
+    })?;
+    let median = groups.iter().map(|group| write_ms(group)).fold(0.0, f64::max);
+    let what = format!("Writes to sync keyspaces wait for the slow node n{node}.");
+    let effect = format!("The median write takes {median:.0} ms. Only sync keyspaces wait for every in-sync replica.");
+    let problem = Problem::new("slow-replica", Warning, what, effect).runbook("latency-budget-burns");
+    Some(problem.about_groups(&groups).about_node(node))
+}

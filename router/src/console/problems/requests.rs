@@ -1,0 +1,43 @@
+//! Problems of the requests through this router in the last 60 s: errors and latency.
+
+use super::Problem;
+use super::Severity::Warning;
+use crate::console::model::Outcomes;
+use crate::console::view::View;
+
+/// Number of requests that a share needs to be meaningful: 1 per second.
+const REQUESTS_MIN: u64 = 60;
+const ERRORS_MAX: f64 = 0.01;
+/// A request is slow above this latency.
+const SLOW_SECONDS: f64 = 0.1;
+/// Share of slow requests that uses up the budget of 30 days within 50 hours.
+const SLOW_MAX: f64 = 0.144;
+
+pub(super) fn by_keyspace(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (keyspace, outcomes) in view.outcomes.iter().filter(|(_, one)| one.requests > REQUESTS_MIN) {
+        let found = errors(keyspace, outcomes).into_iter().chain(slow(keyspace, outcomes));
+        problems.extend(found.map(|problem| problem.about_keyspace(keyspace)));
+    }
+    problems
+}
+
+fn errors(keyspace: &str, outcomes: &Outcomes) -> Option<Problem> {
+    let (cause, _) = outcomes.errors.iter().max_by_key(|(_, count)| **count)?;
+    let share = outcomes.errors.values().sum::<u64>() as f64 / outcomes.requests as f64;
+    (share > ERRORS_MAX).then(|| {
+        let percent = share.min(1.0) * 100.0;
+        let what = format!("{percent:.0} % of the requests to {keyspace} failed in the last minute.");
+        let effect = format!("The clients received errors. The most frequent cause is {cause}.");
+        Problem::new("request-errors", Warning, what, effect)
+    })
+}
+
+fn slow(keyspace: &str, outcomes: &Outcomes) -> Option<Problem> {
+    let share = outcomes.latencies.above(SLOW_SECONDS) as f64 / outcomes.latencies.count() as f64;
+    (share > SLOW_MAX).then(|| {
+        let percent = share * 100.0;
+        let what = format!("{percent:.0} % of the requests to {keyspace} took over 100 ms in the last minute.");
+        Problem::new("latency-budget-burns", Warning, what, "The latency objective allows at most 1 %.")
+    })
+}

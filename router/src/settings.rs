@@ -1,0 +1,151 @@
+//! The arguments and settings of `fulcrum-router`. A flag overrides every other source of the same setting.
+
+use clap::Parser;
+use fulcrum_api::config::{ConfigError, Validate, list};
+use fulcrum_cluster::ClusterId;
+use fulcrum_metadata::etcd::EtcdConfig;
+use fulcrum_router::RouterConfig;
+use fulcrum_server::audit::AuditConfig;
+use fulcrum_server::auth::AuthConfig;
+use fulcrum_server::config::{Overrides, load};
+use fulcrum_server::process::arguments::{CommonArgs, after_help, cluster, in_section};
+use fulcrum_server::telemetry::TelemetryConfig;
+use fulcrum_server::tls::TlsConfig;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+
+/// A router of a cluster: the stateless server that clients connect to.
+#[derive(Debug, Parser)]
+#[command(name = "fulcrum-router", version)]
+#[command(after_help = after_help("fulcrum-router --etcd http://127.0.0.1:2379"))]
+pub struct RouterArguments {
+    /// Listen address for clients; port 0 selects a free one [default: 127.0.0.1:7400]
+    #[arg(long, value_name = "ADDR")]
+    pub listen: Option<SocketAddr>,
+    /// Listen address for the read-only web console; not served if omitted
+    #[arg(long, value_name = "ADDR")]
+    pub console_listen: Option<SocketAddr>,
+    /// Addresses of shard-nodes, separated by commas, for a start without etcd [default: those of the last run]
+    #[arg(long, value_name = "HOST:PORT,...")]
+    pub nodes: Option<String>,
+    /// Arguments that all processes have.
+    #[command(flatten)]
+    pub common: CommonArgs,
+}
+
+impl RouterArguments {
+    /// Converts the arguments to settings.
+    #[must_use]
+    pub fn overrides(&self) -> Overrides {
+        self.common
+            .overrides("router", "cluster_id")
+            .set("nodes", self.nodes.as_ref())
+            .set("router.listen", self.listen)
+            .set("router.console_listen", self.console_listen)
+    }
+}
+
+/// All settings of `fulcrum-router`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RouterSettings {
+    /// The name of the cluster.
+    pub cluster_id: String,
+    /// Addresses of shard-nodes, for a start without etcd. If empty, the process uses those of its last run.
+    #[serde(deserialize_with = "list")]
+    pub nodes: Vec<String>,
+    /// The router.
+    pub router: RouterConfig,
+    /// Authentication and authorization.
+    pub auth: AuthConfig,
+    /// Audit log of operator commands.
+    pub audit: AuditConfig,
+    /// Encryption of all connections except those to the metadata store.
+    pub tls: TlsConfig,
+    /// The metadata store.
+    pub etcd: EtcdConfig,
+    /// Logs and traces.
+    pub telemetry: TelemetryConfig,
+}
+
+impl Default for RouterSettings {
+    fn default() -> Self {
+        Self {
+            cluster_id: "fulcrum".to_owned(),
+            nodes: Vec::new(),
+            router: RouterConfig::default(),
+            auth: AuthConfig::default(),
+            audit: AuditConfig::default(),
+            tls: TlsConfig::default(),
+            etcd: EtcdConfig::default(),
+            telemetry: TelemetryConfig::default(),
+        }
+    }
+}
+
+impl Validate for RouterSettings {
+    fn validate(&self) -> Result<(), ConfigError> {
+        self.cluster()?;
+        self.auth.validate()?;
+        self.tls.validate()?;
+        in_section("router", self.router().validate())?;
+        self.etcd.validate()?;
+        self.telemetry.validate()
+    }
+}
+
+impl RouterSettings {
+    /// Returns the `router` section, with the shared sections `tls`, `auth` and `audit` copied into it.
+    #[must_use]
+    pub fn router(&self) -> RouterConfig {
+        RouterConfig {
+            tls: self.tls.clone(),
+            auth: self.auth.clone(),
+            audit: self.audit.clone(),
+            ..self.router.clone()
+        }
+    }
+
+    /// Returns the cluster's name.
+    ///
+    /// # Errors
+    /// The name is invalid.
+    pub fn cluster(&self) -> Result<ClusterId, ConfigError> {
+        cluster(&self.cluster_id)
+    }
+
+    /// Loads the settings from all sources.
+    ///
+    /// # Errors
+    /// A setting is invalid. The error names its key and its source.
+    pub fn load(arguments: &RouterArguments) -> Result<Self, ConfigError> {
+        load(arguments.common.config.as_deref(), &arguments.overrides())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_server::config::load_from;
+
+    #[test]
+    fn flags_set_the_settings() {
+        let flags = ["fulcrum-router", "--listen", "127.0.0.1:0", "--cluster-id", "c2", "--insecure-listen"];
+        let arguments = RouterArguments::parse_from(flags);
+        let settings: RouterSettings = load_from(None, [], &arguments.overrides()).unwrap();
+        assert_eq!((settings.cluster_id.as_str(), settings.router.listen.port()), ("c2", 0));
+        assert!(settings.router.insecure_listen);
+    }
+
+    #[test]
+    fn a_public_metrics_port_needs_insecure_listen() {
+        let arguments = RouterArguments::parse_from(["r", "--metrics-listen", "0.0.0.0:2"]);
+        let refused = load_from::<RouterSettings>(None, [], &arguments.overrides()).unwrap_err();
+        assert!(refused.to_string().contains("router.metrics_listen"), "{refused}");
+    }
+
+    #[test]
+    fn the_command_line_definition_is_valid() {
+        <RouterArguments as clap::CommandFactory>::command().debug_assert();
+    }
+}

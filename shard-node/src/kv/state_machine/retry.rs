@@ -1,0 +1,262 @@
+//! The retry table: outcomes of past writes by client and sequence number. It prevents a retry from being applied
+//! twice.
+//!
+//! **Guarantees.** The table is in the store and has no size limit, so no client can fill it for others. The times in a
+//! request never decide how long a record stays. Memory and the work per entry do not depend on the number of clients.
+//!
+//! **Protocol.** The table deletes an outcome only below its client's low-water mark, and rejects requests below that
+//! mark. A client library raises its own mark. For all clients, the [`sweep`] raises the mark above each outcome that
+//! is older than the retention. The mark outlives the outcomes by [`Limits::idle_client`].
+//!
+//! After that, the group cannot tell a late duplicate from the next write of an idle client, and applies it. Keys with a
+//! low-water mark avoid this. Their client renews its id, so the group rejects an old id before it forgets the mark.
+//!
+//! Ages are measured on the table's own clock. It follows replicated time, but leaves out jumps. A wrong wall clock
+//! therefore cannot make the table forget a recent write.
+//!
+//! [`Limits::idle_client`]: super::Limits::idle_client
+
+mod moved;
+mod record;
+mod sweep;
+
+pub(super) use moved::MovedClient;
+pub(super) use record::Recorded;
+
+use super::due::NEVER;
+use super::moves::Listed;
+use super::{ApplyRejection, StateMachine, damaged};
+use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
+use bytes::{Bytes, BytesMut};
+use fulcrum_cluster::record::{Decoder, decode_with, encode_with, put_varint};
+use fulcrum_types::{ClientId, GroupId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome};
+use record::{Client, get_outcomes, put_outcomes, slot_bit};
+use std::collections::BTreeMap;
+
+/// After this many writes of a client, the table deletes up to twice as many outcomes below the client's mark. Most
+/// outcomes of a busy client library thus never reach the disk.
+const TRIM_EVERY: u64 = 64;
+
+/// What the table knows about a request before it is applied.
+pub(super) enum Seen {
+    /// The request is new and must be applied.
+    New,
+    /// The request was applied before, with these outcomes.
+    Before(Recorded),
+    /// The request must not be applied.
+    Rejected(ApplyRejection),
+}
+
+/// The part of the retry table that is in memory.
+pub(super) struct RetryTable {
+    /// How far the table's clock is behind replicated time, in milliseconds.
+    skipped_ms: u64,
+    /// When the sweep next visits a client, on the table's clock. [`NEVER`] if the table is empty.
+    next_due_ms: u64,
+    /// The two times above, as they are in the store.
+    staged: (u64, u64),
+    /// Client records that are not staged yet.
+    changed: BTreeMap<ClientId, Client>,
+}
+
+/// Group and generation of a state's records.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    pub(super) group: GroupId,
+    pub(super) generation: Generation,
+}
+
+impl Place {
+    pub(super) fn key(self, kind: StateKind, own: &[u8]) -> Bytes {
+        state_key(self.group, self.generation, kind, own)
+    }
+
+    fn client(self, client: ClientId) -> Bytes {
+        self.key(StateKind::Client, &client.0.to_be_bytes())
+    }
+
+    fn outcome(self, client: ClientId, sequence: u64) -> Bytes {
+        self.key(StateKind::Outcome, [client.0, sequence].map(u64::to_be_bytes).as_flattened())
+    }
+
+    /// Key of the table's times. It sorts before all clients.
+    fn times(self) -> Bytes {
+        self.key(StateKind::Client, &[])
+    }
+}
+
+impl RetryTable {
+    pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
+        let decode = |record| decode_with(record, |decoder| Ok((decoder.varint()?, decoder.varint()?)));
+        let staged = reader.get(Space::State, &place.times())?.map(decode).transpose();
+        let staged = staged.map_err(|e| damaged("retry table", e))?.unwrap_or((0, NEVER));
+        Ok(Self { skipped_ms: staged.0, next_due_ms: staged.1, staged, changed: BTreeMap::new() })
+    }
+
+    /// Stages the changed client records and times.
+    pub(super) fn stage(&mut self, store: &mut Store, place: Place) {
+        while let Some((id, client)) = self.changed.pop_first() {
+            store.put(Space::State, place.client(id), client.encode());
+        }
+        let times = (self.skipped_ms, self.next_due_ms);
+        if std::mem::replace(&mut self.staged, times) != times {
+            let record = encode_with(|buffer| {
+                put_varint(buffer, times.0);
+                put_varint(buffer, times.1);
+            });
+            store.put(Space::State, place.times(), record);
+        }
+    }
+
+    /// Converts the replicated time of the current entry to the table's clock.
+    fn clock(&self, time: ReplicatedTime) -> u64 {
+        time.0.saturating_sub(self.skipped_ms)
+    }
+}
+
+impl StateMachine {
+    /// Checks a request at replicated time `now`.
+    pub(super) fn check_retry(
+        &self,
+        store: &Store,
+        key: &IdempotencyKey,
+        now: ReplicatedTime,
+    ) -> Result<Seen, StorageError> {
+        if key.sequence.0 == u64::MAX {
+            return Ok(Seen::Rejected(ApplyRejection::SequenceTooHigh));
+        }
+        if key.low_water != Sequence::ZERO && self.is_old_id(key, now) {
+            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
+        }
+        self.find_retry(store, key)
+    }
+
+    /// Looks a request up, whatever the age of its id.
+    pub(super) fn find_retry(&self, store: &Store, key: &IdempotencyKey) -> Result<Seen, StorageError> {
+        let Some(client) = self.client(store, key.client)? else {
+            return Ok(Seen::New);
+        };
+        if key.sequence.0 < client.low_water {
+            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
+        }
+        let recorded = self.recorded(store, key.client, &client, key.sequence.0)?;
+        Ok(recorded.map_or(Seen::New, Seen::Before))
+    }
+
+    /// Whether the group may have applied a request and forgotten it. A key without a mark promises that its request is
+    /// recent, but only a known client gets that trust.
+    pub(super) fn may_have_forgotten(&self, store: &Store, key: &IdempotencyKey) -> Result<bool, StorageError> {
+        Ok(self.is_old_id(key, self.applied.time)
+            && (key.low_water != Sequence::ZERO || self.client(store, key.client)?.is_none()))
+    }
+
+    /// An id counts as old after half of the idle period. The other half allows for issue times from a group whose
+    /// replicated time is ahead.
+    fn is_old_id(&self, key: &IdempotencyKey, now: ReplicatedTime) -> bool {
+        let age_ms = self.id_time(now).0.saturating_sub(key.issued_at_ms);
+        age_ms > self.limits.retry_window_ms() + self.limits.idle_client_ms() / 2
+    }
+
+    /// Stores the outcomes of a request that [`Self::check_retry`] has accepted. `is_new` is false if they replace
+    /// earlier outcomes of the request.
+    pub(super) fn record_retry(
+        &mut self,
+        store: &mut Store,
+        key: &IdempotencyKey,
+        now: ReplicatedTime,
+        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
+        is_new: bool,
+    ) -> Result<(), StorageError> {
+        let (id, now_ms) = (key.client, self.retries.clock(now));
+        let mut client = self.client(store, id)?.unwrap_or_default();
+        let life_ms = self.limits.retry_window_ms() + self.limits.idle_client_ms();
+        client.forget_ms = client.forget_ms.max(now_ms.saturating_add(life_ms));
+        self.put_outcome(store, id, &mut client, key.sequence.0, outcomes, is_new);
+        self.raise_mark(store, id, &mut client, key.low_water.0);
+        client.since_trim += 1;
+        if client.since_trim >= TRIM_EVERY {
+            client.since_trim = 0;
+            self.trim(store, id, &mut client, 2 * TRIM_EVERY as usize)?;
+        }
+        self.keep_client(store, id, client, now_ms);
+        Ok(())
+    }
+
+    fn client(&self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
+        if let Some(client) = self.retries.changed.get(&id) {
+            return Ok(Some(client.clone()));
+        }
+        let record = store.get(Space::State, &self.place().client(id))?;
+        let client = record.map(|record| decode_with(record, Client::get)).transpose();
+        client.map_err(|e| damaged("client", e))
+    }
+
+    /// Reads the outcomes of a request.
+    fn recorded(
+        &self,
+        store: &Store,
+        id: ClientId,
+        client: &Client,
+        sequence: u64,
+    ) -> Result<Option<Recorded>, StorageError> {
+        if !client.stored.contains(&sequence) {
+            return Ok(None);
+        }
+        let record = store.get(Space::State, &self.place().outcome(id, sequence))?;
+        let outcomes = |decoder: &mut Decoder| decoder.varint().and_then(|_index| get_outcomes(decoder));
+        let recorded = record.map(|record| decode_with(record, outcomes)).transpose();
+        recorded.map_err(|e| damaged("outcome", e))
+    }
+
+    /// Stores the outcomes of a request, after the index of the current entry.
+    fn put_outcome(
+        &self,
+        store: &mut Store,
+        id: ClientId,
+        client: &mut Client,
+        sequence: u64,
+        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
+        is_new: bool,
+    ) {
+        let (index, mut is_moving) = (self.next_index(), false);
+        let mut record = BytesMut::with_capacity(8 + outcomes.size_hint().0 * 8);
+        put_varint(&mut record, index.0);
+        let outcomes = outcomes.inspect(|(slot, _)| {
+            client.slots |= slot_bit(*slot);
+            is_moving |= self.is_leaving(*slot);
+        });
+        put_outcomes(&mut record, outcomes);
+        let end = sequence.saturating_add(1);
+        client.stored = match client.stored.is_empty() {
+            true => sequence..end,
+            false => client.stored.start.min(sequence)..client.stored.end.max(end),
+        };
+        // With `put_new`, a record that is deleted before its batch is written never reaches the disk.
+        let put = if is_new { Store::put_new } else { Store::put };
+        put(store, Space::State, self.place().outcome(id, sequence), record.freeze());
+        if is_moving && let Some(listed) = self.listed_key(index, Listed::Outcome(id, sequence)) {
+            put(store, Space::State, listed, Bytes::new());
+        }
+    }
+
+    /// Raises the client's mark to `low_water`, unless it is higher already.
+    fn raise_mark(&self, store: &mut Store, id: ClientId, client: &mut Client, low_water: u64) {
+        if low_water <= client.low_water {
+            return;
+        }
+        client.low_water = low_water;
+        let index = self.next_index();
+        if client.raised_at != index {
+            self.unlist(store, client.raised_at, Listed::Mark(id));
+            if let Some(listed) = self.listed_key(index, Listed::Mark(id)) {
+                store.put_new(Space::State, listed, Bytes::new());
+            }
+            client.raised_at = index;
+        }
+    }
+
+    /// Index of the entry that is being applied.
+    pub(super) fn next_index(&self) -> Index {
+        self.applied.position.index.next()
+    }
+}

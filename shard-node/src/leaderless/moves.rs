@@ -1,0 +1,183 @@
+//! Slot moves at a replica of a leaderless group.
+//!
+//! **Guarantees.** When the source confirms a seal, no replica serves the sealed slots, and the first replica has all
+//! their acknowledged writes. When the destination confirms a seal, every replica has all imports on disk.
+//!
+//! **Protocol.** The cluster map holds the group's slots and its seal. The group's first replica answers the driver. It
+//! reads pages as the [`source`], stores them as the [`destination`], and deletes keys in a [`purge`]. Imports and
+//! deletes are ordinary writes, which the core replicates. A [`barrier`] makes a step wait for all replicas.
+//!
+//! **Faults.** The first replica keeps its progress only in memory. If it restarts, the driver notices the loss and
+//! cancels the move. The cluster map cancels the move if the replicas of the group change.
+
+mod barrier;
+mod destination;
+mod page;
+mod purge;
+mod source;
+mod touched;
+
+pub(super) use touched::TouchedKeys;
+
+use super::LeaderlessService;
+use crate::event::RequestId;
+use crate::log::ReplicaFault;
+use crate::node::NodeContext;
+use barrier::{Barrier, HeldProbe};
+use bytes::Bytes;
+use destination::Incoming;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_types::{
+    MapVersion, Mono, MoveAnswer, MoveId, MoveOperation, MoveRequest, MoveState, MoveStep, Now, RequestError, SlotMove,
+};
+use source::Outgoing;
+use std::sync::Arc;
+
+/// A replica's part in slot moves.
+#[derive(Default)]
+pub(super) struct Moves {
+    /// The replica serves nothing with an older cluster map. The value is on disk, because a node can start with an
+    /// outdated map.
+    oldest_map: MapVersion,
+    /// The move that this replica leads for its group, and its progress.
+    task: Option<(MoveId, Task)>,
+    /// The driver's request that waits for all replicas.
+    waiting: Option<(RequestId, MoveOperation, Barrier)>,
+    /// The newest probe that this replica has not answered yet.
+    probe: Option<HeldProbe>,
+}
+
+enum Task {
+    Source(Box<Outgoing>),
+    Destination(Box<Incoming>),
+    /// The key at which the purge continues. `None` if all deletes are written.
+    Purge(Option<Bytes>),
+}
+
+/// What a step does next.
+#[expect(clippy::large_enum_variant, reason = "a move has one such value at a time")]
+enum Outcome {
+    Done(Result<MoveState, RequestError>),
+    /// The step continues when all replicas have passed a barrier.
+    AwaitsReplicas,
+}
+
+/// One attempt to perform a step, with the move as the node's cluster map shows it.
+struct Attempt<'a> {
+    now: Now,
+    keyspace: &'a Keyspace,
+    record: &'a SlotMove,
+    request: &'a MoveRequest,
+    /// Whether all replicas have passed a barrier for this request.
+    is_confirmed: bool,
+}
+
+fn is_over(record: &SlotMove) -> bool {
+    record.cancelled || record.remaining.is_empty()
+}
+
+fn done(state: MoveState) -> Outcome {
+    Outcome::Done(Ok(state))
+}
+
+fn rejected(reason: String) -> Outcome {
+    Outcome::Done(Err(RequestError::Invalid { reason }))
+}
+
+impl LeaderlessService {
+    /// Performs a request of a driver.
+    pub(super) fn admit_move(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        id: RequestId,
+        deadline: Mono,
+        operation: MoveOperation,
+    ) -> Result<(), ReplicaFault> {
+        if let Outcome::Done(result) = self.attempt(node, now, &operation, false)? {
+            self.reply_to_driver(node, now, id, result);
+            return Ok(());
+        }
+        self.fail_waiting_step(node, RequestError::NotReady);
+        let barrier = Barrier::new(node, self.id, self.core.clock().clone(), deadline);
+        self.moves.waiting = Some((id, operation, barrier));
+        Ok(())
+    }
+
+    /// Answers the probe and the step that wait, as far as that is possible now.
+    pub(super) fn continue_moves(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        self.send_probes(node, now.mono);
+        self.prepare_probe_reply(node);
+        let clock = self.core.clock();
+        let is_due = |(_, _, barrier): &mut (_, _, Barrier)| barrier.result(now.mono, clock).is_some();
+        let Some((id, operation, barrier)) = self.moves.waiting.take_if(is_due) else {
+            return Ok(());
+        };
+        let result = match barrier.result(now.mono, clock) {
+            Some(Err(error)) => Err(error),
+            _ => match self.attempt(node, now, &operation, true)? {
+                Outcome::Done(result) => result,
+                Outcome::AwaitsReplicas => Err(RequestError::NotReady),
+            },
+        };
+        self.reply_to_driver(node, now, id, result);
+        Ok(())
+    }
+
+    /// Forgets a move that has ended, and deletes some of its records.
+    pub(super) fn tidy_moves(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
+        let current = self.keyspace.scaling.current.as_ref().map(|record| record.id);
+        self.moves.task.take_if(|(id, _)| Some(*id) != current);
+        if !matches!(self.moves.task, Some((_, Task::Source(_)))) {
+            (self.records.touched).tidy(&mut node.io.store, node.settings.sweep_records)?;
+        }
+        Ok(())
+    }
+
+    /// Fails the driver's request that waits for the replicas. The driver may repeat every request.
+    pub(super) fn fail_waiting_step(&mut self, node: &mut NodeContext, error: RequestError) {
+        if let Some((id, ..)) = self.moves.waiting.take() {
+            node.reply(id, Err(error));
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        operation: &MoveOperation,
+        is_confirmed: bool,
+    ) -> Result<Outcome, ReplicaFault> {
+        let map = node.map.as_ref();
+        let first = map.and_then(|map| map.replicas(self.id).first().copied());
+        let keyspace: Option<Arc<Keyspace>> = map.and_then(|map| map.keyspace_of(self.id).cloned());
+        let Some(keyspace) = keyspace.filter(|_| first == Some(node.io.node)) else {
+            return Ok(Outcome::Done(Err(RequestError::NotPrimary { hint: first })));
+        };
+        let Some(record) = keyspace.scaling.current.as_ref().filter(|one| one.id == operation.id) else {
+            return Ok(done(MoveState::Ended));
+        };
+        self.moves.task.take_if(|(id, _)| *id != record.id);
+        let attempt = Attempt { now, keyspace: &keyspace, record, request: &operation.request, is_confirmed };
+        match operation.request {
+            MoveRequest::Step(MoveStep::End { .. } | MoveStep::Purge { .. }) => self.purge(node, &attempt),
+            _ if !self.core.is_ready() => Ok(Outcome::Done(Err(RequestError::NotReady))),
+            _ if record.from == self.id => self.serve_as_source(node, &attempt),
+            _ if record.to == self.id => self.serve_as_destination(node, &attempt),
+            _ => Ok(done(MoveState::NotBegun)),
+        }
+    }
+
+    fn reply_to_driver(
+        &self,
+        node: &mut NodeContext,
+        now: Now,
+        id: RequestId,
+        result: Result<MoveState, RequestError>,
+    ) {
+        let write_latency = node.write_latencies.p90(now.mono);
+        let answer = |state| MoveAnswer { state, write_latency, added: self.records.added, time: None };
+        let result = result.map(|state| self.move_answered(node, now.mono, answer(state)));
+        node.reply(id, result);
+    }
+}

@@ -1,0 +1,62 @@
+//! The `fulcrum-shard-node` process.
+
+mod own_cluster;
+mod settings;
+
+use crate::own_cluster::OwnCluster;
+use crate::settings::ShardNodeArguments;
+use crate::settings::ShardNodeSettings;
+use clap::Parser;
+use fulcrum_api::SystemClock;
+use fulcrum_metadata::GuardedMetadata;
+use fulcrum_metadata::etcd::EtcdMetadata;
+use fulcrum_metadata::{Metadata, StartError};
+use fulcrum_server::process::{ExitReason, Signals, announce, run};
+use fulcrum_server::telemetry::TelemetryConfig;
+use fulcrum_shard_node::ShardNode;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+/// Requests are allocated on one thread and freed on another. The system allocator is slow at that.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn main() -> ExitCode {
+    let settings = ShardNodeSettings::load(&ShardNodeArguments::parse());
+    let settings = settings.map_err(|error| StartError::from(error).into());
+    run("fulcrum-shard-node", settings, telemetry, serve)
+}
+
+/// Returns the telemetry settings. Traces name a node by its number, unless the settings give another name.
+fn telemetry(settings: &ShardNodeSettings) -> TelemetryConfig {
+    let mut telemetry = settings.telemetry.clone();
+    telemetry.instance.get_or_insert_with(|| settings.shard_node.node().to_string());
+    telemetry
+}
+
+/// Serves until a signal stops the process or the node cannot continue. While etcd is down, a node starts from its last
+/// copy of the metadata. Without a copy, it opens its port and reports that it is not ready.
+async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), ExitReason> {
+    let shard_node = settings.shard_node();
+    let etcd = settings.etcd;
+    tracing::info!(cluster = %shard_node.cluster_id, etcd = %etcd.shown(), "using etcd as the metadata store");
+    let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd).map_err(StartError::from)?);
+    let cluster = shard_node.cluster().map_err(StartError::from)?;
+    let (node, data_dir) = (shard_node.node(), &shard_node.data_dir);
+    let guarded = Arc::new(GuardedMetadata::of_node(etcd, &cluster, node, data_dir));
+    let lease = shard_node.times.node_lease;
+    let metadata = Arc::new(OwnCluster::new(guarded, cluster, node, data_dir, lease));
+    let node = ShardNode::start(shard_node, metadata.clone(), Arc::new(SystemClock)).await?;
+    announce(&node.node().to_string(), node.local_addr(), node.metrics_addr(), None)?;
+    tokio::select! {
+        ended = node.ended() => return Err(ExitReason::of_end(ended)),
+        reason = metadata.refused() => {
+            // This process must stop: its data directory failed the startup check, or another process has taken its
+            // node number. If the node was the primary of any groups, other nodes take them over.
+            let _ = node.shutdown().await;
+            return Err(ExitReason::Service(reason));
+        }
+        () = signals.next() => {}
+    }
+    signals.while_stopping(node.shutdown()).await?.map_err(ExitReason::Service)
+}

@@ -1,0 +1,447 @@
+//! Binds a node's data to one instance of its cluster, not only to the cluster's name.
+//!
+//! A node reads and writes cluster metadata only after it is certain that its data belongs to the cluster. An emptied
+//! etcd, or another etcd with a cluster of the same name, issues the same group ids again. Data of the old groups would
+//! then be taken for data of the new ones.
+//!
+//! Every cluster instance therefore has a random instance id. The first process stores it under
+//! `/fulcrum/<cluster>/founding`. A data directory keeps the id of its instance in the file `founding`. A directory
+//! without this file joins the current instance. If the file has another id, the node stops with an error.
+//!
+//! A node that already has data never creates an instance id. If it created one after etcd lost its data, running nodes
+//! would mistake the new id for another cluster's id. `fulcrum metadata repair` could then not restore the metadata
+//! from those nodes.
+//!
+//! A node's number also belongs to one data directory only. A process can change metadata only while this claim is
+//! valid (see `claim`).
+//!
+//! Out of scope: routers, because they store no data.
+
+mod claim;
+
+use async_trait::async_trait;
+use claim::{Claim, Place, Taken};
+use fulcrum_api::entropy::random_u64;
+use fulcrum_cluster::ClusterId;
+use fulcrum_metadata::durable_file;
+use fulcrum_metadata::{
+    Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
+    WatchStream,
+};
+use fulcrum_types::NodeId;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::Instant;
+
+/// The random id of a cluster instance.
+type ClusterInstanceId = String;
+
+/// The file in the data directory that contains the instance id.
+const INSTANCE_FILE: &str = "founding";
+const DIRECTORY: &str = "directory";
+const COPIED: &str = "another running process uses a copy of this data directory; stop one of the two";
+/// Margin for lease expiry, because a lease can expire slightly late.
+const LEASE_SLACK: Duration = Duration::from_secs(2);
+/// A longer time between two checks means that etcd was down. etcd renews all leases when it returns.
+const LEASE_GAP: Duration = Duration::from_secs(3);
+
+/// Access to cluster metadata for a node with a data directory. Every call fails until the data is known to belong to
+/// the cluster.
+pub struct OwnCluster {
+    metadata: Arc<dyn Metadata>,
+    cluster: ClusterId,
+    claim: Claim,
+    data_dir: PathBuf,
+    /// Duration of a node's lease. A dead process may still hold one for this long.
+    lease: Duration,
+    /// When this process first and last found the lease of another process that has the same directory id.
+    lease_seen: Mutex<Option<(Instant, Instant)>>,
+    checked: OnceCell<Compare>,
+    refused: watch::Sender<Option<String>>,
+}
+
+impl OwnCluster {
+    /// Creates the metadata access of a node with this data directory.
+    #[must_use]
+    pub fn new(
+        metadata: Arc<dyn Metadata>,
+        cluster: ClusterId,
+        node: NodeId,
+        data_dir: &Path,
+        lease: Duration,
+    ) -> Self {
+        // The first call to the store reports a file that cannot be read.
+        if let (Some(guarded), Ok(Some(instance))) = (metadata.guarded(), kept(&data_dir.join(INSTANCE_FILE))) {
+            guarded.bind_to_instance(&instance);
+        }
+        Self {
+            metadata,
+            claim: Claim::of(&cluster, node),
+            cluster,
+            data_dir: data_dir.to_owned(),
+            lease,
+            lease_seen: Mutex::default(),
+            checked: OnceCell::new(),
+            refused: watch::Sender::new(None),
+        }
+    }
+
+    /// Waits until the node must stop, and returns the reason.
+    pub async fn refused(&self) -> String {
+        let mut refused = self.refused.subscribe();
+        match refused.wait_for(Option::is_some).await {
+            Ok(reason) => reason.clone().unwrap_or_default(),
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Returns the metadata store, once the node's data is known to belong to the cluster.
+    async fn own(&self) -> Result<&dyn Metadata, MetadataError> {
+        self.claimed().await?;
+        Ok(&*self.metadata)
+    }
+
+    /// Returns the revision comparison that guards the node's transactions. It holds as long as this directory belongs
+    /// to the node.
+    async fn claimed(&self) -> Result<&Compare, MetadataError> {
+        self.checked.get_or_try_init(|| self.check()).await
+    }
+
+    fn refuse(&self, reason: String) -> MetadataError {
+        self.refused.send_replace(Some(reason.clone()));
+        MetadataError::Unavailable(reason)
+    }
+
+    async fn check(&self) -> Result<Compare, MetadataError> {
+        let path = self.data_dir.join(INSTANCE_FILE);
+        let joined = kept(&path).map_err(|error| self.refuse(format!("cannot read {}: {error}", path.display())))?;
+        let instance = self.instance(joined.is_none()).await?;
+        let joined = self.kept_or(INSTANCE_FILE, || instance.clone())?;
+        if joined != instance {
+            return Err(self.refuse(format!(
+                "{} belongs to another cluster named '{}': the data directory has instance id {joined}, but etcd has \
+                 {instance}; nothing was changed; check `etcd.endpoints`, restore etcd's data, or start this node \
+                 with an empty data directory",
+                self.data_dir.display(),
+                self.cluster
+            )));
+        }
+        let directory = self.kept_or(DIRECTORY, random_id)?;
+        let place = Place::of(&self.data_dir)
+            .map_err(|error| self.refuse(format!("cannot read {}: {error}", self.data_dir.display())))?;
+        match self.claim.take(&*self.metadata, &directory, &place).await? {
+            Taken::Ours(compare) => Ok(compare),
+            Taken::Rejected(reason) => Err(self.refuse(reason)),
+            Taken::Alive => {
+                // If the other process's lease outlasts a full lease period, that process is still running and renewing
+                // it.
+                match self.note_lease() > self.lease + LEASE_SLACK {
+                    true => Err(self.refuse(COPIED.to_owned())),
+                    false => Err(MetadataError::Unavailable(self.claim.leased())),
+                }
+            }
+        }
+    }
+
+    /// Records that another process has a lease. Returns for how long this process has seen that without a gap.
+    fn note_lease(&self) -> Duration {
+        let now = Instant::now();
+        let mut seen = self.lease_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = seen.filter(|(_, last)| now - *last <= LEASE_GAP);
+        let first = recent.map_or(now, |(first, _)| first);
+        *seen = Some((first, now));
+        now - first
+    }
+
+    /// Returns the content of a file in the data directory. Creates the file if it is missing.
+    fn kept_or(&self, file: &str, new: impl FnOnce() -> String) -> Result<String, MetadataError> {
+        let path = self.data_dir.join(file);
+        match kept(&path) {
+            Ok(Some(there)) => Ok(there),
+            Ok(None) => {
+                let new = new();
+                match durable_file::replace(&self.data_dir, file, &[new.as_bytes(), b"\n"]) {
+                    Ok(()) => Ok(new),
+                    Err(error) => Err(self.refuse(format!("cannot write {}: {error}", path.display()))),
+                }
+            }
+            Err(error) => Err(self.refuse(format!("cannot read {}: {error}", path.display()))),
+        }
+    }
+
+    /// Fails if the directory no longer belongs to the node. The process must then stop.
+    async fn still_ours(&self, claimed: &Compare) -> Result<(), MetadataError> {
+        match self.claim.is_lost(&*self.metadata, claimed).await? {
+            None => Ok(()),
+            Some(reason) => Err(self.refuse(reason)),
+        }
+    }
+
+    /// Returns the id of the cluster instance. Creates one if it is missing, but only for a new data directory.
+    async fn instance(&self, is_new: bool) -> Result<ClusterInstanceId, MetadataError> {
+        let key = format!("/fulcrum/{}/founding", self.cluster);
+        if is_new {
+            let absent = Compare::new(key.clone(), Revision::ABSENT);
+            // Read the key after any outcome, because another process may have created it first.
+            match self.metadata.txn(vec![absent], vec![Op::put(key.clone(), random_id())]).await {
+                Ok(_) | Err(MetadataError::Unknown(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        match self.metadata.get(&key).await? {
+            Some(found) => Ok(String::from_utf8_lossy(&found.value).into_owned()),
+            None if is_new => Err(MetadataError::Unavailable(format!("cannot find {key} in etcd yet"))),
+            None => Err(self.refuse(format!(
+                "etcd has no cluster named '{}', but {} belongs to that cluster; nothing was changed; check \
+                 `etcd.endpoints`. If etcd lost its data, either restore an etcd snapshot or run `fulcrum metadata \
+                 repair` while other nodes are running. Then start this node again",
+                self.cluster,
+                self.data_dir.display()
+            ))),
+        }
+    }
+}
+
+fn random_id() -> String {
+    format!("{:016x}{:016x}", random_u64(), random_u64())
+}
+
+fn kept(file: &Path) -> io::Result<Option<String>> {
+    match fs::read_to_string(file) {
+        Ok(text) => Ok(Some(text.trim_end().to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+#[async_trait]
+impl Metadata for OwnCluster {
+    async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
+        self.own().await?.get(key).await
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
+        self.own().await?.list(prefix).await
+    }
+
+    async fn txn(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
+        let claimed = self.claimed().await.map_err(not_applied)?;
+        compare.push(claimed.clone());
+        let outcome = self.metadata.txn(compare, ops).await?;
+        if let TxnOutcome::Failed { .. } = outcome {
+            self.still_ours(claimed).await.map_err(not_applied)?;
+        }
+        Ok(outcome)
+    }
+
+    async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
+        self.own().await?.watch(prefix, from).await
+    }
+
+    async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
+        self.own().await.map_err(not_applied)?.grant_lease(ttl).await
+    }
+
+    async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
+        let claimed = self.claimed().await.map_err(not_applied)?;
+        let kept = self.metadata.keep_alive(lease).await;
+        match (self.still_ours(claimed).await, kept) {
+            // Check the claim on every lease renewal, so that a node that writes no metadata also notices that it was
+            // replaced. If the check cannot run now, the next renewal repeats it.
+            (Err(_), Ok(())) if self.refused.borrow().is_none() => Ok(()),
+            // If etcd has lost its data, the lease is missing, too. Return the claim check's error instead of
+            // `NoSuchLease`, so that the node does not register again.
+            (Err(reason), Ok(()) | Err(MetadataError::NoSuchLease { .. })) => Err(not_applied(reason)),
+            (_, kept) => kept,
+        }
+    }
+
+    async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
+        self.own().await.map_err(not_applied)?.revoke_lease(lease).await
+    }
+
+    fn rollback(&self) -> Option<String> {
+        self.metadata.rollback()
+    }
+
+    fn can_roll_back(&self) -> bool {
+        self.metadata.can_roll_back()
+    }
+
+    fn guarded(&self) -> Option<GuardedMetadata> {
+        self.metadata.guarded()
+    }
+}
+
+/// Converts an `Unknown` error of the claim check to `Unavailable`. When that check fails, the caller's own write was
+/// either not sent or rejected, so it was certainly not applied.
+fn not_applied(error: MetadataError) -> MetadataError {
+    match error {
+        MetadataError::Unknown(reason) => MetadataError::Unavailable(reason),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_api::ManualClock;
+    use fulcrum_metadata::EmbeddedMetadata;
+
+    fn etcd() -> Arc<dyn Metadata> {
+        let cluster = ClusterId::new("test").unwrap();
+        Arc::new(EmbeddedMetadata::in_memory(cluster, Arc::new(ManualClock::default())))
+    }
+
+    fn node(metadata: &Arc<dyn Metadata>, data_dir: &Path) -> OwnCluster {
+        numbered(metadata, 1, data_dir)
+    }
+
+    fn numbered(metadata: &Arc<dyn Metadata>, node: u64, data_dir: &Path) -> OwnCluster {
+        OwnCluster::new(metadata.clone(), ClusterId::new("test").unwrap(), NodeId(node), data_dir, LEASE)
+    }
+
+    #[tokio::test]
+    async fn a_data_directory_belongs_to_one_cluster_instance() {
+        let (metadata, first, second) = (etcd(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        for (number, folder) in [(1, &first), (2, &second), (1, &first)] {
+            numbered(&metadata, number, folder.path()).list("/").await.unwrap();
+        }
+        let joined = |folder: &Path| kept(&folder.join(INSTANCE_FILE)).unwrap().unwrap();
+        assert_eq!(joined(first.path()), joined(second.path()), "all nodes join the same cluster instance");
+
+        // `other` simulates an etcd that lost its data. Before the second iteration, node 3 creates another cluster of
+        // the same name in it.
+        let (other, third) = (etcd(), tempfile::tempdir().unwrap());
+        for reported in ["no cluster named 'test'", "another cluster named 'test'"] {
+            let before = other.list("/").await.unwrap();
+            let stranger = node(&other, first.path());
+            let put = stranger.txn(vec![], vec![Op::put("/a", "1")]).await;
+            assert!(matches!(put, Err(MetadataError::Unavailable(_))), "{put:?}");
+            assert!(stranger.grant_lease(Duration::from_secs(1)).await.is_err());
+            assert_eq!(other.list("/").await.unwrap(), before, "a rejected node must not write to etcd");
+            let why = stranger.refused().await;
+            assert!(why.contains(reported), "{why}");
+            numbered(&other, 3, third.path()).get("/").await.unwrap();
+        }
+        node(&metadata, first.path()).get("/").await.unwrap();
+    }
+
+    const LEASE: Duration = Duration::from_secs(10);
+
+    /// Registers a node as alive, under a lease.
+    async fn register(node: &OwnCluster) -> Result<LeaseId, MetadataError> {
+        let lease = node.grant_lease(Duration::from_secs(10)).await?;
+        let alive = Op::Put { key: "/fulcrum/test/nodes/1".to_owned(), value: "{}".into(), lease: Some(lease) };
+        node.txn(Vec::new(), vec![alive]).await.map(|_| lease)
+    }
+
+    #[tokio::test]
+    async fn only_one_of_two_data_directories_can_use_a_node_number() {
+        let (metadata, first, second) = (etcd(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let one = node(&metadata, first.path());
+        let lease = register(&one).await.unwrap();
+        // While the first process is alive, a claim from another directory is rejected. A claim from the same directory
+        // is accepted, as for a restart after a kill.
+        let other = node(&metadata, second.path());
+        assert!(register(&other).await.is_err());
+        let why = other.refused().await;
+        assert!(why.contains("n1") && why.contains("number"), "{why}");
+        let later = register(&node(&metadata, first.path())).await.unwrap();
+        one.keep_alive(lease).await.unwrap();
+
+        // Revoke the lease to simulate its expiry. A second data directory can now claim the node number. Its claim
+        // fences the first process, even if that process is still running.
+        metadata.revoke_lease(later).await.unwrap();
+        let other = node(&metadata, second.path());
+        register(&other).await.unwrap();
+        let put = one.txn(Vec::new(), vec![Op::put("/a", "1")]).await;
+        assert!(matches!(put, Err(MetadataError::Unavailable(_))), "{put:?}");
+        assert_eq!(metadata.get("/a").await, Ok(None));
+        assert!(one.refused().await.contains("n1"));
+        other.txn(Vec::new(), vec![Op::put("/a", "2")]).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_copied_data_directory_is_rejected_if_the_original_renews_its_lease() {
+        let (metadata, first, second) = (etcd(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let one = node(&metadata, first.path());
+        let lease = register(&one).await.unwrap();
+        for file in [INSTANCE_FILE, DIRECTORY] {
+            fs::copy(first.path().join(file), second.path().join(file)).unwrap();
+        }
+        let copy = node(&metadata, second.path());
+        let waits = register(&copy).await.unwrap_err().to_string();
+        assert!(waits.contains("the previous process of n1 still has a lease") && !waits.contains("copy"), "{waits}");
+        assert!(copy.refused.borrow().is_none(), "the copy must wait, because the first process may be dead");
+        tokio::time::advance(LEASE * 2).await;
+        assert!(register(&copy).await.is_err());
+        assert!(copy.refused.borrow().is_none(), "etcd may have restarted meanwhile");
+        for _ in 0..7 {
+            tokio::time::advance(Duration::from_secs(2)).await;
+            assert!(register(&copy).await.is_err());
+        }
+        assert!(copy.refused().await.contains("copy"));
+        one.txn(Vec::new(), vec![Op::put("/a", "1")]).await.unwrap();
+
+        // Revoke the lease, so that the first process counts as dead. The process with the copied directory then takes
+        // over the node number and fences the first process.
+        metadata.revoke_lease(lease).await.unwrap();
+        let moved = node(&metadata, second.path());
+        register(&moved).await.unwrap();
+        assert!(one.txn(Vec::new(), vec![Op::put("/a", "2")]).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_lease_renewal_detects_that_the_node_was_replaced() {
+        let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
+        let one = node(&metadata, folder.path());
+        let lease = one.grant_lease(Duration::from_secs(10)).await.unwrap();
+        one.keep_alive(lease).await.unwrap();
+        let replaced = Op::put("/fulcrum/test/directories/1", "another");
+        metadata.txn(Vec::new(), vec![replaced]).await.unwrap();
+        let lost = one.keep_alive(lease).await;
+        assert!(matches!(lost, Err(MetadataError::Unavailable(_))), "{lost:?}");
+        assert!(one.refused().await.contains("n1"));
+    }
+
+    #[tokio::test]
+    async fn an_etcd_without_its_data_is_reported_and_does_not_stop_the_node() {
+        let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
+        let one = node(&metadata, folder.path());
+        one.get("/").await.unwrap();
+        let key = "/fulcrum/test/directories/1".to_owned();
+        metadata.txn(Vec::new(), vec![Op::Delete { key }]).await.unwrap();
+        let put = one.txn(Vec::new(), vec![Op::put("/a", "1")]).await;
+        assert!(matches!(&put, Err(MetadataError::Unavailable(why)) if why.contains("has lost")), "{put:?}");
+        assert_eq!(metadata.get("/a").await, Ok(None));
+        assert!(one.refused.borrow().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_failed_comparison_of_another_key_does_not_stop_the_node() {
+        let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
+        let one = node(&metadata, folder.path());
+        let absent = |key: &str| Compare::new(key, Revision::ABSENT);
+        one.txn(vec![absent("/a")], vec![Op::put("/a", "1")]).await.unwrap();
+        let again = one.txn(vec![absent("/a")], vec![Op::put("/a", "2")]).await;
+        assert!(matches!(again, Ok(TxnOutcome::Failed { .. })), "{again:?}");
+        assert!(one.refused.borrow().is_none());
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_or_read_only_data_directory_does_not_join() {
+        let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
+        let gone = node(&metadata, &folder.path().join("gone"));
+        assert!(gone.get("/").await.is_err());
+        assert!(gone.refused().await.contains("cannot write"));
+        fs::create_dir(folder.path().join(INSTANCE_FILE)).unwrap();
+        let unreadable = node(&metadata, folder.path());
+        assert!(unreadable.get("/").await.is_err());
+        assert!(unreadable.refused().await.contains("cannot read"));
+    }
+}

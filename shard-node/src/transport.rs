@@ -1,0 +1,105 @@
+//! Streams between nodes for replication messages. Each pair of nodes has one stream per direction, which all groups
+//! share.
+//!
+//! **Guarantees.** While a stream is open, messages to a peer arrive in order. The messages of one event loop iteration
+//! travel in as few batches as possible. Any message may be lost. That is safe, because the replication protocol
+//! retransmits.
+//!
+//! **Protocol.** The sender opens `Peer.Link` and first sends its cluster id, its node id, the expected receiver and
+//! its boot id. A receiver with another cluster id or node id rejects the stream, so messages cannot reach a different
+//! node that has taken over the address. Keep-alive pings detect a peer that disappears. The sender then reconnects to
+//! the address in its current cluster map, with increasing delays.
+//!
+//! `fulcrum_server::tls` checks the sender's certificate before the sender's first message.
+
+mod accept;
+mod late_votes;
+mod link;
+mod message;
+mod network;
+mod queue;
+
+pub(crate) use accept::{PeerIncarnations, PeerService};
+pub use network::Network;
+pub(crate) use queue::Depth;
+
+use fulcrum_api::secret::Internal;
+use fulcrum_api::wire::internal::{PeerMessage, TracedEntry};
+use fulcrum_cluster::{ClusterId, ClusterMap};
+use fulcrum_replication::Message;
+use fulcrum_server::tls::Dialer;
+use fulcrum_types::{BootId, GroupId, NodeId};
+use late_votes::LateVotes;
+use message::message_to_wire;
+use queue::Outgoing;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Maximum size of a message to a peer. A leaderless object travels in one message, with the copies that retries have
+/// made. Each of up to 8 replicas can add 15 MiB to it during a restore, before it sees the writes of the others.
+pub(crate) const MAX_PEER_MESSAGE_BYTES: usize = 128 * 1024 * 1024;
+
+/// How this node identifies itself to its peers.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalPeer {
+    pub(crate) cluster: ClusterId,
+    pub(crate) node: NodeId,
+    pub(crate) boot: BootId,
+    /// Credentials that the node sends to its peers.
+    pub(crate) shows: Internal,
+}
+
+struct Link {
+    queue: Arc<Outgoing>,
+    /// The task ends when the transport is dropped.
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The sending side. It has a link to each peer that it has ever sent a message to.
+pub(crate) struct Transport {
+    local: LocalPeer,
+    network: Network,
+    map: watch::Receiver<Arc<ClusterMap>>,
+    dialer: Dialer,
+    bound_bytes: usize,
+    links: BTreeMap<NodeId, Link>,
+    late_votes: LateVotes,
+}
+
+impl Transport {
+    pub(crate) fn new(
+        local: LocalPeer,
+        network: Network,
+        map: watch::Receiver<Arc<ClusterMap>>,
+        dialer: Dialer,
+        bound_bytes: usize,
+    ) -> Self {
+        Self { local, network, map, dialer, bound_bytes, links: BTreeMap::new(), late_votes: LateVotes::default() }
+    }
+
+    /// Queues a message. Delivery is not guaranteed. Call this method within a tokio runtime.
+    pub(crate) fn send(&mut self, to: NodeId, group: GroupId, message: &Message, traced: Vec<TracedEntry>) {
+        if !self.network.connects(self.local.node, to) {
+            return;
+        }
+        let message = match self.network.delays_votes() {
+            true => self.late_votes.delay(to, group, message),
+            false => Some(Cow::Borrowed(message)),
+        };
+        let Some(message) = message else { return };
+        let link = self.links.entry(to).or_insert_with(|| {
+            let queue = Outgoing::new(self.bound_bytes);
+            let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queue.clone());
+            Link { queue, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
+        });
+        link.queue.push(PeerMessage { traced, ..message_to_wire(group, &message) });
+    }
+
+    /// Returns the state of the queue to each peer.
+    pub(crate) fn depths(&self) -> impl Iterator<Item = (NodeId, Depth)> {
+        self.links.iter().map(|(peer, link)| (*peer, link.queue.depth()))
+    }
+}

@@ -1,0 +1,26 @@
+//! Tests of a whole cluster in one process.
+
+mod alter;
+mod backup;
+mod clocks;
+mod contention;
+mod force;
+mod leaderless_api;
+mod lifecycle;
+mod metadata_outage;
+mod mode_cycle;
+mod pipeline;
+mod placement;
+mod reverted_disk;
+mod routers;
+mod scale;
+mod scale_load;
+mod scale_trouble;
+mod scale_watch;
+mod sessions;
+mod siblings;
+mod support;
+mod transactions;
+mod transactions_bank;
+mod transactions_crash;
+mod watch;

@@ -1,0 +1,198 @@
+//! Groups that have lost too many replicas: how requests fail, and how an operator starts such a group from a remaining
+//! replica.
+
+use fulcrum_client::{Client, Config, Error, GroupPrimary, GroupStatus, KeyspaceSpec, Level};
+use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_shard_node::config::TimesConfig;
+use fulcrum_types::{Mode, NodeId};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time from the loss of the majority until requests fail with an error that names this cause.
+const KNOWN_WITHIN: Duration = Duration::from_secs(8);
+/// Maximum duration of a request once the group has noticed that it lost its majority.
+const FAILS_WITHIN: Duration = Duration::from_secs(3);
+
+async fn group(client: &Client) -> GroupStatus {
+    client.admin().status(None).await.unwrap().groups[0].clone()
+}
+
+async fn until(what: &str, client: &Client, holds: impl Fn(&GroupStatus) -> bool) {
+    let begun = Instant::now();
+    while !holds(&group(client).await) {
+        assert!(begun.elapsed() < TIMEOUT, "{what}: {:?}", group(client).await);
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Starts three nodes with a keyspace of one group and one key. All replicas are in sync.
+async fn start(mode: Mode, node_lease: Duration) -> (LocalCluster, Client) {
+    let options = LocalClusterOptions {
+        times: TimesConfig { node_lease, ..TimesConfig::default() },
+        ..LocalClusterOptions::default()
+    };
+    let cluster = LocalCluster::start(options).await.unwrap();
+    let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
+    let client = Client::connect(config).await.unwrap();
+    let spec = KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(1), ..KeyspaceSpec::default() };
+    client.admin().create_keyspace("users", spec).await.unwrap();
+    client.keyspace("users").put("k", "1").await.unwrap();
+    until("all in sync", &client, |group| group.in_sync.len() == 3).await;
+    (cluster, client)
+}
+
+/// Repeats a forced start from `node` until the result is as expected. Returns that result.
+async fn force_until(
+    client: &Client,
+    node: NodeId,
+    expected: impl Fn(&Result<GroupPrimary, Error>) -> bool,
+) -> Result<GroupPrimary, Error> {
+    let (id, begun) = (group(client).await.id, Instant::now());
+    loop {
+        let result = client.admin().force_start(id, node).await;
+        if expected(&result) {
+            return result;
+        }
+        assert!(begun.elapsed() < TIMEOUT, "{result:?}");
+        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+fn refused_with(reason: &'static str) -> impl Fn(&Result<GroupPrimary, Error>) -> bool {
+    move |result| result.as_ref().is_err_and(|error| error.to_string().contains(reason))
+}
+
+#[tokio::test]
+async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
+    let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(3)).await;
+    let users = client.keyspace("users");
+    let primary = group(&client).await.primary.unwrap();
+    let others: Vec<NodeId> = cluster.nodes().filter(|node| *node != primary).collect();
+    for node in &others {
+        cluster.crash_node(*node).await;
+    }
+    until("only the primary in sync", &client, |group| group.in_sync == [primary]).await;
+    cluster.crash_node(primary).await;
+    for node in &others {
+        cluster.restart_node(*node).await.unwrap();
+    }
+
+    let id = group(&client).await.id;
+    let early = client.admin().force_start(id, others[0]).await.unwrap_err().to_string();
+    assert!(early.contains("was not started") && early.contains("can elect a primary"), "{early}");
+    let led = force_until(&client, others[0], Result::is_ok).await.unwrap();
+    assert_eq!(led.node, others[0]);
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
+    users.put("k", "2").await.unwrap();
+    let report = client.admin().failover_report(None, false).await.unwrap();
+    assert!(report.certificates.iter().any(|loss| loss.new_epoch == led.epoch), "{report:?}");
+
+    cluster.restart_node(primary).await.unwrap();
+    until("all in sync again", &client, |group| group.in_sync.len() == 3).await;
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "2");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
+    // The node lease is long, because a live node on a busy machine could fail to renew a shorter one.
+    let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(8)).await;
+    let users = client.keyspace("users");
+    let primary = group(&client).await.primary.unwrap();
+    let others: Vec<NodeId> = cluster.nodes().filter(|node| *node != primary).collect();
+    let (behind, ahead) = (others[0], others[1]);
+    cluster.crash_node(behind).await;
+    until("two in sync", &client, |group| group.in_sync.len() == 2).await;
+    users.put("k", "2").await.unwrap();
+    cluster.crash_node(ahead).await;
+    until("only the primary in sync", &client, |group| group.in_sync == [primary]).await;
+    cluster.crash_node(primary).await;
+    cluster.silence_node(ahead);
+    cluster.restart_node(ahead).await.unwrap();
+    cluster.restart_node(behind).await.unwrap();
+
+    let not_reported = refused_with("has not reported its log");
+    force_until(&client, behind, not_reported).await.unwrap_err();
+    cluster.heal_network();
+    let longer_log = refused_with("has a longer log");
+    force_until(&client, behind, longer_log).await.unwrap_err();
+    cluster.crash_node(ahead).await;
+    let led = force_until(&client, behind, Result::is_ok).await.unwrap();
+    assert_eq!(led.node, behind);
+    cluster.stop().await;
+}
+
+/// Starts a `raft` group and crashes all nodes except the primary. Returns the primary and the crashed nodes.
+async fn without_majority() -> (LocalCluster, Client, NodeId, Vec<NodeId>) {
+    let (mut cluster, client) = start(Mode::Raft, Duration::from_secs(3)).await;
+    let left = group(&client).await.primary.unwrap();
+    let gone: Vec<NodeId> = cluster.nodes().filter(|node| *node != left).collect();
+    for node in &gone {
+        cluster.crash_node(*node).await;
+    }
+    (cluster, client, left, gone)
+}
+
+#[tokio::test]
+async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
+    let (mut cluster, client, _, gone) = without_majority().await;
+    let users = client.keyspace("users");
+    let begun = Instant::now();
+    loop {
+        let error = users.put("k", "2").await.unwrap_err();
+        if error.code() == "NO_MAJORITY" {
+            break;
+        }
+        // The write's outcome is unknown, because the primary has not yet noticed that it lost its majority. It must
+        // notice within `KNOWN_WITHIN`.
+        assert!(begun.elapsed() < KNOWN_WITHIN, "{error}");
+    }
+    let begun = Instant::now();
+    let read = users.get("k").await.unwrap_err();
+    assert!(read.to_string().contains("no majority of the voters"), "{read}");
+    assert!(begun.elapsed() < FAILS_WITHIN, "{:?}", begun.elapsed());
+    assert!(users.clone().at(Level::Eventual).get("k").await.unwrap().value.is_some());
+    until("missing voters", &client, |group| group.missing_voters == gone).await;
+
+    cluster.restart_node(gone[0]).await.unwrap();
+    until("a majority again", &client, |group| group.ready).await;
+    users.put("k", "3").await.unwrap();
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "3");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
+    let (mut cluster, client, left, gone) = without_majority().await;
+    // The forced start succeeds only after the crashed nodes' leases have expired and the primary has noticed that it
+    // lost its majority.
+    let led = force_until(&client, left, Result::is_ok).await.unwrap();
+    assert_eq!(led.node, left);
+    let report = client.admin().failover_report(None, false).await.unwrap();
+    assert!(report.certificates.iter().any(|loss| loss.new_epoch == led.epoch), "{report:?}");
+
+    for node in gone {
+        cluster.restart_node(node).await.unwrap();
+    }
+    until("three voters again", &client, |group| group.in_sync.len() == 3).await;
+    let users = client.keyspace("users");
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
+    users.put("k", "2").await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes_are_lost() {
+    let (mut cluster, client, left, gone) = without_majority().await;
+    force_until(&client, left, Result::is_ok).await.unwrap();
+    cluster.add_node(None).await.unwrap();
+    for node in gone {
+        client.admin().drain_node(node).await.unwrap();
+    }
+    until("two voters", &client, |group| group.in_sync.len() == 2).await;
+    let users = client.keyspace("users");
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
+    users.put("k", "2").await.unwrap();
+    cluster.stop().await;
+}

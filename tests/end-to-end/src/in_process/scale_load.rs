@@ -1,0 +1,338 @@
+//! Test support for scaling: a cluster with one keyspace, and a load that checks every response.
+
+use crate::in_process::support::start;
+use bytes::Bytes;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_client::{
+    Client, Condition, Config, Error, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Session, Version,
+    WriteOp, WriteOutcome,
+};
+use fulcrum_cluster::{ClusterMap, SlotTable};
+use fulcrum_lab::local_cluster::LocalCluster;
+use fulcrum_metadata::ClusterEvent;
+use fulcrum_types::{GroupId, NodeId, SLOTS, Slot, SlotMove};
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+/// Name of the keyspace.
+pub const NAME: &str = "orders";
+/// Limit for every request and every wait.
+pub const LIMIT: Duration = Duration::from_secs(60);
+/// Prefix of the rows that never change.
+pub const FIXED: &str = "fixed/";
+/// Prefix of the accounts. Their balances sum to 0.
+pub const ACCOUNT: &str = "account/";
+
+const FIXED_ROWS: usize = 300;
+const KEYS_PER_WRITER: usize = 24;
+const ACCOUNTS: usize = 16;
+/// Pause between two rounds of a task. It leaves CPU time for the move.
+const PAUSE: Duration = Duration::from_millis(60);
+
+/// Repeats `probe` until it returns a value.
+pub async fn until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+    let found = timeout(LIMIT, async {
+        loop {
+            match probe().await {
+                Some(found) => return found,
+                None => sleep(Duration::from_millis(20)).await,
+            }
+        }
+    });
+    found.await.unwrap_or_else(|_| panic!("timed out before {what}"))
+}
+
+/// Returns the old and the new owner of each slot whose owner differs.
+pub fn moved(before: &SlotTable, after: &SlotTable) -> Vec<(GroupId, GroupId)> {
+    let owners = (0..SLOTS).map(|slot| (before.group_of(Slot(slot)), after.group_of(Slot(slot))));
+    owners.filter(|(old, new)| old != new).collect()
+}
+
+/// A cluster with the keyspace [`NAME`], which contains the fixed rows.
+pub struct Scene {
+    pub cluster: LocalCluster,
+    pub client: Client,
+    /// The keyspace, with a session that has seen the fixed rows.
+    pub orders: Keyspace,
+    /// The fixed rows. Every second one expires in an hour.
+    pub fixed: Vec<Row>,
+    mode: Mode,
+    config: Config,
+}
+
+impl Scene {
+    pub async fn new(nodes: u64, mode: Mode, groups: u32) -> Self {
+        let cluster = start(nodes).await;
+        let config = Config::new(cluster.router_address().to_string()).deadline(LIMIT);
+        let client = Client::connect(config.clone()).await.unwrap();
+        let spec = KeyspaceSpec {
+            groups: Some(groups),
+            mode: Some(mode.to_string()),
+            // An overloaded machine must not cause a failover, which could lose acknowledged writes in `async`.
+            grace: (mode == Mode::Async).then_some(Duration::from_secs(20)),
+            ..KeyspaceSpec::default()
+        };
+        client.admin().create_keyspace(NAME, spec).await.unwrap();
+        let orders = client.keyspace(NAME).in_session(&Session::new()).at(Level::Session);
+        let puts = (0..FIXED_ROWS).map(|number| {
+            let ttl = number.is_multiple_of(2).then_some(Duration::from_secs(3600));
+            let value = number.to_string().into();
+            WriteOp::new(format!("{FIXED}{number}"), Mutation::Put { value, ttl })
+        });
+        orders.batch_write(puts.collect::<Vec<_>>()).await.unwrap();
+        let fixed = scan_fixed(&orders).await;
+        assert_eq!(fixed.len(), FIXED_ROWS);
+        Self { cluster, client, orders, fixed, mode, config }
+    }
+
+    pub async fn map(&self) -> Arc<ClusterMap> {
+        self.cluster.store().load_map().await.unwrap()
+    }
+
+    pub async fn slots(&self) -> SlotTable {
+        self.map().await.keyspace_by_name(NAME).unwrap().slots.clone()
+    }
+
+    pub async fn primary(&self, group: GroupId) -> NodeId {
+        until("the group has a primary", async || {
+            let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
+            groups.iter().find(|status| status.id == group && status.ready)?.primary
+        })
+        .await
+    }
+
+    /// Waits until all replicas are in sync.
+    pub async fn in_sync(&self) {
+        until("all replicas are in sync", async || {
+            let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
+            let mut all = groups.iter();
+            all.all(|group| group.ready && group.in_sync.len() == group.replicas.len()).then_some(())
+        })
+        .await;
+    }
+
+    pub async fn begin_scale(&self, groups: u32) {
+        self.client.admin().scale_keyspace(NAME, groups).await.unwrap();
+    }
+
+    pub async fn scale(&self, groups: u32) {
+        self.begin_scale(groups).await;
+        self.scaled(groups).await;
+    }
+
+    /// Starts a scale. Calls `act` as soon as the map shows a decided batch, and returns the move of that batch.
+    pub async fn scale_and_interrupt(&self, groups: u32, act: impl FnOnce()) -> SlotMove {
+        let mut events = self.cluster.store().watch();
+        let decided = async {
+            loop {
+                let ClusterEvent::Map(map) = events.next().await.unwrap() else {
+                    continue;
+                };
+                let current = &map.keyspace_by_name(NAME).unwrap().scaling.current;
+                if let Some(current) = current.as_ref().filter(|current| current.decided.is_some()) {
+                    act();
+                    return current.clone();
+                }
+            }
+        };
+        let (decided, ()) = tokio::join!(timeout(LIMIT, decided), self.begin_scale(groups));
+        decided.expect("no batch was decided")
+    }
+
+    /// Waits until no move runs and exactly `groups` groups own slots. Then waits until the router has that map.
+    pub async fn scaled(&self, groups: u32) {
+        let version = until("the scale is complete", async || {
+            let map = self.map().await;
+            let keyspace = map.keyspace_by_name(NAME).unwrap();
+            let owners = map.groups_of(keyspace.id);
+            let owners = owners.filter(|group| !keyspace.slots.set_of(*group).is_empty());
+            (keyspace.scaling.current.is_none() && owners.count() == groups as usize).then(|| map.version())
+        })
+        .await;
+        until("the router has the map", async || {
+            let status = self.client.admin().status(Some(NAME)).await.unwrap();
+            (status.map_version >= version).then_some(())
+        })
+        .await;
+    }
+
+    /// Checks that the fixed rows are unchanged, and that the groups have deleted the keys that they do not own.
+    pub async fn check_rows(&self) {
+        assert!(scan_fixed(&self.orders).await == self.fixed, "fixed rows have changed");
+        let scan = self.client.keyspace(NAME).scan(Range::all());
+        let rows: Vec<Row> = scan.rows().try_collect().await.unwrap();
+        self.until_key_count(rows.len()).await;
+    }
+
+    /// Waits until the groups together store this many keys.
+    pub async fn until_key_count(&self, expected: usize) {
+        until("the groups store the expected number of keys", async || {
+            let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
+            let keys: u64 = groups.iter().map(|group| group.data().keys).sum();
+            (keys == expected as u64).then_some(())
+        })
+        .await;
+    }
+
+    /// Starts writers of all kinds, a scanner and, if the mode allows transactions, transfers.
+    pub async fn load(&self) -> Load {
+        let stop = Arc::new(AtomicBool::new(false));
+        let smart = Client::connect_smart(self.config.clone()).await.unwrap();
+        let writers = [
+            ("single", &self.client, Style::Single),
+            ("batch", &self.client, Style::Batch),
+            ("pipeline", &self.client, Style::Pipeline),
+            ("smart", &smart, Style::Single),
+            ("smart-pipeline", &smart, Style::Pipeline),
+        ];
+        let writers = writers.map(|(name, client, style)| write(client.clone(), name, style, stop.clone()));
+        let mut tasks: Vec<_> = writers.into_iter().map(tokio::spawn).collect();
+        tasks.push(tokio::spawn(scan(self.orders.clone(), self.fixed.clone(), stop.clone())));
+        if self.mode != Mode::Async {
+            tasks.push(tokio::spawn(transfer(self.client.clone(), stop.clone())));
+        }
+        Load { stop, tasks }
+    }
+}
+
+/// Running tasks. Each one panics at the first error or wrong response.
+pub struct Load {
+    stop: Arc<AtomicBool>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl Load {
+    /// Lets each task run one more round and check its final state.
+    pub async fn finish(self) {
+        self.stop.store(true, Ordering::Relaxed);
+        try_join_all(self.tasks).await.unwrap();
+    }
+}
+
+/// The numbers of the rounds. The last round starts after `stop` is set.
+fn rounds(stop: Arc<AtomicBool>) -> impl Iterator<Item = usize> {
+    let mut was_last = false;
+    (0..).take_while(move |_| !std::mem::replace(&mut was_last, stop.load(Ordering::Relaxed)))
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Style {
+    Single,
+    Batch,
+    Pipeline,
+}
+
+/// Creates, changes and deletes its own keys. Each write requires the result of the previous one, so a write that is
+/// lost or applied twice fails a condition.
+async fn write(client: Client, name: &str, style: Style, stop: Arc<AtomicBool>) {
+    let keyspace = client.keyspace(NAME).in_session(&Session::new()).at(Level::Session);
+    let pipeline = client.pipeline();
+    let key = |number: usize| format!("{name}/{number}");
+    // The last version of each key, and whether it has a value.
+    let mut known = [(Version(0), false); KEYS_PER_WRITER];
+    for round in rounds(stop) {
+        let count = if style == Style::Single { 1 } else { KEYS_PER_WRITER / 3 };
+        let numbers: Vec<usize> = (0..count).map(|at| (round * count + at) % KEYS_PER_WRITER).collect();
+        let ops = numbers.iter().map(|&number| next_write(key(number), known[number]));
+        let ops: Vec<WriteOp> = ops.collect();
+        let outcomes = match style {
+            Style::Batch => {
+                let items = keyspace.batch_write(ops.clone()).await.unwrap().items;
+                items.into_iter().map(Result::unwrap).collect()
+            }
+            Style::Single => vec![request(&keyspace, &ops[0]).await.unwrap().outcome],
+            Style::Pipeline => {
+                let mut pending = Vec::new();
+                for op in &ops {
+                    pending.push(request(&keyspace, op).submit(&pipeline).await.unwrap());
+                }
+                let written = try_join_all(pending).await.unwrap();
+                written.into_iter().map(|written| written.outcome).collect()
+            }
+        };
+        for ((&number, op), outcome) in numbers.iter().zip(&ops).zip(outcomes) {
+            let last = known[number].0;
+            match outcome {
+                WriteOutcome::Applied { version, .. } if version > last => {
+                    known[number] = (version, op.mutation.value().is_some());
+                }
+                _ => panic!("{op:?} after {last:?} got {outcome:?}"),
+            }
+        }
+        let number = random_u64() as usize % KEYS_PER_WRITER;
+        let (got, (version, exists)) = (keyspace.get(key(number)).await.unwrap(), known[number]);
+        let found = got.value.as_ref().map(|value| value.version);
+        assert_eq!(found, exists.then_some(version), "{}: {got:?}", key(number));
+        sleep(PAUSE).await;
+    }
+    let items = keyspace.batch_get((0..KEYS_PER_WRITER).map(key)).await.unwrap().items;
+    let found: Vec<_> = items.into_iter().map(|item| Some(item.unwrap()?.version)).collect();
+    assert_eq!(found, known.map(|(version, exists)| exists.then_some(version)), "{name}");
+}
+
+fn next_write(key: String, (version, exists): (Version, bool)) -> WriteOp {
+    let put = Mutation::put(Bytes::from_static(b"value"));
+    let (condition, mutation) = match exists {
+        false => (Condition::Absent, put),
+        true if random_u64().is_multiple_of(3) => (Condition::VersionIs(version), Mutation::Delete),
+        true => (Condition::VersionIs(version), put),
+    };
+    WriteOp { key: key.into(), condition, mutation, context: Default::default() }
+}
+
+fn request<'a>(keyspace: &'a Keyspace, op: &WriteOp) -> fulcrum_client::Write<'a> {
+    let write = match op.mutation.value() {
+        Some(value) => keyspace.put(&op.key, value),
+        None => keyspace.delete(&op.key),
+    };
+    write.only_if(op.condition.clone())
+}
+
+pub async fn scan_fixed(keyspace: &Keyspace) -> Vec<Row> {
+    keyspace.scan(Range::prefix(FIXED)).rows().try_collect().await.unwrap()
+}
+
+/// Every scan must return each fixed row once, with its original version and expiry.
+async fn scan(keyspace: Keyspace, fixed: Vec<Row>, stop: Arc<AtomicBool>) {
+    for _ in rounds(stop) {
+        let rows = scan_fixed(&keyspace).await;
+        let wrong = rows.iter().zip(&fixed).find(|(found, expected)| found != expected);
+        assert_eq!((rows.len(), wrong), (fixed.len(), None));
+        sleep(3 * PAUSE).await;
+    }
+}
+
+/// Parses the value of an account. An account without a value has the balance 0.
+pub fn balance(value: Option<&Bytes>) -> i64 {
+    value.map_or(0, |value| std::str::from_utf8(value).unwrap().parse().unwrap())
+}
+
+/// Transfers 1 between random accounts. Snapshots must show exactly the acknowledged transfers.
+async fn transfer(client: Client, stop: Arc<AtomicBool>) {
+    let account = |number: usize| (NAME, format!("{ACCOUNT}{number}"));
+    let mut balances = [0; ACCOUNTS];
+    let transactions = client.transactions().attempts(u32::MAX);
+    for _ in rounds(stop) {
+        let from = random_u64() as usize % ACCOUNTS;
+        let to = (from + 1 + random_u64() as usize % (ACCOUNTS - 1)) % ACCOUNTS;
+        let committed = transactions.run(|t| async move {
+            let found = t.get_many([account(from), account(to)]).await?;
+            t.put(NAME, account(from).1, (balance(found[0].as_ref()) - 1).to_string());
+            t.put(NAME, account(to).1, (balance(found[1].as_ref()) + 1).to_string());
+            Ok::<(), Error>(())
+        });
+        assert!(committed.await.unwrap().committed());
+        balances[from] -= 1;
+        balances[to] += 1;
+        let accounts: Vec<_> = (0..ACCOUNTS).map(account).collect();
+        let seen = transactions.snapshot(accounts).await.unwrap().values;
+        let seen: Vec<i64> = seen.iter().map(|v| balance(v.as_ref().map(|v| &v.value))).collect();
+        assert_eq!(seen, balances);
+        sleep(PAUSE).await;
+    }
+}

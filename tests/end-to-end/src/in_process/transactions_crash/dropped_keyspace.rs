@@ -1,0 +1,106 @@
+//! A keyspace is dropped while transactions are in flight. Keys of other keyspaces must not stay locked.
+
+use super::*;
+
+/// Returns three keys in different groups: one in `accounts`, which has the home group, and two in `stock`. Also
+/// returns the two `stock` keys separately.
+fn across(world: &World, map: &fulcrum_cluster::ClusterMap, name: &str) -> (Vec<NamedKey>, [NamedKey; 2]) {
+    let home = key("accounts", name);
+    let mut groups = Vec::new();
+    let mut others = Vec::new();
+    for number in 0.. {
+        let other = key("stock", &format!("{name}/{number}"));
+        let group = world.group_of(map, &other);
+        if !groups.contains(&group) {
+            groups.push(group);
+            others.push(other);
+        }
+        if others.len() == 2 {
+            break;
+        }
+    }
+    let others = [others[0].clone(), others[1].clone()];
+    let all = vec![home, others[0].clone(), others[1].clone()];
+    (all, others)
+}
+
+/// Returns how many of the keys exist. Fails if one of them stays locked.
+async fn present(world: &World, keys: &[NamedKey]) -> usize {
+    let mut present = 0;
+    for key in keys {
+        let keyspace = world.client.keyspace(&key.keyspace);
+        present += usize::from(keyspace.get(key.what.clone()).await.unwrap().value.is_some());
+        keyspace.put(key.what.clone(), "later").await.unwrap();
+    }
+    present
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropping_a_keyspace_first_finishes_its_transactions() {
+    let world = World::new().await;
+    let map = world.map().await;
+    let cluster_view = ClusterView::of(&world).await;
+    let (undecided, undecided_others) = across(&world, &map, "undecided");
+    let (committed, committed_others) = across(&world, &map, "committed");
+    assert!(die(&cluster_view, &write_all(&undecided), 2, LastCall::Unsent).await);
+    assert!(die(&cluster_view, &write_all(&committed), 2, LastCall::Unheard).await);
+    world.client.admin().drop_keyspace("accounts").await.unwrap();
+
+    assert_eq!(present(&world, &committed_others).await, 2, "the transaction committed before the drop");
+    assert_eq!(present(&world, &undecided_others).await, 0);
+    world.settled().await;
+    let dropped = world.client.keyspace("accounts").get("undecided").await.unwrap_err();
+    assert!(matches!(dropped.request_error(), Some(RequestError::UnknownKeyspace { .. })), "{dropped}");
+}
+
+/// A coordinator with an old map prepares transactions after their home group was removed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_without_its_home_group_is_aborted() {
+    let world = World::new().await;
+    let map = world.map().await;
+    let mut cluster_view = ClusterView::of(&world).await;
+    cluster_view.stop_following();
+    world.client.admin().drop_keyspace("accounts").await.unwrap();
+    let (keys, others) = across(&world, &map, "late");
+    assert!(die(&cluster_view, &write_all(&keys), 2, LastCall::Unsent).await);
+    assert_eq!(present(&world, &others).await, 0);
+    world.settled().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_group() {
+    let world = World::new().await;
+    let map = world.map().await;
+    let mut cluster_view = ClusterView::of(&world).await;
+    cluster_view.stop_following();
+    world.client.admin().force_drop_keyspace("accounts").await.unwrap();
+    for (name, commit, expected) in [("aborted", false, 0), ("committed", true, 2)] {
+        let (keys, others) = across(&world, &map, name);
+        let (request, home) = (write_all(&keys), world.group_of(&map, &keys[0]));
+        assert!(die(&cluster_view, &request, 2, LastCall::Unsent).await);
+        // Sleep until the participants have timed out and asked the home group for the outcome.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let list = world.transactions.list(ListInDoubt::default()).await.unwrap();
+        assert_eq!(list.transactions.len(), 2, "no group knows the outcome: {list:?}");
+        let reported = world.transactions.end(request.id, home, commit).await.unwrap();
+        let is_committed = matches!(reported.outcome, TransactionOutcome::Committed(_));
+        assert_eq!(is_committed, commit, "{reported:?}");
+        assert_eq!(present(&world, &others).await, expected, "{name}");
+        world.settled().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_router_finishes_a_drop() {
+    let world = World::new().await;
+    let store = world.cluster.store();
+    // Simulates a router that crashed after it began to drop the keyspace.
+    let (id, _) = store.begin_drop("accounts").await.unwrap();
+    let began = Instant::now();
+    while store.load_map().await.unwrap().keyspace(id).is_some() {
+        assert!(began.elapsed() < TIMEOUT, "the groups still exist");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let map = store.load_map().await.unwrap();
+    assert!(map.is_drained(GroupId(1)) && !map.groups().contains_key(&GroupId(1)));
+}

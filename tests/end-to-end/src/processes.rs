@@ -1,0 +1,15 @@
+//! Tests of the services as real processes.
+
+mod console;
+mod encrypted;
+mod end_to_end;
+mod handshakes;
+#[cfg(target_os = "linux")]
+mod hostile;
+mod placement;
+mod readiness;
+mod restored_metadata;
+mod support;
+mod tokens;
+mod trouble;
+mod without_etcd;

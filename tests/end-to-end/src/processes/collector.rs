@@ -1,0 +1,146 @@
+//! An OTLP trace collector on loopback that stores all spans.
+
+use fulcrum_api::sockets::ReservedPort;
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
+use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
+use opentelemetry_proto::tonic::common::v1::KeyValue;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::trace::v1::Span;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use tokio::net::TcpListener;
+use tokio_stream::wrappers::TcpListenerStream;
+use tonic::{Request, Response, Status};
+
+/// Environment variable with the path of a Python interpreter that can run `relay.py`.
+/// If it is set, all spans pass through that relay first. `cargo xtask traces check` sets it.
+const BETWEEN: &str = "FULCRUM_TEST_COLLECTOR";
+/// Tolerance for the difference between the clocks of two processes.
+const SLACK_NS: u64 = 1_000_000;
+
+/// A span and the process that exported it.
+#[derive(Clone, Debug)]
+pub struct Seen {
+    pub service: String,
+    pub instance: String,
+    pub span: Span,
+}
+
+fn attribute(attributes: &[KeyValue], name: &str) -> Option<String> {
+    let found = attributes.iter().find(|attribute| attribute.key == name)?;
+    match found.value.as_ref()?.value.as_ref()? {
+        Value::StringValue(text) => Some(text.clone()),
+        Value::IntValue(number) => Some(number.to_string()),
+        other => Some(format!("{other:?}")),
+    }
+}
+
+impl Seen {
+    pub fn attribute(&self, name: &str) -> Option<String> {
+        attribute(&self.span.attributes, name)
+    }
+
+    /// Returns the service and the span's name, for example `fulcrum-router forward`.
+    pub fn named(&self) -> String {
+        format!("{} {}", self.service, self.span.name)
+    }
+
+    pub fn is_child_of(&self, parent: &Seen) -> bool {
+        self.span.parent_span_id == parent.span.span_id
+    }
+
+    /// Returns whether the span began and ended while `other` was open.
+    pub fn is_within(&self, other: &Seen) -> bool {
+        self.span.start_time_unix_nano + SLACK_NS >= other.span.start_time_unix_nano
+            && self.span.end_time_unix_nano <= other.span.end_time_unix_nano + SLACK_NS
+            && self.span.start_time_unix_nano <= self.span.end_time_unix_nano
+    }
+}
+
+/// The `relay.py` process, which forwards spans through third-party OTLP implementations. A span that passes through
+/// unchanged proves that these implementations can parse it.
+pub struct Between {
+    process: Child,
+    address: String,
+}
+
+impl Between {
+    fn start(python: &OsStr, to: &str) -> Self {
+        let ports = [ReservedPort::any().unwrap(), ReservedPort::any().unwrap()];
+        let [grpc, http] = ports.map(|port| port.address().unwrap().to_string());
+        let process = Command::new(python)
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/otel/relay.py"))
+            .args([&grpc, &http, to.trim_start_matches("http://")])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap_or_else(|error| {
+                panic!("cannot start the Python interpreter {} from {BETWEEN}: {error}", python.display())
+            });
+        Self { process, address: format!("http://{grpc}") }
+    }
+}
+
+impl Drop for Between {
+    fn drop(&mut self) {
+        // The relay ends when its standard input closes, and stops the processes that it started.
+        drop(self.process.stdin.take());
+        let _ = self.process.wait();
+    }
+}
+
+/// All spans that were exported so far.
+#[derive(Clone, Default)]
+pub struct Collector(Arc<Mutex<Vec<Seen>>>);
+
+impl Collector {
+    /// Starts a collector, with the relay in front of it if [`BETWEEN`] is set. Also returns the endpoint for spans.
+    pub async fn start() -> (Self, String, Option<Between>) {
+        let collector = Self::default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", listener.local_addr().unwrap());
+        let service = TraceServiceServer::new(collector.clone());
+        let server = tonic::transport::Server::builder().add_service(service);
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        match std::env::var_os(BETWEEN) {
+            Some(python) => {
+                let between = Between::start(&python, &address);
+                let address = between.address.clone();
+                (collector, address, Some(between))
+            }
+            None => (collector, address, None),
+        }
+    }
+
+    /// Returns the spans of a trace.
+    pub fn trace(&self, id: u128) -> Vec<Seen> {
+        let all = self.0.lock().unwrap();
+        let of_trace = |seen: &&Seen| seen.span.trace_id == id.to_be_bytes();
+        all.iter().filter(of_trace).cloned().collect()
+    }
+
+    /// Returns the ids of all traces with at least one span.
+    pub fn traces(&self) -> BTreeSet<Vec<u8>> {
+        let all = self.0.lock().unwrap();
+        all.iter().map(|seen| seen.span.trace_id.clone()).collect()
+    }
+}
+
+#[tonic::async_trait]
+impl TraceService for Collector {
+    async fn export(
+        &self,
+        request: Request<ExportTraceServiceRequest>,
+    ) -> Result<Response<ExportTraceServiceResponse>, Status> {
+        let mut all = self.0.lock().unwrap();
+        for resource in request.into_inner().resource_spans {
+            let attributes = resource.resource.unwrap_or_default().attributes;
+            let of = |name| attribute(&attributes, name).unwrap_or_default();
+            let (service, instance) = (of("service.name"), of("service.instance.id"));
+            let spans = resource.scope_spans.into_iter().flat_map(|scope| scope.spans);
+            all.extend(spans.map(|span| Seen { service: service.clone(), instance: instance.clone(), span }));
+        }
+        Ok(Response::new(ExportTraceServiceResponse::default()))
+    }
+}

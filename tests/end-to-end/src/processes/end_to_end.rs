@@ -1,0 +1,327 @@
+//! Real processes with a real etcd: operator commands and failures.
+
+use crate::processes::support::{World, now, probe, until};
+use bytes::Bytes;
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_metadata::Metadata;
+use fulcrum_types::{
+    CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyWrite, ListInDoubt, Mutation, OutcomeRequest,
+    OutcomeResponse, Priority, TransactionId, TransactionOutcome,
+};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// Maximum time of a failover, from the kill to the next acknowledged write.
+const FAILOVER: Duration = Duration::from_secs(3);
+const OUTAGE: Duration = Duration::from_secs(4);
+/// Maximum time that a transaction stays in doubt after its coordinator was killed.
+const DOUBT: Duration = Duration::from_secs(5);
+
+#[tokio::test]
+async fn a_cluster_of_processes_survives_failures_and_restarts() {
+    let Some(mut world) = World::new().await else { return };
+    starts_without_etcd_and_waits_for_it(&mut world).await;
+    stores_and_returns_values(&world).await;
+    survives_the_loss_of_a_primary(&mut world).await;
+    does_not_need_etcd_to_serve(&mut world).await;
+    survives_the_loss_of_a_coordinator(&world).await;
+    hands_over_when_it_is_stopped(&mut world).await;
+    rejects_a_second_node_with_the_same_number(&world).await;
+    keeps_serving_if_etcd_has_lost_its_data(&mut world).await;
+    stops_with_exit_code_0(&mut world).await;
+    does_not_join_another_cluster_with_the_same_name(&mut world).await;
+}
+
+async fn starts_without_etcd_and_waits_for_it(world: &mut World) {
+    world.etcd.stop();
+    world.add_router();
+    for _ in 0..3 {
+        world.add_node();
+    }
+    let endpoint = world.etcd.endpoint();
+    let router = world.router.as_ref().unwrap();
+    let node = &world.nodes[0];
+    until("the router and the node log that they wait for etcd", || {
+        [(router.log(), "waiting for the cluster's metadata"), (node.log(), "cannot open the metadata store; retrying")]
+            .iter()
+            .all(|(log, what)| log.contains(what) && log.contains(&endpoint))
+    })
+    .await;
+    assert!(router.serves().is_none(), "a router without a cluster map must not serve");
+    for (probed, reason) in [(&world.router_probed, endpoint.as_str()), (&world.probed[0], "no cluster map yet")] {
+        assert_eq!(probe(probed, "/healthz").0, 200, "a process that waits for etcd must be healthy");
+        let (status, reported) = probe(probed, "/readyz");
+        assert!(status == 503 && reported.contains(reason), "{reported}");
+    }
+    world.etcd.start_again().await;
+    world.wait_for_router();
+    until("the router is ready", || probe(&world.router_probed, "/readyz").0 == 200).await;
+}
+
+async fn stores_and_returns_values(world: &World) {
+    until("the cluster map has three nodes", || {
+        world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)
+    })
+    .await;
+    assert_eq!(world.ok(&["status"])["nodes"][1]["zone"], "zone-2");
+    world.ok(&["keyspace", "create", "users", "--groups", "1"]);
+    world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
+    until("all nodes are ready", || world.all_ready()).await;
+    assert!(world.all_in_sync(), "ready nodes must be in sync: {}", world.group());
+    let budget = world.ok(&["failover", "budget", "users"])[0]["between_failovers"].clone();
+    assert_eq!((&budget["first_ms"], &budget["longest_ms"]), (&2_000.into(), &30_000.into()));
+    let got = world.ok(&["get", "users", "alice"]);
+    assert_eq!((&got["value"], &got["receipt"]["achieved"]), (&"1".into(), &"linearizable".into()));
+}
+
+async fn survives_the_loss_of_a_primary(world: &mut World) {
+    let victim = world.primary().unwrap();
+    let killed = now();
+    world.nodes[victim - 1].kill();
+    world.ok(&["--deadline", "20s", "put", "users", "alice", "2"]);
+    let took = now().since(killed);
+    assert!(took < FAILOVER, "the failover took {took:?}");
+    assert_eq!(world.ok(&["get", "users", "alice"])["value"], "2");
+    assert_ne!(world.primary(), Some(victim));
+    world.restart_node(victim);
+    assert!(!world.all_ready(), "a restarted node must not be ready before it is in sync");
+    until("the node that was killed is ready again", || world.all_ready()).await;
+    assert!(world.all_in_sync(), "ready nodes must be in sync: {}", world.group());
+}
+
+async fn does_not_need_etcd_to_serve(world: &mut World) {
+    let epoch = world.group()["epoch"].clone();
+    world.etcd.stop();
+    let (begun, mut round) = (now(), 0);
+    while now().since(begun) < OUTAGE {
+        round += 1;
+        let value = round.to_string();
+        world.ok(&["--deadline", "2s", "put", "users", "bob", &value]);
+        assert_eq!(world.ok(&["--deadline", "2s", "get", "users", "bob"])["value"], value.as_str());
+    }
+    let refused = world.fulcrum(&["keyspace", "create", "later"]);
+    assert!(!refused.status.success(), "created a keyspace without etcd: {refused:?}");
+    assert_eq!(world.group()["epoch"], epoch, "the epoch changed without etcd");
+    assert!(world.all_ready(), "nodes must stay ready without etcd");
+    for probed in world.probed.iter().chain([&world.router_probed]) {
+        assert_eq!(probe(probed, "/healthz").0, 200);
+    }
+
+    // Kill the primary while etcd is down. The failover must wait until etcd is back, and then complete without an
+    // operator.
+    let victim = world.primary().unwrap();
+    world.nodes[victim - 1].kill();
+    let put = world.fulcrum(&["--deadline", "2s", "put", "users", "bob", "lost?"]);
+    assert!(!put.status.success(), "a write was acknowledged without a primary: {put:?}");
+    world.etcd.start_again().await;
+    world.ok(&["--deadline", "20s", "put", "users", "bob", "kept"]);
+    assert_eq!(world.ok(&["get", "users", "bob"])["value"], "kept");
+    world.restart_node(victim);
+    until("the node that was killed without etcd is in sync again", || world.all_in_sync()).await;
+    until("keyspaces can be created again", || {
+        world.fulcrum(&["keyspace", "create", "later", "--groups", "1"]).status.success()
+    })
+    .await;
+    world.ok(&["--deadline", "20s", "put", "later", "carol", "3"]);
+}
+
+/// A transaction that writes in both keyspaces.
+fn transaction(number: u64) -> CommitRequest {
+    let id = TransactionId::new(SystemClock.now().wall_ms, 1, number);
+    let write = |keyspace: &str| InKeyspace {
+        keyspace: keyspace.into(),
+        what: KeyWrite::new(Bytes::from(format!("t{number}")), Mutation::put(Bytes::from_static(b"1"))),
+    };
+    CommitRequest {
+        id,
+        priority: Priority(id),
+        writes: ["users", "later"].map(write).to_vec(),
+        ..CommitRequest::default()
+    }
+}
+
+async fn survives_the_loss_of_a_coordinator(world: &World) {
+    let mut coordinator = world.coordinator();
+    let connect = |address: &str| TransactionsClient::connect(format!("http://{address}"));
+    let mut alone = connect(&coordinator.address()).await.unwrap();
+    let mut router = connect(&world.router_address).await.unwrap();
+
+    let request = transaction(1);
+    let answer = alone.commit(v1::CommitRequest::from(request.clone())).await.unwrap();
+    let committed = Committed::try_from(answer.into_inner()).unwrap();
+    assert!(matches!(committed.outcome, CommitOutcome::Committed { rounds: 2, .. }), "{committed:?}");
+    assert_eq!(world.ok(&["get", "later", "t1"])["value"], "1");
+
+    // Some of these commits are in flight when the coordinator is killed.
+    let in_flight: Vec<_> = (2..22)
+        .map(|number| {
+            let (mut alone, request) = (alone.clone(), v1::CommitRequest::from(transaction(number)));
+            tokio::spawn(async move { alone.commit(request).await.is_ok() })
+        })
+        .collect();
+    tokio::time::sleep(Duration::from_millis(15)).await;
+    coordinator.kill();
+    let killed = now();
+    for one in in_flight {
+        let _ = one.await.unwrap();
+    }
+    loop {
+        let list = router.list_in_doubt(v1::ListInDoubtRequest::from(ListInDoubt::default())).await.unwrap();
+        let list = InDoubt::try_from(list.into_inner()).unwrap();
+        if list.transactions.is_empty() && list.silent.is_empty() {
+            break;
+        }
+        assert!(now().since(killed) < DOUBT, "transactions still in doubt: {list:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for number in 2..22 {
+        let key = format!("t{number}");
+        let there = ["users", "later"].map(|keyspace| world.fulcrum(&["get", keyspace, &key]).status.code());
+        assert_eq!(there[0], there[1], "only one of the two writes of {key} was applied");
+    }
+    let asked = OutcomeRequest { id: request.id, first_written: None, settle: false };
+    let response = router.get_outcome(v1::TransactionOutcomeRequest::from(asked)).await.unwrap();
+    let response = OutcomeResponse::try_from(response.into_inner()).unwrap();
+    assert!(matches!(response.outcome, TransactionOutcome::Committed(_)), "{response:?}");
+
+    let mut another = world.coordinator();
+    another.address();
+    another.ask_to_stop();
+    assert_eq!(another.ended().await.code(), Some(0), "{}", another.log());
+}
+
+/// Checks that no write fails while `doing` runs.
+async fn writes_go_on<T>(mut write: std::process::Command, doing: impl Future<Output = T>) -> T {
+    let stopped = Arc::new(AtomicBool::new(false));
+    let reported = stopped.clone();
+    let writer = std::thread::spawn(move || {
+        let mut written = 0;
+        while !reported.load(Ordering::Relaxed) {
+            let output = write.output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            written += 1;
+        }
+        written
+    });
+    let done = doing.await;
+    stopped.store(true, Ordering::Relaxed);
+    assert!(writer.join().unwrap() > 0);
+    done
+}
+
+async fn hands_over_when_it_is_stopped(world: &mut World) {
+    let leader = world.primary().unwrap();
+    until("all nodes are ready", || world.all_ready()).await;
+    let writes = world.command(&["--deadline", "5s", "put", "users", "dave", "1"]);
+    let leaving = &mut world.nodes[leader - 1];
+    let status = writes_go_on(writes, async {
+        leaving.ask_to_stop();
+        leaving.ended().await
+    })
+    .await;
+    assert_eq!(status.code(), Some(0), "{}", world.nodes[leader - 1].log());
+    let log = world.nodes[leader - 1].log();
+    assert!(!log.contains("still the primary"), "the node stopped before it handed over its groups: {log}");
+    world.ok(&["--deadline", "20s", "put", "users", "alice", "4"]);
+
+    let data = world.data_dir(leader);
+    for (node, cluster, reported) in [(leader, "other", "belongs to cluster 'test'"), (9, "test", "belongs to n")] {
+        let mut stranger = world.shard_node(node, cluster, &data, "127.0.0.1:0");
+        let status = stranger.ended().await;
+        assert!(!status.success() && stranger.log().contains(reported), "{status}: {}", stranger.log());
+    }
+    world.restart_node(leader);
+    until("the node that was stopped is in sync again", || world.all_in_sync()).await;
+    assert_eq!(world.ok(&["get", "users", "alice"])["value"], "4");
+}
+
+async fn rejects_a_second_node_with_the_same_number(world: &World) {
+    let before = world.ok(&["status"])["nodes"].clone();
+    let mut second = world.shard_node(1, "test", &world.data_dir(99), "127.0.0.1:0");
+    let status = second.ended().await;
+    assert_eq!(status.code(), Some(1));
+    let log = second.log();
+    assert!(log.contains("n1 is alive with another data directory"), "{log}");
+    // Start another process on a copy of the running node's data directory.
+    let copy = world.data_dir(98);
+    let copied = std::process::Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status();
+    assert!(copied.unwrap().success());
+    let mut third = world.shard_node(1, "test", &copy, "127.0.0.1:0");
+    let status = third.ended().await;
+    assert_eq!(status.code(), Some(1));
+    let log = third.log();
+    assert!(log.contains("uses a copy of this data directory"), "{log}");
+    let after = world.ok(&["status"])["nodes"].clone();
+    assert_eq!(before[0]["address"], after[0]["address"], "the address of n1 changed");
+}
+
+async fn keeps_serving_if_etcd_has_lost_its_data(world: &mut World) {
+    world.etcd.lose_data();
+    world.etcd.start_again().await;
+    until("all nodes log that etcd has lost its data", || {
+        let mut logs = world.nodes.iter().map(|node| node.log());
+        logs.all(|log| log.contains("has lost this cluster's metadata"))
+    })
+    .await;
+    let map = world.etcd.metadata().get("/fulcrum/test/map").await;
+    assert_eq!(map, Ok(None), "a process created a new cluster with the same name");
+    world.ok(&["--deadline", "2s", "put", "users", "alice", "5"]);
+    assert_eq!(world.ok(&["get", "users", "alice"])["value"], "5");
+}
+
+async fn stops_with_exit_code_0(world: &mut World) {
+    let mut all: Vec<_> = world.router.take().into_iter().chain(world.nodes.drain(..)).collect();
+    for service in &all {
+        service.ask_to_stop();
+    }
+    for service in &mut all {
+        let status = service.ended().await;
+        assert_eq!(status.code(), Some(0), "{}", service.log());
+    }
+}
+
+async fn does_not_join_another_cluster_with_the_same_name(world: &mut World) {
+    world.replace_etcd().await;
+    let mut node = world.shard_node(1, "test", &world.data_dir(1), "127.0.0.1:0");
+    let status = node.ended().await;
+    assert_eq!(status.code(), Some(1));
+    let log = node.log();
+    assert!(log.contains("no cluster named 'test'"), "{log}");
+    assert_eq!(world.etcd.metadata().get("/fulcrum/test/map").await, Ok(None), "the node wrote to the other cluster");
+}
+
+/// Invalid settings must stop a process at once, with exit code 2 and the name of the setting.
+#[test]
+fn invalid_settings_stop_a_process_with_exit_code_2() {
+    let run = |program: &str, arguments: &[&str]| {
+        let output = std::process::Command::new(program).args(arguments).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    };
+    let node = crate::processes::support::program("fulcrum-shard-node");
+    let router = crate::processes::support::program("fulcrum-router");
+    let coordinator = crate::processes::support::program("fulcrum-coordinator");
+    let cases = [
+        (node, vec![], "--node"),
+        (node, vec!["--nodes", "1"], "--nodes"),
+        (node, vec!["--node", "1", "--log-format", "yaml"], "telemetry.format"),
+        (router, vec!["--listen", "0.0.0.0:7400"], "insecure_listen"),
+        (router, vec!["--etcd", "https://127.0.0.1:2379"], "etcd.ca_file"),
+        (coordinator, vec!["--listen", "0.0.0.0:7450"], "coordinator.listen"),
+    ];
+    for (program, arguments, named) in cases {
+        let (code, said) = run(program, &arguments);
+        assert_eq!(code, Some(2), "{said}");
+        assert!(said.contains(named), "the output lacks '{named}': {said}");
+    }
+    // An invalid environment variable also stops the process. Here the router gets a variable for a shard-node setting.
+    let reported = std::process::Command::new(router).env("FULCRUM__SHARD_NODE__NODE", "1").output().unwrap();
+    assert_eq!(reported.status.code(), Some(2));
+    assert!(String::from_utf8(reported.stderr).unwrap().contains("FULCRUM__SHARD_NODE__NODE"));
+    for program in [node, router, coordinator] {
+        let (code, help) = run(program, &["--help"]);
+        assert_eq!((code, help.as_str()), (Some(0), ""));
+    }
+}

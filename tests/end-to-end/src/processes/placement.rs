@@ -1,0 +1,108 @@
+//! Four real nodes in three zones, with a real etcd. One node is killed permanently, and another one is drained.
+
+use crate::processes::support::{World, until};
+use serde_json::Value;
+
+const KEYS: u32 = 60;
+
+#[tokio::test]
+async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
+    let Some(mut world) = World::new().await else { return };
+    world.zones = 3;
+    world.settings = vec![
+        ("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s"),
+        ("FULCRUM__SHARD_NODE__TIMES__PLACEMENT_CHECK", "200ms"),
+    ];
+    start(&mut world).await;
+    let victim = 1;
+    world.nodes[victim - 1].kill();
+    until("status reports under-replicated groups", || !short(&world).is_empty()).await;
+    until("all replicas of n1 are rebuilt on other nodes", || is_whole(&world) && holders(&world, victim) == 0).await;
+    until("primaries are balanced", || are_even(&world, &[2, 3, 4])).await;
+    check_all_values(&world);
+
+    world.restart_node(victim);
+    until("n1 has restarted without replicas", || {
+        let node = &world.ok(&["status"])["nodes"][victim - 1];
+        node["leased"] == true && node["replicas"] == 0
+    })
+    .await;
+    let drained = world.ok(&["node", "drain", "n2", "--within", "60s"]);
+    assert_eq!(drained["replicas"], 0, "{drained}");
+    assert!(is_whole(&world) && holders(&world, 2) == 0 && holders(&world, victim) > 0);
+    check_all_values(&world);
+    assert_eq!(world.ok(&["node", "drain", "n2", "--abort"])["draining"], false);
+}
+
+/// Starts the cluster with short placement timeouts, and writes data.
+async fn start(world: &mut World) {
+    world.add_router();
+    for _ in 0..4 {
+        world.add_node();
+    }
+    world.wait_for_router();
+    until("the cluster map has four nodes", || {
+        let status = world.ok(&["status"]);
+        status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 4)
+    })
+    .await;
+    let times = [
+        "placement",
+        "set",
+        "--rebuild-after",
+        "2s",
+        "--rebalance-interval",
+        "300ms",
+        "--rebalance-after",
+        "0s",
+        "--failover-cooldown",
+        "1s",
+    ];
+    assert_eq!(world.ok(&times)["rebuild_after_ms"], 2000);
+    world.ok(&["keyspace", "create", "users", "--groups", "6"]);
+    for i in 0..KEYS {
+        let (key, value) = (format!("user/{i}"), i.to_string());
+        world.ok(&["--deadline", "20s", "put", "users", &key, &value]);
+    }
+    until("all replicas are in sync", || is_whole(world)).await;
+    let placement = &world.ok(&["status"])["placement"];
+    assert_eq!((&placement["zones"], &placement["narrow"]), (&3.into(), &Value::Array(vec![])));
+}
+
+fn short(world: &World) -> Vec<Value> {
+    let status = world.ok(&["status"]);
+    status["placement"]["under_replicated"].as_array().cloned().unwrap_or_default()
+}
+
+fn groups(world: &World) -> Vec<Value> {
+    world.ok(&["status"])["groups"].as_array().cloned().unwrap_or_default()
+}
+
+/// Returns whether every group has three replicas, all in sync, and no rebuild is in progress.
+fn is_whole(world: &World) -> bool {
+    let three = |list: &Value| list.as_array().is_some_and(|nodes| nodes.len() == 3);
+    let whole = groups(world).iter().all(|g| three(&g["in_sync"]) && three(&g["replicas"]));
+    whole && short(world).is_empty()
+}
+
+fn holders(world: &World, node: usize) -> usize {
+    let holds = |g: &Value| {
+        let replicas = g["replicas"].as_array();
+        replicas.is_some_and(|all| all.iter().any(|r| r["node"] == node))
+    };
+    groups(world).iter().filter(|g| holds(g)).count()
+}
+
+fn are_even(world: &World, nodes: &[usize]) -> bool {
+    let groups = groups(world);
+    let led = nodes.iter().map(|node| groups.iter().filter(|g| g["primary"] == *node).count());
+    let led: Vec<usize> = led.collect();
+    led.iter().max().zip(led.iter().min()).is_some_and(|(most, least)| most - least <= 1)
+}
+
+fn check_all_values(world: &World) {
+    for i in 0..KEYS {
+        let got = world.ok(&["--deadline", "20s", "get", "users", &format!("user/{i}")]);
+        assert_eq!(got["value"], i.to_string().as_str());
+    }
+}

@@ -1,0 +1,175 @@
+//! Tests the readiness of routers and coordinators. A rolling restart waits until a process is ready before it stops
+//! the next one. Readiness depends only on the process itself, not on etcd or the shard-nodes.
+
+use crate::processes::support::{Service, World, probe, until};
+use bytes::Bytes;
+use fulcrum_api::wire::batch::{BatchBuilder, PipelineRequest, PipelineResponse};
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::kv_client::KvClient;
+use fulcrum_api::wire::v1::pipeline_op::Op;
+use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
+use fulcrum_api::{Clock, SystemClock};
+use fulcrum_types::{CommitOutcome, CommitRequest, Committed, InKeyspace, KeyWrite, Mutation, Priority, TransactionId};
+use std::net::TcpStream;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Streaming};
+
+/// Longer than any operation in these tests, but shorter than the time limit of a test.
+const LONG: Duration = Duration::from_secs(20);
+
+#[tokio::test]
+async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
+    let Some(mut world) = World::new().await else { return };
+    world.etcd.stop();
+    world.add_router();
+    let coordinator = world.coordinator();
+    let probed = [world.router_probed.clone(), world.coordinator_probed.clone()];
+    for probed in &probed {
+        until("the process is healthy but not ready while it waits for etcd", || {
+            let (status, reported) = probe(probed, "/readyz");
+            probe(probed, "/healthz").0 == 200
+                && status == 503
+                && reported.contains("waiting for the cluster's metadata")
+        })
+        .await;
+    }
+    world.etcd.start_again().await;
+    world.wait_for_router();
+    let alone = coordinator.address();
+    are(200, &probed).await;
+    world.add_node();
+    until("the cluster map has the node", || {
+        let nodes = world.ok(&["status"])["nodes"].clone();
+        nodes.as_array().is_some_and(|nodes| nodes.len() == 1)
+    })
+    .await;
+    world.ok(&["keyspace", "create", "users", "--groups", "1", "--replication-factor", "1"]);
+    world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
+    does_not_depend_on_others(&mut world, &probed).await;
+    answers_requests_in_flight(&mut world, coordinator, &alone, &probed).await;
+}
+
+/// Waits until `/readyz` returns `status` at every address.
+async fn are(status: u16, probed: &[String]) {
+    for probed in probed {
+        until(&format!("the readiness becomes {status}"), || probe(probed, "/readyz").0 == status).await;
+        assert_eq!(probe(probed, "/healthz").0, 200);
+    }
+}
+
+/// Routers and coordinators must stay ready while etcd or a node is down. Sending clients to another router would not
+/// help.
+async fn does_not_depend_on_others(world: &mut World, probed: &[String]) {
+    world.etcd.stop();
+    world.nodes[0].pause();
+    for probed in probed {
+        for path in ["/readyz", "/healthz"] {
+            assert_eq!(probe(probed, path).0, 200, "{path} of {probed}");
+        }
+    }
+    world.nodes[0].resume();
+    world.etcd.start_again().await;
+    world.ok(&["--deadline", "20s", "put", "users", "alice", "2"]);
+}
+
+fn transaction() -> Request<v1::CommitRequest> {
+    let id = TransactionId::new(SystemClock.now().wall_ms, 1, 1);
+    let write = InKeyspace {
+        keyspace: "users".into(),
+        what: KeyWrite::new(Bytes::from_static(b"bob"), Mutation::put(Bytes::from_static(b"1"))),
+    };
+    let request = CommitRequest { id, priority: Priority(id), writes: vec![write], ..CommitRequest::default() };
+    let mut request = Request::new(v1::CommitRequest::from(request));
+    request.set_timeout(LONG);
+    request
+}
+
+/// Streams that clients keep open.
+struct Streams {
+    changes: Streaming<v1::WatchResponse>,
+    answers: Streaming<PipelineResponse>,
+    ops: mpsc::Sender<PipelineRequest>,
+}
+
+impl Streams {
+    async fn open(router: &str) -> Self {
+        let mut kv = KvClient::connect(format!("http://{router}")).await.unwrap();
+        let watch = v1::WatchRequest { keyspace: "users".into(), ..v1::WatchRequest::default() };
+        let (ops, waiting) = mpsc::channel(1);
+        Self {
+            changes: kv.watch(watch).await.unwrap().into_inner(),
+            answers: kv.pipeline(ReceiverStream::new(waiting)).await.unwrap().into_inner(),
+            ops,
+        }
+    }
+
+    async fn put(&self, key: &'static str) {
+        let put = v1::PutRequest {
+            keyspace: "users".into(),
+            key: Bytes::from_static(key.as_bytes()),
+            value: Bytes::from_static(b"1"),
+            ..v1::PutRequest::default()
+        };
+        let op = v1::PipelineOp { id: 7, op: Some(Op::Put(put)), deadline_ms: 20_000, trace: Default::default() };
+        let mut message = BatchBuilder::default();
+        message.push(&op);
+        self.ops.send(message.take()).await.unwrap();
+    }
+
+    /// Checks that the router ends the streams itself, after it has sent the pending response.
+    async fn end_after_all_responses(mut self) {
+        let answered = self.answers.message().await.unwrap().unwrap();
+        let answers: Vec<_> = answered.encoded_answers().map(Result::unwrap).collect();
+        assert!(answers.len() == 1 && answers[0].id == 7 && answers[0].write.is_some());
+        assert!(self.answers.message().await.unwrap().is_none());
+        while self.changes.message().await.unwrap().is_some() {}
+    }
+}
+
+/// Checks that a router and a coordinator that were told to stop report "not ready", but still answer the requests in
+/// flight.
+async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service, alone: &str, probed: &[String]) {
+    let mut alone_client = TransactionsClient::connect(format!("http://{alone}")).await.unwrap();
+    let streams = Streams::open(&world.router_address).await;
+    world.nodes[0].pause();
+    streams.put("carol").await;
+    let mut put = world.command(&["--deadline", "20s", "put", "users", "alice", "3"]);
+    let put = put.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let commit = tokio::spawn(async move { alone_client.commit(transaction()).await });
+    let in_flight = [
+        (&probed[0], "\nfulcrum_router_requests_in_flight 2\n"),
+        (&probed[1], "\nfulcrum_coordinator_calls_in_flight 1\n"),
+    ];
+    for (probed, metric) in in_flight {
+        until("a request is in flight", || probe(probed, "/metrics").1.contains(metric)).await;
+    }
+
+    let mut router = world.router.take().unwrap();
+    for service in [&router, &coordinator] {
+        service.ask_to_stop();
+    }
+    are(503, probed).await;
+    for (probed, reason) in probed.iter().zip(["the router is stopping", "the coordinator is stopping"]) {
+        let (_, reported) = probe(probed, "/readyz");
+        assert!(reported.contains(reason), "{reported}");
+    }
+    for address in [&world.router_address, alone] {
+        until("new connections are rejected", || TcpStream::connect(address).is_err()).await;
+    }
+
+    world.nodes[0].resume();
+    let put = tokio::task::spawn_blocking(|| put.wait_with_output());
+    let put = put.await.unwrap().unwrap();
+    assert!(put.status.success(), "{put:?}\n{}", router.log());
+    streams.end_after_all_responses().await;
+    let committed = Committed::try_from(commit.await.unwrap().unwrap().into_inner()).unwrap();
+    assert!(matches!(committed.outcome, CommitOutcome::Committed { .. }), "{committed:?}");
+    for service in [&mut router, &mut coordinator] {
+        let status = service.ended().await;
+        assert_eq!(status.code(), Some(0), "{}", service.log());
+        assert!(!service.log().contains("still in flight"), "{}", service.log());
+    }
+}

@@ -1,0 +1,72 @@
+//! Tests processes that cannot reach etcd, with real processes and required tokens.
+
+use crate::processes::support::{World, probe, until};
+use crate::processes::tokens::{Tokens, started};
+use std::path::Path;
+
+const MODES: [&str; 3] = ["raft", "paxos", "leaderless"];
+
+#[tokio::test]
+async fn processes_serve_and_start_without_etcd() {
+    let Some(world) = World::new().await else { return };
+    let mut tokens = started(world).await;
+    let root = tokens.file("root", &tokens.root);
+    until("all nodes are ready", || tokens.world.all_ready()).await;
+    for mode in MODES {
+        tokens.ok(&root, &["keyspace", "create", mode, "--mode", mode, "--groups", "1"]);
+        tokens.ok(&root, &["--deadline", "20s", "put", mode, "k", "1"]);
+    }
+    let made = tokens.ok(&root, &["token", "create", "app", "--right", "*:read", "--right", "*:write"]);
+    let app = tokens.file("app", made["text"].as_str().unwrap());
+    a_node_without_a_connection_takes_part_in_a_scale(&mut tokens, &root).await;
+    all_processes_start_after_a_power_cut(&mut tokens, &app).await;
+
+    tokens.world.etcd.start_again().await;
+    until("all nodes have a lease again", || {
+        let nodes = tokens.ok(&root, &["status"])["nodes"].clone();
+        (0..3).all(|at| nodes[at]["leased"] == true && nodes[at]["metadata_problem"].is_null())
+    })
+    .await;
+    tokens.ok(&app, &["--deadline", "20s", "put", "sync", "k", "2"]);
+}
+
+/// The node is the first replica of a leaderless source, so it drives a move.
+async fn a_node_without_a_connection_takes_part_in_a_scale(tokens: &mut Tokens, root: &Path) {
+    let first = tokens.ok(root, &["status", "leaderless"])["groups"][0]["replicas"][0]["node"].as_u64();
+    let node = usize::try_from(first.unwrap()).unwrap();
+    tokens.world.nodes[node - 1].kill();
+    tokens.world.without_etcd = Some(node);
+    tokens.world.restart_node(node);
+    tokens.world.without_etcd = None;
+    until("the status shows the node's relay", || {
+        let problem = tokens.ok(root, &["status"])["nodes"][node - 1]["metadata_problem"].clone();
+        problem.as_str().is_some_and(|problem| problem.contains("relayed by"))
+    })
+    .await;
+    let metrics = probe(&tokens.world.probed[node - 1], "/metrics").1;
+    assert!(metrics.contains("fulcrum_metadata_disconnected 1"), "{metrics}");
+    tokens.ok(root, &["keyspace", "create", "sync", "--groups", "1"]);
+    tokens.ok(root, &["keyspace", "scale", "leaderless", "--groups", "2"]);
+    until("all nodes are ready", || tokens.world.all_ready()).await;
+}
+
+async fn all_processes_start_after_a_power_cut(tokens: &mut Tokens, app: &Path) {
+    let world = &mut tokens.world;
+    world.nodes.iter_mut().for_each(|node| node.kill());
+    world.router = None;
+    world.etcd.stop();
+    world.add_router();
+    (1..=2).for_each(|node| world.restart_node(node));
+    world.wait_for_router();
+    // No node can check its disk version, so the voters wait for the third one. Other restarts wait only 5.2 s.
+    let early = tokens.fulcrum(Some(app), &["--deadline", "8s", "get", "raft", "k"]);
+    assert!(!early.status.success(), "two unchecked voters have elected a primary");
+    tokens.world.restart_node(3);
+    let coordinator = tokens.world.coordinator();
+    coordinator.address();
+    for mode in MODES {
+        assert_eq!(tokens.ok(app, &["--deadline", "20s", "get", mode, "k"])["value"], "1");
+        tokens.ok(app, &["--deadline", "20s", "put", mode, "l", "2"]);
+    }
+    tokens.ok(app, &["txn", "run", "-e", "put raft m 3", "-e", "put paxos m 3"]);
+}

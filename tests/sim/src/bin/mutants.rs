@@ -1,0 +1,99 @@
+//! Plants each bug in turn and runs seeds until one finds it. Exits with 1 if a bug is not found. `cargo xtask mutants`
+//! calls this program.
+
+use clap::Parser;
+use fulcrum_sim::planted::PlantedBug;
+use fulcrum_sim::sim::judge::UNDECIDED;
+use fulcrum_sim::sim::plan::PlanOptions;
+use fulcrum_sim::sim::pool::each;
+use fulcrum_sim::sim::run::{SeedReport, quiet_panics, run};
+use fulcrum_sim::sim::transactions;
+use std::process::ExitCode;
+
+/// Plants bugs and counts the seeds that the simulation needs to find each.
+#[derive(Parser)]
+#[command(name = "mutants")]
+struct Arguments {
+    /// Maximum number of seeds for each bug
+    #[arg(long, default_value_t = 2_000)]
+    seeds: u64,
+    /// First seed
+    #[arg(long, default_value_t = 1)]
+    start: u64,
+    /// Run only bugs with this text in their names
+    #[arg(long)]
+    only: Option<String>,
+    /// Start with the seed that is known to find each bug; skip bugs that only golden scripts find
+    #[arg(long)]
+    quick: bool,
+    /// Number of threads [default: number of processors]
+    #[arg(long)]
+    threads: Option<usize>,
+}
+
+/// Seeds that are known to find a bug, with the name of the bug.
+const KNOWN: &str = include_str!("../../mutants.txt");
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    quiet_panics();
+    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
+    let bugs: Vec<PlantedBug> = PlantedBug::all();
+    let bugs = bugs.into_iter().filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name().contains(part)));
+    let (mut killed, mut survived, mut hidden) = (0, 0, 0);
+    println!("{:<36} {:<38} {:>6} {:>8}", "planted bug", "found by", "seeds", "seed");
+    for bug in bugs {
+        if let (true, Some(why)) = (arguments.quick, bug.hidden_by()) {
+            hidden += 1;
+            println!("{:<36} found only by other tests: {why}", bug.name());
+            continue;
+        }
+        match hunt(bug, &arguments, threads.unwrap_or(2)) {
+            (Some(report), tried) => {
+                killed += 1;
+                let by = report.failure.map_or("", |f| f.property);
+                println!("{:<36} {by:<38} {tried:>6} {:>8}", bug.name(), report.seed);
+            }
+            (None, tried) if bug.hidden_by().is_some() => {
+                hidden += 1;
+                let why = bug.hidden_by().unwrap_or_default();
+                println!("{:<36} found only by other tests ({tried} seeds): {why}", bug.name());
+            }
+            (None, tried) => {
+                survived += 1;
+                println!("{:<36} {:<38} {tried:>6} {:>8}", bug.name(), "NOT FOUND", "-");
+            }
+        }
+    }
+    println!("{killed} found by simulation, {hidden} only by other tests, {survived} not found");
+    println!("{killed} passed, {survived} failed");
+    if survived == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs seeds until one finds the bug. Returns the report of that seed and the number of seeds that were run.
+fn hunt(bug: PlantedBug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>, u64) {
+    let known = KNOWN.lines().filter_map(|line| line.split_once(' ')).find(|(_, name)| *name == bug.name());
+    let first = known.and_then(|(seed, _)| seed.parse().ok()).filter(|_| arguments.quick);
+    let fresh = arguments.start..arguments.start + arguments.seeds;
+    let seeds: Vec<u64> = first.into_iter().chain(fresh).collect();
+    let (mut found, mut tried) = (None, 0);
+    let choice = PlanOptions {
+        mode: bug.mode(),
+        transactions: bug.is_of_transactions(),
+        moves: bug.is_of_moves(),
+        ..PlanOptions::default()
+    };
+    let one = |seed| run(seed, choice, bug, false);
+    each(&seeds, threads, one, |report| {
+        tried += 1;
+        if report
+            .failure
+            .as_ref()
+            .is_some_and(|f| f.property != UNDECIDED && f.property != transactions::judge::UNDECIDED)
+        {
+            found = Some(report);
+        }
+        found.is_none()
+    });
+    (found, tried)
+}

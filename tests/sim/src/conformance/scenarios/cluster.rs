@@ -1,0 +1,88 @@
+//! Builds the simulation plan for the cluster in which a conformance scenario runs.
+
+use super::Scenario;
+use super::stage::{KEYSPACE, KEYSPACE_NAME};
+use crate::sim::metadata::MetadataQuality;
+use crate::sim::plan::{GroupPlan, Load, Plan, PlanOptions, Profile};
+use crate::sim::time::Time;
+use crate::sim::transactions::plan::TransactionPlan;
+use bytes::Bytes;
+use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_replication::Options;
+use fulcrum_types::{Fsync, GroupId, MapVersion, Mode, NodeId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Returns the plan of a cluster without random faults. All groups belong to one keyspace.
+pub(super) fn plan(mode: Mode, seed: u64, scenario: &Scenario) -> Plan {
+    let groups = scenario.groups;
+    let calm = PlanOptions { mode: Some(mode), profile: Profile::Calm, ..PlanOptions::default() };
+    let drawn = Plan::of(seed, calm);
+    let placed: Vec<Vec<NodeId>> = groups.iter().map(|nodes| nodes.iter().copied().map(NodeId).collect()).collect();
+    let nodes: BTreeSet<NodeId> = placed.iter().flatten().copied().collect();
+    // Round the replication factor down to an odd number. A group has an even number of replicas only while one of them
+    // is being replaced.
+    let largest = placed.iter().map(Vec::len).max().unwrap_or(1);
+    let factor = (largest - 1) / 2 * 2 + 1;
+    let mut keyspace = KeyspaceOptions { groups: groups.len() as u32, ..KeyspaceOptions::of(mode, factor as u32) };
+    if let Some(chosen) = scenario.leaderless {
+        keyspace.replication_factor = largest as u32;
+        (keyspace.conflicts, keyspace.write_quorum, keyspace.read_quorum) = chosen;
+    }
+    let options =
+        Options { min_in_sync: keyspace.min_in_sync as usize, ..Options::new(GroupId::ZERO, NodeId::ZERO, mode) };
+    let map = Arc::new(cluster_map(&nodes, keyspace, &placed));
+    Plan {
+        fsync: Fsync::Always,
+        tick: options.heartbeat.as_nanos() as Time / 4,
+        manners: MetadataQuality::GOOD,
+        coalesces_writes: false,
+        iteration_stall_ppm: 0,
+        load: Load { processes: 0, ..drawn.load },
+        groups: (1..)
+            .map(GroupId)
+            .zip(placed)
+            .map(|(group, replicas)| GroupPlan { keyspace: KEYSPACE, group, replicas, keys: keys_of(&map, group) })
+            .collect(),
+        nodes: nodes.into_iter().collect(),
+        transactions: Some(one_coordinator(seed)),
+        leaderless: None,
+        map,
+        options,
+        ..drawn
+    }
+}
+
+fn cluster_map(nodes: &BTreeSet<NodeId>, keyspace: KeyspaceOptions, placed: &[Vec<NodeId>]) -> ClusterMap {
+    let mut map = ClusterMap::new(ClusterId::new("conformance").expect("the name is valid"));
+    for node in nodes {
+        map.set_node(*node, NodeInfo::new(node.to_string()));
+    }
+    map.add_keyspace(KEYSPACE_NAME, keyspace).expect("the keyspace options are valid");
+    for (group, replicas) in (1..).map(GroupId).zip(placed) {
+        map.set_replicas(group, replicas.clone());
+    }
+    map.with_version(MapVersion(1))
+}
+
+/// Returns two keys of a group.
+fn keys_of(map: &ClusterMap, group: GroupId) -> Vec<Bytes> {
+    let names = std::iter::once("k".to_owned()).chain((1..).map(|number| format!("k{number}")));
+    let own = names.map(Bytes::from).filter(|name| map.group_of(KEYSPACE, name) == Some(group));
+    own.take(2).collect()
+}
+
+/// Returns a plan with one client and one coordinator. The coordinator crashes only when the scenario requests it.
+fn one_coordinator(seed: u64) -> TransactionPlan {
+    let choice = PlanOptions { profile: Profile::Calm, transactions: true, ..PlanOptions::default() };
+    let drawn = Plan::of(seed, choice).transactions;
+    TransactionPlan {
+        coordinators: 1,
+        clients: 1,
+        crash_ppm: 0,
+        backups: false,
+        options: fulcrum_two_phase::Options::default(),
+        ..drawn.expect("the plan has transactions")
+    }
+}

@@ -1,0 +1,518 @@
+//! The clients of a leaderless keyspace. Every second client sends its writes by the router's retry policy
+//! ([`Attempts`]). All other attempts go to a random replica, like retries through other routers. Some attempts arrive
+//! seconds late, and some acknowledged writes arrive again.
+//!
+//! A response that arrives after its client has given up still counts, both for the ledger and for the session.
+
+use super::ledger::{
+    Acknowledgement, Guarantees, Kind, Replaced, SessionView, Violation, amount_of, increments_in, value_of,
+};
+use super::{BOUND_BY_REPAIR, DUPLICATED, LeaderlessEvent, RETRIED, SIBLINGS};
+use crate::sim::host::Caller;
+use crate::sim::network::Endpoint;
+use crate::sim::plan::Profile;
+use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::sim::world::{SimulationEvent, World};
+use bytes::Bytes;
+use fulcrum_api::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
+use fulcrum_types::{
+    Answer, Answered, ClientId, Conflicts, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyspaceId, Level,
+    Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, Sequence, Siblings, StalenessBasis,
+    VersionVector, WriteOp, WriteOutcome, WriteRequest,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Maximum number of attempts of a write.
+const ATTEMPTS: u32 = 3;
+
+/// A causal context, and the writes that it covers according to the ledger.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Context {
+    pub(super) bytes: Bytes,
+    pub(super) covers: Replaced,
+}
+
+/// A client with one session.
+pub(super) struct Client {
+    clocks: BTreeMap<GroupId, VersionVector>,
+    /// What the session knows about each key.
+    views: Vec<SessionView>,
+    /// For each key, all contexts that the client has received, oldest first.
+    pub(super) contexts: Vec<Vec<Context>>,
+    awaited: Option<u64>,
+}
+
+impl Client {
+    pub(super) fn new(keys: usize) -> Self {
+        Self {
+            clocks: BTreeMap::new(),
+            views: vec![SessionView::default(); keys],
+            contexts: vec![Vec::new(); keys],
+            awaited: None,
+        }
+    }
+}
+
+/// The write of one key in a request.
+#[derive(Clone, Debug)]
+pub(super) struct KeyWrite {
+    pub(super) key: usize,
+    pub(super) kind: Kind,
+    pub(super) context: Context,
+    /// The number of the latest attempt in the ledger.
+    pub(super) number: Option<usize>,
+}
+
+/// What a client requests.
+#[derive(Clone, Debug)]
+pub(super) enum Wish {
+    /// Reads these keys.
+    Get(Vec<usize>, Level),
+    /// Scans the group, up to this number of rows.
+    Scan(u32, Level),
+    /// Writes keys.
+    Write(Vec<KeyWrite>),
+}
+
+/// One attempt of a request.
+#[derive(Clone, Debug)]
+pub(super) struct Call {
+    client: usize,
+    group: GroupId,
+    wish: Wish,
+    /// The quorum of the request. 0 selects that of the keyspace.
+    quorum: u32,
+    attempts: u32,
+    /// The retry state of a write that goes through a router, and the node of its latest attempt.
+    route: Option<(Attempts, NodeId)>,
+    /// The number of the first attempt's call. It is the sequence number of the idempotency key.
+    first: u64,
+    began: Time,
+    /// The client's session when the call began.
+    views: Vec<SessionView>,
+    /// See [`Guarantees::is_final`].
+    pub(super) is_final: bool,
+}
+
+impl Call {
+    pub(super) fn new(client: usize, group: GroupId, wish: Wish, quorum: u32) -> Self {
+        Self {
+            client,
+            group,
+            wish,
+            quorum,
+            attempts: 0,
+            route: None,
+            first: 0,
+            began: 0,
+            views: Vec::new(),
+            is_final: false,
+        }
+    }
+
+    fn writes(&self) -> &[KeyWrite] {
+        match &self.wish {
+            Wish::Write(writes) => writes,
+            Wish::Get(..) | Wish::Scan(..) => &[],
+        }
+    }
+
+    fn has_increment(&self) -> bool {
+        self.writes().iter().any(|write| write.kind == Kind::Increment)
+    }
+}
+
+fn bad_receipt(reason: &str, receipt: &Receipt) -> Violation {
+    ("receipts", format!("{reason}: {receipt:?}"))
+}
+
+impl World {
+    /// Starts a random call of a client.
+    pub(super) fn next_leaderless_call(&mut self, client: usize) {
+        if !self.load {
+            return;
+        }
+        let state = &mut self.leaderless;
+        let keys = &state.ledger.keys;
+        let first = state.rng.skewed(0, keys.len() as u64) as usize % keys.len();
+        let (group, second) = (keys[first].group, state.rng.below(keys.len() as u64) as usize);
+        let is_batch = second != first && keys[second].group == group && state.rng.percent(20);
+        let keys = if is_batch { vec![first, second] } else { vec![first] };
+        let writes = !state.rng.percent(self.plan.load.reads) && keys.iter().all(|key| state.ledger.has_room(*key));
+        let level = match state.rng.below(10) {
+            0..5 => Level::Session,
+            5..8 => Level::Bounded(Duration::from_nanos(state.rng.skewed(MS, 3 * SEC))),
+            _ => Level::Eventual,
+        };
+        let (wish, least) = match (writes, state.rng.percent(15)) {
+            (true, _) => {
+                let writes = keys.into_iter().map(|key| self.random_write(client, key)).collect();
+                (Wish::Write(writes), self.keyspace().write_quorum)
+            }
+            (false, true) => (Wish::Scan(state.rng.one_of(&[1, 3, 100]), level), self.keyspace().read_quorum_at(level)),
+            (false, false) => (Wish::Get(keys, level), self.keyspace().read_quorum_at(level)),
+        };
+        let factor = self.keyspace().replication_factor;
+        let quorum = match self.leaderless.rng.percent(10) {
+            true => self.leaderless.rng.range(least.into(), factor.into()) as u32,
+            false => 0,
+        };
+        let mut call = Call::new(client, group, wish, quorum);
+        if writes && client.is_multiple_of(2) {
+            let idempotent = !call.has_increment() && self.keyspace().recognises_late_attempts();
+            let mut attempts = Attempts::new(group, RequestKind::Write { idempotent }, 0);
+            if let Next::Send(node) = attempts.next(&self.view_of(client)) {
+                call.route = Some((attempts, node));
+            }
+        }
+        self.send_leaderless(call, true);
+    }
+
+    fn view_of(&self, client: usize) -> RoutingView {
+        RoutingView::new(self.map_at(Endpoint::Client(client as u64)))
+    }
+
+    /// Draws a write with the client's newest context, an older one, or none.
+    fn random_write(&mut self, client: usize, key: usize) -> KeyWrite {
+        let chosen = self.plan.leaderless.as_ref().expect("clients need a plan");
+        let (rng, contexts) = (&mut self.leaderless.rng, &self.leaderless.clients[client].contexts[key]);
+        let kind = match chosen.keyspace.conflicts {
+            _ if rng.percent(chosen.deletes) => Kind::Delete,
+            Conflicts::Counter => Kind::Increment,
+            _ => Kind::Put(rng.percent(chosen.expiring).then(|| rng.range(20, 1_500) * MS)),
+        };
+        let context = match rng.percent(80) {
+            _ if chosen.keyspace.conflicts == Conflicts::Counter || rng.percent(chosen.blind) => None,
+            true => contexts.last(),
+            false => contexts.get(rng.below(contexts.len() as u64) as usize),
+        };
+        KeyWrite { key, kind, context: context.cloned().unwrap_or_default(), number: None }
+    }
+
+    /// Sends an attempt to a replica in the map of the client's router.
+    fn send_leaderless(&mut self, mut call: Call, is_awaited: bool) {
+        let (client, from) = (call.client, Endpoint::Client(call.client as u64));
+        let map = self.map_at(from);
+        let random = self.leaderless.rng.one_of(map.replicas(call.group));
+        let to = call.route.as_ref().map_or(random, |(_, node)| *node);
+        let is_late = !is_awaited || (self.hostile && !call.writes().is_empty() && self.leaderless.rng.percent(3));
+        let timeout = self.leaderless.rng.range(100 * MS, SEC);
+        let request = GroupRequest {
+            keyspace: KeyspaceId(1),
+            group: call.group,
+            map_version: map.version(),
+            deadline: Duration::from_nanos(timeout),
+            operation: self.begin_call(&mut call),
+        };
+        let number = self.leaderless.last_call;
+        self.record.event(self.now, &[70, number, to.0], || {
+            format!("{from} sends call {number} to {to}: {:?}", request.operation)
+        });
+        self.leaderless.calls.insert(number, call);
+        if is_awaited {
+            self.leaderless.clients[client].awaited = Some(number);
+            // A client can give up before the deadline, like a router that turns to another replica.
+            let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS);
+            self.plan_leaderless(gives_up_after, LeaderlessEvent::Silence(number));
+        }
+        let caller = Caller::Leaderless { client, number };
+        let event = SimulationEvent::Request { to, caller, request };
+        if is_late {
+            let delay = self.leaderless.rng.skewed(10 * MS, 3 * SEC);
+            return self.queue.at(self.now + delay, event);
+        }
+        // A duplicate is an attempt of its own, because an error would otherwise not prove that it had no effect.
+        let mut event = Some(event);
+        self.transmit(from, Endpoint::Node(to), || event.take());
+    }
+
+    /// Enters an attempt into the ledger, and returns its operation.
+    pub(super) fn begin_call(&mut self, call: &mut Call) -> Operation {
+        let state = &mut self.leaderless;
+        state.last_call += 1;
+        if call.attempts == 0 {
+            call.first = state.last_call;
+        }
+        let (client, ledger) = (&state.clients[call.client], &mut state.ledger);
+        (call.attempts, call.began, call.views) = (call.attempts + 1, self.now, client.views.clone());
+        let (level, query) = match &mut call.wish {
+            Wish::Get(keys, level) => {
+                let names = keys.iter().map(|key| ledger.keys[*key].name.clone());
+                (*level, Query::get(names.collect()))
+            }
+            Wish::Scan(limit, level) => (*level, scan(*limit)),
+            Wish::Write(writes) => {
+                let ops = writes.iter_mut().map(|write| {
+                    let number = ledger.begin(write.key, write.kind, self.now, write.context.covers, write.number);
+                    write.number = Some(number);
+                    let name = ledger.keys[write.key].name.clone();
+                    WriteOp::new(name, mutation(write, number)).with_context(write.context.bytes.clone())
+                });
+                let key = idempotency_key(call.client, call.first);
+                return Operation::Write(vec![WriteRequest {
+                    quorum: call.quorum,
+                    ..WriteRequest::new(Some(key), ops.collect())
+                }]);
+            }
+        };
+        Operation::Read(ReadRequest {
+            quorum: call.quorum,
+            seen_clock: client.clocks.get(&call.group).cloned().unwrap_or_default(),
+            ..ReadRequest::new(level, query)
+        })
+    }
+
+    pub(super) fn leaderless_silence(&mut self, number: u64) {
+        let Some(call) = self.leaderless.calls.get(&number) else {
+            return;
+        };
+        if self.leaderless.clients[call.client].awaited == Some(number) {
+            self.leaderless.tally.unknown += 1;
+            self.repeat_or_continue(call.clone(), AttemptError::Lost("silence".into()));
+        }
+    }
+
+    /// Handles the response to a call.
+    pub(in crate::sim) fn leaderless_reply(&mut self, number: u64, result: &Result<Answered, RequestError>) {
+        let Some(call) = self.leaderless.calls.remove(&number) else {
+            return;
+        };
+        self.record.event(self.now, &[71, number, u64::from(result.is_ok())], || {
+            format!("client {} receives for call {number}: {result:?}", call.client)
+        });
+        self.end_leaderless_call(&call, result);
+        if self.leaderless.clients[call.client].awaited != Some(number) {
+            return;
+        }
+        let tally = &mut self.leaderless.tally;
+        match result {
+            Ok(_) => tally.ok += 1,
+            Err(error) if error.action() == ErrorAction::CheckOutcome => tally.unknown += 1,
+            Err(_) => tally.failed += 1,
+        }
+        if let Err(error) = result {
+            return self.repeat_or_continue(call, AttemptError::Rejected(error.clone()));
+        }
+        self.continue_client(call.client);
+        if self.may_send_again(&call) && self.leaderless.rng.percent(10) {
+            self.record.reached(DUPLICATED);
+            self.send_leaderless(Call { route: None, ..call }, false);
+        }
+    }
+
+    fn may_send_again(&self, call: &Call) -> bool {
+        let has_room = |write: &KeyWrite| self.leaderless.ledger.has_room(write.key);
+        self.load && call.attempts < ATTEMPTS && !call.writes().is_empty() && call.writes().iter().all(has_room)
+    }
+
+    /// Repeats a write if its retry policy says so. A client without a router repeats a write with an unknown outcome.
+    fn repeat_or_continue(&mut self, mut call: Call, failure: AttemptError) {
+        let view = self.view_of(call.client);
+        let repeats = match &mut call.route {
+            Some((attempts, node)) => {
+                let next = match attempts.after(&view, *node, failure, Duration::ZERO) {
+                    Next::Pause(_) => attempts.next(&view),
+                    next => next,
+                };
+                if let Next::Send(next) = next {
+                    *node = next;
+                }
+                matches!(next, Next::Send(_))
+            }
+            None => !matches!(failure, AttemptError::Rejected(error) if error.action() != ErrorAction::CheckOutcome),
+        };
+        if !repeats || !self.may_send_again(&call) {
+            return self.continue_client(call.client);
+        }
+        self.record.reached(RETRIED);
+        self.send_leaderless(call, true);
+    }
+
+    fn continue_client(&mut self, client: usize) {
+        self.leaderless.clients[client].awaited = None;
+        let pause = self.leaderless.rng.skewed(MS, self.plan.load.think_max);
+        self.plan_leaderless(pause, LeaderlessEvent::Next(client));
+    }
+
+    /// Enters a response into the ledger and the session, and checks it.
+    pub(super) fn end_leaderless_call(&mut self, call: &Call, result: &Result<Answered, RequestError>) {
+        self.note_departure();
+        let verdict = match result {
+            Ok(answered) => self.check_response(call, answered),
+            Err(error) => self.check_error(call, error),
+        };
+        if let Err((property, reason)) = verdict {
+            self.fail(property, reason);
+        }
+    }
+
+    fn check_error(&mut self, call: &Call, error: &RequestError) -> Result<(), Violation> {
+        if error.action() == ErrorAction::FixRequest && *error != RequestError::TooManySiblings {
+            return Err(("valid request rejected", format!("{error}: {:?}", call.wish)));
+        }
+        match &call.wish {
+            Wish::Write(writes) if error.action() != ErrorAction::CheckOutcome => {
+                let mut numbers = writes.iter().filter_map(|write| Some((write.key, write.number?)));
+                numbers.try_for_each(|(key, number)| self.leaderless.ledger.reject(key, number))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_response(&mut self, call: &Call, Answered { answer, receipt }: &Answered) -> Result<(), Violation> {
+        let quorum = call.quorum.max(match &call.wish {
+            Wish::Write(_) => self.keyspace().write_quorum,
+            Wish::Get(_, level) | Wish::Scan(_, level) => self.keyspace().read_quorum_at(*level),
+        });
+        let replicas: BTreeSet<&NodeId> = receipt.acknowledged_by.iter().collect();
+        let Some(proof) = receipt.quorum.as_ref().filter(|_| replicas.len() >= quorum as usize) else {
+            return Err(bad_receipt(&format!("the quorum is {quorum}"), receipt));
+        };
+        for node in replicas {
+            if !self.metadata.read(call.group).is_in_sync(*node) {
+                self.note_removal(call.group, *node);
+            }
+        }
+        let quorum = self.overlapping_quorum(call, quorum, receipt.replica);
+        let clocks = &mut self.leaderless.clients[call.client].clocks;
+        clocks.entry(call.group).or_default().merge(&proof.clock);
+        match (&call.wish, answer, answer.written()) {
+            (Wish::Write(writes), _, Some(outcomes)) if outcomes.len() == writes.len() => {
+                let mut both = writes.iter().zip(outcomes);
+                both.try_for_each(|(write, outcome)| self.check_written(call, write, outcome, (receipt, quorum)))
+            }
+            (Wish::Get(keys, level), Answer::Objects(objects), _) if objects.len() == keys.len() => {
+                let mut both = keys.iter().zip(objects);
+                both.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
+            }
+            (Wish::Scan(limit, level), Answer::ObjectRows { rows, next }, _) if rows.len() <= *limit as usize => {
+                let objects = self.scanned(call.group, rows, next.as_ref())?;
+                let mut objects = objects.iter();
+                objects.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
+            }
+            _ => Err(("unexpected response", format!("{answer:?} for {:?}", call.wish))),
+        }
+    }
+
+    /// Returns the quorum that decides whether reads and writes overlap. When replicas change, only the quorums of the
+    /// keyspace do. A removed replica that answers a read alone may not know that it was removed.
+    fn overlapping_quorum(&self, call: &Call, quorum: u32, replica: NodeId) -> u32 {
+        let (keyspace, is_member) = (self.keyspace(), self.metadata.read(call.group).is_in_sync(replica));
+        match call.wish {
+            _ if !self.leaderless.has_added_replica => quorum,
+            Wish::Write(_) => keyspace.write_quorum,
+            Wish::Get(_, Level::Session) | Wish::Scan(_, Level::Session) if is_member || keyspace.read_quorum > 1 => {
+                keyspace.read_quorum
+            }
+            Wish::Get(..) | Wish::Scan(..) => 0,
+        }
+    }
+
+    /// Returns the object of each key in the range that a scan has covered. The objects of absent keys are empty.
+    fn scanned(
+        &self,
+        group: GroupId,
+        rows: &[(Bytes, Siblings)],
+        next: Option<&Bytes>,
+    ) -> Result<Vec<(usize, Siblings)>, Violation> {
+        let is_covered = |name: &Bytes| next.is_none_or(|next| name < next);
+        let row_of = |name: &Bytes| rows.iter().find(|(key, _)| key == name).map(|(_, row)| row.clone());
+        let keys = self.leaderless.ledger.keys.iter().enumerate();
+        let objects: Vec<(usize, Siblings)> = keys
+            .filter(|(_, key)| key.group == group && is_covered(&key.name))
+            .map(|(number, key)| (number, row_of(&key.name).unwrap_or_default()))
+            .collect();
+        let present = objects.iter().filter(|(_, object)| !object.values.is_empty()).count();
+        match rows.is_sorted_by(|a, b| a.0 < b.0) && present == rows.len() && next.is_none_or(|next| !next.is_empty()) {
+            true => Ok(objects),
+            false => Err(("unexpected response", format!("a scan of {group} returned {rows:?}"))),
+        }
+    }
+
+    fn check_written(
+        &mut self,
+        call: &Call,
+        write: &KeyWrite,
+        outcome: &WriteOutcome,
+        (receipt, quorum): (&Receipt, u32),
+    ) -> Result<(), Violation> {
+        let (key, number) = (write.key, write.number.expect("the write was sent"));
+        let (ledger, client) = (&mut self.leaderless.ledger, &mut self.leaderless.clients[call.client]);
+        if *outcome == WriteOutcome::TooManySiblings {
+            self.record.reached("too many siblings");
+            return ledger.reject(key, number);
+        }
+        let (at, by) = (self.now, receipt.acknowledged_by.clone());
+        let covers = ledger.acknowledge(key, number, receipt.replica, Acknowledgement { at, by, quorum });
+        client.views[key].seen |= 1 << number;
+        match (write.kind, outcome) {
+            (Kind::Increment, WriteOutcome::Incremented { value, .. }) => {
+                let mut own = Guarantees::default();
+                own.session.seen = 1 << number;
+                ledger.check_read(key, increments_in(*value), &own, at)
+            }
+            (Kind::Put(_) | Kind::Delete, WriteOutcome::Stored { context, .. }) => {
+                let bytes = context.clone();
+                client.contexts[key].push(Context { bytes, covers });
+                Ok(())
+            }
+            _ => Err(("unexpected response", format!("{outcome:?} for {write:?}"))),
+        }
+    }
+
+    fn check_object(
+        &mut self,
+        call: &Call,
+        key: usize,
+        object: &Siblings,
+        (receipt, quorum, level): (&Receipt, u32, Level),
+    ) -> Result<(), Violation> {
+        if matches!(level, Level::Bounded(asked) if receipt.staleness.is_none_or(|bound| bound > asked)) {
+            return Err(bad_receipt(&format!("the level is {level}"), receipt));
+        }
+        if object.values.len() > 1 {
+            self.record.reached(SIBLINGS);
+        }
+        if receipt.basis == StalenessBasis::Repair {
+            self.record.reached(BOUND_BY_REPAIR);
+        }
+        let session = Some(call.views[key]).filter(|_| level == Level::Session);
+        let bound = receipt.staleness.filter(|_| self.plan.profile != Profile::BeyondBound);
+        let guarantees = Guarantees {
+            began: call.began,
+            quorum,
+            staleness: bound.map(|bound| bound.as_nanos() as Time),
+            session: session.unwrap_or_default(),
+            is_final: call.is_final,
+        };
+        let (ledger, client) = (&mut self.leaderless.ledger, &mut self.leaderless.clients[call.client]);
+        let values = ledger.writes_in(key, &object.values)?;
+        ledger.check_read(key, values, &guarantees, self.now)?;
+        client.views[key].gone |= guarantees.session.seen & !values;
+        client.views[key].seen |= values;
+        client.contexts[key].push(Context { bytes: object.context.clone(), covers: ledger.context_of(key, values) });
+        Ok(())
+    }
+}
+
+fn scan(limit: u32) -> Query {
+    Query::Scan { start: Bytes::new(), end: Bytes::new(), limit, max_bytes: 1 << 20 }
+}
+
+fn mutation(write: &KeyWrite, number: usize) -> Mutation {
+    match write.kind {
+        Kind::Put(ttl) => Mutation::Put { value: value_of(write.key, number), ttl: ttl.map(Duration::from_nanos) },
+        Kind::Increment => Mutation::Increment { by: amount_of(number) },
+        Kind::Delete => Mutation::Delete,
+    }
+}
+
+fn idempotency_key(client: usize, sequence: u64) -> IdempotencyKey {
+    IdempotencyKey {
+        client: ClientId(client as u64 + 1),
+        sequence: Sequence(sequence),
+        issued_at_ms: WALL_ORIGIN_MS,
+        low_water: Sequence(0),
+    }
+}

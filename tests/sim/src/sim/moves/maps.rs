@@ -1,0 +1,253 @@
+//! The cluster map in runs with moves: the operator's commands, the versions in the metadata store, and the version
+//! that each process has.
+
+use super::MoveEvent;
+use crate::sim::network::Endpoint;
+use crate::sim::plan::{GroupPlan, Plan};
+use crate::sim::time::MS;
+use crate::sim::without_store::{MAP_FROM_PEER, StoreLoss};
+use crate::sim::world::{SimulationEvent, World};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_cluster::map::ScaleRequest;
+use fulcrum_shard_node::event::Event;
+use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Number of routers. Client `n` uses the map of router `n % ROUTERS`.
+const ROUTERS: u64 = 3;
+
+/// All versions of the cluster map, and the version that each process has.
+pub(super) struct Maps {
+    /// The versions, oldest first.
+    pub(super) stored: Vec<Arc<ClusterMap>>,
+    known: BTreeMap<Endpoint, Arc<ClusterMap>>,
+}
+
+impl Maps {
+    pub(super) fn new(plan: &Plan) -> Self {
+        let coordinators = plan.transactions.as_ref().map_or(0, |chosen| chosen.coordinators);
+        let nodes = plan.nodes.iter().map(|node| Endpoint::Node(*node));
+        let others = (0..coordinators as u64).map(Endpoint::Coordinator);
+        let processes = nodes.chain(others).chain((0..ROUTERS).map(Endpoint::Client));
+        Self { stored: vec![plan.map.clone()], known: processes.map(|process| (process, plan.map.clone())).collect() }
+    }
+
+    pub(super) fn is_known_everywhere(&self) -> bool {
+        let newest = self.stored.last().map(|map| map.version());
+        self.known.values().all(|map| Some(map.version()) == newest)
+    }
+}
+
+impl World {
+    /// Returns the cluster map that a process has.
+    pub(in crate::sim) fn map_at(&self, process: Endpoint) -> Arc<ClusterMap> {
+        let process = match process {
+            Endpoint::Client(number) => Endpoint::Client(number % ROUTERS),
+            other => other,
+        };
+        self.moves.maps.known.get(&process).unwrap_or(&self.plan.map).clone()
+    }
+
+    /// Returns the map of a random router, after the router has caught up with the map version of a session.
+    pub(super) fn map_for_session(&mut self, seen: MapVersion) -> Arc<ClusterMap> {
+        let router = Endpoint::Client(self.moves.rng.below(ROUTERS));
+        let known = self.map_at(router);
+        let mut stored = self.moves.maps.stored.iter();
+        let enough = stored.find(|map| map.version() >= seen.max(known.version()));
+        enough.cloned().unwrap_or(known)
+    }
+
+    /// Selects the group for the next attempt of a lane, and returns the group's replicas.
+    pub(in crate::sim) fn route_lane(&mut self, number: usize) -> Option<Vec<NodeId>> {
+        if self.plan.moves.is_none() && self.plan.store_loss != StoreLoss::None {
+            let (group, map) = (self.lanes[number].group()?, self.map_at(Endpoint::Client(number as u64)));
+            self.lanes[number].set_map_version(map.version());
+            return Some(map.replicas(group).to_vec());
+        }
+        let misrouted = self.plan.moves.as_ref()?.misrouted;
+        let map = self.map_for_session(self.lanes[number].map_version);
+        let keyspace = map.keyspace(KeyspaceId(1))?;
+        let group = match self.moves.rng.percent(misrouted) {
+            true => self.moves.rng.pick(&map.groups_of(keyspace.id).collect::<Vec<_>>())?,
+            false => keyspace.group_of(self.lanes[number].key()?),
+        };
+        self.lanes[number].route(group, map.version());
+        Some(map.replicas(group).to_vec())
+    }
+
+    /// Returns the first map of a node that starts. It can be outdated, and the newest map then follows.
+    pub(in crate::sim) fn first_map(&mut self, node: NodeId) -> Arc<ClusterMap> {
+        let stored = &self.moves.maps.stored;
+        let behind = match self.moves.rng.percent(20) {
+            true => self.moves.rng.below(stored.len().min(4) as u64) as usize,
+            false => 0,
+        };
+        let map = stored[stored.len() - 1 - behind].clone();
+        self.moves.maps.known.insert(Endpoint::Node(node), map.clone());
+        if behind > 0 {
+            self.send_map(Endpoint::Node(node));
+        }
+        map
+    }
+
+    /// Returns the map in a node's copy of the metadata. The copy may lack the node's last map.
+    pub(in crate::sim) fn map_on_disk(&mut self, node: NodeId) -> Arc<ClusterMap> {
+        let (node, known) = (Endpoint::Node(node), self.map_at(Endpoint::Node(node)));
+        let lags = self.hostile && self.moves.rng.percent(30);
+        let mut older = self.moves.maps.stored.iter().filter(|map| map.version() < known.version());
+        let map = older.next_back().filter(|_| lags).cloned().unwrap_or(known);
+        self.moves.maps.known.insert(node, map.clone());
+        self.send_map(node);
+        map
+    }
+
+    /// Gives each process the newest map of the processes that it can exchange copies with.
+    pub(in crate::sim) fn exchange_maps(&mut self) {
+        let known = self.moves.maps.known.clone();
+        for (process, own) in &known {
+            let offers = known.iter().filter(|(other, _)| self.can_exchange(*process, **other));
+            let newest = offers.map(|(_, map)| map).max_by_key(|map| map.version());
+            if let Some(map) = newest.filter(|map| map.version() > own.version()).cloned() {
+                self.record.reached(MAP_FROM_PEER);
+                self.install_map(*process, map);
+            }
+        }
+    }
+
+    /// Starts a scale of a random keyspace, or sometimes cancels the scale in progress. Also removes retired groups.
+    pub(super) fn operate(&mut self) {
+        let Some(plan) = self.plan.moves.as_ref().filter(|_| self.hostile) else {
+            return;
+        };
+        let (every, groups_max, cancels) = (plan.operate_every, plan.groups_max, plan.cancels);
+        let keyspaces: Vec<KeyspaceId> = self.plan.map.keyspaces().keys().copied().collect();
+        let id = self.moves.rng.one_of(&keyspaces);
+        let scaling = self.plan.map.keyspaces()[&id].scaling.clone();
+        if let Some(group) = scaling.retired.first().filter(|_| self.moves.rng.percent(70)) {
+            self.remove_retired(*group);
+        }
+        if scaling.current.is_none() {
+            let current = self.plan.map.active_groups_of(id).count() as u64;
+            let others: Vec<u64> = (1..=groups_max).filter(|groups| *groups != current).collect();
+            let groups = self.moves.rng.one_of(&others);
+            self.scale(id, groups as u32);
+        } else if self.moves.rng.percent(cancels) {
+            self.cancel_scale(id);
+        }
+        if let Some(every) = every {
+            let at = self.now + self.moves.rng.range(MS, every);
+            self.plan_move_event(at, MoveEvent::Operate);
+        }
+    }
+
+    fn scale(&mut self, id: KeyspaceId, groups: u32) {
+        let mut map = ClusterMap::clone(&self.plan.map);
+        let grows = map.active_groups_of(id).count() < groups as usize;
+        let request = ScaleRequest { groups, ..ScaleRequest::default() };
+        if let Err(error) = map.begin_scale(id, &request) {
+            return self.fail("scale", error.to_string());
+        }
+        self.record.reached(if grows { "scale up" } else { "scale down" });
+        self.store_map(map, || format!("the operator scales {id} to {groups} groups"));
+    }
+
+    pub(super) fn cancel_scale(&mut self, id: KeyspaceId) {
+        let mut map = ClusterMap::clone(&self.plan.map);
+        if map.cancel_scale(id) {
+            self.store_map(map, || format!("the operator cancels the scale of {id}"));
+        }
+    }
+
+    /// Removes a group without slots, once all participants have resolved its commits. A real cluster also waits for
+    /// the keyspace's `idempotency_retention`.
+    fn remove_retired(&mut self, group: GroupId) {
+        let primary = self.newest_configuration(group).primary;
+        let ready = primary.filter(|node| self.status(group, *node).is_some_and(|status| status.ready));
+        let unfinished = ready.and_then(|node| self.hosts[&node].node.as_ref()?.unfinished(group).ok()?);
+        if unfinished.is_none_or(|unfinished| !unfinished.unresolved.is_empty()) {
+            return;
+        }
+        let mut map = ClusterMap::clone(&self.plan.map);
+        let place = self.plan.groups.iter().position(|plan| plan.group == group);
+        let Some(place) = place.filter(|_| map.remove_retired(group)) else {
+            return;
+        };
+        let plan = self.plan.groups.remove(place);
+        self.keep_evidence_of(&plan);
+        if let Some(moves) = &mut self.plan.moves {
+            moves.removed_groups.push(plan);
+        }
+        self.record.reached("group removed");
+        self.store_map(map, || format!("{group} is removed"));
+    }
+
+    /// Stores the next version of the map, and sends it to all processes.
+    pub(in crate::sim) fn store_map(&mut self, map: ClusterMap, describe: impl FnOnce() -> String) {
+        // Maps and configurations are revisions of one store, and nodes compare their versions.
+        let revisions = self.metadata.all().values().map(|stored| stored.store_version().0);
+        let version = MapVersion(revisions.fold(map.version().0, u64::max) + 1);
+        let map = Arc::new(map.with_version(version));
+        self.record.event(self.now, &[80, version.0], || {
+            let moves = map.keyspaces().values().map(|keyspace| &keyspace.scaling.current);
+            format!("map {version}: {}: {:?}", describe(), moves.collect::<Vec<_>>())
+        });
+        self.add_groups(&map);
+        self.plan.map = map.clone();
+        self.moves.maps.stored.push(map);
+        for process in self.moves.maps.known.keys().copied().collect::<Vec<_>>() {
+            self.send_map(process);
+        }
+    }
+
+    fn add_groups(&mut self, map: &ClusterMap) {
+        for keyspace in map.keyspaces().keys().copied() {
+            let is_new = |group: &GroupId| self.plan.map.keyspace_of(*group).is_none();
+            for group in map.groups_of(keyspace).filter(is_new).collect::<Vec<_>>() {
+                let replicas = map.replicas(group).to_vec();
+                let first =
+                    GroupConfiguration { version: ConfigVersion(map.version().0), ..map.first_configuration(group) };
+                self.metadata.create(group, first);
+                self.plan.groups.push(GroupPlan { keyspace, group, replicas, keys: Vec::new() });
+            }
+        }
+    }
+
+    /// Sends the newest map to a process, as a watch event of the metadata store.
+    fn send_map(&mut self, to: Endpoint) {
+        let delay_max = self.plan.moves.as_ref().map_or(0, |plan| plan.map_delay_max);
+        let is_late = self.hostile && (!matches!(to, Endpoint::Node(_)) || self.moves.rng.percent(10));
+        let delay = self.moves.rng.skewed(MS / 2, if is_late { delay_max } else { 10 * MS });
+        let at = self.now.max(self.metadata.outage_until) + delay;
+        self.plan_move_event(at, MoveEvent::Map(to, self.plan.map.clone()));
+    }
+
+    /// Delivers a map. While a node cannot receive from the store, the delivery is retried every 50 ms.
+    pub(super) fn map_arrives(&mut self, to: Endpoint, map: Arc<ClusterMap>) {
+        if map.version() <= self.map_at(to).version() {
+            return;
+        }
+        let is_unchecked = matches!(to, Endpoint::Node(node) if self.without_store.is_unchecked(node));
+        if is_unchecked || self.network.is_partitioned(Endpoint::Metadata, to) {
+            return self.plan_move_event(self.now + 50 * MS, MoveEvent::Map(to, map));
+        }
+        self.install_map(to, map);
+    }
+
+    fn install_map(&mut self, to: Endpoint, map: Arc<ClusterMap>) {
+        let before = self.map_at(to);
+        self.moves.maps.known.insert(to, map.clone());
+        self.record.event(self.now, &[81, map.version().0], || format!("{to} receives map {}", map.version()));
+        self.show_map_to_drivers(to, &map);
+        let Endpoint::Node(node) = to else { return };
+        let host = &self.hosts[&node];
+        if host.node.is_none() {
+            return;
+        }
+        let is_new = |group: &GroupId| !before.replicas(*group).contains(&node);
+        for group in map.groups_on(node).filter(is_new) {
+            self.queue.at(self.now + MS, SimulationEvent::Lookup(node, host.boot, group));
+        }
+        self.deliver(node, Event::Map(map));
+    }
+}

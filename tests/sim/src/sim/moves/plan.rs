@@ -1,0 +1,110 @@
+//! The move settings of a simulation run. They extend the run's plan of nodes, faults and transactions.
+
+use super::drivers::ScriptedFault;
+use crate::sim::plan::{GroupPlan, Plan, PlanOptions, Profile};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MS, Time};
+use fulcrum_replication::slot_move::Settings;
+use fulcrum_types::{Fsync, Mode};
+
+/// The operator, the drivers and the batch clients.
+#[derive(Clone, Debug)]
+pub struct MovePlan {
+    /// The groups at the start, with the keys that clients use. [`Plan::groups`] changes with the cluster map.
+    pub first_groups: Vec<GroupPlan>,
+    /// The groups that a scale has removed.
+    pub removed_groups: Vec<GroupPlan>,
+    /// When the operator starts the first scale.
+    pub first_scale: Time,
+    /// Longest pause between two commands of the operator. `None` if the operator starts only one scale.
+    pub operate_every: Option<Time>,
+    /// A scale selects a number of groups up to this one.
+    pub groups_max: u64,
+    /// Percentage of the operator's commands during a scale that cancel it.
+    pub cancels: u32,
+    /// Settings of the drivers.
+    pub settings: Settings,
+    /// Longest delay of a map on its way to a router or coordinator, and of one map in ten on its way to a node.
+    pub map_delay_max: Time,
+    /// Effects of drivers that a fault hits, per million.
+    pub fault_ppm: u32,
+    /// Effects of drivers that are executed again later, per million.
+    pub duplicate_ppm: u32,
+    /// Percentage of single reads and writes that go to a random group.
+    pub misrouted: u32,
+    /// Number of clients that send batches and scans.
+    pub batch_clients: usize,
+    /// Faults that a test has scheduled, in order.
+    pub script: Vec<ScriptedFault>,
+}
+
+/// Returns the plan of a seed with moves. Unless `choice` demands transactions, one seed in three has them.
+#[must_use]
+pub fn of(seed: u64, choice: PlanOptions) -> Plan {
+    let mut rng = Rng::new(seed ^ 0x5107_0001);
+    let may_transact = choice.mode.is_none_or(|mode| !mode.may_lose_writes());
+    let transactions = choice.transactions || (may_transact && seed.is_multiple_of(3));
+    let drawn = match transactions {
+        true => rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Raft, Mode::Paxos]),
+        false => rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Async, Mode::Async, Mode::Raft, Mode::Paxos]),
+    };
+    let choice = PlanOptions { mode: choice.mode.or(Some(drawn)), transactions, moves: false, ..choice };
+    // Small clusters are faster to simulate. Every write must be synced, because the checks read the disks of a group
+    // at the moment of its removal.
+    let mut plans = std::iter::repeat_with(|| Plan::of(rng.next(), choice));
+    let is_small = |plan: &Plan| plan.nodes.len() <= 4 && plan.groups.len() <= 3;
+    let found = plans.find(|plan| is_small(plan) && plan.fsync == Fsync::Always);
+    let mut plan = found.expect("the iterator has no end");
+    plan.seed = seed;
+    plan.safety = rng.range(1_200, 2_200) * MS;
+    if seed % 50 == 1 || seed % 50 == 2 {
+        // In long runs, slots move several times, and retry outcomes and tombstones expire.
+        plan.safety *= 4;
+    }
+    // With few faults, more moves finish during the fault phase, and more faults hit their steps.
+    plan.fault_every *= rng.one_of(&[1, 1, 4]);
+    plan.fault_max = plan.fault_max.min(plan.safety / 2);
+    plan.load.processes = plan.load.processes.min(2);
+    plan.load.value_max = plan.load.value_max.min(100);
+    if rng.percent(10) {
+        plan.quiescence = true;
+        // Groups with short timeouts never become quiescent.
+        plan.options.silent_after = plan.options.silent_after.max(plan.options.lease);
+    }
+    if let Some(transactions) = &mut plan.transactions {
+        transactions.coordinators = transactions.coordinators.max(2);
+        transactions.doubled = rng.one_of(&[10, 50, 100]);
+        transactions.clients = transactions.clients.min(3);
+        transactions.repeated = rng.one_of(&[10, 50, 100]);
+    }
+    plan.moves = Some(chosen(&plan, &mut rng));
+    plan
+}
+
+fn chosen(plan: &Plan, rng: &mut Rng) -> MovePlan {
+    MovePlan {
+        first_groups: plan.groups.clone(),
+        removed_groups: Vec::new(),
+        first_scale: rng.range(100, 500) * MS,
+        operate_every: Some(rng.one_of(&[100, 400]) * MS),
+        groups_max: rng.one_of(&[2, 2, 3]),
+        cancels: rng.one_of(&[0, 0, 5, 20]),
+        settings: Settings {
+            min_rate: 4 << 20,
+            batch_slots: match rng.percent(3) {
+                true => Settings::default().batch_slots,
+                false => rng.one_of(&[100, 300, 300, 1_024]),
+            },
+            page_bytes: rng.one_of(&[100, 1_000, 1_000, 100_000]),
+        },
+        map_delay_max: rng.one_of(&[5, 100, 600]) * MS,
+        fault_ppm: match plan.profile {
+            Profile::Calm => 0,
+            _ => rng.one_of(&[5_000, 20_000, 50_000]),
+        },
+        duplicate_ppm: rng.one_of(&[0, 30_000, 200_000]),
+        misrouted: rng.one_of(&[0, 5, 20]),
+        batch_clients: if plan.transactions.is_some() { 0 } else { 2 },
+        script: Vec::new(),
+    }
+}

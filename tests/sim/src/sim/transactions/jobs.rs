@@ -1,0 +1,141 @@
+//! The jobs of clients, the actions that they request from the simulated world, and the contents of commits.
+
+use super::workload::{CoordinatorRequest, Item};
+use crate::sim::time::Time;
+use bytes::Bytes;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_coordinator::{CommitRequest, InKeyspace};
+use fulcrum_types::{
+    Condition, KeyCondition, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query, ReadRequest, Version,
+};
+
+/// A client's job. Items are identified by their index in the workload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Job {
+    /// Reads lists and appends to some of them.
+    Lists {
+        /// The lists, and whether to append to each.
+        touched: Vec<(usize, bool)>,
+        /// Whether the commit uses key conditions instead of read checks for the written lists and for some of the
+        /// lists that were only read.
+        tested: bool,
+        /// Whether a job without appends uses a consistent read. Such a job needs no commit.
+        consistent: bool,
+    },
+    /// Transfers money.
+    Transfer {
+        /// The source account.
+        from: usize,
+        /// The destination account.
+        to: usize,
+        /// The amount.
+        amount: i64,
+    },
+    /// Reads all accounts.
+    Statement,
+    /// Writes the opening balances of all accounts, once.
+    Open,
+    /// Uses one list without a coordinator.
+    Plain {
+        /// The list.
+        list: usize,
+        /// Whether to append.
+        append: bool,
+        /// Whether to read the list with a scan instead of a get.
+        scan: bool,
+    },
+    /// Rewrites an account with its current balance, without a coordinator.
+    Rewrite(usize),
+}
+
+impl Job {
+    /// Returns whether the job uses no coordinator.
+    pub(super) fn is_plain(&self) -> bool {
+        matches!(self, Job::Plain { .. } | Job::Rewrite(_))
+    }
+}
+
+/// The next action of a client.
+#[derive(Debug)]
+pub enum ClientAction {
+    /// Calls coordinators.
+    Call {
+        /// Number of coordinators to call.
+        copies: usize,
+        /// The request.
+        want: CoordinatorRequest,
+        /// How long the client waits.
+        timeout: Time,
+    },
+    /// Calls a coordinator and does not wait for the response.
+    Vanish(CoordinatorRequest),
+    /// Calls a group without a coordinator.
+    Ask {
+        /// The group.
+        to: Participant,
+        /// The operation.
+        operation: Operation,
+        /// How long the client waits.
+        timeout: Time,
+    },
+    /// Repeats the call at this time.
+    Again(Time),
+    /// The job has ended.
+    Done,
+    /// The client read a value that no client has written.
+    Broken(String),
+}
+
+/// Adds a key to a commit, with the requirement that the key has not changed since `seen` was read. The requirement is
+/// a key condition if `tested` is true, and a read check otherwise. If `value` is given, the commit also writes the
+/// value.
+pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, value: Option<Bytes>, tested: bool) {
+    let (keyspace, key) = (item.keyspace.clone(), item.key.key.clone());
+    if tested {
+        let what = KeyCondition { key: key.clone(), condition: unchanged(seen) };
+        let keyspace = keyspace.clone();
+        commit.conditions.push(InKeyspace { keyspace, what });
+    } else {
+        let what = seen.check(key.clone());
+        let keyspace = keyspace.clone();
+        commit.reads.push(InKeyspace { keyspace, what });
+    }
+    if let Some(value) = value {
+        let mutation = Mutation::Put { value, ttl: None };
+        let what = KeyWrite { key, mutation };
+        commit.writes.push(InKeyspace { keyspace, what });
+    }
+}
+
+/// Returns the read for a job that uses no coordinator.
+pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeout: Time) -> ClientAction {
+    let key = item.key.key.clone();
+    let query = match job {
+        Job::Plain { scan: true, .. } => {
+            Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 100, max_bytes: 1 << 20 }
+        }
+        _ => Query::get(vec![key]),
+    };
+    let is_scan = matches!(query, Query::Scan { .. });
+    let keyspace = map.and_then(|map| map.keyspace(item.at.keyspace)).filter(|_| is_scan);
+    let read = ReadRequest {
+        slots: keyspace.map(|keyspace| Box::new(keyspace.slots.set_of(item.at.group))),
+        ..ReadRequest::new(Level::Linearizable, query)
+    };
+    ClientAction::Ask { to: item.at, operation: Operation::Read(read), timeout }
+}
+
+/// Converts a value to `Observed`, the result type of a transactional read.
+pub(super) fn observed(value: Option<fulcrum_types::Versioned>) -> Observed {
+    let version = value.as_ref().map_or(Version::default(), |value| value.version);
+    Observed { version, value }
+}
+
+/// Returns a condition that holds if the key is unchanged since `seen` was read. `Absent` suffices for a missing key,
+/// because simulated transaction clients never delete keys.
+pub(super) fn unchanged(seen: &Observed) -> Condition {
+    match seen.value {
+        Some(_) => Condition::VersionIs(seen.version),
+        None => Condition::Absent,
+    }
+}

@@ -1,0 +1,195 @@
+//! Simulated scenarios with one fault each, on three nodes with one group. All checkers examine the result.
+
+use fulcrum_sim::planted::PlantedBug;
+use fulcrum_sim::sim::network::Endpoint;
+use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
+use fulcrum_sim::sim::run::finish;
+use fulcrum_sim::sim::time::{MS, SEC, Time};
+use fulcrum_sim::sim::world::World;
+use fulcrum_types::{GroupId, Mode, NodeId};
+
+const GROUP: GroupId = GroupId(1);
+
+/// Starts a cluster of three nodes without random faults, and lets it serve for two seconds. Only the test itself
+/// causes faults.
+fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
+    let choice = PlanOptions { mode: Some(mode), profile: Profile::Calm, ..PlanOptions::default() };
+    let fits = |plan: &Plan| {
+        plan.nodes.len() == 3
+            && plan.groups.len() == 1
+            && plan.groups[0].replicas.len() == 3
+            && (mode == Mode::Async || plan.options.min_in_sync == 2)
+            && plan.options.waiting_max > 100
+    };
+    let mut plan = (1..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
+    plan.iteration_stall_ppm = 0;
+    change(&mut plan);
+    let mut world = World::new(plan, PlantedBug::default(), false);
+    world.begin();
+    world.run_until(2 * SEC);
+    // Wait until all replicas are in sync. `raft` and `paxos` groups can take longer, because they add their voters one
+    // at a time.
+    world.wait("start", 10 * SEC, World::is_settled);
+    assert_eq!(world.failure, None);
+    world
+}
+
+fn primary(world: &World) -> NodeId {
+    world.newest_configuration(GROUP).primary.unwrap()
+}
+
+fn a_backup(world: &World) -> NodeId {
+    let primary = primary(world);
+    *world.plan.nodes.iter().find(|node| **node != primary).unwrap()
+}
+
+fn answered(world: &World) -> u64 {
+    world.lanes.iter().map(|lane| lane.tally.ok).sum()
+}
+
+/// Partitions a node from the other nodes. It can still reach its clients and the metadata store.
+fn partition_node(world: &mut World, node: NodeId) {
+    for other in world.plan.nodes.clone() {
+        world.network.partition(Endpoint::Node(node), Endpoint::Node(other));
+        world.network.partition(Endpoint::Node(other), Endpoint::Node(node));
+    }
+}
+
+/// Returns the time limit that these tests allow for a failover.
+fn soon(world: &World) -> Time {
+    20 * world.plan.options.grace.as_nanos() as Time
+}
+
+/// Waits until another node leads the group and serves.
+fn await_failover(world: &mut World, old: NodeId) {
+    let due = world.now + soon(world);
+    world.wait("failover", due, |w| {
+        let new = primary(w);
+        new != old && w.status(GROUP, new).is_some_and(|s| s.ready)
+    });
+    assert_eq!(world.failure, None);
+}
+
+/// Ends all faults and runs all checkers. Returns the number of acknowledged writes that were lost. Loss certificates
+/// list all of these writes.
+fn end_and_check(mut world: World) -> u64 {
+    let lost = finish(&mut world);
+    assert_eq!(world.failure, None);
+    lost
+}
+
+#[test]
+fn a_failover_keeps_acknowledged_writes() {
+    let mut world = world(Mode::Sync, |_| {});
+    let old = primary(&world);
+    world.power_off(old, 60 * SEC);
+    await_failover(&mut world, old);
+    let before = answered(&world);
+    world.run_until(world.now + 2 * SEC);
+    assert!(answered(&world) > before + 20, "the new primary completed too few operations");
+    assert_eq!(end_and_check(world), 0);
+}
+
+#[test]
+fn an_isolated_primary_serves_no_stale_read() {
+    let mut world = world(Mode::Sync, |plan| plan.load.reads = 60);
+    let old = primary(&world);
+    partition_node(&mut world, old);
+    await_failover(&mut world, old);
+    world.run_until(world.now + 3 * SEC);
+    assert_eq!(end_and_check(world), 0);
+}
+
+#[test]
+fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
+    let mut world = world(Mode::Async, |plan| plan.load.reads = 10);
+    let old = primary(&world);
+    partition_node(&mut world, old);
+    // Run for half of the lease duration. During this time, the partitioned primary keeps acknowledging writes that its
+    // backups never receive.
+    world.run_until(world.now + world.plan.options.lease.as_nanos() as Time / 2);
+    world.power_off(old, 60 * SEC);
+    await_failover(&mut world, old);
+    world.run_until(world.now + SEC);
+    assert!(end_and_check(world) > 0, "the failover must lose writes, with a certificate");
+}
+
+#[test]
+fn a_restarted_backup_catches_up_by_snapshot() {
+    let mut world = world(Mode::Sync, |plan| plan.options.retain_bytes = 0);
+    let away = a_backup(&world);
+    let installed = world.record.reached.get("snapshot installed").copied();
+    world.power_off(away, 3 * SEC);
+    world.run_until(world.now + 4 * SEC);
+    let due = world.now + soon(&world);
+    world.wait("catching up", due, World::is_settled);
+    assert!(world.record.reached.get("snapshot installed").copied() > installed);
+    assert_eq!(end_and_check(world), 0);
+}
+
+#[test]
+fn a_primary_with_a_stalled_disk_is_replaced() {
+    let mut world = world(Mode::Sync, |_| {});
+    let old = primary(&world);
+    world.stall_disk(old, 60 * SEC);
+    await_failover(&mut world, old);
+    let before = answered(&world);
+    world.run_until(world.now + 2 * SEC);
+    assert!(answered(&world) > before + 20, "the new primary completed too few operations");
+    assert_eq!(end_and_check(world), 0);
+}
+
+#[test]
+fn a_power_failure_of_all_nodes_loses_nothing() {
+    let mut world = world(Mode::Sync, |_| {});
+    for node in world.plan.nodes.clone() {
+        world.power_off(node, 100 * MS);
+    }
+    world.run_until(world.now + 2 * SEC);
+    assert_eq!(end_and_check(world), 0);
+}
+
+#[test]
+fn a_metadata_outage_does_not_stop_serving() {
+    let mut world = world(Mode::Sync, |_| {});
+    let before = answered(&world);
+    world.run_until(world.now + 2 * SEC);
+    let usual = (answered(&world) - before) / 2;
+    assert!(usual > 5, "only {usual} operations in a second: too few for a comparison");
+    world.metadata_outage(5 * SEC);
+    for _ in 0..5 {
+        let before = answered(&world);
+        world.run_until(world.now + SEC - MS);
+        let now = answered(&world) - before;
+        assert!(now > usual / 2, "{now} operations in a second without the metadata store, {usual} with it");
+    }
+    assert_eq!(end_and_check(world), 0);
+}
+
+#[test]
+fn voting_groups_fail_over_repeatedly_without_the_metadata_store() {
+    for mode in [Mode::Raft, Mode::Paxos] {
+        let mut world = world(mode, |_| {});
+        world.metadata_outage(60 * SEC);
+        for _ in 0..3 {
+            let old = primary(&world);
+            world.power_off(old, 2 * SEC);
+            await_failover(&mut world, old);
+            let before = answered(&world);
+            world.run_until(world.now + 4 * SEC);
+            assert!(answered(&world) > before + 20, "the new primary completed too few operations");
+        }
+        assert_eq!(end_and_check(world), 0);
+    }
+}
+
+#[test]
+fn a_lost_disk_is_rebuilt_from_other_replicas() {
+    let mut world = world(Mode::Sync, |_| {});
+    let unlucky = primary(&world);
+    world.wipe_now(unlucky, 100 * MS);
+    await_failover(&mut world, unlucky);
+    let due = world.now + soon(&world);
+    world.wait("rebuilding", due, World::is_settled);
+    assert_eq!(end_and_check(world), 0);
+}
