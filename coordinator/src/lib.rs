@@ -11,7 +11,7 @@
 //! `contents` builds the response. `in_doubt` lists unfinished transactions: it asks all groups directly, without the
 //! core.
 //!
-//! A router runs a coordinator in its own process. `server` runs one as a separate process. `docs/transactions.md`
+//! A router runs a coordinator in its own process. `server` runs one as a separate process. `docs/reference/transactions.md`
 //! lists the commands, the states and every crash point.
 //!
 //! **A coordinator has no durable state.** The groups' logs hold everything that must survive a crash, and a restarted

@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn the_concepts_page_has_the_command_of_each_scenario_in_its_chapter() {
-        let page = include_str!("../../docs/concepts.md");
+        let page = include_str!("../../docs/explanations/concepts.md");
         for scenario in all() {
             let heading = format!("{}\n", scenario.chapter.title());
             let section = page.split("\n## ").find(|section| section.starts_with(&heading));

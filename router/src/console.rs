@@ -1,4 +1,4 @@
-//! The web console: one page about one cluster, served by a router. See `docs/console.md`.
+//! The web console: one page about one cluster, served by a router. See `docs/guides/console.md`.
 //!
 //! Path of the data:
 //!

@@ -2,7 +2,7 @@
 //!
 //! The clients are `grpcio` and `grpclib` for Python, `@grpc/grpc-js` for Node, and `buf curl`, which learns the API by
 //! reflection. Their tests are in `tests/interop`. This module installs the tools ([`tools`]), starts the clusters, and
-//! prints a table of the results ([`results`]). It also runs the code of the guides in `docs/clients` ([`guides`]) and
+//! prints a table of the results ([`results`]). It also runs the code of the guides in `docs/guides/clients` ([`guides`]) and
 //! checks the protocol buffers ([`protos`]).
 //!
 //! `.ci/run` runs this command if its tools are installed.
@@ -78,7 +78,7 @@ enum Part {
     Grpclib,
     /// Style of the protocol buffers, and their compatibility with an earlier revision
     Protos,
-    /// The code of the guides in docs/clients
+    /// The code of the guides in docs/guides/clients
     Guides,
 }
 

@@ -1,7 +1,7 @@
 //! `fulcrum backup`: creates, verifies and restores backups.
 //!
 //! `create` makes a consistent cut through all shard groups and reads it. The module `crate::backup` defines the files
-//! in the directory. `docs/backup.md` describes the guarantees of a backup.
+//! in the directory. `docs/guides/backup.md` describes the guarantees of a backup.
 
 mod compare;
 mod create;

@@ -182,7 +182,7 @@ fn watches(dev: &DevProcess) {
 fn transactions(dev: &DevProcess) {
     dev.ok(&["keyspace", "create", "stock"]);
     dev.ok(&["keyspace", "create", "orders"]);
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/order.txn");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/order.txn");
     let checked = dev.json(&["txn", "run", script, "--check"]);
     assert_eq!((&checked["reads"], &checked["writes"]), (&2.into(), &2.into()));
     assert_eq!(dev.exit(&["get", "stock", "apples"]), Some(3), "nothing was sent");

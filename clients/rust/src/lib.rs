@@ -120,7 +120,7 @@ pub use fulcrum_types::{
     WriteOutcome,
 };
 
-/// Compiles the examples in `docs/transactions.md` as doctests.
+/// Compiles the examples in `docs/reference/transactions.md` as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/transactions.md")]
+#[doc = include_str!("../../../docs/reference/transactions.md")]
 struct Documents;

@@ -1,4 +1,4 @@
-//! TLS, and which processes may connect. See `docs/security.md`.
+//! TLS, and which processes may connect. See `docs/guides/security.md`.
 //!
 //! # Guarantees
 //! With `[tls]`, all connections of a service use TLS 1.3. Services authenticate each other in both directions. There

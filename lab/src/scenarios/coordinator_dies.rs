@@ -37,7 +37,7 @@ const TRANSFERS: usize = 64;
 const DELAY: Duration = Duration::from_millis(100);
 /// Time between the starts of two clients. It spreads the transfers over all phases of the commit.
 const STAGGER: Duration = Duration::from_millis(8);
-/// The limit that `docs/transactions.md` states for a transaction in doubt.
+/// The limit that `docs/reference/transactions.md` states for a transaction in doubt.
 const DECIDED_WITHIN: Duration = Duration::from_secs(5);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {

@@ -1,4 +1,4 @@
-//! Runs the scripts in `testscripts/crash_points`. Each row of the crash point table in `docs/transactions.md` needs at
+//! Runs the scripts in `testscripts/crash_points`. Each row of the crash point table in `docs/reference/transactions.md` needs at
 //! least one script. The script's file name starts with the name of the row.
 
 mod story;

@@ -1,4 +1,4 @@
-//! Runs the code of the guides in `docs/clients`.
+//! Runs the code of the guides in `docs/guides/clients`.
 //!
 //! All blocks of one language in a guide are concatenated into one program. Blocks marked `console` are not run,
 //! because they show output. The programs run in a folder with a link named `fulcrum` to this repository, as if the
@@ -15,7 +15,7 @@ use crate::process;
 use crate::report::Report;
 use crate::workspace::root;
 
-const FOLDER: &str = "docs/clients";
+const FOLDER: &str = "docs/guides/clients";
 
 /// The guides, each with its languages in the order in which their programs run.
 const GUIDES: [(&str, &[&str]); 3] = [("python.md", &["sh", "python"]), ("node.md", &["js"]), ("any.md", &["sh"])];

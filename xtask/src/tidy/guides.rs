@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use super::{Finding, Tree};
 use crate::fences::fences;
 
-const GUIDES: &str = "docs/clients/";
+const GUIDES: &str = "docs/guides/clients/";
 const PROTOS: &str = "common/proto/fulcrum/v1/";
 
 /// Words that the guides may use although they are not API names: words of Python, JavaScript, the shell and their
@@ -160,7 +160,7 @@ mod tests {
     );
 
     fn found(guide: &str) -> Vec<usize> {
-        let tree = Tree::of(&[PROTO, ("docs/clients/any.md", guide)]);
+        let tree = Tree::of(&[PROTO, ("docs/guides/clients/any.md", guide)]);
         names_in_guides(&tree).iter().map(|finding| finding.line).collect()
     }
 

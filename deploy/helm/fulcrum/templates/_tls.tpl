@@ -1,4 +1,4 @@
-{{/* Certificates from a secret or from cert-manager. See docs/security.md. */}}
+{{/* Certificates from a secret or from cert-manager. See docs/guides/security.md. */}}
 
 {{- define "fulcrum.role" -}}fulcrum-service{{- end -}}
 

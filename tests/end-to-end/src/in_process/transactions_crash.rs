@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum time that a transaction stays in doubt (see `docs/transactions.md`). It includes a margin for a busy
+/// Maximum time that a transaction stays in doubt (see `docs/reference/transactions.md`). It includes a margin for a busy
 /// machine.
 const DOUBT: Duration = Duration::from_secs(5);
 
