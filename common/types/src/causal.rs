@@ -1,19 +1,34 @@
 //! Causality in `leaderless` keyspaces: names of writes, sets of seen writes, and concurrent values.
 
-use bytes::Bytes;
-
 use crate::DataId;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// A put is rejected if it would leave its key with more siblings than this.
 pub const MAX_SIBLINGS: usize = 64;
 
 /// The name of one write in a leaderless group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     /// The incarnation of the replica that accepted the write.
+    #[serde(with = "fixed_actor")]
     pub actor: DataId,
     /// Each actor counts its own writes, starting from 1.
     pub counter: u64,
+}
+
+/// Encodes an actor in 8 bytes, because it has random bits.
+mod fixed_actor {
+    use crate::DataId;
+    use crate::codec::fixed;
+
+    pub(super) fn serialize<S: serde::Serializer>(actor: &DataId, to: S) -> Result<S::Ok, S::Error> {
+        fixed::serialize(&actor.0, to)
+    }
+
+    pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<DataId, D::Error> {
+        fixed::deserialize(from).map(DataId)
+    }
 }
 
 /// The actor of a special entry in a [`VersionVector`]. The counter of that entry is [`VersionVector::retired_below`].
@@ -23,7 +38,8 @@ const RETIRED: DataId = DataId(u64::MAX - 0xdead);
 ///
 /// Newer actors have higher ids. One special entry includes all writes of all actors below an id, and replaces their
 /// entries. A vector therefore does not grow when replicas restart or are replaced.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "Vec<Dot>")]
 pub struct VersionVector {
     /// Sorted by actor, without duplicates and without counters of 0.
     entries: Vec<Dot>,
@@ -126,6 +142,12 @@ impl VersionVector {
     }
 }
 
+impl From<Vec<Dot>> for VersionVector {
+    fn from(dots: Vec<Dot>) -> Self {
+        dots.into_iter().collect()
+    }
+}
+
 impl FromIterator<Dot> for VersionVector {
     fn from_iter<I: IntoIterator<Item = Dot>>(dots: I) -> Self {
         let mut entries: Vec<Dot> = dots.into_iter().filter(|dot| dot.counter > 0).collect();
@@ -138,7 +160,7 @@ impl FromIterator<Dot> for VersionVector {
 }
 
 /// One of the concurrent values of a key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sibling {
     /// The value.
     pub value: Bytes,
@@ -149,7 +171,7 @@ pub struct Sibling {
 }
 
 /// What a read returns for one key of a leaderless keyspace.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Siblings {
     /// The concurrent values, oldest first. An absent key has none.
     pub values: Vec<Sibling>,

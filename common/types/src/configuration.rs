@@ -7,9 +7,11 @@
 
 use crate::ids::{ConfigVersion, DataId, Epoch, NodeId};
 use crate::mode::Mode;
+use serde::{Deserialize, Serialize};
 
 /// A node and the data that it held when it was admitted to the in-sync set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Member {
     /// The node.
     pub node: NodeId,
@@ -28,7 +30,8 @@ impl Member {
 }
 
 /// A change of the replication mode. The cluster map requests it, and each group of the keyspace carries it out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ModeChange {
     /// Sequence number of this mode change in its keyspace, starting at 1. It prevents a node with an old cluster map
     /// from undoing a newer change.
@@ -46,7 +49,8 @@ impl ModeChange {
 }
 
 /// Configuration of a shard group: version, epoch, primary, in-sync set and replicas.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GroupConfiguration {
     /// Orders the configurations of the group. In `sync` and `async`, the metadata store assigns the version. In `raft`
     /// and `paxos`, the primary assigns it (see [`ConfigVersion::first_of`]). Versions never decrease, even if the mode

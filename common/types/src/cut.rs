@@ -14,6 +14,7 @@ use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use crate::transaction::{Fingerprint, Participant, TransactionId};
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use std::time::Duration;
 pub const PAUSE_FOREVER: Duration = Duration::from_millis(u64::MAX);
 
 /// Identifies one attempt to make a cut. Never reused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CutId(pub u64);
 
 impl fmt::Display for CutId {
@@ -33,7 +34,7 @@ impl fmt::Display for CutId {
 }
 
 /// The position and time of a cut in one group's log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPoint {
     /// The log entry that paused the group. The pinned snapshot contains this entry and all before it.
     pub position: LogPosition,
@@ -51,7 +52,7 @@ pub struct Cut {
 }
 
 /// A step of a cut that goes through the log. Every step is idempotent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutStep {
     /// Pauses the group and pins a snapshot of its state. The response is [`CutAnswer::Paused`].
     Pause {
@@ -79,7 +80,7 @@ pub enum CutStep {
 }
 
 /// A request to a group for a cut. Every request is idempotent.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutOperation {
     /// A step that goes through the group's log. Only the primary accepts it.
     Step(CutStep),
@@ -122,7 +123,7 @@ impl CutOperation {
 }
 
 /// Response of a group to a [`CutOperation`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutAnswer {
     /// In response to `Pause`: the group is paused now. In response to `Resume`: the group stayed paused until it was
     /// resumed, so the pause did not end early. Contains the point at which the group paused.
@@ -138,7 +139,7 @@ pub enum CutAnswer {
 }
 
 /// One page of a pinned snapshot, in key order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPage {
     /// Committed values, without the effect of any intents.
     pub rows: Vec<(Bytes, Versioned)>,
@@ -151,7 +152,7 @@ pub struct CutPage {
 }
 
 /// An intent in a pinned snapshot. The home group's snapshot decides whether it was committed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutIntent {
     /// The key.
     pub key: Bytes,
@@ -168,7 +169,7 @@ pub struct CutIntent {
 
 /// State of a transaction in the home group's pinned snapshot. It resolves the transaction's intents in the snapshots
 /// of other groups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutVerdict {
     /// Committed before the cut.
     Committed(Fingerprint),

@@ -1,10 +1,11 @@
 //! Amount of data in a replica, a group or a keyspace.
 
+use serde::{Deserialize, Serialize};
 use std::iter::Sum;
 use std::ops::Add;
 
 /// Number of keys with a value, and their size in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataSize {
     /// Keys with a value.
     pub keys: u64,

@@ -3,10 +3,11 @@
 use crate::ids::{Epoch, Index};
 use crate::time::ReplicatedTime;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Epoch and index of a log entry. Two logs that contain the same position also agree on every entry before it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LogPosition {
     /// Epoch in which the primary ordered the entry.
     pub epoch: Epoch,
@@ -30,7 +31,7 @@ impl fmt::Display for LogPosition {
 }
 
 /// Content of a log entry: a state machine command or a no-op. It is opaque to the protocol cores.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
     /// No command. A new primary appends a no-op as its first entry.
     Noop,
@@ -56,7 +57,7 @@ impl Payload {
 }
 
 /// One entry of a group's log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Epoch and index of the entry.
     pub position: LogPosition,

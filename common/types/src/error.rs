@@ -8,6 +8,7 @@ use crate::ids::{GroupId, Index, MapVersion, NodeId};
 use crate::mode::{Feature, Level, Mode};
 use crate::right::Right;
 use crate::transaction::{AbortCause, TransactionId};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub enum ErrorAction {
 }
 
 /// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestError {
     /// The node holds no replica of the group, or the group no longer owns the slot.
     WrongGroup {

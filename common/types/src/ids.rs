@@ -1,11 +1,12 @@
 //! Identifiers. Each has its own type, so that an epoch cannot be used as an index.
 
+use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $short:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub struct $name(pub u64);
 
         impl $name {
@@ -113,8 +114,12 @@ id!(
 );
 
 /// One of a keyspace's 1024 hash slots.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Slot(pub u16);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Slot(#[serde(deserialize_with = "slot_number")] pub u16);
+
+fn slot_number<'de, D: Deserializer<'de>>(from: D) -> Result<u16, D::Error> {
+    crate::codec::checked(from, |number| *number < SLOTS)
+}
 
 /// Number of hash slots in a keyspace. Fixed, so that the meaning of a slot number never changes.
 pub const SLOTS: u16 = 1024;

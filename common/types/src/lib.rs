@@ -1,4 +1,4 @@
-//! Shared types of Fulcrum. They use no I/O, no clock, no async runtime and no wire format.
+//! Shared types of Fulcrum. They use no I/O, no clock and no async runtime.
 //!
 //! Every crate uses these types, and the protocol cores depend on nothing else. Suggested reading order:
 //!
@@ -16,12 +16,14 @@
 //! - [`watch`] - watch requests and their responses.
 //! - [`slots`] and [`slot_move`]: sets of slots, and how they move between groups.
 //! - [`transaction_request`] - transactions as clients see them, without groups.
+//! - [`codec`] - the binary encoding of all these types.
 
 pub mod ids;
 pub mod time;
 
 pub mod causal;
 pub mod certificate;
+pub mod codec;
 pub mod configuration;
 pub mod cut;
 pub mod data_size;

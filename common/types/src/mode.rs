@@ -1,11 +1,14 @@
 //! Replication modes, durability settings and consistency levels.
 
+use crate::codec::millis;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 /// Replication mode of a keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Mode {
     /// A write is acknowledged when it is durable on every in-sync replica. Linearizable.
     Sync,
@@ -23,7 +26,8 @@ pub enum Mode {
 }
 
 /// What a `leaderless` keyspace does with concurrent writes of one key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Conflicts {
     /// Keeps all of them as siblings, until a write with their causal context replaces them.
     #[default]
@@ -35,7 +39,7 @@ pub enum Conflicts {
 }
 
 /// A part of the API that only some modes have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Feature {
     /// Conditional writes. They need an order of writes.
     Conditions,
@@ -50,7 +54,8 @@ pub enum Feature {
 }
 
 /// When replicas flush acknowledged writes to disk.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Fsync {
     /// Before the acknowledgement.
     #[default]
@@ -63,12 +68,13 @@ pub enum Fsync {
 }
 
 /// Consistency level of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Level {
     /// Sees every write that was acknowledged before the read began. Only the primary serves it.
     Linearizable,
     /// Returns data that is at most this stale. Any replica that can prove the staleness bound may serve the read.
-    Bounded(Duration),
+    Bounded(#[serde(serialize_with = "millis::serialize", deserialize_with = "millis::positive")] Duration),
     /// Returns data at least as new as the positions in the session token.
     Session,
     /// The current state of the nearest replica. The receipt still contains the staleness bound.

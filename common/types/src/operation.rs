@@ -13,15 +13,16 @@ use crate::time::ReplicatedTime;
 use crate::transaction::{TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, Cursor, Selection};
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Version of a key. It increases with every write of the key and never recurs. It is the index of the log entry that
 /// wrote the key, plus the group's version base. The base is 0 until slots move to the group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(pub u64);
 
 /// A value with its version and expiry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versioned {
     /// The value.
     pub value: Bytes,
@@ -32,7 +33,7 @@ pub struct Versioned {
 }
 
 /// Condition for a write to take effect.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// Always true.
     #[default]
@@ -50,7 +51,7 @@ pub enum Condition {
 }
 
 /// What a write does to its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mutation {
     /// Sets the value. A time to live counts in replicated time.
     Put {
@@ -132,7 +133,7 @@ impl Version {
 }
 
 /// One conditional write of one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteOp {
     /// The key.
     pub key: Bytes,
@@ -186,7 +187,7 @@ impl WriteOp {
 }
 
 /// Outcome of one conditional write. It is decided when the command is applied, and is the same on every replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOutcome {
     /// The write took effect.
     Applied {
@@ -239,7 +240,7 @@ impl WriteOutcome {
 }
 
 /// Makes retries of a write safe. The state machine stores the outcome under this key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyKey {
     /// Id of the client.
     pub client: ClientId,
@@ -254,7 +255,7 @@ pub struct IdempotencyKey {
 }
 
 /// A read with its consistency level.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadRequest {
     /// The requested level.
     pub level: Level,
@@ -294,7 +295,7 @@ impl ReadRequest {
 }
 
 /// What to read.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// Values of these keys, in this order.
     Get {
@@ -344,7 +345,7 @@ impl Query {
 
 /// Requests one page of changes after a cursor. A watch requests the next page only after it has processed the previous
 /// one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangesQuery {
     /// The response contains the changes after this cursor. If `None`, the response contains no changes, only the
     /// position of the last applied entry.
@@ -360,7 +361,7 @@ pub struct ChangesQuery {
 }
 
 /// An operation on one group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// Reads data.
     Read(ReadRequest),
@@ -369,7 +370,7 @@ pub enum Operation {
     /// A single request waits if one of its keys is locked. Several requests form a coalesced request: each has its own
     /// result, and no key occurs twice. In a coalesced request, a write to a locked key fails at once with
     /// [`RequestError::Locked`], so that it does not delay the other requests.
-    Write(Vec<WriteRequest>),
+    Write(#[serde(deserialize_with = "crate::codec::non_empty")] Vec<WriteRequest>),
     /// Looks up the outcome of an earlier write.
     Outcome {
         /// The idempotency key of the write.
@@ -386,7 +387,7 @@ pub enum Operation {
 }
 
 /// Writes that a client sent in one request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteRequest {
     /// Makes retries safe, whether or not the request is coalesced. Without this key, the outcome is unknown if the
     /// response is lost.
@@ -430,7 +431,7 @@ impl Operation {
 }
 
 /// A request to one group. `O` is the operation or a reference to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRequest<O = Operation> {
     /// The keyspace.
     pub keyspace: KeyspaceId,
@@ -473,7 +474,7 @@ impl GroupRequest<&Operation> {
 }
 
 /// Response of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// For [`Query::Get`]: the value of each key, or `None`.
     Values(Vec<Option<Versioned>>),
@@ -534,7 +535,7 @@ impl Answer {
 }
 
 /// Recorded outcome of an earlier write.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordedOutcome {
     /// The write was applied, with these outcomes.
     Known(Vec<WriteOutcome>),
@@ -545,7 +546,7 @@ pub enum RecordedOutcome {
 }
 
 /// A response with its receipt.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answered {
     /// The response.
     pub answer: Answer,

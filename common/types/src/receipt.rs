@@ -4,11 +4,13 @@ use crate::causal::VersionVector;
 use crate::entry::LogPosition;
 use crate::ids::{Epoch, GroupId, Index, MapVersion, NodeId};
 use crate::mode::{Level, Mode};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
 /// Current role of a replica in its group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Role {
     /// Orders writes.
     Primary,
@@ -40,7 +42,8 @@ impl fmt::Display for Role {
 }
 
 /// Proof of the staleness bound in a receipt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum StalenessBasis {
     /// The primary's lease was still valid after the read was evaluated, so no other primary can have acknowledged a
     /// newer write.
@@ -76,7 +79,7 @@ impl StalenessBasis {
 }
 
 /// Proof of the consistency level that a response achieved.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
     /// The keyspace's replication mode.
     pub mode: Mode,
@@ -117,7 +120,7 @@ pub struct Receipt {
 }
 
 /// The part of a receipt that only `leaderless` groups state.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumReceipt {
     /// Number of replicas that had to answer.
     pub required: u32,

@@ -12,10 +12,12 @@ use crate::operation::Version;
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// A move in progress, as the cluster map records it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SlotMove {
     /// Id of the move. A later move of the keyspace has a higher id.
     pub id: MoveId,
@@ -38,7 +40,8 @@ pub struct SlotMove {
 }
 
 /// The point in the source's log after which the source neither reads nor writes some slots.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Seal {
     /// The round of the move in which the slots were sealed.
     pub round: u64,
@@ -53,7 +56,7 @@ pub struct Seal {
 }
 
 /// The point in the destination's log after which the destination serves some slots.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adoption {
     /// Position of the entry that adopted the slots.
     pub position: LogPosition,
@@ -82,7 +85,7 @@ pub enum MoveChange {
 }
 
 /// A change of slot ownership in a group's log. Watches use it to follow keys from one group to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OwnershipChange {
     /// The group released slots. Its log has no later changes of their keys.
     Released {
@@ -107,7 +110,7 @@ pub enum OwnershipChange {
 }
 
 /// A request to the source or the destination of a move. Every request is idempotent. Only the primary accepts it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveOperation {
     /// The move.
     pub id: MoveId,
@@ -116,7 +119,7 @@ pub struct MoveOperation {
 }
 
 /// The two kinds of [`MoveOperation`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveRequest {
     /// A step that becomes a log entry. In `async` keyspaces, it commits as in `sync`.
     Step(MoveStep),
@@ -130,7 +133,7 @@ pub enum MoveRequest {
 }
 
 /// A step of a move in a group's log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveStep {
     /// The source starts to record which keys of the moving slots are written.
     Begin {
@@ -206,7 +209,7 @@ pub enum MoveStep {
 }
 
 /// What a driver reads at the source.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pull {
     /// Values and tombstones of all moving slots, in key order. May omit keys that [`Pull::Changes`] returns.
     Copy {
@@ -229,7 +232,7 @@ pub enum Pull {
 }
 
 /// Records of the source, for the destination.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePage {
     /// The last entry that the source had applied when it read the page.
     pub read_at: LogPosition,
@@ -251,7 +254,7 @@ pub struct MovePage {
 }
 
 /// A group's response to a [`MoveOperation`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveAnswer {
     /// The state of the move in the group, after the operation.
     pub state: MoveState,
@@ -264,7 +267,7 @@ pub struct MoveAnswer {
 }
 
 /// The state of a move in one group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "a move has one such value at a time")]
 pub enum MoveState {
     /// The group is the source.

@@ -1,6 +1,8 @@
 //! Sets of hash slots.
 
 use crate::ids::{SLOTS, Slot};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::ops::{BitAnd, BitOr, Sub};
 
@@ -82,6 +84,22 @@ impl FromIterator<Slot> for SlotSet {
         let mut set = Self::EMPTY;
         slots.into_iter().for_each(|slot| set.insert(slot));
         set
+    }
+}
+
+/// JSON lists the slots. The binary encoding is [`SlotSet::as_bytes`].
+impl Serialize for SlotSet {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        if to.is_human_readable() { to.collect_seq(self.iter()) } else { to.serialize_bytes(&self.0) }
+    }
+}
+
+impl<'de> Deserialize<'de> for SlotSet {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        if from.is_human_readable() {
+            return Vec::<Slot>::deserialize(from).map(Self::from_iter);
+        }
+        Self::from_bytes(<&[u8]>::deserialize(from)?).ok_or_else(|| D::Error::custom("a set of slots has 128 bytes"))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Clock readings for protocol cores. A core never reads a clock itself.
 
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 /// A reading of one node's monotonic clock, in nanoseconds. The clock continues during suspend (`CLOCK_BOOTTIME`).
 ///
 /// Readings of different nodes are not comparable. Only the difference between the clocks' *rates* is bounded.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Mono(pub u64);
 
 impl Mono {
@@ -50,7 +51,7 @@ pub struct Now {
 
 /// The time recorded in a group's log, in milliseconds since the Unix epoch. It never decreases from one entry to the
 /// next.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicatedTime(pub u64);
 
 impl fmt::Display for ReplicatedTime {

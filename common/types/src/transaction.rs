@@ -12,6 +12,7 @@ use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
 use crate::operation::{Condition, Mutation, Version, Versioned};
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use std::time::Duration;
 /// repeats a request after a lost response sends the same id with the same contents.
 ///
 /// Ids are ordered by age. Older transactions come first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TransactionId {
     /// Start time of the attempt, before its first read, in milliseconds since the Unix epoch. The client computes it
     /// as the server's time when the client id was issued, plus the time elapsed since then. All checks of the
@@ -66,16 +67,16 @@ impl FromStr for TransactionId {
 /// Priority of a transaction in lock conflicts (wait-die). It is the id of the *first* attempt and stays the same
 /// across retries, so a retried transaction eventually becomes older than its competitors. A smaller value means an
 /// older transaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Priority(pub TransactionId);
 
 /// Hash of the complete contents of a transaction, in all its groups. It distinguishes a repeated request from another
 /// transaction with the same id. It does not depend on the cluster map or on the number of retries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Fingerprint(pub u128);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Fingerprint(#[serde(with = "crate::codec::fixed")] pub u128);
 
 /// A group that a transaction touches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Participant {
     /// The keyspace of the group.
     pub keyspace: KeyspaceId,
@@ -94,7 +95,7 @@ impl Participant {
 
 /// The version and value that a transaction read from a key. After the key changes, no read returns this pair again.
 /// This also holds for absent keys: a delete or an expiry leaves a versioned tombstone, which outlives any transaction.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observed {
     /// Version of the key's last write, deletes included. 0 if no write is recorded.
     pub version: Version,
@@ -111,7 +112,7 @@ impl Observed {
 }
 
 /// A read that must still be valid when the transaction commits.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReadCheck {
     /// The key.
     pub key: Bytes,
@@ -122,7 +123,7 @@ pub struct ReadCheck {
 }
 
 /// A condition on a key. The transaction need not write the key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyCondition {
     /// The key.
     pub key: Bytes,
@@ -131,7 +132,7 @@ pub struct KeyCondition {
 }
 
 /// A write of one key. A transaction writes each key at most once.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyWrite {
     /// The key.
     pub key: Bytes,
@@ -151,7 +152,7 @@ impl KeyWrite {
 /// A transaction's reads, conditions and writes in one group. Written keys are locked exclusively, and all other keys
 /// get shared locks. A key that is both read and written is locked once, exclusively. The group takes all locks
 /// together or none.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     /// Reads that must still be valid.
     pub reads: Vec<ReadCheck>,
@@ -163,7 +164,7 @@ pub struct Part {
 
 /// A transaction on a single group, in one log entry. It holds no locks while it waits for a locked key, so wait-die
 /// never aborts it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transact {
     /// Id of the attempt.
     pub id: TransactionId,
@@ -176,7 +177,7 @@ pub struct Transact {
 }
 
 /// Asks a participant to prepare: to promise that it can commit.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrepareRequest {
     /// Id of the attempt.
     pub id: TransactionId,
@@ -207,7 +208,7 @@ impl PrepareRequest {
 }
 
 /// Why a transaction was aborted. Nothing of it was applied in any group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum AbortCause {
     /// The transaction requested a lock that an older transaction holds (wait-die).
     Conflict {
@@ -298,7 +299,7 @@ impl fmt::Display for AbortCause {
 
 /// A participant's response to a transaction or a prepare. It is decided when the command is applied, and is the same
 /// on every replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Vote {
     /// Yes. The participant holds the locks and stores the intents until it learns the decision. A repeated prepare
     /// gets the same vote.
@@ -320,7 +321,7 @@ pub enum Vote {
 }
 
 /// A participant of a committed transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CommittedPart {
     /// The participant.
     pub participant: Participant,
@@ -337,7 +338,7 @@ impl CommittedPart {
 }
 
 /// Decision that the home group recorded. A transaction has at most one, and it never changes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     /// Committed.
     Committed {
@@ -353,7 +354,7 @@ pub enum Decision {
 
 /// Asks the home group for its recorded decision. If there is none, the home group records an abort with the given
 /// cause.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decide {
     /// Id of the attempt. The group may never have seen this attempt.
     pub id: TransactionId,
@@ -370,7 +371,7 @@ pub struct Decide {
 }
 
 /// Notifies a participant of the decision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolution {
     /// Id of the attempt.
     pub id: TransactionId,
@@ -379,7 +380,7 @@ pub struct Resolution {
 }
 
 /// The part of a decision that a participant needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// Commit. Intents of the transaction with this fingerprint become values. Intents of another transaction under the
     /// same id are dropped.
@@ -396,7 +397,7 @@ pub enum Verdict {
 }
 
 /// Result of a [`Resolution`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Resolved {
     /// This resolution applied the decision to the prepared transaction.
     Now,
@@ -409,7 +410,7 @@ pub enum Resolved {
 }
 
 /// State of a transaction, as reported by the group that was asked.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionState {
     /// Decided. Any replica may return this state.
     Decided(Decision),
@@ -429,7 +430,7 @@ pub enum TransactionState {
 }
 
 /// Values that a transaction read from one group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observations {
     /// One observation per requested key, in order.
     pub observed: Vec<Observed>,
@@ -439,7 +440,7 @@ pub struct Observations {
 }
 
 /// An intent that blocks the validation of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IntentSeen {
     /// The transaction that wrote the intent.
     pub id: TransactionId,
@@ -448,7 +449,7 @@ pub struct IntentSeen {
 }
 
 /// Result of validating earlier reads.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Validation {
     /// All reads are still valid, and no intents exist on their keys.
     Valid,
@@ -462,7 +463,7 @@ pub enum Validation {
 }
 
 /// Why a transaction is listed as pending.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Pending {
     /// The transaction is prepared in this group, and the group does not know the decision.
     InDoubt,
@@ -471,7 +472,7 @@ pub enum Pending {
 }
 
 /// A pending transaction, as one group sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionInfo {
     /// Id of the attempt.
     pub id: TransactionId,
@@ -493,7 +494,7 @@ pub struct TransactionInfo {
 
 /// A request to a group for a transaction. Every request is idempotent, because the group recognises repetitions by the
 /// id.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionOperation {
     /// A complete transaction on one group. The response is [`TransactionAnswer::Vote`].
     Transact(Box<Transact>),
@@ -595,7 +596,7 @@ impl TransactionOperation {
 }
 
 /// Response of a group to a [`TransactionOperation`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionAnswer {
     /// For `Transact` and `Prepare`.
     Vote(Vote),

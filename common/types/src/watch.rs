@@ -13,12 +13,13 @@ use crate::operation::{Version, Versioned};
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 /// The keys that a watch selects.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Selection {
     /// All keys of the keyspace.
     #[default]
@@ -42,7 +43,7 @@ impl Selection {
 }
 
 /// Position of a watch in a group's log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The last entry that the watch has reached. `part` says whether all changes of that entry were reported.
     pub position: LogPosition,
@@ -66,7 +67,7 @@ impl Cursor {
 }
 
 /// The kind of a change to a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeKind {
     /// The key was set.
     Put(Versioned),
@@ -83,7 +84,7 @@ pub enum ChangeKind {
 }
 
 /// One change made by an applied log entry. The same on every replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// Position of the entry.
     pub position: LogPosition,

@@ -1,0 +1,209 @@
+//! The binary encoding of stored records, of commands, and of messages between Fulcrum's own processes.
+//!
+//! Types derive their encoding with `serde`, in the format of `postcard`. The format has no field tags, so the order of
+//! fields and variants is part of it. `docs/decisions/2026-12-27-derived-codec.md` lists the changes that are allowed.
+//!
+//! Decoding trusts no input and never panics. It copies byte strings, except for those that [`take_bytes`] reads.
+
+use bytes::{Buf, BufMut, Bytes};
+use postcard::ser_flavors::{Flavor, Size};
+use serde::de::{DeserializeOwned, Error};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::fmt;
+
+/// For `#[serde(with)]`: encodes a number with all its bytes. A random number is shorter that way.
+pub use postcard::fixint::be as fixed;
+
+/// Version of the encoding. It is the first byte of every command, message and record with a checksum.
+pub const FORMAT: u8 = 7;
+
+/// Why bytes cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Malformed {
+    /// The data ends too early.
+    TooShort,
+    /// Data is left over at the end.
+    TooLong,
+    /// The checksum does not match.
+    Checksum,
+    /// The data has this version instead of [`FORMAT`].
+    Format(u8),
+    /// A value is out of range, or a variant is unknown.
+    Invalid,
+}
+
+impl fmt::Display for Malformed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Malformed::TooShort => f.write_str("too short"),
+            Malformed::TooLong => f.write_str("too long"),
+            Malformed::Checksum => f.write_str("checksum mismatch"),
+            Malformed::Format(found) => write!(f, "format {found} is unknown; this release reads format {FORMAT}"),
+            Malformed::Invalid => f.write_str("a value is out of range, or only a newer release knows it"),
+        }
+    }
+}
+
+impl std::error::Error for Malformed {}
+
+/// Lets `postcard` write to a buffer.
+struct Sink<'a, B>(&'a mut B);
+
+impl<B: BufMut> Flavor for Sink<'_, B> {
+    type Output = ();
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.put_slice(bytes);
+        Ok(())
+    }
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.put_u8(byte);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}
+
+fn serialize<F: Flavor>(value: &(impl Serialize + ?Sized), to: F) -> F::Output {
+    postcard::serialize_with_flavor(value, to).expect("every encoded list knows its length")
+}
+
+/// Size of the encoded value, in bytes.
+#[must_use]
+pub fn size(value: &(impl Serialize + ?Sized)) -> usize {
+    serialize(value, Size::default())
+}
+
+/// Appends a value.
+pub fn put(buffer: &mut impl BufMut, value: &(impl Serialize + ?Sized)) {
+    serialize(value, Sink(buffer));
+}
+
+/// Appends a byte string, in the encoding of [`Bytes`].
+pub fn put_bytes(buffer: &mut impl BufMut, bytes: &[u8]) {
+    put(buffer, &bytes.len());
+    buffer.put_slice(bytes);
+}
+
+/// Encodes a value.
+#[must_use]
+pub fn encode(value: &(impl Serialize + ?Sized)) -> Bytes {
+    let mut buffer = Vec::with_capacity(size(value));
+    put(&mut buffer, value);
+    buffer.into()
+}
+
+/// Encodes [`FORMAT`], followed by a value.
+#[must_use]
+pub fn encode_versioned(value: &impl Serialize) -> Bytes {
+    encode(&(FORMAT, value))
+}
+
+/// Decodes the value at the start of `bytes`. Also returns the number of bytes after it.
+fn split<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), Malformed> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, rest)) => Ok((value, rest.len())),
+        Err(postcard::Error::DeserializeUnexpectedEnd) => Err(Malformed::TooShort),
+        Err(_) => Err(Malformed::Invalid),
+    }
+}
+
+/// Decodes a value that fills all of `bytes`.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
+    let (value, left) = split(bytes)?;
+    if left == 0 { Ok(value) } else { Err(Malformed::TooLong) }
+}
+
+/// Decodes the output of [`encode_versioned`].
+pub fn decode_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
+    match bytes {
+        [FORMAT, value @ ..] => decode(value),
+        [other, ..] => Err(Malformed::Format(*other)),
+        [] => Err(Malformed::TooShort),
+    }
+}
+
+/// Removes a value from the start of `rest`.
+pub fn take<T: DeserializeOwned>(rest: &mut Bytes) -> Result<T, Malformed> {
+    let (value, left) = split(rest)?;
+    rest.advance(rest.len() - left);
+    Ok(value)
+}
+
+/// Removes a byte string from the start of `rest`. The result shares the memory of `rest`.
+pub fn take_bytes(rest: &mut Bytes) -> Result<Bytes, Malformed> {
+    let length: usize = take(rest)?;
+    if length <= rest.len() { Ok(rest.split_to(length)) } else { Err(Malformed::TooShort) }
+}
+
+/// For `#[serde(deserialize_with)]`: decodes a value, and rejects it unless `is_valid` accepts it.
+pub fn checked<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+    is_valid: impl FnOnce(&T) -> bool,
+) -> Result<T, D::Error> {
+    Some(T::deserialize(from)?).filter(is_valid).ok_or_else(|| D::Error::custom("a value is out of range"))
+}
+
+/// For `#[serde(deserialize_with)]`: rejects an empty list.
+pub(crate) fn non_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+    checked(from, |items: &Vec<T>| !items.is_empty())
+}
+
+/// For `#[serde(with)]`: encodes a duration as whole milliseconds.
+pub mod millis {
+    use serde::{Deserialize, Deserializer, Serializer};
+    use std::time::Duration;
+
+    /// Rounds down, and saturates.
+    pub fn serialize<S: Serializer>(time: &Duration, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u64(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// Accepts every number.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+        u64::deserialize(from).map(Duration::from_millis)
+    }
+
+    /// Rejects 0.
+    pub(crate) fn positive<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+        super::checked(from, |ms| *ms > 0).map(Duration::from_millis)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{DataId, Dot, Level, Operation, SLOTS, Slot, SlotSet, VersionVector};
+    use std::time::Duration;
+
+    #[test]
+    fn values_out_of_range_are_rejected() {
+        assert_eq!(decode(&encode(&(SLOTS - 1))), Ok(Slot(SLOTS - 1)));
+        assert_eq!(decode::<Slot>(&encode(&SLOTS)), Err(Malformed::Invalid));
+        assert_eq!(decode::<SlotSet>(&encode(&vec![0_u8; 127])), Err(Malformed::Invalid));
+        assert_eq!(decode::<Level>(&encode(&Level::Bounded(Duration::ZERO))), Err(Malformed::Invalid));
+        assert_eq!(decode::<Operation>(&encode(&Operation::Write(Vec::new()))), Err(Malformed::Invalid));
+    }
+
+    #[test]
+    fn a_decoded_version_vector_is_sorted_and_has_no_duplicates() {
+        let dots = [(2, 1), (1, 0), (2, 5), (0, 3)].map(|(actor, counter)| Dot { actor: DataId(actor), counter });
+        assert_eq!(decode(&encode(&dots[..])), Ok(VersionVector::from_iter([dots[3], dots[2]])));
+    }
+
+    #[test]
+    fn a_false_length_is_rejected_before_allocation() {
+        let mut length = encode(&(usize::MAX / 2));
+        assert_eq!(decode::<Vec<Dot>>(&length), Err(Malformed::TooShort));
+        assert_eq!(decode::<Bytes>(&length), Err(Malformed::TooShort));
+        assert_eq!(take_bytes(&mut length), Err(Malformed::TooShort));
+    }
+
+    #[test]
+    fn the_error_for_another_format_names_it() {
+        assert_eq!(decode_versioned::<u8>(&[FORMAT + 1, 0]), Err(Malformed::Format(FORMAT + 1)));
+    }
+}
