@@ -45,5 +45,5 @@ pub(crate) fn run(args: &TracesArgs) -> Result<u8> {
         return Ok(NO_PYTHON);
     };
     programs(false)?;
-    process::run(cargo(&["test", "-p", "fulcrum-end-to-end", "--test", "traces"]).env(VARIABLE, python))
+    process::run(cargo(&["test", "-p", "fulcrum-end-to-end", "processes::traces"]).env(VARIABLE, python))
 }

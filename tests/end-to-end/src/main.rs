@@ -1,6 +1,6 @@
 //! Tests of whole clusters. They form one test program, because each additional program adds build time.
 //!
-//! `processes` starts the programs that cargo has built, so run `cargo build` first if you test only this package.
+//! `processes` starts the programs that cargo has built, so run it with `cargo test processes::`, without `-p`.
 
 mod in_process;
 mod processes;

@@ -11,5 +11,6 @@ mod readiness;
 mod restored_metadata;
 mod support;
 mod tokens;
+mod traces;
 mod trouble;
 mod without_etcd;

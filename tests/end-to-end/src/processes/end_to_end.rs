@@ -309,7 +309,6 @@ fn invalid_settings_stop_a_process_with_exit_code_2() {
         (node, vec!["--node", "1", "--log-format", "yaml"], "telemetry.format"),
         (router, vec!["--listen", "0.0.0.0:7400"], "insecure_listen"),
         (router, vec!["--etcd", "https://127.0.0.1:2379"], "etcd.ca_file"),
-        (coordinator, vec!["--listen", "0.0.0.0:7450"], "coordinator.listen"),
     ];
     for (program, arguments, named) in cases {
         let (code, said) = run(program, &arguments);

@@ -115,7 +115,7 @@ fn chosen(rng: &mut Rng) -> TransactionPlan {
             pause: Duration::from_millis(rng.one_of(&[20, 50])),
             linger: Duration::from_millis(rng.one_of(&[500, 3_000, 10_000])),
             forget_batch: rng.one_of(&[1, 4, 64]),
-            // The regression seeds depend on this value. `tests/quiescence.rs` uses the default.
+            // The regression seeds depend on this value. The test `quiescence` uses the default.
             forget_every: Duration::ZERO,
             ..Options::default()
         },

@@ -1,0 +1,14 @@
+//! Scripts, scenarios and simulations of the replication cores.
+
+mod attack;
+mod first_primaries;
+mod golden;
+mod lasting_faults;
+mod leaderless;
+mod model_check;
+mod partial_connectivity;
+mod reverted_disk;
+mod script;
+mod simulation;
+mod voting_attack;
+mod world;

@@ -1,0 +1,536 @@
+//! A simulated cluster of protocol cores with minimal disks, network and metadata store. It has no clock of its own:
+//! golden scripts or a seeded simulation drive it.
+
+pub mod checks;
+pub mod disk;
+pub mod node;
+pub mod show;
+
+use checks::Checks;
+use disk::Disk;
+use fulcrum_replication::ordered::{Body, OrderedReplica};
+use fulcrum_replication::{
+    CasId, CasOutcome, Effect, Input, LogChange, Message, Options, Proposal, ProposalId, Replica, SnapshotChunk,
+    SnapshotMeta, Status, TransferId,
+};
+use fulcrum_types::{BootId, ConfigVersion, DataId, GroupConfiguration, Mode, ModeChange, NodeId, Now, Role};
+use node::Node;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// How the fake metadata store handles a compare-and-swap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Metadata {
+    /// Executes the compare-and-swap and reports the result.
+    Up,
+    /// Cannot be reached. The change does not happen, its outcome is unknown, and reads get no answer.
+    Down,
+    /// Executes the compare-and-swap, but the answer is lost.
+    AnswersLost,
+    /// Delays the compare-and-swap. The outcome is unknown, and the change can still succeed later.
+    Late,
+}
+
+#[derive(Clone)]
+pub struct World {
+    pub options: Options,
+    pub nodes: BTreeMap<NodeId, Node>,
+    /// Real time in milliseconds. The nodes' clocks differ from it.
+    pub time: u64,
+    pub wires: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
+    /// Links that lose all messages in one direction.
+    pub partitioned: BTreeSet<(NodeId, NodeId)>,
+    /// Links that hold back all messages in one direction.
+    pub held: BTreeSet<(NodeId, NodeId)>,
+    pub configuration: GroupConfiguration,
+    pub metadata: Metadata,
+    /// Nodes that cannot reach the metadata store.
+    pub blind: BTreeSet<NodeId>,
+    pub late: Vec<(NodeId, CasId, ConfigVersion, GroupConfiguration)>,
+    /// Snapshots that runners have taken, by sender, transfer and recipient.
+    pub snapshots: BTreeMap<(NodeId, TransferId, NodeId), Disk>,
+    /// Older copies of disks.
+    pub copies: BTreeMap<NodeId, Disk>,
+    pub trace: Vec<String>,
+    /// Whether to record `trace`. Tracing takes most of a simulation's run time.
+    pub tracing: bool,
+    pub checks: Checks,
+    pub ids: u64,
+    pub delivered: u64,
+    /// Bug to plant in every core.
+    #[cfg(feature = "planted-bugs")]
+    pub bug: Option<fulcrum_replication::ordered::planted::Bug>,
+}
+
+impl World {
+    pub fn new(options: Options, nodes: u64) -> Self {
+        let replicas: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+        let configuration = GroupConfiguration {
+            version: ConfigVersion(1),
+            replicas: replicas.clone(),
+            ..GroupConfiguration::default()
+        };
+        let mut world = Self {
+            options,
+            nodes: BTreeMap::new(),
+            time: 1_000_000,
+            wires: BTreeMap::new(),
+            partitioned: BTreeSet::new(),
+            held: BTreeSet::new(),
+            configuration,
+            metadata: Metadata::Up,
+            blind: BTreeSet::new(),
+            late: Vec::new(),
+            snapshots: BTreeMap::new(),
+            copies: BTreeMap::new(),
+            trace: Vec::new(),
+            tracing: true,
+            checks: Checks::default(),
+            ids: 0,
+            delivered: 0,
+            #[cfg(feature = "planted-bugs")]
+            bug: None,
+        };
+        for id in replicas {
+            world.nodes.insert(id, Node::new(id));
+            world.wipe(id);
+        }
+        world
+    }
+
+    pub fn next_id(&mut self) -> u64 {
+        self.ids += 1;
+        self.ids
+    }
+
+    pub fn say(&mut self, node: NodeId, what: impl std::fmt::Display) {
+        if self.tracing {
+            self.trace.push(format!("{node} {what}"));
+        }
+    }
+
+    /// The mode in the newest configuration that a node knows.
+    pub fn mode_of(&self, id: NodeId) -> Mode {
+        let hard = self.nodes[&id].volatile.hard.as_ref();
+        hard.map_or(self.options.mode, |hard| hard.configuration.mode(self.options.mode))
+    }
+
+    /// Requests a mode in the cluster map. Nodes learn of it when they start, or by [`Self::send_map`].
+    pub fn request_mode(&mut self, to: Mode) {
+        let number = ModeChange::number_of(self.options.mode_change) + 1;
+        self.options.mode_change = Some(ModeChange { number, to });
+    }
+
+    pub fn send_map(&mut self, id: NodeId) {
+        let (min_in_sync, mode_change) = (self.options.min_in_sync, self.options.mode_change);
+        self.step(id, Input::Alter { min_in_sync, mode_change, wait_after_restart: self.options.wait_after_restart });
+    }
+
+    pub fn now(&self, id: NodeId) -> Now {
+        self.nodes[&id].now(self.time)
+    }
+
+    /// Passes one input to a core, executes its effects and runs the checks.
+    pub fn step(&mut self, id: NodeId, input: Input) {
+        let now = self.now(id);
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.note_record(&input);
+        let Some(core) = &mut node.core else { return };
+        let before = core.status(now);
+        let mut effects = Vec::new();
+        core.step(now, input, &mut effects);
+        if let Err(broken) = core.check_invariants() {
+            self.checks.fail(format!("{id}: {broken}"));
+        }
+        let after = core.status(now);
+        for effect in effects {
+            self.run(id, effect);
+        }
+        self.note_change(id, &before, &after);
+        self.apply(id);
+        self.check_leases();
+        self.check_votes_ended();
+    }
+
+    fn note_change(&mut self, id: NodeId, before: &Status, after: &Status) {
+        if before.role != after.role || (after.role == Role::Primary && before.epoch != after.epoch) {
+            self.say(id, format_args!("is {} in {}", after.role, after.epoch));
+        }
+        if after.version != before.version && after.version.is_assigned_by_group() {
+            self.say(id, format_args!("knows {}", show::configuration(&after.configuration)));
+            let voters = |s: &Status| s.configuration.in_sync.clone();
+            let changed = before.epoch == after.epoch && voters(before) != voters(after);
+            self.checks.voter_changes += u64::from(changed && after.role == Role::Primary);
+        }
+        if after.ready && !before.ready {
+            self.say(id, "has taken over");
+        }
+    }
+
+    fn run(&mut self, id: NodeId, effect: Effect) {
+        if self.tracing
+            && let Some(line) = show::effect(&effect)
+        {
+            self.say(id, line);
+        }
+        match effect {
+            Effect::Write { id: write, change } => {
+                let mode = self.mode_of(id);
+                if let Some(node) = self.nodes.get_mut(&id) {
+                    let snapshot = staged_snapshot(node, &self.snapshots, &change);
+                    self.checks.wrote(mode, id, &change);
+                    node.volatile.apply(&change, snapshot.as_ref());
+                    if matches!(change, LogChange::DropState { .. } | LogChange::InstallSnapshot { .. }) {
+                        node.reads.clear();
+                        node.commit = node.volatile.applied();
+                    }
+                    node.writes.push_back((write, change, snapshot));
+                }
+            }
+            Effect::Send { to, message, after } => match self.nodes.get_mut(&id) {
+                Some(node) if after.is_some_and(|w| w > node.durable_through) => {
+                    node.outbox.push((after, to, message));
+                }
+                _ => self.transmit(id, to, message),
+            },
+            Effect::Commit { through } => {
+                let log = self.nodes[&id].volatile.history_to(through);
+                self.checks.committed(self.mode_of(id), id, through, log);
+                if let Some(node) = self.nodes.get_mut(&id) {
+                    node.commit = node.commit.max(through);
+                }
+            }
+            Effect::Proposed { .. } | Effect::ProposalRejected { .. } | Effect::Abandon { .. } => {}
+            Effect::Acknowledge { through, by, .. } => self.acknowledged(id, through, &by),
+            Effect::AcknowledgeAlone { at, by } => self.acknowledged_alone(id, &at, &by),
+            Effect::AnswerRead { id: read, answer } => self.answered(id, read, answer),
+            Effect::CompareAndSwap { attempt, expected, proposal } => {
+                self.compare_and_swap(id, attempt, expected, proposal)
+            }
+            Effect::ReadConfiguration => {
+                if self.metadata_for(id) != Metadata::Down {
+                    let configuration = self.configuration.clone();
+                    self.later(id, Input::Configuration { configuration });
+                }
+            }
+            Effect::ReadLease { node } => {
+                let gone = self.nodes.get(&node).is_none_or(|n| n.core.is_none());
+                if gone && self.metadata_for(id) != Metadata::Down {
+                    self.later(id, Input::LeaseGone { node });
+                }
+            }
+            Effect::SnapshotWanted { to, transfer } => {
+                let snapshot = self.nodes[&id].volatile.clone();
+                self.snapshots.insert((id, transfer, to), snapshot);
+                self.snapshot_part(id, to, transfer, 0);
+            }
+            Effect::SnapshotNext { to, transfer, number } => self.snapshot_part(id, to, transfer, number),
+            Effect::SnapshotDone { .. } => {}
+            Effect::SnapshotStage { transfer, chunk } => {
+                let from = NodeId(u64::from(chunk.data.first().copied().unwrap_or_default()));
+                if let Some(node) = self.nodes.get_mut(&id) {
+                    node.staged = Some((from, transfer));
+                }
+            }
+        }
+    }
+
+    /// Passes one of the three chunks of a snapshot to the sender's core. A simulated chunk contains only the sender's
+    /// id, not the state. The recipient copies the state directly from `snapshots`.
+    fn snapshot_part(&mut self, id: NodeId, to: NodeId, transfer: TransferId, number: u64) {
+        let Some(snapshot) = self.snapshots.get(&(id, transfer, to)) else {
+            return;
+        };
+        let meta = SnapshotMeta {
+            position: snapshot.position_at(snapshot.applied()),
+            time: snapshot.state.last().map(|e| e.time).unwrap_or_default(),
+            epoch_starts: Vec::new(),
+        };
+        let chunk = SnapshotChunk {
+            number,
+            data: bytes::Bytes::from(vec![id.0 as u8; 10]),
+            last: (number == 2).then_some(meta),
+        };
+        if number <= 2 {
+            self.later(id, Input::SnapshotPart { to, transfer, chunk });
+        }
+    }
+
+    fn compare_and_swap(&mut self, id: NodeId, attempt: CasId, expected: ConfigVersion, proposal: GroupConfiguration) {
+        let outcome = match self.metadata_for(id) {
+            Metadata::Up => self.execute(expected, proposal),
+            Metadata::Down => CasOutcome::Unknown,
+            Metadata::AnswersLost => {
+                self.execute(expected, proposal);
+                CasOutcome::Unknown
+            }
+            Metadata::Late => {
+                self.late.push((id, attempt, expected, proposal));
+                CasOutcome::Unknown
+            }
+        };
+        self.later(id, Input::CasOutcome { attempt, outcome });
+    }
+
+    fn metadata_for(&self, id: NodeId) -> Metadata {
+        if self.blind.contains(&id) { Metadata::Down } else { self.metadata }
+    }
+
+    /// Executes a compare-and-swap.
+    pub fn execute(&mut self, expected: ConfigVersion, mut proposal: GroupConfiguration) -> CasOutcome {
+        if self.configuration.store_version() != expected {
+            return CasOutcome::Lost(self.configuration.clone());
+        }
+        if self.configuration.is_voting() && proposal.has_left_votes() {
+            self.leave_votes(&proposal);
+        }
+        self.checks.cancelled_changes += u64::from(proposal.leaving_votes && !self.configuration.leaving_votes);
+        proposal = proposal.stored_in(expected.next());
+        if let Some(broken) =
+            checks::succession(self.configuration.mode(self.options.mode), &self.configuration, &proposal)
+        {
+            self.checks.fail(broken);
+        }
+        let is_async = |c: &GroupConfiguration| c.mode(self.options.mode).may_lose_writes();
+        if let Some(primary) = proposal.primary.filter(|_| is_async(&self.configuration) && !is_async(&proposal)) {
+            self.leave_async(primary);
+        }
+        self.configuration = proposal.clone();
+        let shown = show::configuration(&proposal);
+        self.trace.push(format!("metadata {shown}"));
+        CasOutcome::Won(proposal)
+    }
+
+    fn later(&mut self, id: NodeId, input: Input) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.inbox.push_back(input);
+        }
+    }
+
+    /// Reports the current configuration to all nodes that reach the metadata store.
+    pub fn notify(&mut self) {
+        let ids: Vec<_> = self.nodes.keys().copied().filter(|id| !self.blind.contains(id)).collect();
+        for id in ids {
+            let configuration = self.configuration.clone();
+            self.step(id, Input::Configuration { configuration });
+        }
+    }
+
+    /// Delivers the runner's queued inputs to the core. These are snapshot chunks and the results of compare-and-swaps,
+    /// configuration reads and node lease checks.
+    pub fn drain_inbox(&mut self, id: NodeId) -> bool {
+        let mut any = false;
+        while let Some(input) = self.nodes.get_mut(&id).and_then(|n| n.inbox.pop_front()) {
+            self.step(id, input);
+            any = true;
+        }
+        any
+    }
+
+    /// Applies committed entries and evaluates the reads that waited for them.
+    pub fn apply(&mut self, id: NodeId) {
+        let Some(node) = self.nodes.get_mut(&id).filter(|n| n.core.is_some() && !n.apply_held) else {
+            return;
+        };
+        let applied = node.volatile.applied();
+        let reach = node.commit.min(node.volatile.last());
+        if reach > applied {
+            node.volatile.apply_to(reach);
+            self.step(id, Input::Applied { through: reach });
+        }
+        self.evaluate_reads(id);
+    }
+
+    /// Completes the first `count` writes of a disk and sends the messages that waited for them.
+    pub fn persist(&mut self, id: NodeId, count: usize) -> bool {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return false;
+        };
+        let count = count.min(node.writes.len());
+        for (write, change, snapshot) in node.writes.drain(..count) {
+            node.durable.apply(&change, snapshot.as_ref());
+            node.durable_through = write;
+        }
+        node.durable.adopt_state(&node.volatile);
+        let through = node.durable_through;
+        let mut ready = Vec::new();
+        node.outbox.retain(|(after, to, message)| {
+            let hold = after.is_some_and(|w| w > through);
+            if !hold {
+                ready.push((*to, message.clone()));
+            }
+            hold
+        });
+        for (to, message) in ready {
+            self.transmit(id, to, message);
+        }
+        if count > 0 {
+            self.step(id, Input::Persisted { through });
+        }
+        count > 0
+    }
+
+    fn transmit(&mut self, from: NodeId, to: NodeId, message: Message) {
+        let wire = self.wires.entry((from, to)).or_default();
+        let is_shown = self.tracing && wire.iter().all(|other| other.body != message.body);
+        let line = is_shown.then(|| show::message(to, &message)).flatten();
+        self.checks.fetches += u64::from(matches!(message.body, Body::Fetched { .. }));
+        wire.push_back(message);
+        if let Some(line) = line {
+            self.say(from, line);
+        }
+    }
+
+    /// Delivers the next message of a link. It is lost if the link is partitioned or the recipient is down.
+    pub fn deliver(&mut self, from: NodeId, to: NodeId) -> bool {
+        let Some(message) = self.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front) else {
+            return false;
+        };
+        self.delivered += 1;
+        assert!(self.delivered < 100_000, "the nodes never stop exchanging messages: {from} -> {to} {message:?}");
+
+        if !self.partitioned.contains(&(from, to)) {
+            self.step(to, Input::Receive { from, message });
+        }
+        true
+    }
+
+    pub fn tick(&mut self, id: NodeId) {
+        let disk_healthy = !self.nodes[&id].stalled;
+        self.step(id, Input::Tick { disk_healthy });
+    }
+
+    pub fn propose(&mut self, id: NodeId, commands: &[&str]) {
+        self.propose_as(id, commands, false);
+    }
+
+    pub fn propose_as(&mut self, id: NodeId, commands: &[&str], ends_doubt: bool) {
+        let commands: Vec<_> = commands
+            .iter()
+            .map(|command| Proposal {
+                id: ProposalId(self.next_id()),
+                command: bytes::Bytes::from(command.to_string()),
+                ends_doubt,
+                transactional: ends_doubt,
+                protected: false,
+            })
+            .collect();
+        self.step(id, Input::Propose { commands });
+    }
+
+    pub fn crash(&mut self, id: NodeId) {
+        self.say(id, "crashes");
+        self.checks.forget_reads(id);
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.crash();
+        }
+    }
+
+    /// Empties a disk. The replica starts with a new data id.
+    pub fn wipe(&mut self, id: NodeId) {
+        self.say(id, "loses its disk");
+        let data = DataId(100 * id.0 + self.next_id());
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.crash();
+            node.durable = Disk::new(data);
+            node.volatile = node.durable.clone();
+        }
+    }
+
+    /// Copies the durable content of a disk.
+    pub fn copy_disk(&mut self, id: NodeId) {
+        let copy = self.nodes[&id].durable.clone();
+        self.copies.insert(id, copy);
+    }
+
+    /// Reverts a disk to its saved copy. If `known` is set, the runner detects the reversion and assigns a new data id.
+    pub fn revert_disk(&mut self, id: NodeId, known: bool) {
+        let Some(copy) = self.copies.get(&id).cloned() else {
+            return;
+        };
+        self.say(id, "reverts to an older copy of its disk");
+        let data = DataId(100 * id.0 + self.next_id());
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.crash();
+            node.durable = copy;
+            if known {
+                node.durable.data = data;
+                node.durable.reverted = true;
+            }
+            node.volatile = node.durable.clone();
+        }
+    }
+
+    pub fn restart(&mut self, id: NodeId) {
+        self.say(id, "starts");
+        let boot = BootId(self.next_id());
+        let options = Options { node: id, ..self.options.clone() };
+        let now = self.now(id);
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.crash();
+        let core = OrderedReplica::new(options, node.durable.restored(boot), now);
+        #[cfg(feature = "planted-bugs")]
+        let core = match self.bug {
+            Some(bug) => core.with_bug(bug),
+            None => core,
+        };
+        if let Err(broken) = core.check_invariants() {
+            self.checks.fail(format!("{id} after a start: {broken}"));
+        }
+        node.core = Some(core);
+        let configuration = self.configuration.clone();
+        if self.metadata_for(id) != Metadata::Down {
+            self.step(id, Input::Configuration { configuration });
+        }
+    }
+}
+
+fn staged_snapshot(
+    node: &Node,
+    snapshots: &BTreeMap<(NodeId, TransferId, NodeId), Disk>,
+    change: &LogChange,
+) -> Option<Disk> {
+    let LogChange::InstallSnapshot { transfer, .. } = change else {
+        return None;
+    };
+    let (from, staged) = node.staged?;
+    assert_eq!(staged, *transfer, "only a staged snapshot can be installed");
+    snapshots.get(&(from, staged, node.id)).cloned()
+}
+
+impl World {
+    /// Lets disks and network finish all work. No time passes.
+    pub fn settle(&mut self) {
+        let ids: Vec<_> = self.nodes.keys().copied().collect();
+        loop {
+            let mut any = false;
+            for id in &ids {
+                any |= self.drain_inbox(*id);
+                let idle = self.nodes.get(id).is_some_and(|n| n.stalled || n.slow);
+                any |= !idle && self.persist(*id, usize::MAX);
+            }
+            let links: Vec<_> = self.wires.keys().copied().filter(|l| !self.held.contains(l)).collect();
+            for (from, to) in links {
+                let count = self.wires.get(&(from, to)).map_or(0, VecDeque::len);
+                for _ in 0..count {
+                    any |= self.deliver(from, to);
+                }
+            }
+            if !any {
+                return;
+            }
+        }
+    }
+
+    /// Lets real time pass, in steps of at most 25 ms.
+    pub fn pass(&mut self, ms: u64) {
+        let end = self.time + ms;
+        while self.time < end {
+            self.time += 25.min(end - self.time);
+            let ids: Vec<_> = self.nodes.keys().copied().collect();
+            for id in ids {
+                self.tick(id);
+                self.settle();
+            }
+        }
+    }
+}

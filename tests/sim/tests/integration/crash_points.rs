@@ -1,0 +1,68 @@
+//! Runs the scripts in `testscripts/crash_points`. Each row of the crash point table in `docs/reference/transactions.md` needs at
+//! least one script. The script's file name starts with the name of the row.
+
+use crate::story;
+use fulcrum_sim::sim::transactions::rows::ROWS;
+use std::collections::BTreeSet;
+
+/// Returns the name of a row, such as `C1`.
+fn row(name: &str) -> &str {
+    name.split([' ', '_']).next().unwrap_or_default()
+}
+
+#[test]
+fn crash_point_scripts_print_their_expected_output() {
+    let mut reported = BTreeSet::new();
+    story::run_scripts("crash_points", |path, printed, world| {
+        let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
+        let of = row(name).to_uppercase();
+        // Check that the script hit the crash point that its file name claims. The actual crash point is derived from
+        // the groups' transaction records at the time of the crash.
+        if !world.record.rows.keys().any(|hit| row(hit) == of) {
+            return Err(format!("no crash at this crash point, only at {:?}", world.record.rows));
+        }
+        if !printed.ends_with("all transactions are finished\n") {
+            return Err(format!("the script leaves unfinished transactions:\n{printed}"));
+        }
+        reported.insert(of);
+        Ok(())
+    });
+    let missing: Vec<_> = ROWS.iter().filter(|name| !reported.contains(row(name))).collect();
+    assert!(missing.is_empty(), "crash points without a script: {missing:?}");
+}
+
+/// Planted bugs that the crash point scripts cannot detect, because a single commit with a crash does not trigger these
+/// bugs. The bugs affect backups, reads, versions, old transactions, coalesced writes, conditions, several coordinators
+/// or reused ids. The simulation and the core's golden scripts find them.
+#[cfg(feature = "planted-bugs")]
+const NOT_OF_CRASHES: [&str; 14] = [
+    "node CoalescedPastLocks",
+    "node CommitPastLocks",
+    "node ReleaseReadLocksEarly",
+    "node ApplyIntentsTwice",
+    "node VersionOfTheResolve",
+    "node PrepareWhilePaused",
+    "node CutWithoutIntents",
+    "coordinator SkipSecondRound",
+    "coordinator ExpiredIsAborted",
+    "coordinator IgnoreFingerprint",
+    "coordinator UndecidedIsAborted",
+    "coordinator NoHeartbeats",
+    "coordinator TrustLapsedPauses",
+    "coordinator TrustFailedCondition",
+];
+
+/// Every planted coordinator or participant bug that is not in `NOT_OF_CRASHES` must change the output of at least one
+/// crash point script.
+#[cfg(feature = "planted-bugs")]
+#[test]
+fn every_planted_bug_changes_the_output_of_a_script() {
+    use fulcrum_sim::planted::PlantedBug;
+    let mut survivors = Vec::new();
+    for bug in PlantedBug::all().into_iter().filter(|bug| bug.is_of_transactions()) {
+        if !NOT_OF_CRASHES.contains(&bug.name().as_str()) && !story::is_changed_by("crash_points", bug) {
+            survivors.push(bug.name());
+        }
+    }
+    assert!(survivors.is_empty(), "no script detects these planted bugs: {survivors:?}");
+}

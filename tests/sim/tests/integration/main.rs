@@ -1,0 +1,16 @@
+//! Scripts, scenarios and short runs of the simulation.
+
+mod anomalies;
+mod clock_steps;
+mod crash_points;
+mod determinism;
+mod increments;
+mod leaderless;
+mod mode_changes;
+mod move_crashes;
+mod moves;
+mod quiescence;
+mod seeds;
+mod stories;
+mod story;
+mod watches;

@@ -1,0 +1,241 @@
+//! Runs scripted transaction tests. The scripts run the production code of coordinators and participants on the
+//! simulated network and disks. The only faults are those in the script.
+//!
+//! A block consists of comments (`#`), commands, a line `---` and the expected output. An empty line ends it.
+//! `UPDATE_GOLDEN=1` rewrites the output. Review the difference before you commit it. The keys `x`, `y` and `z` are in
+//! different groups, in two keyspaces. Each group has a different primary.
+//!
+//! | command | effect |
+//! | --- | --- |
+//! | `t1 begins`, `t2 begins after t1` | starts a transaction; with `after`, it is a retry of t1 and has its age |
+//! | `t1 reads x y` | reads from one group after the other |
+//! | `t1 reads x y at one moment` | makes a consistent read through the coordinator |
+//! | `t1 scans x` | scans the group of `x` without a coordinator |
+//! | `t1 writes x=1 x2=1` | buffers writes until the commit; `x2` is another key in the group of `x` |
+//! | `t1 commits`, `t1 commits, FAULT, FAULT` | commits all reads and writes; the second time, it repeats the commit |
+//! | `t1 is looked up`, `t1 is settled` | prints the outcome; `settled` first aborts an undecided transaction |
+//! | `t1 sends its commit, FAULT`, `t1 hears` | commits in two steps |
+//! | `t1 sends its commit within N ms, FAULT` | the same with a timeout |
+//! | `the primary of x dies` | crashes the primary, which loses unsynced data |
+//! | `the coordinator dies` | crashes the coordinator of the last call; later commands use the other one |
+//! | `answers` | prints the groups' responses to coordinators and other groups since the last call |
+//! | `records` | prints the records of all groups |
+//! | `N ms pass` | lets time pass |
+//! | `everything heals` | starts all machines; no replica may keep a lock, an intent or unresolved work |
+//!
+//! | fault | effect |
+//! | --- | --- |
+//! | `its coordinator dies before E`, `... before the second E` | `E` is an operation O or `answer` |
+//! | `the primary of y dies before O is ordered` | crashes when the request has arrived, before it is in the log |
+//! | `... is sent` | crashes when the request is in the log, before other nodes receive it |
+//! | `... is committed` | crashes after the backups have received the entry |
+//! | `... is answered` | crashes after the commit, before the response is sent |
+//! | `O to y is N ms late` | delays the request |
+//!
+//! In the table above, `O` stands for an operation: `prepare`, `decide commit`, `decide abort`, `resolve`, `forget` or
+//! `heartbeat`. If a coordinator crashes, the next command uses the other coordinator.
+
+mod clients;
+mod machines;
+
+use bytes::Bytes;
+use fulcrum_sim::planted::PlantedBug;
+use fulcrum_sim::sim::network::Quality;
+use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
+use fulcrum_sim::sim::time::{MS, SEC};
+use fulcrum_sim::sim::transactions::workload::Item;
+use fulcrum_sim::sim::transactions::{STORY_WAITS, ScriptCall};
+use fulcrum_sim::sim::world::World;
+use fulcrum_types::{Fsync, GroupId, Mode, NodeId, Observed, Priority, TransactionId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+const GROUPS: [&str; 3] = ["x", "y", "z"];
+
+#[derive(Default)]
+struct Transaction {
+    id: TransactionId,
+    priority: Priority,
+    reads: Vec<(Item, Observed)>,
+    writes: Vec<(Item, Bytes)>,
+}
+
+struct Story {
+    world: World,
+    transactions: BTreeMap<String, Transaction>,
+    coordinator: usize,
+    called: Option<ScriptCall>,
+    sequence: u64,
+}
+
+type CommandOutput = Result<Vec<String>, String>;
+
+/// Starts a cluster without random faults: three nodes, two coordinators, and three groups in two keyspaces. Each group
+/// has a different primary.
+fn world(planted: PlantedBug) -> World {
+    let choice = PlanOptions { mode: Some(Mode::Sync), profile: Profile::Calm, transactions: true, moves: false };
+    let fits = |plan: &Plan| {
+        let all_three = plan.nodes.len() == 3 && plan.groups.len() == 3 && plan.groups[0].replicas.len() == 3;
+        all_three && plan.fsync == Fsync::Always
+    };
+    let plans = (1..).map(|seed| Plan::of(seed, choice)).filter(fits);
+    plans.map(|plan| calm(plan, planted)).find(is_led_by_all).unwrap()
+}
+
+fn calm(mut plan: Plan, planted: PlantedBug) -> World {
+    plan.iteration_stall_ppm = 0;
+    plan.quality = Quality::GOOD;
+    let transactions = plan.transactions.as_mut().unwrap();
+    (transactions.coordinators, transactions.clients, transactions.crash_ppm) = (2, 1, 0);
+    transactions.options = fulcrum_two_phase::Options::default();
+    let mut world = World::new(plan, planted, false);
+    world.load = false;
+    world.transactions.group_calls.ignorance = 0;
+    world.transactions.moments.reported = Some(Vec::new());
+    world.begin();
+    world.run_until(2 * SEC);
+    assert!(world.is_settled(), "{}", world.describe());
+    world
+}
+
+fn is_led_by_all(world: &World) -> bool {
+    let led: BTreeSet<NodeId> = world.primaries().into_values().collect();
+    led.len() == world.plan.nodes.len()
+}
+
+fn number(word: &str) -> Result<u64, String> {
+    word.parse().map_err(|_| format!("'{word}' is not a number"))
+}
+
+impl Story {
+    fn new(planted: PlantedBug) -> Self {
+        Self { world: world(planted), transactions: BTreeMap::new(), coordinator: 0, called: None, sequence: 0 }
+    }
+
+    fn group(&self, name: &str) -> Result<GroupId, String> {
+        let place = GROUPS.iter().position(|group| name.starts_with(group));
+        let place =
+            place.ok_or_else(|| format!("'{name}' is not a key or a group; the name must start with x, y or z"))?;
+        Ok(self.world.plan.groups[place].group)
+    }
+
+    /// Returns the key with this name. Its first letter selects the group.
+    fn item(&self, name: &str) -> Result<Item, String> {
+        let group = self.group(name)?;
+        let of = (self.world.transactions.workload.lists.iter()).find(|item| item.at.group == group);
+        let mut item = of.cloned().ok_or("the group has no key")?;
+        let mut names = (0..).map(|n| Bytes::from(format!("{name}.{n}")));
+        let keyspace = item.key.keyspace;
+        let own = |key: &Bytes| self.world.plan.map.group_of(keyspace, key) == Some(group);
+        item.key.key = names.find(own).unwrap_or_default();
+        Ok(item)
+    }
+
+    fn run(&mut self, command: &str) -> CommandOutput {
+        let (command, mishaps) = command.split_once(", ").unwrap_or((command, ""));
+        let mishaps: Vec<&str> = mishaps.split(", ").filter(|mishap| !mishap.is_empty()).collect();
+        let words: Vec<&str> = command.split(' ').collect();
+        match words.as_slice() {
+            [name, "commits"] => return self.commit(name, &mishaps),
+            [name, "sends", "its", "commit"] => return self.send_commit(name, STORY_WAITS, &mishaps),
+            [name, "sends", "its", "commit", "within", ms, "ms"] => {
+                return self.send_commit(name, number(ms)? * MS, &mishaps);
+            }
+            _ if !mishaps.is_empty() => return Err("only a commit can have faults".into()),
+            _ => {}
+        }
+        match words.as_slice() {
+            [ms, "ms", "pass"] => {
+                self.world.run_until(self.world.now + number(ms)? * MS);
+                Ok(Vec::new())
+            }
+            [name, "begins"] => self.begin(name, None),
+            [name, "begins", "after", first] => self.begin(name, Some(first)),
+            [name, "reads", keys @ .., "at", "one", "moment"] => self.read(name, keys, true),
+            [name, "reads", keys @ ..] => self.read(name, keys, false),
+            [name, "scans", key] => self.scan(name, key),
+            [name, "writes", writes @ ..] => self.write(name, writes),
+            [name, "hears"] => self.hear(name),
+            [name, "is", "looked", "up"] => self.look_up(name, false),
+            [name, "is", "settled"] => self.look_up(name, true),
+            ["the", "primary", "of", group, "dies"] => self.kill(group),
+            ["the", "coordinator", "dies"] => self.kill_coordinator(),
+            ["answers"] => self.answers(),
+            ["records"] => self.records(),
+            ["everything", "heals"] => self.heal(),
+            _ => Err("unknown command".into()),
+        }
+    }
+}
+
+fn text(seen: &Observed) -> String {
+    let value = seen.value.as_ref().map(|value| String::from_utf8_lossy(&value.value).into_owned());
+    value.unwrap_or_else(|| "nothing".into())
+}
+
+fn replay(text: &str, planted: PlantedBug) -> (String, World) {
+    let mut story = Story::new(planted);
+    let mut out = String::new();
+    for block in text.split("\n\n").map(str::trim).filter(|block| !block.is_empty()) {
+        let commands = block.split("\n---").next().unwrap_or_default();
+        let _ = writeln!(out, "{commands}");
+        let mut printed = Vec::new();
+        for command in commands.lines().filter(|line| !line.starts_with('#')) {
+            match story.run(command) {
+                Ok(lines) => printed.extend(lines),
+                Err(error) => printed.push(format!("error: {command}: {error}")),
+            }
+        }
+        if let Some(failure) = &story.world.failure {
+            printed.push(format!("error: {failure:?}"));
+        }
+        if !printed.is_empty() {
+            let _ = writeln!(out, "---\n{}", printed.join("\n"));
+        }
+        out.push('\n');
+    }
+    (out.trim_end().to_string() + "\n", story.world)
+}
+
+fn stories(folder: &str) -> Vec<PathBuf> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testscripts").join(folder);
+    let files = std::fs::read_dir(&folder).unwrap();
+    let mut paths: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    paths.sort();
+    paths
+}
+
+/// Returns whether planting this bug in all processes changes the output of any script in the folder.
+#[cfg(feature = "planted-bugs")]
+pub fn is_changed_by(folder: &str, planted: PlantedBug) -> bool {
+    let differs = |path: &PathBuf| {
+        let expected = std::fs::read_to_string(path).unwrap();
+        std::panic::catch_unwind(|| replay(&expected, planted)).map_or(true, |(printed, _)| printed != expected)
+    };
+    stories(folder).iter().any(differs)
+}
+
+/// Runs all scripts of a folder. Their output must match the files, and `check` must succeed. Returns the number of
+/// scripts.
+pub fn run_scripts(folder: &str, mut check: impl FnMut(&Path, &str, &World) -> Result<(), String>) -> usize {
+    let paths = stories(folder);
+    let mut wrong = Vec::new();
+    for path in &paths {
+        let expected = std::fs::read_to_string(path).unwrap();
+        let (printed, world) = replay(&expected, PlantedBug::default());
+        if printed.contains("error:") {
+            wrong.push(format!("{}:\n{printed}", path.display()));
+        }
+        if let Err(reason) = check(path, &printed, &world) {
+            wrong.push(format!("{}: {reason}", path.display()));
+        }
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            std::fs::write(path, &printed).unwrap();
+        } else if printed != expected {
+            wrong.push(format!("{}:\n{printed}", path.display()));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    paths.len()
+}
