@@ -169,7 +169,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_fails_at_its_deadline_and_a_call_above_the_limit_fails_at_once() {
-        let metrics = Arc::new(Metrics::new(&Registry::new()).unwrap());
+        let metrics = Arc::new(Metrics::new(&Registry::new()));
         let mut effects = Effects::new(Arc::new(Silent), metrics, 1);
         for number in 1..=2 {
             let call = Effect::Call {

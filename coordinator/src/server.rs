@@ -67,8 +67,8 @@ impl RunningCoordinator {
         let registry = Registry::new();
         let tls = Tls::open(&config.tls, &registry)?;
         let (map, tokens) = store.load_at_start().await.map_err(|error| no_metadata(&error))?;
-        let metrics = Metrics::new(&registry)?;
-        fulcrum_server::metrics::register_metadata(store.untyped(), &registry)?;
+        let metrics = Metrics::new(&registry);
+        fulcrum_server::metrics::register_metadata(store.untyped(), &registry);
         let guard = Guard::open(&config.auth, clock.clone(), &registry)?;
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
@@ -80,7 +80,7 @@ impl RunningCoordinator {
         let lifecycle = Lifecycle::of("coordinator");
         let (scraped, ready) = (registry.registry().clone(), lifecycle.readiness());
         let metrics_server = MetricsServer::start_if(config.metrics_listen, tls.as_ref(), scraped, ready).await?;
-        let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &registry)?;
+        let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &registry);
         let parts = CoordinatorParts {
             config,
             store,

@@ -150,7 +150,7 @@ fn map() -> ClusterMap {
 
 fn coordinator(groups: Arc<FakeGroups>, bounds: Bounds) -> (Coordinator, Registry) {
     let registry = Registry::new();
-    let metrics = Metrics::new(&registry).unwrap();
+    let metrics = Metrics::new(&registry);
     let table = Arc::new(RoutingTable::new(Arc::new(map())));
     let coordinator = Coordinator::start(groups, table, Arc::new(SystemClock), bounds, metrics);
     (coordinator, registry)

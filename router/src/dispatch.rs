@@ -117,7 +117,7 @@ struct InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.dispatch.metrics.in_flight.sub(self.requests);
+        self.dispatch.metrics.requests_in_flight.sub(self.requests);
         let now = self.dispatch.mono(Instant::now());
         self.dispatch.paced().queue.complete(now, &self.ticket, self.response_cost);
     }
@@ -416,7 +416,7 @@ impl Dispatch {
 
     /// Whether more than half of the allowed requests are in flight.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.metrics.in_flight.get() > i64::from(self.in_flight_max / 2)
+        self.metrics.requests_in_flight.get() > i64::from(self.in_flight_max / 2)
     }
 
     fn paced(&self) -> MutexGuard<'_, Paced> {
@@ -490,12 +490,12 @@ impl Dispatch {
     /// Counts the requests as in flight. Above the in-flight limit, rejects them at once instead of letting them queue.
     fn admit(self: &Arc<Self>, now: Instant, request: &RoutedRequest) -> Result<InFlightGuard, RequestError> {
         let (keyspace, requests) = (request.keyspace.id, i64::try_from(request.requests()).unwrap_or(i64::MAX));
-        let others = usize::try_from(self.metrics.in_flight.get().saturating_add(requests - 1)).unwrap_or(0);
+        let others = usize::try_from(self.metrics.requests_in_flight.get().saturating_add(requests - 1)).unwrap_or(0);
         let mut paced = self.paced();
         if paced.queue.is_full(keyspace, others, self.in_flight_max as usize) {
             return Err(RequestError::Overloaded);
         }
-        self.metrics.in_flight.add(requests);
+        self.metrics.requests_in_flight.add(requests);
         Ok(InFlightGuard {
             dispatch: self.clone(),
             requests,

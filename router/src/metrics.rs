@@ -6,9 +6,9 @@ use foldhash::fast::RandomState;
 use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_server::metrics::{LATENCY_BUCKETS, MetricError, Metrics as Registry};
+use fulcrum_server::metrics::{Metrics as Registry, gauge};
 use fulcrum_types::{GroupId, KeyspaceId, Level, RequestError};
-use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -18,26 +18,36 @@ const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0
 /// Keyspace, mode, level and operation of a request.
 type RequestKey = (KeyspaceId, &'static str, &'static str, &'static str);
 
-pub(crate) struct Metrics {
-    registry: Registry,
-    latency: HistogramVec,
-    requests: IntCounterVec,
-    errors: IntCounterVec,
-    retries: IntCounterVec,
-    staleness: HistogramVec,
-    downgrades: IntCounterVec,
-    receipts_violated: IntCounterVec,
-    watches: IntGaugeVec,
-    watch_changes: IntCounterVec,
-    watches_ended: IntCounterVec,
-    pub(crate) watched_groups: IntGauge,
-    pub(crate) in_flight: IntGauge,
-    map_version: IntGauge,
-    lost_writes: IntGaugeVec,
-    open_lost_writes: IntGaugeVec,
-    /// Metric handles by kind of request, so that they are not looked up for every request. Entries are
-    /// removed with their keyspaces.
-    known: Mutex<HashMap<RequestKey, RequestMetrics, RandomState>>,
+fulcrum_server::declare_metrics! {
+    pub(crate) struct Metrics("fulcrum_router_") {
+        request_duration_seconds: HistogramVec[keyspace, mode, level, operation] =
+            "Time to the response or final error, including retries. A coalesced request counts once.",
+        requests_total: IntCounterVec[keyspace, mode, level, operation, outcome] =
+            "Requests to groups, by outcome: ok, or the action that the error requires of the caller.",
+        errors_total: IntCounterVec[keyspace, mode, cause] = "Requests that failed after all retries, by cause.",
+        retries_total: IntCounterVec[keyspace, mode] = "Retries of requests to groups.",
+        served_staleness_seconds: HistogramVec[keyspace, mode, level](STALENESS_BUCKETS) =
+            "Staleness bound of reads, as proved by their receipts. A coalesced request counts once.",
+        downgrades_total: IntCounterVec[keyspace, mode, level] =
+            "Reads served at a weaker consistency level than requested. Only reads that allow it are downgraded.",
+        watches: IntGaugeVec[keyspace] = "Open watches.",
+        watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
+        watches_ended_total: IntCounterVec[keyspace, cause] =
+            "Watches that ended, by cause: client (disconnected), stopped (router shutdown), or the error's cause.",
+        pub(crate) watched_groups: IntGauge = "Number of groups being watched, summed over all open watches.",
+        pub(crate) requests_in_flight: IntGauge = "In-flight requests from this router to shard groups.",
+        map_version: IntGauge = "Version of the cluster map that this router uses.",
+        lost_writes: IntGaugeVec[keyspace, group] =
+            "Writes that the loss certificates list as lost, and that were or may have been acknowledged.",
+        open_lost_writes: IntGaugeVec[keyspace, group] = "Lost writes that no operator has replayed or dismissed yet.",
+    }
+    with(registry) {
+        receipts_violated_total: IntCounterVec = violation_counters(registry),
+        registry: Registry = registry.clone(),
+        // Metric handles by kind of request, so that they are not looked up for every request. Entries are removed with
+        // their keyspaces.
+        known: Mutex<HashMap<RequestKey, RequestMetrics, RandomState>> = Mutex::default(),
+    }
 }
 
 /// A completed request to a group. It contains one client request, or several coalesced ones with the same result.
@@ -59,105 +69,16 @@ struct RequestMetrics {
 }
 
 impl Metrics {
-    pub(crate) fn new(registry: &Registry) -> Result<Self, MetricError> {
-        let by_request = ["keyspace", "mode", "level", "operation"];
-        let receipts_violated = registry.counter(
-            "fulcrum_router_receipts_violated_total",
-            "Responses withheld because of an invalid receipt, by reason. A coalesced request counts once.",
-            &["reason"],
-        )?;
-        // Create these series now. If a series appeared with its first event, `rate()` would miss that event.
-        for reason in ViolationReason::ALL {
-            receipts_violated.with_label_values(&[reason.name()]);
-        }
-        Ok(Self {
-            registry: registry.clone(),
-            latency: registry.histogram(
-                "fulcrum_router_request_duration_seconds",
-                "Time to the response or final error, including retries. A coalesced request counts once.",
-                &by_request,
-                LATENCY_BUCKETS,
-            )?,
-            requests: registry.counter(
-                "fulcrum_router_requests_total",
-                "Requests to groups, by outcome: ok, or the action that the error requires of the caller.",
-                &["keyspace", "mode", "level", "operation", "outcome"],
-            )?,
-            errors: registry.counter(
-                "fulcrum_router_errors_total",
-                "Requests that failed after all retries, by cause.",
-                &["keyspace", "mode", "cause"],
-            )?,
-            retries: registry.counter(
-                "fulcrum_router_retries_total",
-                "Retries of requests to groups.",
-                &["keyspace", "mode"],
-            )?,
-            staleness: registry.histogram(
-                "fulcrum_router_served_staleness_seconds",
-                "Staleness bound of reads, as proved by their receipts. A coalesced request counts once.",
-                &["keyspace", "mode", "level"],
-                STALENESS_BUCKETS,
-            )?,
-            downgrades: registry.counter(
-                "fulcrum_router_downgrades_total",
-                "Reads served at a weaker consistency level than requested. Only reads that allow it are downgraded.",
-                &["keyspace", "mode", "level"],
-            )?,
-            receipts_violated,
-            watches: registry.gauge("fulcrum_router_watches", "Open watches.", &["keyspace"])?,
-            watch_changes: registry.counter(
-                "fulcrum_router_watch_changes_total",
-                "Changes sent to watches, including initial values.",
-                &["keyspace"],
-            )?,
-            watches_ended: registry.counter(
-                "fulcrum_router_watches_ended_total",
-                "Watches that ended, by cause: client (disconnected), stopped (router shutdown), or the error's cause.",
-                &["keyspace", "cause"],
-            )?,
-            watched_groups: registry
-                .gauge(
-                    "fulcrum_router_watched_groups",
-                    "Number of groups being watched, summed over all open watches.",
-                    &[],
-                )?
-                .with_label_values(&[] as &[&str]),
-            in_flight: registry
-                .gauge(
-                    "fulcrum_router_requests_in_flight",
-                    "In-flight requests from this router to shard groups.",
-                    &[],
-                )?
-                .with_label_values(&[] as &[&str]),
-            map_version: registry
-                .gauge("fulcrum_router_map_version", "Version of the cluster map that this router uses.", &[])?
-                .with_label_values(&[] as &[&str]),
-            lost_writes: registry.gauge(
-                "fulcrum_router_lost_writes",
-                "Writes that the loss certificates list as lost, and that were or may have been acknowledged.",
-                &["keyspace", "group"],
-            )?,
-            open_lost_writes: registry.gauge(
-                "fulcrum_router_open_lost_writes",
-                "Lost writes that no operator has replayed or dismissed yet.",
-                &["keyspace", "group"],
-            )?,
-            known: Mutex::default(),
-        })
-    }
-
     /// Sets the number of a group's lost writes, and the number of those that are open.
     pub(crate) fn lost_writes(&self, keyspace: &str, group: GroupId, lost: u64, open: u64) {
-        for (gauge, count) in [(&self.lost_writes, lost), (&self.open_lost_writes, open)] {
-            let gauge = gauge.with_label_values(&[keyspace, &group.to_string()]);
-            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
-        }
+        let labels = [keyspace, &group.to_string()];
+        self.lost_writes.with_label_values(&labels).set(gauge(lost));
+        self.open_lost_writes.with_label_values(&labels).set(gauge(open));
     }
 
     /// Applies a newer cluster map: updates its version and removes the series of keyspaces that no longer exist.
     pub(crate) fn follow(&self, map: &ClusterMap) {
-        self.map_version.set(i64::try_from(map.version().0).unwrap_or(i64::MAX));
+        self.map_version.set(gauge(map.version().0));
         let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
         self.registry.keep_keyspaces(names);
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -190,12 +111,14 @@ impl Metrics {
         }
         drop(known);
         if completed.attempts > 1 {
-            self.retries.with_label_values(&[labels.name, mode]).inc_by(u64::from(completed.attempts - 1) * requests);
+            self.retries_total
+                .with_label_values(&[labels.name, mode])
+                .inc_by(u64::from(completed.attempts - 1) * requests);
         }
         if let (Ok(reply), Some(_)) = (result, kind.read_level())
             && reply.is_weaker()
         {
-            self.downgrades.with_label_values(&[labels.name, mode, level]).inc_by(requests);
+            self.downgrades_total.with_label_values(&[labels.name, mode, level]).inc_by(requests);
         }
     }
 
@@ -208,15 +131,17 @@ impl Metrics {
     ) -> RequestMetrics {
         let mode = labels.mode.name();
         RequestMetrics {
-            latency: self.latency.with_label_values(&[labels.name, mode, level, operation]),
-            ok: self.requests.with_label_values(&[labels.name, mode, level, operation, "ok"]),
-            staleness: kind.read_level().map(|_| self.staleness.with_label_values(&[labels.name, mode, level])),
+            latency: self.request_duration_seconds.with_label_values(&[labels.name, mode, level, operation]),
+            ok: self.requests_total.with_label_values(&[labels.name, mode, level, operation, "ok"]),
+            staleness: kind
+                .read_level()
+                .map(|_| self.served_staleness_seconds.with_label_values(&[labels.name, mode, level])),
         }
     }
 
     /// Counts a withheld response.
     pub(crate) fn receipt_violated(&self, reason: ViolationReason) {
-        self.receipts_violated.with_label_values(&[reason.name()]).inc();
+        self.receipts_violated_total.with_label_values(&[reason.name()]).inc();
     }
 
     /// Counts a new watch and returns the incremented gauge. The caller must decrement that gauge when the watch ends.
@@ -229,23 +154,35 @@ impl Metrics {
 
     /// Counts changes that were sent to a watch.
     pub(crate) fn watch_sent(&self, keyspace: &str, changes: usize) {
-        self.watch_changes.with_label_values(&[keyspace]).inc_by(changes as u64);
+        self.watch_changes_total.with_label_values(&[keyspace]).inc_by(changes as u64);
     }
 
     /// Counts the end of a watch. `cause` is `"client"` if the client disconnected, and `"stopped"` if the router is
     /// stopping. Otherwise, it is the metric label of the error that ended the watch.
     pub(crate) fn watch_ended(&self, keyspace: &str, open: &IntGauge, cause: &str) {
         open.dec();
-        self.watches_ended.with_label_values(&[keyspace, cause]).inc();
+        self.watches_ended_total.with_label_values(&[keyspace, cause]).inc();
     }
 
     fn refused(&self, completed: &CompletedRequest<'_>, level: &str, error: &RequestError) {
         let (labels, requests) = (completed.labels, completed.requests as u64);
         let mode = labels.mode.name();
         let outcome = outcome_name(error);
-        self.requests.with_label_values(&[labels.name, mode, level, completed.operation, outcome]).inc_by(requests);
-        self.errors.with_label_values(&[labels.name, mode, cause(error)]).inc_by(requests);
+        self.requests_total
+            .with_label_values(&[labels.name, mode, level, completed.operation, outcome])
+            .inc_by(requests);
+        self.errors_total.with_label_values(&[labels.name, mode, cause(error)]).inc_by(requests);
     }
+}
+
+/// Creates a series for every reason. If a series appeared with its first event, `rate()` would miss that event.
+fn violation_counters(registry: &Registry) -> IntCounterVec {
+    let help = "Responses withheld because of an invalid receipt, by reason. A coalesced request counts once.";
+    let counters: IntCounterVec = registry.add("fulcrum_router_receipts_violated_total", help, &["reason"]);
+    for reason in ViolationReason::ALL {
+        counters.with_label_values(&[reason.name()]);
+    }
+    counters
 }
 
 fn outcome_name(error: &RequestError) -> &'static str {

@@ -151,9 +151,9 @@ impl Router {
         let tls = Tls::open(&config.tls, &registry)?;
         let (map, tokens) = store.load_at_start().await.map_err(|error| no_metadata(&error))?;
         let table = Arc::new(RoutingTable::new(map));
-        let metrics = Metrics::new(&registry)?;
-        let transactions = TransactionMetrics::new(&registry)?;
-        fulcrum_server::metrics::register_metadata(store.untyped(), &registry)?;
+        let metrics = Metrics::new(&registry);
+        let transactions = TransactionMetrics::new(&registry);
+        fulcrum_server::metrics::register_metadata(store.untyped(), &registry);
         let guard = Guard::open(&config.auth, clock.clone(), &registry)?;
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
@@ -169,7 +169,7 @@ impl Router {
         let lifecycle = Lifecycle::of("router");
         let (scraped, ready) = (registry.registry().clone(), lifecycle.readiness());
         let metrics_server = MetricsServer::start_if(config.metrics_listen, tls.as_ref(), scraped, ready).await?;
-        let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &registry)?;
+        let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &registry);
         let (stop, stopped) = oneshot::channel::<Stop>();
         let (inspectors, inspector) = watch::channel(None);
         let parts = RouterParts {

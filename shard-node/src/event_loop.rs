@@ -119,9 +119,9 @@ impl EventLoop {
     }
 
     fn iterate(&mut self, inbox_batch: &mut InboxBatch) -> Option<End> {
-        self.metrics.iterations.inc();
+        self.metrics.event_loop_iterations_total.inc();
         self.effects.traces().iteration_begins();
-        self.metrics.iteration_events.observe(inbox_batch.len() as f64);
+        self.metrics.event_loop_events.observe(inbox_batch.len() as f64);
         let mut now = self.clock.now();
         let mut end = None;
         for notice in inbox_batch.notices.drain(..) {
@@ -211,13 +211,13 @@ impl EventLoop {
     }
 
     fn count(&mut self, done: &BatchDone) {
-        self.metrics.write.observe(done.write.as_secs_f64());
+        self.metrics.storage_write_seconds.observe(done.write.as_secs_f64());
         let Some(sync) = done.sync else { return };
-        self.metrics.fsync.observe(sync.as_secs_f64());
+        self.metrics.fsync_seconds.observe(sync.as_secs_f64());
         let writes = std::mem::take(&mut self.writes_since_sync);
         // Ignore fsyncs that served no client write, such as those for replicated entries or hard state.
         if writes > 0 {
-            self.metrics.writes_per_fsync.observe(writes as f64);
+            self.metrics.fsync_operations.observe(writes as f64);
         }
     }
 

@@ -15,10 +15,10 @@ pub(crate) use requests::{RequestLabels, RequestMetrics};
 pub(crate) use slot_moves::MoveMetrics;
 
 use crate::event::{FailoverPhases, Observation};
-use fulcrum_server::metrics::{LATENCY_BUCKETS, MetricError, Metrics};
+use fulcrum_server::metrics::Metrics;
 use fulcrum_types::Role;
 use leaderless::LeaderlessMetrics;
-use prometheus::{GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
+use prometheus::IntCounterVec;
 use std::time::Duration;
 use traffic::TrafficMetrics;
 
@@ -26,330 +26,104 @@ const COUNT_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256
 const PHASE_BUCKETS: &[f64] =
     &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0];
 
-/// All metrics of a node except those of requests, which [`RequestMetrics`] caches by keyspace.
-pub(crate) struct NodeMetrics {
-    metrics: Metrics,
-    pub(crate) latency: HistogramVec,
-    pub(crate) staleness: HistogramVec,
-    pub(crate) errors: IntCounterVec,
-
-    role_changes: IntCounterVec,
-    elections: IntCounterVec,
-    phases: HistogramVec,
-    evictions: IntCounterVec,
-    admissions: IntCounterVec,
-    certificates: IntCounterVec,
-    diverged: IntCounterVec,
-    snapshots: IntCounterVec,
-    rebuilds: IntCounterVec,
-    applied: IntCounterVec,
-
-    lock_waits: HistogramVec,
-    transactions_committed: IntCounterVec,
-    transactions_aborted: IntCounterVec,
-    in_doubt_time: HistogramVec,
-    invalid_aborts: IntCounterVec,
-    in_doubt: IntGaugeVec,
-    in_doubt_age: GaugeVec,
-    unresolved: IntGaugeVec,
-    locked_keys: IntGaugeVec,
-    lock_waiters: IntGaugeVec,
-
-    pub(crate) iterations: IntCounter,
-    pub(crate) iteration_events: Histogram,
-    pub(crate) write: Histogram,
-    pub(crate) fsync: Histogram,
-    /// Client writes per fsync, which shows the effect of group commit.
-    pub(crate) writes_per_fsync: Histogram,
-    metadata_calls: IntCounterVec,
-
-    shed: IntCounterVec,
-    peer_dropped: IntCounterVec,
-    peer_sent: IntCounterVec,
-    depth: IntGaugeVec,
-    link_up: IntGaugeVec,
-    replicas: IntGaugeVec,
-    epoch: IntGaugeVec,
-    in_sync: IntGaugeVec,
-    min_in_sync: IntGaugeVec,
-    ready: IntGaugeVec,
-    majority_lost: IntGaugeVec,
-    lag_entries: IntGaugeVec,
-    lag_seconds: GaugeVec,
-    commit_waits: IntCounterVec,
-    disk_healthy: IntGauge,
-    staged_bytes: IntGauge,
-    keys: IntGaugeVec,
-    data_bytes: IntGaugeVec,
-    traffic: TrafficMetrics,
-    leaderless: LeaderlessMetrics,
-    disk_free: IntGaugeVec,
-    disk_size: IntGaugeVec,
-    quiescent: IntGauge,
-    watching: IntGauge,
-    backup_snapshots: IntGauge,
-    map_version: IntGauge,
-}
-
-/// Registers metrics with the common prefix `fulcrum_shard_node_`.
-struct Maker<'a>(&'a Metrics);
-
-impl Maker<'_> {
-    fn counter(&self, name: &str, help: &str, labels: &[&str]) -> Result<IntCounterVec, MetricError> {
-        self.0.counter(&format!("fulcrum_shard_node_{name}"), help, labels)
+fulcrum_server::declare_metrics! {
+    /// All metrics of a node except those of requests, which [`RequestMetrics`] caches by keyspace.
+    pub(crate) struct NodeMetrics("fulcrum_shard_node_") {
+        pub(crate) request_seconds: HistogramVec[keyspace, mode, level, operation] =
+            "Time from arrival to response, including errors. Gets that a router coalesced count as one request.",
+        pub(crate) served_staleness_seconds: HistogramVec[keyspace, level] =
+            "Staleness bound of reads, as proved by their receipts.",
+        pub(crate) errors_total: IntCounterVec[keyspace, cause] = "Requests that failed, by error code.",
+        role_changes_total: IntCounterVec[keyspace, role] = "Role changes of the replicas on this node, by new role.",
+        elections_total: IntCounterVec[keyspace, outcome] =
+            "Elections in which a replica on this node was a candidate. outcome: started or won.",
+        failover_phase_seconds: HistogramVec[keyspace, phase](PHASE_BUCKETS) =
+            "Duration of the phases of failovers to this node: detect, fence, catch_up, first_acknowledgement.",
+        evictions_total: IntCounterVec[keyspace] = "Replicas removed from the in-sync sets of groups led by this node.",
+        admissions_total: IntCounterVec[keyspace] = "Replicas added to the in-sync sets of groups led by this node.",
+        loss_certificates_total: IntCounterVec[keyspace] = "Loss certificates created by this node.",
+        diverged_entries_total: IntCounterVec[keyspace] =
+            "Log entries on this node that diverged from the history that survived a failover.",
+        snapshots_total: IntCounterVec[keyspace, direction] =
+            "Replica snapshots that this node started to send (sent) or finished installing (installed).",
+        rebuilds_total: IntCounterVec[keyspace] =
+            "Rebuilds started for replicas on this node. A rebuild copies the data from a peer.",
+        applied_entries_total: IntCounterVec[keyspace] = "Log entries applied.",
+        lock_wait_seconds: HistogramVec[keyspace, outcome] =
+            "Time that requests waited for locks, until the node retried or rejected them.",
+        transactions_committed_total: IntCounterVec[keyspace] =
+            "Transactions committed in home groups led by this node.",
+        transactions_aborted_total: IntCounterVec[keyspace, cause] =
+            "Transactions rejected by a participant or aborted by a home group, by cause. Covers groups led by this \
+             node.",
+        transaction_in_doubt_seconds: HistogramVec[keyspace, by](PHASE_BUCKETS) =
+            "Time from prepare to resolve. The label `by` is `participant` if the group had to look up the outcome, \
+             otherwise `coordinator`.",
+        invalid_aborts_total: IntCounterVec[keyspace] =
+            "Abort requests received for committed transactions. Any value above 0 is a bug.",
+        transactions_in_doubt: IntGaugeVec[keyspace] =
+            "Transactions that are prepared but not resolved in groups led by this node.",
+        transactions_in_doubt_oldest_seconds: GaugeVec[keyspace] =
+            "Age of the oldest transaction in doubt, measured from when the current primary learned of it.",
+        transactions_unresolved: IntGaugeVec[keyspace] =
+            "Transactions committed in groups led by this node and not yet resolved by all participants.",
+        locked_keys: IntGaugeVec[keyspace] = "Locked keys in groups led by this node.",
+        lock_waiters: IntGaugeVec[keyspace] = "Requests that wait for locks in groups led by this node.",
+        pub(crate) event_loop_iterations_total: IntCounter = "Iterations of the event loop.",
+        pub(crate) event_loop_events: Histogram(COUNT_BUCKETS) = "Events handled in one iteration of the event loop.",
+        pub(crate) storage_write_seconds: Histogram = "Time to write a batch to the operating system, without fsync.",
+        pub(crate) fsync_seconds: Histogram = "Duration of an fsync of the journal.",
+        pub(crate) fsync_operations: Histogram(COUNT_BUCKETS) = "Writes accepted between two fsyncs.",
+        metadata_calls_total: IntCounterVec[operation, outcome] =
+            "Calls to the metadata store, including lease renewals. outcome: answered, failed or unknown.",
+        shed_total: IntCounterVec[queue] = "Requests rejected and peer messages dropped because a queue was full.",
+        peer_messages_dropped_total: IntCounterVec[peer] = "Messages to a peer that were dropped before sending.",
+        peer_messages_sent_total: IntCounterVec[peer] = "Messages sent to a peer.",
+        queue_depth: IntGaugeVec[queue] = "Requests in flight, and messages waiting to be sent to peers.",
+        link_up: IntGaugeVec[peer] = "1 while the connection to a peer is open.",
+        replicas: IntGaugeVec[keyspace, role] = "Replicas on this node, by role.",
+        epoch: IntGaugeVec[keyspace, group] = "Epoch of each ordered group with a replica on this node.",
+        in_sync_replicas: IntGaugeVec[keyspace, group] = "Size of the in-sync set of each group led by this node.",
+        min_in_sync: IntGaugeVec[keyspace, group] =
+            "Minimum in-sync replicas required to accept writes, for each group led by this node.",
+        group_ready: IntGaugeVec[keyspace, group] =
+            "1 while this node is the primary of the group and serves requests.",
+        majority_lost: IntGaugeVec[keyspace, group] =
+            "1 while this node cannot reach a majority of the voters, otherwise 0. `raft` and `paxos` only.",
+        replication_lag_entries: IntGaugeVec[keyspace, peer] =
+            "Current replication lag in log entries: the maximum over the peer's replicas in the keyspace.",
+        replication_lag_seconds: GaugeVec[keyspace, peer] =
+            "Current replication lag in seconds: the maximum over the peer's replicas in the keyspace.",
+        commit_waits_total: IntCounterVec[peer] =
+            "Samples in which this peer alone was delaying a commit. Each group is sampled once per second.",
+        disk_healthy: IntGauge = "0 while an fsync is overdue or the last disk probe failed, otherwise 1.",
+        keys: IntGaugeVec[keyspace, group] =
+            "Number of keys, per replica on this node. Expired keys count until they are removed.",
+        data_bytes: IntGaugeVec[keyspace, group] =
+            "Uncompressed size of keys and values, per replica on this node. Excludes storage overhead.",
+        disk_free_bytes: IntGaugeVec = "Free space on the disk with the data directory.",
+        disk_size_bytes: IntGaugeVec = "Size of the disk with the data directory.",
+        staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
+        quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
+        watch_steps_waiting: IntGauge = "Polls of watches that wait for a change.",
+        backup_snapshots: IntGauge = "Snapshots pinned for backups, over all replicas on this node.",
+        map_version: IntGauge = "Version of the cluster map that this node uses.",
     }
-
-    fn gauge(&self, name: &str, help: &str, labels: &[&str]) -> Result<IntGaugeVec, MetricError> {
-        self.0.gauge(&format!("fulcrum_shard_node_{name}"), help, labels)
-    }
-
-    fn seconds(&self, name: &str, help: &str, labels: &[&str]) -> Result<HistogramVec, MetricError> {
-        self.0.histogram(&format!("fulcrum_shard_node_{name}"), help, labels, LATENCY_BUCKETS)
-    }
-
-    fn histogram(&self, name: &str, help: &str, labels: &[&str], buckets: &[f64]) -> Result<HistogramVec, MetricError> {
-        self.0.histogram(&format!("fulcrum_shard_node_{name}"), help, labels, buckets)
+    with(registry) {
+        registry: Metrics = registry.clone(),
+        traffic: TrafficMetrics = TrafficMetrics::new(registry),
+        leaderless: LeaderlessMetrics = LeaderlessMetrics::new(registry),
     }
 }
 
 impl NodeMetrics {
-    pub(crate) fn new() -> Result<Self, MetricError> {
-        let metrics = Metrics::new();
-        let make = Maker(&metrics);
-        let by_keyspace = &["keyspace"];
-        let by_group = &["keyspace", "group"];
-        let by_peer = &["peer"];
-        let built = Self {
-            latency: make.seconds(
-                "request_seconds",
-                "Time from arrival to response, including errors. Gets that a router coalesced count as one request.",
-                &["keyspace", "mode", "level", "operation"],
-            )?,
-            staleness: make.seconds(
-                "served_staleness_seconds",
-                "Staleness bound of reads, as proved by their receipts.",
-                &["keyspace", "level"],
-            )?,
-            errors: make.counter("errors_total", "Requests that failed, by error code.", &["keyspace", "cause"])?,
-            role_changes: make.counter(
-                "role_changes_total",
-                "Role changes of the replicas on this node, by new role.",
-                &["keyspace", "role"],
-            )?,
-            elections: make.counter(
-                "elections_total",
-                "Elections in which a replica on this node was a candidate. outcome: started or won.",
-                &["keyspace", "outcome"],
-            )?,
-            phases: make.histogram(
-                "failover_phase_seconds",
-                "Duration of the phases of failovers to this node: detect, fence, catch_up, first_acknowledgement.",
-                &["keyspace", "phase"],
-                PHASE_BUCKETS,
-            )?,
-            evictions: make.counter(
-                "evictions_total",
-                "Replicas removed from the in-sync sets of groups led by this node.",
-                by_keyspace,
-            )?,
-            admissions: make.counter(
-                "admissions_total",
-                "Replicas added to the in-sync sets of groups led by this node.",
-                by_keyspace,
-            )?,
-            certificates: make.counter(
-                "loss_certificates_total",
-                "Loss certificates created by this node.",
-                by_keyspace,
-            )?,
-            diverged: make.counter(
-                "diverged_entries_total",
-                "Log entries on this node that diverged from the history that survived a failover.",
-                by_keyspace,
-            )?,
-            snapshots: make.counter(
-                "snapshots_total",
-                "Replica snapshots that this node started to send (sent) or finished installing (installed).",
-                &["keyspace", "direction"],
-            )?,
-            rebuilds: make.counter(
-                "rebuilds_total",
-                "Rebuilds started for replicas on this node. A rebuild copies the data from a peer.",
-                by_keyspace,
-            )?,
-            applied: make.counter("applied_entries_total", "Log entries applied.", by_keyspace)?,
-            lock_waits: make.seconds(
-                "lock_wait_seconds",
-                "Time that requests waited for locks, until the node retried or rejected them.",
-                &["keyspace", "outcome"],
-            )?,
-            transactions_committed: make.counter(
-                "transactions_committed_total",
-                "Transactions committed in home groups led by this node.",
-                by_keyspace,
-            )?,
-            transactions_aborted: make.counter(
-                "transactions_aborted_total",
-                "Transactions rejected by a participant or aborted by a home group, by cause. Covers groups led by \
-                 this node.",
-                &["keyspace", "cause"],
-            )?,
-            in_doubt_time: make.histogram(
-                "transaction_in_doubt_seconds",
-                "Time from prepare to resolve. The label `by` is `participant` if the group had to look up the \
-                 outcome, otherwise `coordinator`.",
-                &["keyspace", "by"],
-                PHASE_BUCKETS,
-            )?,
-            invalid_aborts: make.counter(
-                "invalid_aborts_total",
-                "Abort requests received for committed transactions. Any value above 0 is a bug.",
-                by_keyspace,
-            )?,
-            in_doubt: make.gauge(
-                "transactions_in_doubt",
-                "Transactions that are prepared but not resolved in groups led by this node.",
-                by_keyspace,
-            )?,
-            in_doubt_age: metrics.float_gauge(
-                "fulcrum_shard_node_transactions_in_doubt_oldest_seconds",
-                "Age of the oldest transaction in doubt, measured from when the current primary learned of it.",
-                by_keyspace,
-            )?,
-            unresolved: make.gauge(
-                "transactions_unresolved",
-                "Transactions committed in groups led by this node and not yet resolved by all participants.",
-                by_keyspace,
-            )?,
-            locked_keys: make.gauge("locked_keys", "Locked keys in groups led by this node.", by_keyspace)?,
-            lock_waiters: make.gauge(
-                "lock_waiters",
-                "Requests that wait for locks in groups led by this node.",
-                by_keyspace,
-            )?,
-            iterations: make
-                .counter("event_loop_iterations_total", "Iterations of the event loop.", &[])?
-                .with_label_values::<&str>(&[]),
-            iteration_events: make
-                .histogram(
-                    "event_loop_events",
-                    "Events handled in one iteration of the event loop.",
-                    &[],
-                    COUNT_BUCKETS,
-                )?
-                .with_label_values::<&str>(&[]),
-            write: make
-                .seconds("storage_write_seconds", "Time to write a batch to the operating system, without fsync.", &[])?
-                .with_label_values::<&str>(&[]),
-            fsync: make
-                .seconds("fsync_seconds", "Duration of an fsync of the journal.", &[])?
-                .with_label_values::<&str>(&[]),
-            writes_per_fsync: make
-                .histogram("fsync_operations", "Writes accepted between two fsyncs.", &[], COUNT_BUCKETS)?
-                .with_label_values::<&str>(&[]),
-            metadata_calls: make.counter(
-                "metadata_calls_total",
-                "Calls to the metadata store, including lease renewals. outcome: answered, failed or unknown.",
-                &["operation", "outcome"],
-            )?,
-            shed: make.counter(
-                "shed_total",
-                "Requests rejected and peer messages dropped because a queue was full.",
-                &["queue"],
-            )?,
-            peer_dropped: make.counter(
-                "peer_messages_dropped_total",
-                "Messages to a peer that were dropped before sending.",
-                by_peer,
-            )?,
-            peer_sent: make.counter("peer_messages_sent_total", "Messages sent to a peer.", by_peer)?,
-            depth: make.gauge(
-                "queue_depth",
-                "Requests in flight, and messages waiting to be sent to peers.",
-                &["queue"],
-            )?,
-            link_up: make.gauge("link_up", "1 while the connection to a peer is open.", by_peer)?,
-            replicas: make.gauge("replicas", "Replicas on this node, by role.", &["keyspace", "role"])?,
-            epoch: make.gauge("epoch", "Epoch of each ordered group with a replica on this node.", by_group)?,
-            in_sync: make.gauge(
-                "in_sync_replicas",
-                "Size of the in-sync set of each group led by this node.",
-                by_group,
-            )?,
-            min_in_sync: make.gauge(
-                "min_in_sync",
-                "Minimum in-sync replicas required to accept writes, for each group led by this node.",
-                by_group,
-            )?,
-            ready: make.gauge(
-                "group_ready",
-                "1 while this node is the primary of the group and serves requests.",
-                by_group,
-            )?,
-            majority_lost: make.gauge(
-                "majority_lost",
-                "1 while this node cannot reach a majority of the voters, otherwise 0. `raft` and `paxos` only.",
-                by_group,
-            )?,
-            lag_entries: make.gauge(
-                "replication_lag_entries",
-                "Current replication lag in log entries: the maximum over the peer's replicas in the keyspace.",
-                &["keyspace", "peer"],
-            )?,
-            lag_seconds: metrics.float_gauge(
-                "fulcrum_shard_node_replication_lag_seconds",
-                "Current replication lag in seconds: the maximum over the peer's replicas in the keyspace.",
-                &["keyspace", "peer"],
-            )?,
-            commit_waits: make.counter(
-                "commit_waits_total",
-                "Samples in which this peer alone was delaying a commit. Each group is sampled once per second.",
-                by_peer,
-            )?,
-            disk_healthy: make
-                .gauge("disk_healthy", "0 while an fsync is overdue or the last disk probe failed, otherwise 1.", &[])?
-                .with_label_values::<&str>(&[]),
-            keys: make.gauge(
-                "keys",
-                "Number of keys, per replica on this node. Expired keys count until they are removed.",
-                by_group,
-            )?,
-            data_bytes: make.gauge(
-                "data_bytes",
-                "Uncompressed size of keys and values, per replica on this node. Excludes storage overhead.",
-                by_group,
-            )?,
-            traffic: TrafficMetrics::new(&metrics)?,
-            leaderless: LeaderlessMetrics::new(&metrics)?,
-            disk_free: make.gauge("disk_free_bytes", "Free space on the disk with the data directory.", &[])?,
-            disk_size: make.gauge("disk_size_bytes", "Size of the disk with the data directory.", &[])?,
-            staged_bytes: make
-                .gauge("staged_bytes", "Bytes written to the storage engine that are not yet durable.", &[])?
-                .with_label_values::<&str>(&[]),
-            quiescent: make
-                .gauge("quiescent_replicas", "Replicas of idle groups. They share one heartbeat per peer.", &[])?
-                .with_label_values(&[] as &[&str]),
-            watching: make
-                .gauge("watch_steps_waiting", "Polls of watches that wait for a change.", &[])?
-                .with_label_values(&[] as &[&str]),
-            backup_snapshots: make
-                .gauge("backup_snapshots", "Snapshots pinned for backups, over all replicas on this node.", &[])?
-                .with_label_values(&[] as &[&str]),
-            map_version: make
-                .gauge("map_version", "Version of the cluster map that this node uses.", &[])?
-                .with_label_values::<&str>(&[]),
-            metrics,
-        };
-        Ok(built)
-    }
-
     /// The registry served at `/metrics`. Other components of the node add their metrics to it.
     pub(crate) fn served(&self) -> &Metrics {
-        &self.metrics
+        &self.registry
     }
 
     pub(crate) fn metadata_call(&self, operation: &str, outcome: &str) {
-        self.metadata_calls.with_label_values(&[operation, outcome]).inc();
+        self.metadata_calls_total.with_label_values(&[operation, outcome]).inc();
     }
 
     /// Updates the metrics for an observation about a group of `keyspace`.
@@ -357,39 +131,41 @@ impl NodeMetrics {
         let count = |counter: &IntCounterVec, by: usize| counter.with_label_values(&[keyspace]).inc_by(by as u64);
         match observation {
             Observation::RoleChanged { role, .. } => {
-                self.role_changes.with_label_values(&[keyspace, role.name()]).inc();
+                self.role_changes_total.with_label_values(&[keyspace, role.name()]).inc();
                 if *role == Role::Primary {
-                    self.elections.with_label_values(&[keyspace, "won"]).inc();
+                    self.elections_total.with_label_values(&[keyspace, "won"]).inc();
                 }
             }
-            Observation::ElectionStarted { .. } => self.elections.with_label_values(&[keyspace, "started"]).inc(),
+            Observation::ElectionStarted { .. } => self.elections_total.with_label_values(&[keyspace, "started"]).inc(),
             Observation::TookOver { phases, .. } => self.took_over(keyspace, phases),
             Observation::FirstAcknowledgement { phases, .. } => {
                 self.phase(keyspace, "first_acknowledgement", phases.first_acknowledgement);
             }
-            Observation::Evicted { .. } => count(&self.evictions, 1),
-            Observation::Admitted { .. } => count(&self.admissions, 1),
-            Observation::CertificateOpened { .. } => count(&self.certificates, 1),
-            Observation::DivergenceRecorded { entries, .. } => count(&self.diverged, *entries),
-            Observation::SnapshotStarted { .. } => self.snapshots.with_label_values(&[keyspace, "sent"]).inc(),
-            Observation::SnapshotInstalled { .. } => self.snapshots.with_label_values(&[keyspace, "installed"]).inc(),
-            Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds, 1),
-            Observation::Applied { entries, .. } => count(&self.applied, *entries),
+            Observation::Evicted { .. } => count(&self.evictions_total, 1),
+            Observation::Admitted { .. } => count(&self.admissions_total, 1),
+            Observation::CertificateOpened { .. } => count(&self.loss_certificates_total, 1),
+            Observation::DivergenceRecorded { entries, .. } => count(&self.diverged_entries_total, *entries),
+            Observation::SnapshotStarted { .. } => self.snapshots_total.with_label_values(&[keyspace, "sent"]).inc(),
+            Observation::SnapshotInstalled { .. } => {
+                self.snapshots_total.with_label_values(&[keyspace, "installed"]).inc()
+            }
+            Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds_total, 1),
+            Observation::Applied { entries, .. } => count(&self.applied_entries_total, *entries),
             Observation::LockWaited { took, timed_out, .. } => {
                 let outcome = if *timed_out { "refused" } else { "tried_again" };
                 let labels = &[keyspace, outcome];
-                self.lock_waits.with_label_values(labels).observe(took.as_secs_f64());
+                self.lock_wait_seconds.with_label_values(labels).observe(took.as_secs_f64());
             }
-            Observation::TransactionCommitted { .. } => count(&self.transactions_committed, 1),
+            Observation::TransactionCommitted { .. } => count(&self.transactions_committed_total, 1),
             Observation::TransactionAborted { cause, .. } => {
-                self.transactions_aborted.with_label_values(&[keyspace, cause.name()]).inc();
+                self.transactions_aborted_total.with_label_values(&[keyspace, cause.name()]).inc();
             }
             Observation::TransactionResolved { took, on_its_own, .. } => {
                 let by = if *on_its_own { "participant" } else { "coordinator" };
                 let labels = &[keyspace, by];
-                self.in_doubt_time.with_label_values(labels).observe(took.as_secs_f64());
+                self.transaction_in_doubt_seconds.with_label_values(labels).observe(took.as_secs_f64());
             }
-            Observation::InvalidAbort { .. } => count(&self.invalid_aborts, 1),
+            Observation::InvalidAbort { .. } => count(&self.invalid_aborts_total, 1),
             Observation::SiblingsRead { .. }
             | Observation::LeaderlessCounts { .. }
             | Observation::TimelineBegun { .. } => {
@@ -411,7 +187,7 @@ impl NodeMetrics {
     }
 
     fn phase(&self, keyspace: &str, phase: &str, took: Duration) {
-        self.phases.with_label_values(&[keyspace, phase]).observe(took.as_secs_f64());
+        self.failover_phase_seconds.with_label_values(&[keyspace, phase]).observe(took.as_secs_f64());
     }
 }
 
@@ -426,7 +202,7 @@ mod tests {
 
     #[test]
     fn every_metric_is_registered_and_losses_are_counted() {
-        let metrics = NodeMetrics::new().unwrap();
+        let metrics = NodeMetrics::new(&Metrics::new());
         let group = GroupId(1);
         let facts = [
             Observation::DivergenceRecorded { group, entries: 5, acknowledged: 2 },
@@ -484,7 +260,7 @@ mod tests {
 
     #[test]
     fn only_voting_groups_export_whether_they_have_lost_their_majority() {
-        let metrics = NodeMetrics::new().unwrap();
+        let metrics = NodeMetrics::new(&Metrics::new());
         let voting = |group, missing: &[u64]| GroupStatus {
             mode: Mode::Raft,
             missing_voters: missing.iter().copied().map(NodeId).collect(),
@@ -502,7 +278,7 @@ mod tests {
     #[test]
     fn only_the_hottest_slots_of_a_busy_keyspace_are_exported() {
         use fulcrum_types::{Rate, Slot, Traffic};
-        let metrics = NodeMetrics::new().unwrap();
+        let metrics = NodeMetrics::new(&Metrics::new());
         let series = || {
             let encoder = prometheus::TextEncoder::new();
             let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
@@ -552,7 +328,7 @@ mod tests {
             }),
             ..status(group, Role::Peer, 2)
         };
-        let metrics = NodeMetrics::new().unwrap();
+        let metrics = NodeMetrics::new(&Metrics::new());
         metrics.replicas(&[replica(3), replica(4)]);
         let encoder = prometheus::TextEncoder::new();
         let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
@@ -565,7 +341,7 @@ mod tests {
 
     #[test]
     fn only_primaries_export_min_in_sync() {
-        let metrics = NodeMetrics::new().unwrap();
+        let metrics = NodeMetrics::new(&Metrics::new());
         let text = || {
             let encoder = prometheus::TextEncoder::new();
             encoder.encode_to_string(&metrics.served().registry().gather()).unwrap()

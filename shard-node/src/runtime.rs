@@ -27,6 +27,7 @@ use fulcrum_replication::Replica;
 use fulcrum_replication::ordered::OrderedReplica;
 use fulcrum_server::auth::Guard;
 use fulcrum_server::listener::ConnectionLimits;
+use fulcrum_server::metrics::Metrics;
 use fulcrum_server::metrics::register_metadata;
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::routing::{Backends, GroupClient, StreamedGroupClient};
@@ -264,13 +265,13 @@ async fn start(
     let bind = |error| StartError::bind("the shard-node", config.listen, error);
     let port = ReservedPort::at(config.listen).map_err(bind)?;
     let address = port.address().map_err(bind)?;
-    let metrics = Arc::new(NodeMetrics::new()?);
+    let metrics = Arc::new(NodeMetrics::new(&Metrics::new()));
     let registry = metrics.served().registry().clone();
     let guard = Guard::open(&config.auth, clock.clone(), metrics.served())?;
     guard.warn_if_open(config.listen);
     let tls = Tls::open(&config.tls, metrics.served())?;
     let memory = config.memory_shares();
-    let limits = ConnectionLimits::of(&config.connections, memory.direct_calls, metrics.served())?;
+    let limits = ConnectionLimits::of(&config.connections, memory.direct_calls, metrics.served());
     let dialer = Dialer::of(tls.as_ref());
     let inbox = Arc::new(Inbox::new(config.bounds()));
     let (failpoints, watcher) = Failpoints::of(config.failpoints.as_deref()).unzip();
@@ -303,9 +304,9 @@ async fn start(
         clock: clock.clone(),
         every: config.times.placement_check,
         dialer: dialer.clone(),
-        metrics: PlacementMetrics::new(metrics.served())?,
+        metrics: PlacementMetrics::new(metrics.served()),
     };
-    register_metadata(metadata.clone(), metrics.served())?;
+    register_metadata(metadata.clone(), metrics.served());
     let guarded = metadata.guarded();
     let cluster = Cluster::start(
         metadata,
@@ -325,7 +326,7 @@ async fn start(
         config.limits.queued_bytes_per_peer,
     );
     let group_caller = GroupCaller { groups: others.groups(&table, &dialer, guard.to_show()), inbox: inbox.clone() };
-    let (scales, move_metrics) = (Arc::<ScaleReports>::default(), MoveMetrics::new(metrics.served())?);
+    let (scales, move_metrics) = (Arc::<ScaleReports>::default(), MoveMetrics::new(metrics.served()));
     let slot_moves = group_caller.groups.clone().map(|groups| {
         let runner = MoveRunner {
             node: config.node(),

@@ -4,18 +4,19 @@
 //! removes the series of keyspaces that no longer exist. A request that completes after that scrape can create such a
 //! series again. The next scrape then removes the series without reporting it.
 
-use fulcrum_metadata::error::StartError;
-use prometheus::core::{Collector, Desc, MetricVec, MetricVecBuilder};
-use prometheus::proto::{Metric, MetricFamily};
-use prometheus::{GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::core::{Atomic, Collector, Desc, GenericGauge, GenericGaugeVec, MetricVec, MetricVecBuilder};
+use prometheus::proto::{self, MetricFamily, MetricType};
+use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, PullingGauge, Registry};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, PoisonError, RwLock};
-use thiserror::Error;
 
 /// Histogram buckets for latencies, in seconds: from 50 microseconds to 10 seconds.
 pub const LATENCY_BUCKETS: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
+
+/// The label values of a metric without labels.
+pub const NO_LABELS: &[&str] = &[];
 
 const PREFIX: &str = "fulcrum_";
 const KEYSPACE: &str = "keyspace";
@@ -24,27 +25,112 @@ pub const UNKNOWN_KEYSPACE: &str = "unknown";
 /// Allowed name suffixes of histograms: base units, or counts of items.
 const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_events", "_operations", "_rounds", "_groups"];
 
-/// Why a metric cannot be registered. This is a programming error.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("metric {name}: {reason}")]
-pub struct MetricError {
-    /// The name of the metric.
-    pub name: String,
-    /// What is wrong.
-    pub reason: String,
+/// Declares a struct of metrics, with a function `new` that registers them.
+///
+/// The name of a metric is the prefix followed by the name of its field. Labels are in square brackets. A histogram uses
+/// [`LATENCY_BUCKETS`] unless other buckets follow in parentheses. The optional block `with` adds other fields.
+///
+/// ```
+/// fulcrum_server::declare_metrics! {
+///     struct CacheMetrics("fulcrum_cache_") {
+///         lookups_total: IntCounterVec[keyspace, outcome] = "Lookups, by outcome: hit or miss.",
+///         value_bytes: Histogram([64.0, 4096.0]) = "Size of cached values.",
+///     }
+/// }
+/// let metrics = CacheMetrics::new(&fulcrum_server::metrics::Metrics::new());
+/// metrics.lookups_total.with_label_values(&["users", "hit"]).inc();
+/// ```
+#[macro_export]
+macro_rules! declare_metrics {
+    (
+        $(#[$attribute:meta])*
+        $visibility:vis struct $name:ident($prefix:literal) {
+            $($access:vis $metric:ident: $kind:ident $([$($label:ident),+])? $(($buckets:expr))? = $help:literal,)*
+        }
+        $(with($registry:ident) { $($field:ident: $type:ty = $value:expr,)* })?
+    ) => {
+        $(#[$attribute])*
+        $visibility struct $name {
+            $($access $metric: ::prometheus::$kind,)*
+            $($($field: $type,)*)?
+        }
+
+        impl $name {
+            /// Registers the metrics.
+            #[must_use]
+            $visibility fn new(registry: &$crate::metrics::Metrics) -> Self {
+                $(let $registry = registry;)?
+                Self {
+                    $($metric: $crate::metrics::Metric::register(
+                        registry,
+                        $crate::metrics::options(concat!($prefix, stringify!($metric)), $help)
+                            $(.buckets($buckets.to_vec()))?,
+                        &[$($(stringify!($label)),+)?],
+                    ),)*
+                    $($($field: $value,)*)?
+                }
+            }
+        }
+    };
 }
 
-impl From<MetricError> for StartError {
-    fn from(error: MetricError) -> Self {
-        StartError::Config(error.to_string())
+/// A type of metric that [`Metrics`] can register.
+pub trait Metric {
+    /// Creates and registers the metric. Only a histogram uses the buckets in `options`.
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self;
+}
+
+impl Metric for IntCounterVec {
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
+        metrics.register_series(Self::new(options.common_opts, labels))
     }
 }
 
-fn wrong(name: &str, reason: impl ToString) -> MetricError {
-    MetricError { name: name.to_owned(), reason: reason.to_string() }
+impl<P: Atomic + 'static> Metric for GenericGaugeVec<P> {
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
+        metrics.register_series(Self::new(options.common_opts, labels))
+    }
+}
+
+impl Metric for HistogramVec {
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
+        metrics.register_series(Self::new(options, labels))
+    }
+}
+
+impl Metric for IntCounter {
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
+        IntCounterVec::register(metrics, options, labels).with_label_values(NO_LABELS)
+    }
+}
+
+impl<P: Atomic + 'static> Metric for GenericGauge<P> {
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
+        GenericGaugeVec::<P>::register(metrics, options, labels).with_label_values(NO_LABELS)
+    }
+}
+
+impl Metric for Histogram {
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
+        HistogramVec::register(metrics, options, labels).with_label_values(NO_LABELS)
+    }
+}
+
+/// Describes a metric, with the buckets for latencies.
+#[must_use]
+pub fn options(name: &str, help: &str) -> HistogramOpts {
+    HistogramOpts::new(name, help).buckets(LATENCY_BUCKETS.to_vec())
+}
+
+/// Converts a count to the value of a gauge. Saturates.
+pub fn gauge(count: impl TryInto<i64>) -> i64 {
+    count.try_into().unwrap_or(i64::MAX)
 }
 
 /// The metrics of one service.
+///
+/// Names and help texts are constants of the program. Registration therefore panics if a name is already registered or
+/// breaks the conventions.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     registry: Registry,
@@ -70,7 +156,7 @@ struct ByKeyspace<T: MetricVecBuilder> {
 
 impl<T: MetricVecBuilder> ByKeyspace<T> {
     /// Removes a series if its keyspace no longer exists. Returns whether the series stays.
-    fn keep(&self, metric: &Metric) -> bool {
+    fn keep(&self, metric: &proto::Metric) -> bool {
         let labels: HashMap<&str, &str> = metric.get_label().iter().map(|pair| (pair.name(), pair.value())).collect();
         let stays = labels.get(KEYSPACE).is_none_or(|name| self.keyspaces.has(name));
         if !stays {
@@ -116,118 +202,64 @@ impl Metrics {
         *self.keyspaces.0.write().unwrap_or_else(PoisonError::into_inner) = Some(names);
     }
 
-    /// Registers a counter. Its name must end with `_total`.
-    pub fn counter(&self, name: &str, help: &str, labels: &[&str]) -> Result<IntCounterVec, MetricError> {
-        check(name, help)?;
-        if !name.ends_with("_total") {
-            return Err(wrong(name, "the name of a counter must end with _total"));
-        }
-        self.add(name, IntCounterVec::new(Opts::new(name, help), labels))
-    }
-
-    /// Registers a gauge.
-    pub fn gauge(&self, name: &str, help: &str, labels: &[&str]) -> Result<IntGaugeVec, MetricError> {
-        check(name, help)?;
-        if name.ends_with("_total") {
-            return Err(wrong(name, "only the name of a counter may end with _total"));
-        }
-        self.add(name, IntGaugeVec::new(Opts::new(name, help), labels))
-    }
-
-    /// Registers a gauge with floating-point values.
-    pub fn float_gauge(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec, MetricError> {
-        check(name, help)?;
-        self.add(name, GaugeVec::new(Opts::new(name, help), labels))
-    }
-
-    /// Registers a histogram. Its name must end with a unit.
-    pub fn histogram(
-        &self,
-        name: &str,
-        help: &str,
-        labels: &[&str],
-        buckets: &[f64],
-    ) -> Result<HistogramVec, MetricError> {
-        check(name, help)?;
-        if !UNITS.iter().any(|unit| name.ends_with(unit)) {
-            return Err(wrong(name, format!("the name of a histogram must end with a unit: {}", UNITS.join(", "))));
-        }
-        self.add(name, HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), labels))
+    /// Registers a single metric. [`declare_metrics!`](crate::declare_metrics) registers several.
+    #[must_use]
+    pub fn add<M: Metric>(&self, name: &str, help: &str, labels: &[&str]) -> M {
+        M::register(self, options(name, help), labels)
     }
 
     /// Registers a gauge without labels. `read` returns its value whenever the metrics are collected.
-    pub fn gauge_read_by(
-        &self,
-        name: &str,
-        help: &str,
-        read: impl Fn() -> i64 + Send + Sync + 'static,
-    ) -> Result<(), MetricError> {
-        check(name, help)?;
-        let gauge = IntGauge::new(name, help).map_err(|error| wrong(name, error))?;
-        let collector = ReadGauge { gauge, read: Box::new(read) };
-        let registered = self.registry.register(Box::new(collector));
-        registered.map_err(|error| wrong(name, error))
+    pub fn gauge_read_by(&self, name: &str, help: &str, read: impl Fn() -> i64 + Send + Sync + 'static) {
+        let gauge = PullingGauge::new(name, help, Box::new(move || read() as f64));
+        self.register(gauge.expect("the metric must be valid"));
     }
 
-    fn add<T: MetricVecBuilder + 'static>(
-        &self,
-        name: &str,
-        metric: prometheus::Result<MetricVec<T>>,
-    ) -> Result<MetricVec<T>, MetricError> {
-        let series = metric.map_err(|error| wrong(name, error))?;
-        let collector = ByKeyspace { series: series.clone(), keyspaces: self.keyspaces.clone() };
-        let registered = self.registry.register(Box::new(collector));
-        registered.map_err(|error| wrong(name, error)).map(|()| series)
+    fn register_series<T: MetricVecBuilder + 'static>(&self, series: prometheus::Result<MetricVec<T>>) -> MetricVec<T> {
+        let series = series.expect("the metric must be valid");
+        self.register(ByKeyspace { series: series.clone(), keyspaces: self.keyspaces.clone() });
+        series
+    }
+
+    fn register(&self, collector: impl Collector + 'static) {
+        for family in collector.collect() {
+            let name = family.name();
+            assert_eq!(check(name, family.help(), family.get_field_type()), Ok(()), "{name}");
+        }
+        self.registry.register(Box::new(collector)).expect("the metric must not be registered yet");
     }
 }
 
-/// A collector that calls `read` at each scrape to get the gauge's value. See [`Metrics::gauge_read_by`].
-struct ReadGauge {
-    gauge: IntGauge,
-    read: Box<dyn Fn() -> i64 + Send + Sync>,
-}
-
-impl Collector for ReadGauge {
-    fn desc(&self) -> Vec<&Desc> {
-        self.gauge.desc()
-    }
-
-    fn collect(&self) -> Vec<MetricFamily> {
-        self.gauge.set((self.read)());
-        self.gauge.collect()
-    }
-}
-
-fn check(name: &str, help: &str) -> Result<(), MetricError> {
+fn check(name: &str, help: &str, kind: MetricType) -> Result<(), &'static str> {
+    let ends_with = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
     if !name.starts_with(PREFIX) {
-        return Err(wrong(name, "the name must begin with fulcrum_"));
+        Err("the name must begin with fulcrum_")
+    } else if help.trim().is_empty() {
+        Err("the help text is missing")
+    } else if ends_with(&["_ms", "_milliseconds", "_us"]) {
+        Err("times must be in seconds")
+    } else if name.ends_with("_total") != (kind == MetricType::COUNTER) {
+        Err("counters, and only counters, must end with _total")
+    } else if kind == MetricType::HISTOGRAM && !ends_with(UNITS) {
+        Err("the name of a histogram must end with a unit")
+    } else {
+        Ok(())
     }
-    if help.trim().is_empty() {
-        return Err(wrong(name, "the help text is missing"));
-    }
-    if name.ends_with("_ms") || name.ends_with("_milliseconds") || name.ends_with("_us") {
-        return Err(wrong(name, "times must be in seconds"));
-    }
-    Ok(())
 }
 
 /// Registers the metrics that show whether a metadata store is rolled back, and whether this process reaches it.
-///
-/// # Errors
-/// The metric is already registered.
-pub fn register_metadata(metadata: Arc<dyn fulcrum_metadata::Metadata>, metrics: &Metrics) -> Result<(), MetricError> {
+pub fn register_metadata(metadata: Arc<dyn fulcrum_metadata::Metadata>, metrics: &Metrics) {
     let guarded = metadata.guarded();
     metrics.gauge_read_by(
         "fulcrum_metadata_disconnected",
         "1 while this process has no connection of its own to the metadata store.",
         move || i64::from(guarded.as_ref().and_then(fulcrum_metadata::GuardedMetadata::connection_problem).is_some()),
-    )?;
+    );
     metrics.gauge_read_by(
         "fulcrum_metadata_rolled_back",
         "1 while the metadata store holds an older state than this process has seen. Keyspaces, tokens and placement \
          cannot change.",
         move || i64::from(metadata.rollback().is_some()),
-    )
+    );
 }
 
 #[cfg(test)]
@@ -236,26 +268,38 @@ mod tests {
 
     #[test]
     fn names_outside_the_conventions_are_rejected() {
-        let metrics = Metrics::new();
-        assert!(metrics.counter("fulcrum_requests_total", "Requests.", &["level"]).is_ok());
-        assert!(metrics.gauge("fulcrum_in_sync_replicas", "In-sync replicas.", &[]).is_ok());
-        assert!(metrics.histogram("fulcrum_fsync_seconds", "Time of an fsync.", &[], LATENCY_BUCKETS).is_ok());
+        use MetricType::{COUNTER, GAUGE, HISTOGRAM};
+        assert!(check("fulcrum_requests_total", "Requests.", COUNTER).is_ok());
+        assert!(check("fulcrum_in_sync_replicas", "In-sync replicas.", GAUGE).is_ok());
+        assert!(check("fulcrum_fsync_seconds", "Time of an fsync.", HISTOGRAM).is_ok());
 
-        assert!(metrics.counter("fulcrum_requests", "Requests.", &[]).is_err());
-        assert!(metrics.counter("requests_total", "Requests.", &[]).is_err());
-        assert!(metrics.counter("fulcrum_other_total", " ", &[]).is_err());
-        assert!(metrics.counter("fulcrum_requests_total", "Twice.", &["level"]).is_err());
-        assert!(metrics.gauge("fulcrum_things_total", "Things.", &[]).is_err());
-        assert!(metrics.gauge("fulcrum_lag_ms", "Lag.", &[]).is_err());
-        assert!(metrics.histogram("fulcrum_latency", "Latency.", &[], LATENCY_BUCKETS).is_err());
+        assert!(check("fulcrum_requests", "Requests.", COUNTER).is_err());
+        assert!(check("requests_total", "Requests.", COUNTER).is_err());
+        assert!(check("fulcrum_other_total", " ", COUNTER).is_err());
+        assert!(check("fulcrum_things_total", "Things.", GAUGE).is_err());
+        assert!(check("fulcrum_lag_ms", "Lag.", GAUGE).is_err());
+        assert!(check("fulcrum_latency", "Latency.", HISTOGRAM).is_err());
+    }
+
+    #[test]
+    #[should_panic(expected = "must end with _total")]
+    fn registration_checks_the_conventions() {
+        let _: IntCounterVec = Metrics::new().add("fulcrum_requests", "Requests.", &["level"]);
+    }
+
+    #[test]
+    #[should_panic(expected = "must not be registered yet")]
+    fn a_name_cannot_be_registered_twice() {
+        let metrics = Metrics::new();
+        let _: [IntCounter; 2] = ["Once.", "Twice."].map(|help| metrics.add("fulcrum_requests_total", help, &[]));
     }
 
     #[test]
     fn series_are_removed_with_their_keyspace() {
         let metrics = Metrics::new();
-        let requests = metrics.counter("fulcrum_requests_total", "Requests.", &["level", "keyspace"]).unwrap();
-        let latency = metrics.histogram("fulcrum_request_seconds", "Time.", &["keyspace"], LATENCY_BUCKETS).unwrap();
-        let nodes = metrics.gauge("fulcrum_nodes", "Nodes.", &["zone"]).unwrap();
+        let requests: IntCounterVec = metrics.add("fulcrum_requests_total", "Requests.", &["level", "keyspace"]);
+        let latency: HistogramVec = metrics.add("fulcrum_request_seconds", "Time.", &["keyspace"]);
+        let nodes: prometheus::IntGaugeVec = metrics.add("fulcrum_nodes", "Nodes.", &["zone"]);
         nodes.with_label_values(&["old"]).set(1);
         let series = || {
             let families = metrics.registry().gather();

@@ -188,7 +188,7 @@ mod tests {
     #[tokio::test]
     async fn a_scrape_returns_metrics_with_their_help_texts() {
         let (server, metrics) = server(Arc::new(|| Ok(()))).await;
-        let counter = metrics.counter("fulcrum_tests_total", "Tests run.", &["kind"]).unwrap();
+        let counter: prometheus::IntCounterVec = metrics.add("fulcrum_tests_total", "Tests run.", &["kind"]);
         counter.with_label_values(&["unit"]).inc_by(3);
         let answer = ask(server.address(), "GET /metrics").await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");

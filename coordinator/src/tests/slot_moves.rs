@@ -35,7 +35,7 @@ impl GroupClient for MovedGroups {
 fn start(known: ClusterMap, newest: ClusterMap, committed: Option<Vec<CommittedPart>>) -> Coordinator {
     let table = Arc::new(RoutingTable::new(Arc::new(known)));
     let groups = Arc::new(MovedGroups { newest: Arc::new(newest), table: table.clone(), committed });
-    let metrics = Metrics::new(&Registry::new()).unwrap();
+    let metrics = Metrics::new(&Registry::new());
     Coordinator::start(groups, table, Arc::new(SystemClock), Bounds::default(), metrics)
 }
 

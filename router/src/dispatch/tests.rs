@@ -14,7 +14,7 @@ pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     map.set_node(NodeId(1), NodeInfo { address, zone: None });
     map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     let keyspace = map.keyspace_by_name("k").unwrap().clone();
-    let metrics = Metrics::new(&fulcrum_server::metrics::Metrics::default()).unwrap();
+    let metrics = Metrics::new(&fulcrum_server::metrics::Metrics::default());
     let table = Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))));
     let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
     (Arc::new(Dispatch::new(table, Backends::default(), key_issuer, metrics, in_flight_max)), keyspace)
@@ -76,7 +76,7 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
         let error = ended_at_once(&dispatch, request);
         let named = matches!(&error, RequestError::Invalid { reason } if reason.contains(&limit.to_string()));
         assert!(named, "{error:?}");
-        assert_eq!(dispatch.metrics.in_flight.get(), 0);
+        assert_eq!(dispatch.metrics.requests_in_flight.get(), 0);
     }
 }
 
@@ -114,7 +114,7 @@ fn a_write_that_a_coalesced_request_may_have_applied_ends_as_unknown() {
         assert_eq!(ended(&dispatch, &keyspace, false), alone);
         let doubtful = ended(&dispatch, &keyspace, true);
         assert!(matches!(doubtful, RequestError::Unknown { .. }), "{doubtful:?}");
-        assert_eq!(dispatch.metrics.in_flight.get(), 0);
+        assert_eq!(dispatch.metrics.requests_in_flight.get(), 0);
     }
 }
 
@@ -200,7 +200,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
     let (request, result) = ended.await.unwrap();
     assert_eq!((request.group, request.operation), (new, operation(new)));
     assert!(matches!(result, Err(RequestError::Unknown { .. })), "{result:?}");
-    assert_eq!(dispatch.metrics.in_flight.get(), 0);
+    assert_eq!(dispatch.metrics.requests_in_flight.get(), 0);
 }
 
 #[test]

@@ -487,7 +487,7 @@ async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (R
         Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1))))),
         Backends::default(),
         KeyIssuer::new(Arc::new(SystemClock)),
-        Metrics::new(&registry).unwrap(),
+        Metrics::new(&registry),
         9,
     ));
     let result = dispatch.run(request, None).await;

@@ -5,6 +5,7 @@ use crate::inbox::Shed;
 use crate::node::{GroupStatus, NodeStatus, TransactionsStatus};
 use crate::transport::Depth;
 use fulcrum_replication::Status;
+use fulcrum_server::metrics::{NO_LABELS, gauge};
 use fulcrum_types::{NodeId, Role};
 use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec};
@@ -22,14 +23,14 @@ impl NodeMetrics {
     /// Adds the transaction counts of a group that this node leads to its keyspace's gauges.
     fn transactions(&self, keyspace: &str, status: &TransactionsStatus) {
         for (sum, more) in [
-            (&self.in_doubt, status.in_doubt),
-            (&self.unresolved, status.unresolved),
+            (&self.transactions_in_doubt, status.in_doubt),
+            (&self.transactions_unresolved, status.unresolved),
             (&self.locked_keys, status.locked_keys),
             (&self.lock_waiters, status.waiting),
         ] {
-            sum.with_label_values(&[keyspace]).add(gauge(more as u64));
+            sum.with_label_values(&[keyspace]).add(gauge(more));
         }
-        let age = self.in_doubt_age.with_label_values(&[keyspace]);
+        let age = self.transactions_in_doubt_oldest_seconds.with_label_values(&[keyspace]);
         age.set(age.get().max(status.oldest.as_secs_f64()));
     }
 
@@ -38,15 +39,15 @@ impl NodeMetrics {
         for gauge in [
             &self.replicas,
             &self.epoch,
-            &self.in_sync,
+            &self.in_sync_replicas,
             &self.min_in_sync,
-            &self.ready,
+            &self.group_ready,
             &self.majority_lost,
-            &self.lag_entries,
+            &self.replication_lag_entries,
             &self.keys,
             &self.data_bytes,
-            &self.in_doubt,
-            &self.unresolved,
+            &self.transactions_in_doubt,
+            &self.transactions_unresolved,
             &self.locked_keys,
             &self.lock_waiters,
         ] {
@@ -54,8 +55,8 @@ impl NodeMetrics {
         }
         self.traffic.set(statuses);
         self.leaderless.set(statuses);
-        self.lag_seconds.reset();
-        self.in_doubt_age.reset();
+        self.replication_lag_seconds.reset();
+        self.transactions_in_doubt_oldest_seconds.reset();
         let mut lags: BTreeMap<(&str, NodeId), Lag> = BTreeMap::new();
         for GroupStatus {
             group,
@@ -85,23 +86,23 @@ impl NodeMetrics {
             if status.role != Role::Primary {
                 continue;
             }
-            self.in_sync.with_label_values(&labels).set(gauge(status.configuration.in_sync.len() as u64));
+            self.in_sync_replicas.with_label_values(&labels).set(gauge(status.configuration.in_sync.len()));
             self.min_in_sync.with_label_values(&labels).set(i64::from(*min_in_sync));
             self.transactions(keyspace, transactions);
-            self.ready.with_label_values(&labels).set(i64::from(status.ready));
+            self.group_ready.with_label_values(&labels).set(i64::from(status.ready));
             for peer in &status.peers {
                 let lag = lags.entry((keyspace, peer.node)).or_default();
                 lag.entries = lag.entries.max(peer.lag_entries);
                 lag.time = lag.time.max(peer.lag);
             }
             if let Some(peer) = waited_for(status) {
-                self.commit_waits.with_label_values(&[peer.to_string()]).inc();
+                self.commit_waits_total.with_label_values(&[peer.to_string()]).inc();
             }
         }
         for ((keyspace, peer), lag) in lags {
             let peer = peer.to_string();
-            self.lag_entries.with_label_values(&[keyspace, &peer]).set(gauge(lag.entries));
-            self.lag_seconds.with_label_values(&[keyspace, &peer]).set(lag.time.as_secs_f64());
+            self.replication_lag_entries.with_label_values(&[keyspace, &peer]).set(gauge(lag.entries));
+            self.replication_lag_seconds.with_label_values(&[keyspace, &peer]).set(lag.time.as_secs_f64());
         }
     }
 
@@ -112,46 +113,46 @@ impl NodeMetrics {
 
     /// How often a commit waited only for one peer, by peer.
     pub(crate) fn commit_waits(&self) -> BTreeMap<NodeId, u64> {
-        let by_peer = totals(&self.commit_waits).into_iter();
+        let by_peer = totals(&self.commit_waits_total).into_iter();
         by_peer.filter_map(|(peer, total)| Some((NodeId(peer.strip_prefix('n')?.parse().ok()?), total))).collect()
     }
 
     /// Abort requests received for committed transactions, in all keyspaces.
     pub(crate) fn invalid_aborts(&self) -> u64 {
-        totals(&self.invalid_aborts).iter().map(|(_, total)| total).sum()
+        totals(&self.invalid_aborts_total).iter().map(|(_, total)| total).sum()
     }
 
     /// Updates the metrics of all queues.
     pub(crate) fn queues(&self, outstanding: usize, shed: Shed, links: impl Iterator<Item = (NodeId, Depth)>) {
-        self.depth.with_label_values(&["requests"]).set(gauge(outstanding as u64));
-        raise(&self.shed, "requests", shed.requests);
-        raise(&self.shed, "peer_messages", shed.peer_messages);
+        self.queue_depth.with_label_values(&["requests"]).set(gauge(outstanding));
+        raise(&self.shed_total, "requests", shed.requests);
+        raise(&self.shed_total, "peer_messages", shed.peer_messages);
         let mut waiting = 0;
         for (peer, link) in links {
             let peer = peer.to_string();
             waiting += link.messages;
             self.link_up.with_label_values(&[&peer]).set(i64::from(link.online));
-            raise(&self.peer_dropped, &peer, link.dropped);
-            raise(&self.peer_sent, &peer, link.sent);
+            raise(&self.peer_messages_dropped_total, &peer, link.dropped);
+            raise(&self.peer_messages_sent_total, &peer, link.sent);
         }
-        self.depth.with_label_values(&["peer_messages"]).set(gauge(waiting as u64));
+        self.queue_depth.with_label_values(&["peer_messages"]).set(gauge(waiting));
     }
 
     /// Updates the gauges of the node itself.
     pub(crate) fn node(&self, disk_healthy: bool, status: &NodeStatus) {
-        self.quiescent.set(gauge(status.quiescent as u64));
-        self.watching.set(gauge(status.watching as u64));
-        self.backup_snapshots.set(gauge(status.pinned as u64));
+        self.quiescent_replicas.set(gauge(status.quiescent));
+        self.watch_steps_waiting.set(gauge(status.watching));
+        self.backup_snapshots.set(gauge(status.pinned));
         self.disk_healthy.set(i64::from(disk_healthy));
-        self.staged_bytes.set(gauge(status.staged_bytes as u64));
+        self.staged_bytes.set(gauge(status.staged_bytes));
         self.map_version.set(gauge(status.map_version.0));
         match status.disk {
             Some(disk) => {
-                self.disk_free.with_label_values::<&str>(&[]).set(gauge(disk.free));
-                self.disk_size.with_label_values::<&str>(&[]).set(gauge(disk.size));
+                self.disk_free_bytes.with_label_values(NO_LABELS).set(gauge(disk.free));
+                self.disk_size_bytes.with_label_values(NO_LABELS).set(gauge(disk.size));
             }
             // Remove the series. A value of 0 would look like a full disk.
-            None => [&self.disk_free, &self.disk_size].into_iter().for_each(IntGaugeVec::reset),
+            None => [&self.disk_free_bytes, &self.disk_size_bytes].into_iter().for_each(IntGaugeVec::reset),
         }
     }
 }
@@ -182,8 +183,4 @@ fn totals(counter: &IntCounterVec) -> Vec<(String, u64)> {
 fn raise(counter: &IntCounterVec, label: &str, to: u64) {
     let counter = counter.with_label_values(&[label]);
     counter.inc_by(to.saturating_sub(counter.get()));
-}
-
-pub(super) fn gauge(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -81,7 +81,7 @@ impl RequestMetrics {
     pub(crate) fn answered(&mut self, labels: RequestLabels, took: Duration, result: &Result<Answered, RequestError>) {
         let Some(keyspace) = self.keyspaces.get_mut(&labels.keyspace) else {
             if let Err(error) = result {
-                self.metrics.errors.with_label_values(&[UNKNOWN_KEYSPACE, error.code()]).inc();
+                self.metrics.errors_total.with_label_values(&[UNKNOWN_KEYSPACE, error.code()]).inc();
             }
             return;
         };
@@ -89,16 +89,18 @@ impl RequestMetrics {
         let KeyspaceMetrics { name, mode, latency, staleness } = keyspace;
         latency
             .entry((labels.level, labels.operation))
-            .or_insert_with(|| metrics.latency.with_label_values(&[name, mode.name(), labels.level, labels.operation]))
+            .or_insert_with(|| {
+                metrics.request_seconds.with_label_values(&[name, mode.name(), labels.level, labels.operation])
+            })
             .observe(took.as_secs_f64());
         match result {
-            Err(error) => metrics.errors.with_label_values(&[name, error.code()]).inc(),
+            Err(error) => metrics.errors_total.with_label_values(&[name, error.code()]).inc(),
             Ok(answered) if labels.level != "none" => {
                 if let Some(bound) = answered.receipt.staleness {
                     let level = answered.receipt.achieved.name();
                     staleness
                         .entry(level)
-                        .or_insert_with(|| metrics.staleness.with_label_values(&[name, level]))
+                        .or_insert_with(|| metrics.served_staleness_seconds.with_label_values(&[name, level]))
                         .observe(bound.as_secs_f64());
                 }
             }

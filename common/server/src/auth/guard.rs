@@ -101,9 +101,8 @@ impl Guard {
         let root = root.map(|path| super::files::hash_in_file("auth.root_token_file", path, ROOT));
         let internal = config.internal_secret_file.as_deref();
         let internal = internal.map(|path| super::files::secret_in_file("auth.internal_secret_file", path, INTERNAL));
-        let rejections = RejectionLog::new(metrics, clock.clone())?;
+        let rejections = RejectionLog::new(metrics, clock.clone());
         let help = "1 while this process cannot read the tokens in the metadata store. It uses the last known tokens.";
-        let unreadable = metrics.gauge("fulcrum_auth_tokens_unreadable", help, &[]);
         Ok(Arc::new(Self {
             required: config.required,
             root: root.transpose()?,
@@ -111,7 +110,7 @@ impl Guard {
             known: RwLock::default(),
             clock: Clocked(clock),
             rejections: Arc::new(rejections),
-            unreadable: unreadable?.with_label_values(&[] as &[&str]),
+            unreadable: metrics.add("fulcrum_auth_tokens_unreadable", help, &[]),
         }))
     }
 

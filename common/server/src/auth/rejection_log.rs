@@ -4,7 +4,7 @@
 //! unauthenticated clients cannot fill the disk. A summary line states how many lines were suppressed.
 
 use crate::log_rate_limiter::LogRateLimiter;
-use crate::metrics::{MetricError, Metrics};
+use crate::metrics::Metrics;
 use fulcrum_api::clock::Clock;
 use fulcrum_api::secret::TokenId;
 use fulcrum_types::RequestError;
@@ -89,13 +89,13 @@ impl fmt::Debug for RejectionLog {
 }
 
 impl RejectionLog {
-    pub(super) fn new(metrics: &Metrics, clock: Arc<dyn Clock>) -> Result<Self, MetricError> {
+    pub(super) fn new(metrics: &Metrics, clock: Arc<dyn Clock>) -> Self {
         let help = "Rejected calls, by reason. The reason `denied` means that the token lacks a right.";
-        let count = metrics.counter("fulcrum_auth_refused_total", help, &["reason"])?;
+        let count: IntCounterVec = metrics.add("fulcrum_auth_refused_total", help, &["reason"]);
         for reason in Reason::ALL {
             count.with_label_values(&[reason.label()]);
         }
-        Ok(Self { clock, count, recent: Mutex::default() })
+        Self { clock, count, recent: Mutex::default() }
     }
 
     /// Records a rejected call. `id` is the id of the call's token, if that id is well-formed. The secret is never

@@ -6,7 +6,7 @@
 
 use crate::log_rate_limiter::LogRateLimiters;
 use crate::memory::ByteSize;
-use crate::metrics::{MetricError, Metrics};
+use crate::metrics::{Metrics, gauge};
 use crate::open_files;
 use fulcrum_api::budget::{ClientConnection, Pools};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
@@ -106,28 +106,18 @@ pub struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Creates the limits and their metrics. All calls of clients share `memory`.
-    ///
-    /// # Errors
-    /// If the metric is already registered.
-    pub fn of(config: &ConnectionsConfig, memory: ByteSize, metrics: &Metrics) -> Result<Self, MetricError> {
+    #[must_use]
+    pub fn of(config: &ConnectionsConfig, memory: ByteSize, metrics: &Metrics) -> Self {
         let help = "Connections refused because the port was at connections.max or the process was low on open files.";
-        let refused = metrics.counter("fulcrum_connections_refused_total", help, &[])?;
+        let refused = metrics.add("fulcrum_connections_refused_total", help, &[]);
         let help = "Connections closed because they held memory that other clients were waiting for.";
-        let evicted = metrics.counter("fulcrum_connections_evicted_total", help, &[])?;
+        let evicted = metrics.add("fulcrum_connections_evicted_total", help, &[]);
         let pools = Pools::new(memory.bytes());
         let (help, measured) = ("Memory that the calls of clients hold or have reserved.", pools.clone());
-        let used = move || i64::try_from(measured.used()).unwrap_or(i64::MAX);
-        metrics.gauge_read_by("fulcrum_request_memory_bytes", help, used)?;
+        metrics.gauge_read_by("fulcrum_request_memory_bytes", help, move || gauge(measured.used()));
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);
         let max = room.min(config.max as usize);
-        Ok(Self {
-            max,
-            places: Arc::new(Semaphore::new(max)),
-            refused: refused.with_label_values(&[] as &[&str]),
-            pools,
-            evicted: evicted.with_label_values(&[] as &[&str]),
-            log_limiters: Arc::default(),
-        })
+        Self { max, places: Arc::new(Semaphore::new(max)), refused, pools, evicted, log_limiters: Arc::default() }
     }
 
     /// Takes a permit for a connection. Returns `None` if the port or the process has no room for it.
@@ -199,7 +189,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_above_the_limit_is_closed_and_counted() {
         let (listener, address) = listening().await;
-        let limits = ConnectionLimits::of(&one(), crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
+        let limits = ConnectionLimits::of(&one(), crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let refused = limits.refused.clone();
         let mut incoming = std::pin::pin!(connections(listener, None, limits));
         let _first = TcpStream::connect(address).await.unwrap();
@@ -225,7 +215,7 @@ mod tests {
             ..one()
         };
         let (listener, address) = listening().await;
-        let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
+        let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let (_health, service) = Health::serving(&[]).await;
         let incoming = connections(listener, None, limits.clone());
         let routes = Routes::new(service).prepare();
@@ -259,7 +249,7 @@ mod tests {
                 let (listener, address) = listening().await;
                 reported.send(address).unwrap();
                 let config = ConnectionsConfig::default();
-                let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
+                let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
                 let (_health, service) = Health::serving(&[]).await;
                 let incoming = connections(listener, None, limits);
                 let routes = Routes::new(service).prepare();

@@ -175,7 +175,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
         let config = ConnectionsConfig::default();
-        let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
+        let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let (_health, service) = Health::serving(&[]).await;
         let incoming = connections(listener, Some(tls.acceptor(Port::Clients)), limits);
         let routes = Routes::new(service).prepare();

@@ -1,43 +1,28 @@
 //! Counts rejected connections by reason, and logs them at a limited rate.
 
 use crate::log_rate_limiter::LogRateLimiters;
-use crate::metrics::{MetricError, Metrics};
+use crate::metrics::gauge;
 use fulcrum_api::tls::explain::{HUNG_UP, HandshakeFailure};
-use prometheus::{IntCounterVec, IntGauge};
 use std::net::SocketAddr;
 
-#[derive(Debug)]
-pub(super) struct HandshakeFailures {
-    count: IntCounterVec,
-    expires: IntGauge,
-    log_limiters: LogRateLimiters,
+crate::declare_metrics! {
+    #[derive(Debug)]
+    pub(super) struct HandshakeFailures("fulcrum_tls_") {
+        refused_total: IntCounterVec[reason] = "Connections rejected during the TLS handshake, by reason.",
+        certificate_expires_seconds: IntGauge = "Expiry of this process's certificate, as a Unix time in seconds.",
+    }
+    with(_registry) {
+        log_limiters: LogRateLimiters = LogRateLimiters::default(),
+    }
 }
 
 impl HandshakeFailures {
-    pub(super) fn new(metrics: &Metrics) -> Result<Self, MetricError> {
-        let expires = metrics.gauge(
-            "fulcrum_tls_certificate_expires_seconds",
-            "Expiry of this process's certificate, as a Unix time in seconds.",
-            &[],
-        )?;
-        Ok(Self {
-            count: metrics.counter(
-                "fulcrum_tls_refused_total",
-                "Connections rejected during the TLS handshake, by reason.",
-                &["reason"],
-            )?,
-            expires: expires.with_label_values(&[] as &[&str]),
-            log_limiters: LogRateLimiters::default(),
-        })
-    }
-
     pub(super) fn expires(&self, not_after: Option<u64>) {
-        let never = i64::MAX;
-        self.expires.set(not_after.map_or(never, |seconds| i64::try_from(seconds).unwrap_or(never)));
+        self.certificate_expires_seconds.set(not_after.map_or(i64::MAX, gauge));
     }
 
     pub(super) fn record(&self, peer: SocketAddr, failure: HandshakeFailure, error: &dyn std::fmt::Display) {
-        self.count.with_label_values(&[failure.reason]).inc();
+        self.refused_total.with_label_values(&[failure.reason]).inc();
         // Port probes always hang up before the handshake, so log this only at debug level.
         if failure == HUNG_UP {
             return tracing::debug!(%peer, %error, "a connection ended before the TLS handshake was complete");

@@ -60,7 +60,7 @@ impl Tls {
             config: config.clone(),
             material: RwLock::new(Arc::new(material)),
             warned: Mutex::default(),
-            handshake_failures: HandshakeFailures::new(metrics).map_err(|error| invalid("tls", error.to_string()))?,
+            handshake_failures: HandshakeFailures::new(metrics),
             dialling: LogRateLimiters::default(),
         });
         tls.report_expiry();

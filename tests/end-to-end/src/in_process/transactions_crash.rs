@@ -119,7 +119,7 @@ impl ClusterView {
     }
 
     fn coordinator(&self, groups: Arc<dyn GroupClient>) -> Coordinator {
-        let metrics = Metrics::new(&Registry::new()).unwrap();
+        let metrics = Metrics::new(&Registry::new());
         let clock = Arc::new(SystemClock);
         Coordinator::start(groups, self.table.clone(), clock, Bounds::default(), metrics)
     }
