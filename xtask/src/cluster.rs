@@ -2,39 +2,35 @@
 //!
 //! The cluster consists of etcd, shard-nodes, routers and a coordinator. The processes keep running after the command
 //! exits. `up` starts the missing ones, `status` shows all of them, `down` stops them. Logs, data and the ledger (the
-//! list of started processes) are in `target/cluster`. `down` signals a process only if its id, start time and program
+//! list of started processes) are in `target/cluster`. `down` signals a process only if its id and start time
 //! match the ledger.
 //!
-//! Reading order: [`plan`] defines the processes and their ports, [`ledger`] records the started ones, [`probe`] checks
-//! their health.
+//! Reading order: [`plan`] defines the processes and their ports, [`ledger`] records the started ones.
 //!
 //! The cluster uses no encryption.
 
 mod ledger;
 pub(crate) mod plan;
-mod probe;
 mod running;
-pub(crate) mod wait;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use fulcrum_test_support::cluster::{Launcher, Role};
+use fulcrum_test_support::process::Signal;
+use fulcrum_test_support::wait::until;
 
 use crate::etcd;
 use crate::workspace::{self, remove_folder, root};
 pub(crate) use ledger::Ledger;
 pub(crate) use ledger::Started;
-use plan::{Member, Plan, Role};
+use plan::{CLUSTER, Member, Plan};
 pub(crate) use running::Cluster;
-pub(crate) use wait::until;
 
-/// Time limit for a process to become ready. It is long enough for a busy machine.
-const READY_WITHIN: Duration = Duration::from_secs(90);
 /// Time limit for a shutdown. A stopping node hands over its groups, finishes requests in flight and syncs its disk.
 const STOPPED_WITHIN: Duration = Duration::from_secs(20);
-const LOG_LINES_SHOWN: usize = 5;
 
 #[derive(Args)]
 pub(crate) struct ClusterArgs {
@@ -108,26 +104,23 @@ pub(crate) fn up(folder: &Path, args: &UpArgs) -> Result<(Ledger, PathBuf)> {
     let etcd = etcd::required(root())?;
     if !ledger.any_running() {
         begin(folder, args.keep_data)?;
-        ledger = Ledger::new(folder, plan);
+        (ledger.plan, ledger.started) = (plan, Vec::new());
     }
+    let launcher = Launcher { programs, etcd: plan.etcd_url(), cluster: CLUSTER.to_owned() };
+    let data = folder.join("data");
     for member in plan.members() {
         if ledger.running(&member.name).is_some() {
             continue;
         }
-        let program = match member.role {
-            Role::Etcd => etcd.clone(),
-            role => programs.join(role.program()),
-        };
-        println!("starting {}", member.name);
-        ledger.start(&member, &program, &plan)?;
         if member.role == Role::Etcd {
-            until_ready(&ledger, &member)?;
+            ledger.start(&member, plan.etcd(&etcd, &data))?;
+            ledger.until_ready(&member)?;
+        } else {
+            ledger.start(&member, member.service(&launcher, &data))?;
         }
     }
-    for member in plan.members() {
-        until_ready(&ledger, &member)?;
-    }
-    Ok((ledger, programs))
+    plan.members().try_for_each(|member| ledger.until_ready(&member))?;
+    Ok((ledger, launcher.programs))
 }
 
 /// Builds the plan from the arguments. Missing arguments take the values of the running cluster.
@@ -158,7 +151,7 @@ fn programs(args: &UpArgs) -> Result<PathBuf> {
 }
 
 /// Removes the logs of the last cluster, and its data unless `keep_data` is set.
-fn begin(folder: &Path, keep_data: bool) -> Result<()> {
+pub(crate) fn begin(folder: &Path, keep_data: bool) -> Result<()> {
     let old: &[&str] = if keep_data { &["logs"] } else { &["logs", "data"] };
     for name in old {
         remove_folder(&folder.join(name))?;
@@ -168,30 +161,6 @@ fn begin(folder: &Path, keep_data: bool) -> Result<()> {
         std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
     }
     Ok(())
-}
-
-fn until_ready(ledger: &Ledger, member: &Member) -> Result<()> {
-    let log = ledger.log(&member.name);
-    let mut reason = String::new();
-    let settled = until(READY_WITHIN, || match ledger.running(&member.name).map(probe::ready) {
-        Some(Err(why)) => {
-            reason = why;
-            None
-        }
-        Some(Ok(())) => Some(true),
-        None => Some(false),
-    });
-    match settled {
-        Some(true) => Ok(()),
-        Some(false) => bail!("{} has ended; the last lines of {}:\n{}", member.name, log.display(), last_lines(&log)),
-        None => bail!("{} is not ready: {reason}; see {}", member.name, log.display()),
-    }
-}
-
-fn last_lines(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
 }
 
 fn summary(ledger: &Ledger, programs: &Path) -> String {
@@ -215,7 +184,7 @@ fn summary(ledger: &Ledger, programs: &Path) -> String {
          to stop the cluster: cargo xtask cluster down",
         plan.nodes,
         routers.join(", "),
-        ledger.folder().display()
+        ledger.folder.display()
     )
 }
 
@@ -241,18 +210,16 @@ pub(crate) fn down(folder: &Path) -> Result<u8> {
 /// Sends SIGTERM to all processes, waits for them, and kills those that do not stop.
 fn stop(leaving: &[&Started]) {
     for started in leaving {
-        match started.terminate() {
-            true => println!("stopping {}", started.name),
-            false => println!("{} had already ended", started.name),
+        if started.process.signal(Signal::TERM) {
+            println!("stopping {}", started.name);
+        } else {
+            println!("{} had already ended", started.name);
         }
     }
-    until(STOPPED_WITHIN, || {
-        let all_ended = !leaving.iter().any(|started| started.is_running());
-        all_ended.then_some(())
-    });
-    for started in leaving.iter().filter(|started| started.is_running()) {
+    until(STOPPED_WITHIN, || !leaving.iter().any(|started| started.process.is_running()));
+    for started in leaving.iter().filter(|started| started.process.is_running()) {
         println!("{} did not stop within {} s: killed", started.name, STOPPED_WITHIN.as_secs());
-        started.kill();
+        started.process.signal(Signal::KILL);
     }
 }
 
@@ -265,17 +232,18 @@ fn status(folder: &Path) -> Result<u8> {
     let mut all_well = true;
     println!("{:<12} {:>8}  {:<22} {:<38} state", "process", "pid", "address", "metrics");
     for started in &ledger.started {
-        let state = match started.is_running() {
-            false => Err("has ended: restart it with `cargo xtask cluster up`".to_owned()),
-            true => probe::ready(started),
+        let state = if started.process.is_running() {
+            started.role.ready(&started.metrics)
+        } else {
+            Err("has ended: restart it with `cargo xtask cluster up`".to_owned())
         };
         all_well &= state.is_ok();
         println!(
             "{:<12} {:>8}  {:<22} {:<38} {}",
             started.name,
-            started.pid,
+            started.process.pid,
             started.address,
-            started.metrics,
+            format!("http://{}/metrics", started.metrics),
             state.err().unwrap_or_else(|| "ready".to_owned())
         );
     }

@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use fulcrum_test_support::process::on_path;
+use fulcrum_test_support::wait::until;
 
-use crate::cluster::until;
 use crate::image::{docker, ensure_docker, succeeds_silently};
-use crate::process::{self, on_path, succeeds};
+use crate::process::{self, succeeds};
 use crate::workspace::root;
 
 pub(crate) const HELP: &str = "\

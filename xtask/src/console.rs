@@ -8,8 +8,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use fulcrum_test_support::process::on_path;
 
-use crate::process::{self, on_path};
+use crate::process;
 use crate::workspace::root;
 use crate::{npm, workspace};
 

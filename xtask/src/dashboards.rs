@@ -24,10 +24,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use fulcrum_test_support::process::on_path;
 
 use crate::cluster::{Cluster, UpArgs};
 use crate::debian_fetch::{self, Package, Tools};
-use crate::process::{self, on_path};
+use crate::process;
 use crate::report::Report;
 use crate::workspace::{entries_of, root};
 use panel::Dashboard;

@@ -7,14 +7,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use fulcrum_test_support::etcd::find;
+pub(crate) use fulcrum_test_support::etcd::{VARIABLE, WITHOUT};
 
 use crate::debian_fetch::{self, Package, Tools};
-use crate::process::on_path;
-
-/// The environment variable that holds the path of etcd, or [`WITHOUT`].
-pub(crate) const VARIABLE: &str = "FULCRUM_ETCD";
-/// The value of `FULCRUM_ETCD` that skips the tests that need etcd.
-pub(crate) const WITHOUT: &str = "none";
 
 const PACKAGE: Package = Package { name: "etcd-server", program: "usr/bin/etcd" };
 
@@ -32,29 +28,18 @@ pub(crate) enum Etcd {
 /// # Errors
 /// etcd is not available, and this is a CI run.
 pub(crate) fn ensure(root: &Path) -> Result<Etcd> {
-    let named = std::env::var_os(VARIABLE);
-    if named.as_deref().is_some_and(|named| named == WITHOUT) {
-        return Ok(Etcd::LeftOut(format!("{VARIABLE}={WITHOUT}")));
+    match find() {
+        Some(named) if named == Path::new(WITHOUT) => return Ok(Etcd::LeftOut(format!("{VARIABLE}={WITHOUT}"))),
+        Some(_) => return Ok(Etcd::There),
+        None => {}
     }
     let folder = root.join("target/etcd");
-    let fetched = program(&folder);
-    if named.is_some() || fetched.is_file() || on_path("etcd").is_some() {
-        return Ok(Etcd::There);
-    }
     eprintln!(
         "etcd is missing: downloading Debian's package {} into {} with apt-get, without installing it",
         PACKAGE.name,
         folder.display()
     );
     judge(debian_fetch::fetch(&folder, PACKAGE, &Tools::default()), std::env::var_os("CI").is_some())
-}
-
-/// Finds etcd, searching the same places as the tests do.
-fn find(root: &Path) -> Option<PathBuf> {
-    if let Some(named) = std::env::var_os(VARIABLE) {
-        return Some(PathBuf::from(named));
-    }
-    on_path("etcd").or_else(|| Some(program(&root.join("target/etcd"))).filter(|fetched| fetched.is_file()))
 }
 
 /// The path of etcd, for commands that cannot run without it.
@@ -65,11 +50,7 @@ pub(crate) fn required(root: &Path) -> Result<PathBuf> {
     if let Etcd::LeftOut(reason) = ensure(root)? {
         bail!("a cluster needs etcd, which is not available ({reason}): install it, or set {VARIABLE} to its path");
     }
-    find(root).context("etcd disappeared after it was found")
-}
-
-fn program(folder: &Path) -> PathBuf {
-    folder.join(PACKAGE.program)
+    find().context("etcd disappeared after it was found")
 }
 
 fn judge(fetched: Result<()>, is_ci: bool) -> Result<Etcd> {

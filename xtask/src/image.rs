@@ -10,9 +10,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use fulcrum_test_support::process::on_path;
 
 use crate::debian_fetch::{self, Package, Tools};
-use crate::process::{self, on_path, succeeds};
+use crate::process::{self, succeeds};
 use crate::workspace::root;
 
 pub(crate) const HELP: &str = "\

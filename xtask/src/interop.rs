@@ -18,8 +18,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
+use fulcrum_test_support::cluster::Role;
 
-use crate::cluster::plan::{CLUSTER, Role};
+use crate::cluster::plan::CLUSTER;
 use crate::cluster::{Cluster, UpArgs};
 use crate::etcd::{self, Etcd};
 use crate::process;
@@ -148,7 +149,7 @@ pub(crate) fn run(args: &InteropArgs) -> Result<u8> {
             ..UpArgs::default()
         };
         let cluster = Cluster::start(folder.join("cluster"), up)?;
-        let secured = Secured::start(folder.join("secured"), &cluster.programs, &etcd_of(&cluster), args.base_port)?;
+        let secured = Secured::start(folder.join("secured"), &cluster)?;
         let stage = Stage { secured, cluster, folder, tools };
         for part in parts.iter().copied().filter(|part| part.is_client()) {
             report.step(part.name(), || stage.client(part, &mut results))?;
@@ -202,7 +203,7 @@ impl Stage {
             .env("FULCRUM_ROUTER", routers.first().map_or("", String::as_str))
             .env("FULCRUM_ROUTERS", routers.join(","))
             .env("FULCRUM_NODES", addresses(&self.cluster, Role::Node).join(","))
-            .env("FULCRUM_ETCD_URL", etcd_of(&self.cluster))
+            .env("FULCRUM_ETCD_URL", self.cluster.ledger.plan.etcd_url())
             .env("FULCRUM_CLUSTER_ID", CLUSTER)
             .env("FULCRUM_ROUTER_PROGRAM", self.cluster.programs.join(Role::Router.program()))
             .env("FULCRUM_PROTOS", root().join("common/proto"))
@@ -213,10 +214,6 @@ impl Stage {
 fn addresses(cluster: &Cluster, role: Role) -> Vec<String> {
     let members = cluster.ledger.started.iter().filter(|one| one.role == role);
     members.map(|one| one.address.clone()).collect()
-}
-
-fn etcd_of(cluster: &Cluster) -> String {
-    format!("http://{}", addresses(cluster, Role::Etcd).join(","))
 }
 
 #[cfg(test)]

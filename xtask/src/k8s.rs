@@ -11,11 +11,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use fulcrum_test_support::process::on_path;
 
 use crate::dashboards::prometheus_program;
 use crate::deploy::python;
 use crate::etcd;
-use crate::process::{self, on_path, succeeds};
+use crate::process::{self, succeeds};
 use crate::workspace::root;
 
 /// Exit code if a tool is missing.

@@ -23,7 +23,6 @@ mod debian_fetch;
 mod deploy;
 mod etcd;
 mod fences;
-mod http;
 mod image;
 mod interop;
 mod k8s;

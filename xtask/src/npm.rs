@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use fulcrum_test_support::process::on_path;
 
-use crate::process::{self, on_path, succeeds};
+use crate::process::{self, succeeds};
 
 const NODE_NEEDED: &str = "install Node.js 20 or newer and npm, then run this command again";
 

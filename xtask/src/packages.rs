@@ -13,9 +13,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use fulcrum_test_support::process::on_path;
 
 use crate::image::PROGRAMS;
-use crate::process::{on_path, output_of, succeeds};
+use crate::process::{output_of, succeeds};
 use crate::workspace::{self, Metadata, remove_folder, root};
 
 /// Exit code if a tool is missing.

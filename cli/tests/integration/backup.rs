@@ -95,7 +95,7 @@ fn backups_during_transfers_contain_all_the_money() {
         restored(&dev, backup, number);
     }
     a_changed_byte(&dev, &backups[0]);
-    dev.kill();
+    drop(dev);
     into_another_cluster(folder.path(), &backups[2]);
 }
 

@@ -7,10 +7,11 @@
 
 use crate::support::{DevProcess, FULCRUM, begin, text};
 use fulcrum_client::{Client, Config, Range};
+use fulcrum_test_support::{http, wait};
 use futures::TryStreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
@@ -22,7 +23,6 @@ const WITHIN: Duration = Duration::from_secs(30);
 /// Time limit for the nodes to unpin a snapshot. Nodes drop an abandoned snapshot only after 60 s. An unpin within this
 /// shorter limit therefore proves that the command released the snapshot.
 const UNPINNED_WITHIN: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
 const KEYS: u64 = 96;
 /// Enough records that a restore can be interrupted halfway.
 const MANY: u64 = 600;
@@ -80,22 +80,15 @@ fn catches(child: &Child, signal: Signal) -> bool {
 }
 
 /// Waits until the condition holds.
-pub(crate) fn until(what: &str, within: Duration, mut so: impl FnMut() -> bool) {
-    let end = Instant::now() + within;
-    while !so() {
-        assert!(Instant::now() < end, "{what}: not within {within:?}");
-        pass(LOOK_EVERY);
-    }
+pub(crate) fn until(what: &str, within: Duration, so: impl FnMut() -> bool) {
+    assert!(wait::until(within, so).is_some(), "{what}: not within {within:?}");
 }
 
 /// Returns the number of pinned snapshots over all nodes.
 fn pins(dev: &DevProcess) -> f64 {
     let nodes = dev.reported["nodes"].as_array().unwrap();
     let of_node = |node: &serde_json::Value| {
-        let mut stream = TcpStream::connect(node["metrics"].as_str().unwrap()).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
+        let answer = http::metrics(node["metrics"].as_str().unwrap()).unwrap();
         let line = answer.lines().find_map(|line| line.strip_prefix("fulcrum_shard_node_backup_snapshots "));
         line.expect("the node has a metric for pinned snapshots").parse::<f64>().unwrap()
     };
@@ -179,13 +172,13 @@ fn killed(dev: &DevProcess, backup: &Path) {
 /// Interrupts the backup command before the router has handled its request. The router then makes a cut for a
 /// disconnected client and must release that cut.
 fn before_the_cut(dev: &DevProcess, backup: &Path) {
-    dev.signal(Signal::STOP);
+    dev.process.signal(Signal::STOP);
     let child = begin(&dev.router, &["backup", "create", &shown(backup)]);
     until("the backup has started", WITHIN, || partial(backup).exists());
     // Give the request time to reach the stopped router.
     pass(Duration::from_millis(300));
     let stopped = signalled(child, Signal::INT);
-    dev.signal(Signal::CONT);
+    dev.process.signal(Signal::CONT);
     reported(&stopped, 130, &["interrupted"]);
     leaves_nothing(backup);
     is_free(dev);
@@ -226,11 +219,11 @@ fn an_interrupted_restore_can_be_continued() {
     let restored = dev.json(&over);
     assert_eq!(restored["keyspaces"][0]["verified"]["same"], MANY, "{restored}");
     // Interrupt a restore before it has written anything.
-    dev.signal(Signal::STOP);
+    dev.process.signal(Signal::STOP);
     let child = begin(&dev.router, &["backup", "restore", &backup, "--as", "orders=third"]);
     until("the command handles signals", WITHIN, || catches(&child, Signal::TERM));
     let stopped = signalled(child, Signal::TERM);
-    dev.signal(Signal::CONT);
+    dev.process.signal(Signal::CONT);
     reported(&stopped, 130, &["interrupted", "nothing was written"]);
 }
 
@@ -247,7 +240,7 @@ fn first_key(dev: &DevProcess, keyspace: &str) {
                 return;
             }
             assert!(Instant::now() < end, "'{keyspace}' has no key after {WITHIN:?}");
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
 }
@@ -334,7 +327,7 @@ fn unusable_directories_are_reported() {
     reported(&child.wait_with_output().unwrap(), 1, &["vanishes.partial", "No such file"]);
     leaves_nothing(&backup);
     is_free(&dev);
-    dev.kill();
+    drop(dev);
 }
 
 /// Returns the address of a proxy that stops forwarding responses after this many bytes. It forwards all requests.

@@ -1,7 +1,8 @@
 //! Tests the real binary against a real cluster: typical user commands, output that scripts rely on, and a kill and
 //! restart of the cluster.
 
-use crate::support::{DevProcess, FULCRUM, START_WITHIN, fulcrum, text};
+use crate::support::{DevProcess, FULCRUM, fulcrum, text};
+use fulcrum_test_support::wait::TIMEOUT;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -30,7 +31,7 @@ fn typical_commands_work_and_data_survives_a_kill() {
     assert_eq!(taken.status.code(), Some(1));
     assert!(text(&taken.stderr).contains(&format!("{} is in use", dev.router)), "{taken:?}");
 
-    dev.kill();
+    drop(dev);
     let dev = DevProcess::start(&data);
     assert_eq!(dev.json(&["get", "users", "alice"])["value"], "2");
     assert_eq!(dev.json(&["get", "changed", "k"])["receipt"]["mode"], "sync");
@@ -137,7 +138,7 @@ impl WatchProcess {
     /// Returns the next output line whose event type is `event`.
     fn next(&self, event: &str) -> Value {
         loop {
-            let line = self.lines.recv_timeout(START_WITHIN).expect("the watch prints a line in time");
+            let line = self.lines.recv_timeout(TIMEOUT).expect("the watch prints a line in time");
             if line["event"] == event {
                 return line;
             }

@@ -1,46 +1,35 @@
 //! Runs a cluster with the real binary, and commands against it.
 
-use rustix::process::{Pid, Signal, kill_process};
+use fulcrum_test_support::process::Process;
+use fulcrum_test_support::wait::TIMEOUT;
 use serde_json::Value;
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::mpsc;
-use std::time::Duration;
+use tempfile::TempDir;
 
 pub const FULCRUM: &str = env!("CARGO_BIN_EXE_fulcrum");
-/// The timeout is long because test machines can be overloaded.
-pub const START_WITHIN: Duration = Duration::from_secs(60);
 
 /// A `fulcrum dev` process. Dropping it kills the process.
 pub struct DevProcess {
-    child: Child,
+    pub process: Process,
     /// Address of the router.
     pub router: String,
     /// The JSON that the process printed at its start.
-    #[allow(dead_code, reason = "only some tests use it")]
     pub reported: Value,
+    _logs: TempDir,
 }
 
 impl DevProcess {
     pub fn start(data_dir: &Path) -> Self {
-        let mut child = Command::new(FULCRUM)
-            .args(["dev", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "-o", "json", "--data-dir"])
-            .arg(data_dir)
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let output = child.stdout.take().unwrap();
-        let (said, line) = mpsc::channel();
-        std::thread::spawn(move || {
-            let mut first = String::new();
-            let _ = BufReader::new(output).read_line(&mut first);
-            let _ = said.send(first);
-        });
-        let line = line.recv_timeout(START_WITHIN).expect("the cluster starts in time");
+        let (mut command, logs) = (Command::new(FULCRUM), tempfile::tempdir().unwrap());
+        command.args(["dev", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "-o", "json"]);
+        command.arg("--data-dir").arg(data_dir);
+        let process = Process::start(command, &logs.path().join("dev.log")).unwrap();
+        let line = process.announcement(TIMEOUT).expect("the cluster starts in time");
         let reported: Value = serde_json::from_str(&line).unwrap();
         let router = reported["router"].as_str().unwrap().to_owned();
-        DevProcess { child, router, reported }
+        DevProcess { process, router, reported, _logs: logs }
     }
 
     pub fn run(&self, arguments: &[&str]) -> Output {
@@ -58,29 +47,8 @@ impl DevProcess {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    #[allow(dead_code, reason = "only some tests use it")]
     pub fn exit(&self, arguments: &[&str]) -> Option<i32> {
         self.run(arguments).status.code()
-    }
-
-    /// Sends a signal to the process, for example to pause or continue it.
-    #[allow(dead_code, reason = "only some tests use it")]
-    pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
-    }
-
-    /// Kills the process with SIGKILL, so that the process cannot hand over primaries or flush data.
-    #[allow(dead_code, reason = "only some tests use it")]
-    pub fn kill(mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
-    }
-}
-
-impl Drop for DevProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

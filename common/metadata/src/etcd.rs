@@ -31,8 +31,6 @@ mod store;
 mod tls;
 mod watch;
 
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 #[cfg(test)]
 mod tests;
 

@@ -2,9 +2,10 @@
 
 use super::access::KEY_HEADER;
 use super::*;
+use fulcrum_test_support::eventually;
 use fulcrum_types::{Level, NodeId};
 use http::request::Builder;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const HOST: &str = "127.0.0.1:7480";
 const ORIGIN: &str = "http://127.0.0.1:7480";
@@ -38,14 +39,6 @@ impl Controls {
         let spans = self.state()["faults"].as_array().unwrap().clone();
         let current = spans.into_iter().filter(|span| span["to_ms"].is_null());
         current.map(|span| span["label"].clone()).collect()
-    }
-}
-
-async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
-    let until = Instant::now() + WITHIN;
-    while !condition().await {
-        assert!(Instant::now() < until, "timed out waiting until {what}");
-        sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -117,21 +110,20 @@ async fn controls_break_and_heal_the_cluster() {
 
     // A write that is acknowledged by a second replica has crossed two slow links.
     controls.apply("links", r#"{"delay_ms":30}"#).await;
-    eventually("a write is acknowledged", async || {
+    eventually!("a write is acknowledged", {
         let began = Instant::now();
         let write = r#"{"keyspace":"ledger","key":"k","value":"v"}"#;
         let (status, body) = controls.post("write", write).await;
         assert!(began.elapsed() >= Duration::from_millis(60) || status != 200);
         body["receipt"]["mode"] == "raft"
-    })
-    .await;
+    });
 
     controls.apply("links", "{}").await;
     controls.apply("nodes/1", r#"{"do":"pause"}"#).await;
     assert_eq!(controls.labels(), ["n1 paused"]);
     assert!(read(Duration::from_millis(300)).await.is_err());
     controls.apply("nodes/1", r#"{"do":"restart"}"#).await;
-    eventually("n1 answers", async || read(WITHIN).await.is_ok()).await;
+    eventually!("n1 answers", read(WITHIN).await.is_ok());
 
     let faults = lab.cluster().await.unwrap().node_faults(N1).unwrap();
     let reaches_store = async || fulcrum_metadata::Metadata::get(&*faults, "k").await.is_ok();
@@ -158,22 +150,20 @@ async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     let controls = start().await;
     let (lab, began) = (&controls.lab, Instant::now());
     controls.apply("load", r#"{"clients":2}"#).await;
-    eventually("5 kinds of writes and 18 kinds of reads succeed", async || {
+    eventually!("5 kinds of writes and 18 kinds of reads succeed", {
         let answered = lab.samples(began).into_iter().filter(|sample| sample.receipt.is_some());
         let kinds: std::collections::BTreeSet<_> = answered.map(|sample| (sample.mode, sample.level)).collect();
         kinds.len() == 5 + 18
-    })
-    .await;
+    });
     lab.finish_load().await;
     let (keyspace, mode) = crate::KEYSPACES[0];
     let mut writes = lab.samples(began);
     writes.retain(|sample| sample.mode == mode && sample.level.is_none() && sample.receipt.is_some());
     let mut keys: Vec<String> = writes.into_iter().map(|write| write.key).collect();
     keys.insert(1, "never written".to_owned());
-    eventually("only one key is missing", async || {
+    eventually!("only one key is missing", {
         let missing = lab.missing(keyspace, &keys).await;
         missing.is_ok_and(|missing| missing == ["never written"])
-    })
-    .await;
+    });
     lab.stop().await;
 }

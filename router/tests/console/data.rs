@@ -1,8 +1,9 @@
 //! The console shows what happens in the cluster.
 
-use crate::support::{self, Page, TIMEOUT, find, get, until};
+use crate::support::{self, Page, TIMEOUT, find, get};
 use bytes::Bytes;
 use fulcrum_router::console::Extension;
+use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -73,11 +74,11 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     };
 
     let path = "/api/keys?keyspace=orders&prefix=YQ%3D%3D&limit=2";
-    let first = until("the first page", async || read(path).await).await;
+    let first = eventually!("the first page", read(path).await);
     assert_eq!(first["rows"][0]["value"]["text"], "<img onerror=alert(1)>");
     assert_eq!(first["rows"][1]["value"]["text"], long[..256]);
     let path = format!("{path}&after={}", first["next"].as_str().unwrap());
-    let second = until("the second page", async || read(&path).await).await;
+    let second = eventually!("the second page", read(&path).await);
     assert_eq!(second["rows"][0]["key"]["text"], "a3");
     assert_eq!((&second["rows"][1], &second["next"]), (&Value::Null, &Value::Null));
 
@@ -85,7 +86,7 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     let state = page.until("the size", |state| state["keyspaces"][0]["keys"] == 4).await;
     assert!(find(&state["costs"], "level", "eventual").is_none());
     let path = "/api/value?keyspace=orders&key=YTI&level=eventual";
-    let one = until("the value", async || read(path).await).await;
+    let one = eventually!("the value", read(path).await);
     assert_eq!(one["value"]["text"], long[..65_536]);
     assert_eq!((&one["value"]["length"], &one["receipt"]["asked"]), (&json!(70_000), &json!("eventual")));
     let is_measured = |cost: &Value| cost["answered"].is_f64();
@@ -143,8 +144,8 @@ async fn pages_share_their_polls_and_without_a_page_there_are_none() {
     assert_eq!(rejected.json().await["error"]["code"], "TOO_MANY_PAGES");
 
     drop(pages);
-    until("the polls end", async || (polls_within_1_s().await == 0).then_some(())).await;
+    eventually!("the polls end", polls_within_1_s().await == 0);
     let reopen = async || Some(get(&console, "/api/events").await).filter(|response| response.status == 200);
-    let mut page = Page::of(until("a page opens again", reopen).await);
+    let mut page = Page::of(eventually!("a page opens again", reopen().await));
     page.until("a new poll", |state| state["lab"].as_u64() >= Some(3)).await;
 }

@@ -1,9 +1,10 @@
 //! The console changes nothing, and shows only what the caller may see.
 
-use crate::support::{self, Page, TIMEOUT, get, send, until};
+use crate::support::{self, Page, TIMEOUT, get, send};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::auth::AuthConfig;
+use fulcrum_test_support::eventually;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
@@ -115,7 +116,7 @@ async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revo
         assert_eq!(get(&console, path).await.status, 401, "{path}");
         assert_eq!(with(&wrong, path).await.status, 401, "{path}");
         assert_eq!(with(&writer, path).await.status, 403, "{path}");
-        until(path, async || (with(&reader, path).await.status == 200).then_some(())).await;
+        eventually!(path, with(&reader, path).await.status == 200);
     }
     for path in ["/api/keys?keyspace=secret", "/api/value?keyspace=secret&key=aw"] {
         assert_eq!(with(&reader, path).await.status, 403, "{path}");
@@ -143,7 +144,7 @@ async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one()
     let mut oldest = open_page().await;
 
     // The console closes a silent connection after 10 s. The test repeats until it is faster than that.
-    until("an eviction", async || {
+    eventually!("an eviction", {
         let began = tokio::time::Instant::now();
         let mut silent = Vec::new();
         for _ in 0..256 {
@@ -151,9 +152,8 @@ async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one()
         }
         open_page().await;
         let closed = tokio::time::timeout(TIMEOUT, silent[0].read(&mut [0])).await;
-        (matches!(closed, Ok(Ok(0))) && began.elapsed().as_secs() < 9).then_some(())
-    })
-    .await;
+        matches!(closed, Ok(Ok(0))) && began.elapsed().as_secs() < 9
+    });
 
     let client = support::client(&cluster, Some(&root)).await;
     support::keyspace(&cluster, &client, "later", "sync").await;
@@ -175,12 +175,12 @@ async fn a_console_that_hides_values_lists_no_lost_entries() {
     let began = tokio::time::Instant::now();
     let group = loop {
         assert!(began.elapsed() < 2 * TIMEOUT, "no write was lost");
-        let (group, primary) = until("all replicas are in sync", group_in_sync).await;
+        let (group, primary) = eventually!("all replicas are in sync", group_in_sync().await);
         cluster.silence_node(primary);
         let written = feed.put("secret", "v").await;
         cluster.crash_node(primary).await;
         cluster.heal_network();
-        until("a new primary", async || feed.put("k", "w").await.ok()).await;
+        eventually!("a new primary", feed.put("k", "w").await.ok());
         cluster.restart_node(primary).await.unwrap();
         if written.is_ok_and(|written| written.receipt.replica == primary) {
             break group;
@@ -191,6 +191,6 @@ async fn a_console_that_hides_values_lists_no_lost_entries() {
     let lists_key = async |console| get(console, &path).await.text().await.contains("secret");
     let shown = support::console(&cluster, |_| {}).await;
     let hidden = support::console(&cluster, |options| options.values = false).await;
-    until("the lost key", async || lists_key(&shown).await.then_some(())).await;
+    eventually!("the lost key", lists_key(&shown).await);
     assert_eq!(get(&hidden, &path).await.json().await["total"], 0);
 }

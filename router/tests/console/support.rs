@@ -44,20 +44,6 @@ pub async fn keyspace(cluster: &LocalCluster, client: &Client, name: &str, mode:
     client.keyspace(name).put("k", "v").within(TIMEOUT).await.unwrap();
 }
 
-/// Repeats `attempt` until it returns a value.
-pub async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let attempts = async {
-        loop {
-            match attempt().await {
-                Some(value) => return value,
-                None => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    let value = tokio::time::timeout(TIMEOUT, attempts).await;
-    value.unwrap_or_else(|_| panic!("timed out: {what}"))
-}
-
 /// A response whose body has not been read yet. The client speaks HTTP/1.0, so bodies are not chunked.
 pub struct Response {
     pub status: u16,

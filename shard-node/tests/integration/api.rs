@@ -1,6 +1,6 @@
 //! Tests of the API for clients and operators: batches, pipelines, errors, status, loss certificates and metrics.
 
-use crate::support::{Cluster, channel, get, put, scrape, wait_for};
+use crate::support::{Cluster, channel, get, put, scrape};
 use bytes::Bytes;
 use fulcrum_api::wire::batch::{BatchBuilder, PipelineRequest};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
@@ -9,6 +9,7 @@ use fulcrum_api::wire::shard::{Reply, push_request, response_from_wire};
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_test_support::eventually;
 use fulcrum_types::{
     Answer, GroupId, GroupRequest, KeyspaceId, Level, MapVersion, Mode, Operation, Query, ReadRequest, RequestError,
 };
@@ -193,10 +194,7 @@ async fn an_operator_moves_a_primary() {
     let refused = shard.hand_over(HandOverRequest { group: 1, to: 77 }).await.unwrap_err();
     assert!(matches!(error_from_status(&refused), RequestError::Invalid { .. }));
     shard.hand_over(HandOverRequest { group: 1, to }).await.unwrap();
-    wait_for("the chosen replica to become primary", || async {
-        (cluster.write("users", "k", "w").await == to).then_some(())
-    })
-    .await;
+    eventually!("the chosen replica is primary", cluster.write("users", "k", "w").await == to);
     let refused = shard.hand_over(HandOverRequest { group: 1, to: 0 }).await.unwrap_err();
     assert!(matches!(error_from_status(&refused), RequestError::NotPrimary { .. }));
     let forced = shard.force_start(internal::ForceStartRequest { group: 1, dead: Vec::new() }).await.unwrap_err();
@@ -211,12 +209,11 @@ async fn an_async_failover_records_the_lost_writes() {
     let primary = cluster.write("events", "k", "kept").await;
     let others: Vec<u64> = cluster.nodes.keys().copied().filter(|node| *node != primary).collect();
     let mut kv = cluster.kv(primary).await;
-    wait_for("replication to catch up", || async {
+    eventually!("replication has caught up", {
         let status = cluster.status(primary).await;
         let replica = status.replicas.first()?;
-        (replica.peers.iter().all(|peer| peer.lag_entries == 0)).then_some(())
-    })
-    .await;
+        replica.peers.iter().all(|peer| peer.lag_entries == 0).then_some(())
+    });
     for other in &others {
         cluster.network.partition_between(primary.into(), (*other).into());
     }
@@ -225,13 +222,12 @@ async fn an_async_failover_records_the_lost_writes() {
     cluster.network.heal();
     cluster.write("events", "after", "crash").await;
     cluster.start_node(primary).await;
-    let lost = wait_for("the loss to be recorded", || async {
+    let lost = eventually!("the loss is recorded", {
         let mut shard = ShardClient::new(channel(cluster.nodes[&primary].local_addr()).await);
         let request = CertificatesRequest { group: 0, with_entries: true };
         let parts = shard.certificates(request).await.unwrap().into_inner().parts;
         parts.into_iter().find(|part| part.extent_known)
-    })
-    .await;
+    });
     assert_eq!((lost.keyspace.as_str(), lost.acknowledged_lost, lost.seen_on), ("events", 1, primary));
     let written: Vec<_> = lost.entries.iter().flat_map(|entry| &entry.writes).map(|write| &*write.key).collect();
     assert!(written.contains(&&b"k"[..]), "{lost:?}");
@@ -249,7 +245,7 @@ async fn metrics_cover_requests_replicas_and_disks() {
     cluster.kv(primary).await.get(get("users", "k")).await.unwrap();
     let _ = cluster.kv(primary).await.get(get("users", "")).await;
     let at = cluster.nodes[&primary].metrics_addr().unwrap();
-    let metrics = wait_for("all metrics", || async {
+    let metrics = eventually!("all metrics exist", {
         let metrics = scrape(at).await;
         let all = [
             "request_seconds_count{keyspace=\"users\",level=\"linearizable\",mode=\"sync\",operation=\"get\"}",
@@ -271,8 +267,7 @@ async fn metrics_cover_requests_replicas_and_disks() {
             "disk_healthy 1",
         ];
         all.iter().all(|name| metrics.contains(&format!("\nfulcrum_shard_node_{name}"))).then_some(metrics)
-    })
-    .await;
+    });
     for line in metrics.lines().filter(|line| !line.starts_with('#')) {
         let name = line.split(['{', ' ']).next().unwrap();
         let base = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);

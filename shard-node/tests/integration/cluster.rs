@@ -1,8 +1,9 @@
 //! End-to-end tests of shard-nodes in one process, with real sockets and disks.
 
-use crate::support::{Cluster, get, put, wait_for};
+use crate::support::{Cluster, get, put};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_test_support::eventually;
 use fulcrum_types::Mode;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -83,11 +84,10 @@ async fn a_partitioned_backup_leaves_the_in_sync_set_and_returns() {
     let primary = cluster.write("users", "k", "old").await;
     let backup = primary % 3 + 1;
     cluster.network.partition_between(primary.into(), backup.into());
-    let acknowledged_by = wait_for("a write without the backup", || async {
+    let acknowledged_by = eventually!("a write succeeds without the backup", {
         let written = cluster.kv(primary).await.put(put("users", "k", "new")).await.ok()?;
         Some(written.into_inner().receipt?.acknowledged_by)
-    })
-    .await;
+    });
     assert!(!acknowledged_by.contains(&backup) && acknowledged_by.len() == 2, "{acknowledged_by:?}");
     cluster.network.heal();
     cluster.all_in_sync().await;

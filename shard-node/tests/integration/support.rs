@@ -9,18 +9,14 @@ use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_cluster::{ClusterId, KeyspaceOptions};
 use fulcrum_metadata::{ClusterStore, EmbeddedMetadata};
 use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig};
+use fulcrum_test_support::eventually;
 use fulcrum_types::{ErrorAction, RequestError};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
-/// Time limit for every wait. A test fails if it is exceeded.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
 const CLUSTER: &str = "test";
 
 pub struct Cluster {
@@ -42,10 +38,7 @@ impl Cluster {
             cluster.start_node(node).await;
         }
         let store = cluster.store.clone();
-        wait_for("every node to register", || async {
-            (store.live_nodes().await.unwrap().len() as u64 == nodes).then_some(())
-        })
-        .await;
+        eventually!("every node has registered", store.live_nodes().await.unwrap().len() as u64 == nodes);
         cluster
     }
 
@@ -79,7 +72,7 @@ impl Cluster {
     /// Writes to the current primary. Retries after errors that guarantee that the write was not applied. Returns the
     /// primary's node id.
     pub async fn write(&self, keyspace: &str, key: &str, value: &str) -> u64 {
-        wait_for("a write to be acknowledged", || async {
+        eventually!("a write is acknowledged", {
             for node in self.nodes.keys() {
                 match self.kv(*node).await.put(put(keyspace, key, value)).await {
                     Ok(_) => return Some(*node),
@@ -95,12 +88,11 @@ impl Cluster {
             }
             None
         })
-        .await
     }
 
     /// Sends a linearizable read to the nodes until one answers.
     pub async fn read(&self, keyspace: &str, key: &str) -> (u64, v1::GetResponse) {
-        wait_for("a linearizable read", || async {
+        eventually!("a linearizable read succeeds", {
             for node in self.nodes.keys() {
                 if let Ok(answer) = self.kv(*node).await.get(get(keyspace, key)).await {
                     return Some((*node, answer.into_inner()));
@@ -108,7 +100,6 @@ impl Cluster {
             }
             None
         })
-        .await
     }
 
     pub async fn status(&self, node: u64) -> NodeStatusResponse {
@@ -119,7 +110,7 @@ impl Cluster {
     /// Waits until all nodes are in the in-sync set of the only group.
     pub async fn all_in_sync(&self) {
         let all: Vec<u64> = self.nodes.keys().copied().collect();
-        wait_for("all replicas to be in sync", || async {
+        eventually!("all replicas are in sync", {
             for node in self.nodes.keys() {
                 let status = self.status(*node).await;
                 if status.replicas.iter().any(|replica| replica.ready && replica.in_sync == all) {
@@ -127,8 +118,7 @@ impl Cluster {
                 }
             }
             None
-        })
-        .await;
+        });
     }
 }
 
@@ -149,24 +139,7 @@ pub async fn channel(address: SocketAddr) -> Channel {
     Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
 }
 
-/// Repeats `attempt` until it returns a result.
-pub async fn wait_for<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
-    let tries = async {
-        loop {
-            if let Some(found) = attempt().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, tries).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
-}
-
 /// Returns the content of `/metrics`.
 pub async fn scrape(address: SocketAddr) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer.split_once("\r\n\r\n").expect("an HTTP response with headers and a body").1.to_owned()
+    tokio::task::spawn_blocking(move || fulcrum_test_support::http::metrics(address)).await.unwrap().unwrap()
 }

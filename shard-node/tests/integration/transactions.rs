@@ -1,7 +1,7 @@
 //! Tests of transaction commands over the network. Each node sends its own requests to home groups through the
 //! `GroupClient` that the test gives it.
 
-use crate::support::{Cluster, channel, scrape, wait_for};
+use crate::support::{Cluster, channel, scrape};
 use async_trait::async_trait;
 use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
@@ -10,6 +10,7 @@ use fulcrum_api::{Clock, SystemClock};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_server::routing::GroupClient;
 use fulcrum_shard_node::ShardNode;
+use fulcrum_test_support::eventually;
 use fulcrum_types::*;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -130,11 +131,10 @@ async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
     let id = begun_now();
     let vote = ask(&cluster, prepare(id)).await.unwrap();
     assert!(matches!(vote, TransactionAnswer::Vote(Vote::Prepared { .. })), "{vote:?}");
-    wait_for("the participant to resolve on its own", || async {
+    eventually!("the participant resolves on its own", {
         let list = ask(&cluster, TransactionOperation::List { limit: 10 }).await.unwrap();
-        (list == TransactionAnswer::List(vec![])).then_some(())
-    })
-    .await;
+        list == TransactionAnswer::List(vec![])
+    });
     let (_, found) = cluster.read("accounts", "order").await;
     assert_eq!(found.value.unwrap().value, "paid");
     let asked = Operation::Transaction(TransactionOperation::Decide(Decide {

@@ -180,10 +180,8 @@ impl Systems {
             options.peers.iter().any(|peer| peer == name) && needed.any(|(peer, _)| *peer == system)
         };
         let etcd = Program::find(&options.etcd).context(etcd::MISSING)?;
-        let programs = options.programs()?;
-        eprintln!("starting Fulcrum in {} ...", sandbox.path().display());
         let mut systems = Self {
-            fulcrum: Fulcrum::start(sandbox, &programs, &etcd, plan).await?,
+            fulcrum: Fulcrum::start(sandbox, options, plan).await?,
             etcd: None,
             redis: None,
             postgres: None,

@@ -3,8 +3,6 @@
 use anyhow::{Context, Result};
 use fulcrum_lab::local_cluster::LocalCluster;
 use std::net::SocketAddr;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// Number and total duration of fsyncs, summed over all nodes since their start.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -55,12 +53,7 @@ fn sum_of_series(text: &str, name: &str) -> Result<f64> {
 }
 
 async fn scrape(address: SocketAddr) -> Result<String> {
-    let mut socket = TcpStream::connect(address).await?;
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).await?;
-    Ok(answer)
+    Ok(tokio::task::spawn_blocking(move || fulcrum_test_support::http::metrics(address)).await??)
 }
 
 fn sample(text: &str, name: &str) -> Result<f64> {

@@ -28,26 +28,8 @@ pub(crate) fn cpu_seconds() -> f64 {
 
 /// Returns the same as [`cpu_seconds`] for another process, in steps of 10 ms. Returns `None` without `/proc`.
 pub(crate) fn cpu_seconds_of(pid: u32) -> Option<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(cpu_ticks(&stat)? as f64 / TICKS_PER_SECOND)
-}
-
-/// Returns the sum of `utime` and `stime` from a `/proc` stat line. They are the 12th and 13th fields after the process
-/// name, which may contain any character.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    let (_, fields) = stat.rsplit_once(')')?;
-    let times = fields.split_whitespace().skip(11).take(2);
-    times.map(|ticks| ticks.parse::<u64>().ok()).sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::cpu_ticks;
-
-    #[test]
-    fn cpu_time_is_user_time_plus_system_time() {
-        let stat = "7 (a b) c) S 1 7 7 0 -1 4194304 90 0 0 0 120 34 5 6 20 0 1";
-        assert_eq!(cpu_ticks(stat), Some(154));
-        assert_eq!(cpu_ticks(""), None);
-    }
+    // `utime` and `stime` are the 12th and 13th field after the name.
+    let times = fulcrum_test_support::process::stat(pid);
+    let ticks: Option<u64> = times.get(11..13)?.iter().map(|ticks| ticks.parse::<u64>().ok()).sum();
+    Some(ticks? as f64 / TICKS_PER_SECOND)
 }

@@ -6,6 +6,8 @@ use fulcrum_chaos::cluster::Cluster;
 use fulcrum_chaos::load::setup::spec;
 use fulcrum_chaos::report::Series;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, NodeId, SiblingsResult};
+use fulcrum_test_support::cluster::built_programs;
+use fulcrum_test_support::{etcd, eventually};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -14,27 +16,16 @@ const CHAOS: &str = env!("CARGO_BIN_EXE_fulcrum-chaos");
 /// The limit is long because test machines can be overloaded.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// The directory with the programs of the services.
-fn programs() -> PathBuf {
-    let programs = Path::new(CHAOS).with_file_name("");
-    assert!(
-        programs.join("fulcrum-shard-node").exists(),
-        "{} is missing; build it with `cargo build`",
-        programs.display()
-    );
-    programs
-}
-
 #[test]
 fn after_the_crash_of_a_primary_all_guarantees_hold() {
-    let Some(etcd) = fulcrum_metadata::etcd::testing::program() else {
+    let Some(etcd) = etcd::for_tests() else {
         return;
     };
     let folder = tempfile::tempdir().unwrap();
     let output = Command::new(CHAOS)
         .args(["--scenario", "kill-primary", "--runs", "1", "--seed", "1", "--nodes", "3"])
         .arg("--programs")
-        .arg(programs())
+        .arg(built_programs())
         .arg("--etcd")
         .arg(etcd)
         .arg("--output")
@@ -59,7 +50,7 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
 
 #[tokio::test]
 async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblings() {
-    let Some(etcd) = fulcrum_metadata::etcd::testing::program() else {
+    let Some(etcd) = etcd::for_tests() else {
         return;
     };
     let folder = tempfile::tempdir().unwrap();
@@ -100,8 +91,14 @@ async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblin
 
 /// Starts 3 nodes and 2 routers, and creates the `leaderless` keyspace `carts` with quorums of 1.
 async fn cluster_with_carts(etcd: PathBuf, folder: &Path) -> Cluster {
-    let setup =
-        process::Setup { links: Links::Proxies, nodes: 3, routers: 2, programs: programs(), etcd, small_disks: false };
+    let setup = process::Setup {
+        links: Links::Proxies,
+        nodes: 3,
+        routers: 2,
+        programs: built_programs(),
+        etcd,
+        small_disks: false,
+    };
     let cluster = Cluster::start(Setup::Process(setup), folder).await.unwrap();
     let carts = KeyspaceSpec { write_quorum: Some(1), read_quorum: Some(1), ..spec(Mode::Leaderless, 1, 3) };
     cluster.client.admin().create_keyspace("carts", carts).await.unwrap();
@@ -111,15 +108,10 @@ async fn cluster_with_carts(etcd: PathBuf, folder: &Path) -> Cluster {
 
 /// Reads the key `cart` from `quorum` replicas until it has exactly the `expected` values, which are sorted.
 async fn until_values(carts: &Keyspace, quorum: u32, expected: &[&str]) -> SiblingsResult {
-    let until = tokio::time::Instant::now() + WITHIN;
-    loop {
+    eventually!(format!("the values are {expected:?}"), {
         let read = carts.get("cart").quorum(quorum).siblings().await.unwrap();
         let mut values: Vec<_> = read.values.iter().map(|sibling| sibling.value.clone()).collect();
         values.sort();
-        if values == expected {
-            return read;
-        }
-        assert!(tokio::time::Instant::now() < until, "{values:?} instead of {expected:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        (values == expected).then_some(read)
+    })
 }

@@ -1,8 +1,16 @@
-//! Test support for protocol cores: [golden scripts](golden) and [random numbers](Rng) from a seed.
+//! Code that tests and tools share: processes of a cluster, waits, HTTP requests, golden scripts and random numbers.
 //!
-//! This crate does not depend on any protocol core, because the cores use this crate as a dev-dependency.
+//! `xtask` and the tests of the pure crates use this crate. It must therefore compile quickly, and cannot depend on
+//! another crate of the workspace.
 
+#[cfg(feature = "certificates")]
+pub mod certificates;
+pub mod cluster;
+pub mod etcd;
 pub mod golden;
+pub mod http;
+pub mod process;
 mod rng;
+pub mod wait;
 
 pub use rng::Rng;

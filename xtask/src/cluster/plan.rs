@@ -1,7 +1,10 @@
 //! Defines the processes of a cluster, their ports and their arguments.
 
 use std::path::Path;
+use std::process::Command;
 
+use fulcrum_test_support::cluster::{Launcher, Role};
+use fulcrum_test_support::etcd;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const MAX_NODES: u16 = 40;
@@ -30,37 +33,26 @@ impl Default for Plan {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Role {
-    Etcd,
-    Node,
-    Router,
-    Coordinator,
-}
-
-impl Role {
-    pub(crate) fn program(self) -> &'static str {
-        match self {
-            Role::Etcd => "etcd",
-            Role::Node => "fulcrum-shard-node",
-            Role::Router => "fulcrum-router",
-            Role::Coordinator => "fulcrum-coordinator",
-        }
-    }
-}
-
 /// A process of the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) role: Role,
     /// The number of this process among those with the same role, starting at 1.
-    number: u16,
-    port: u16,
+    pub(crate) number: u16,
+    pub(crate) port: u16,
 }
 
 impl Plan {
+    pub(crate) fn etcd_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.base_port + ETCD_AT)
+    }
+
+    pub(crate) fn etcd(&self, program: &Path, data: &Path) -> Command {
+        let peers = format!("http://127.0.0.1:{}", self.base_port + ETCD_PEERS_AT);
+        etcd::member(program, CLUSTER, &data.join("etcd"), &self.etcd_url(), &peers)
+    }
+
     /// All processes, in the order in which they start.
     pub(crate) fn members(&self) -> impl Iterator<Item = Member> + use<> {
         let base = self.base_port;
@@ -78,58 +70,22 @@ impl Member {
         format!("127.0.0.1:{}", self.port)
     }
 
-    fn metrics_address(&self) -> String {
+    /// The address of the metrics and the health checks.
+    pub(crate) fn metrics(&self) -> String {
         match self.role {
             Role::Etcd => self.address(),
             _ => format!("127.0.0.1:{}", self.port + METRICS_AT),
         }
     }
 
-    /// The URL of the metrics.
-    pub(crate) fn metrics(&self) -> String {
-        format!("http://{}/metrics", self.metrics_address())
-    }
-
-    /// The command-line arguments. The process stores its data in a folder below `data`.
-    pub(crate) fn arguments(&self, plan: &Plan, data: &Path) -> Vec<String> {
-        let own = data.join(&self.name).display().to_string();
-        if self.role == Role::Etcd {
-            return self.etcd_arguments(plan, own);
+    /// The command of a service. A node stores its data in a folder below `data`.
+    pub(crate) fn service(&self, launcher: &Launcher, data: &Path) -> Command {
+        let (listen, metrics, number) = (self.address(), self.metrics(), self.number.into());
+        match self.role {
+            Role::Node => launcher.node(number, number, &data.join(&self.name), &listen, &metrics),
+            role => launcher.service(role, &listen, &metrics),
         }
-        let etcd = format!("http://127.0.0.1:{}", plan.base_port + ETCD_AT);
-        let mut arguments = flags([
-            ("--etcd", etcd),
-            ("--cluster-id", CLUSTER.to_owned()),
-            ("--listen", self.address()),
-            ("--metrics-listen", self.metrics_address()),
-        ]);
-        if self.role == Role::Node {
-            arguments.extend(flags([
-                ("--node", self.number.to_string()),
-                ("--zone", format!("zone-{}", self.number)),
-                ("--data-dir", own),
-            ]));
-        }
-        arguments
     }
-
-    fn etcd_arguments(&self, plan: &Plan, data: String) -> Vec<String> {
-        let clients = format!("http://{}", self.address());
-        let peers = format!("http://127.0.0.1:{}", plan.base_port + ETCD_PEERS_AT);
-        flags([
-            ("--name", CLUSTER.to_owned()),
-            ("--data-dir", data),
-            ("--initial-cluster", format!("{CLUSTER}={peers}")),
-            ("--listen-client-urls", clients.clone()),
-            ("--advertise-client-urls", clients),
-            ("--listen-peer-urls", peers.clone()),
-            ("--initial-advertise-peer-urls", peers),
-        ])
-    }
-}
-
-fn flags<const N: usize>(flags: [(&str, String); N]) -> Vec<String> {
-    flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use fulcrum_test_support::process::Signal;
 
 use super::{Ledger, UpArgs, down, up};
 
@@ -26,7 +27,7 @@ impl Cluster {
     /// Kills a process with SIGKILL.
     pub(crate) fn kill(&self, name: &str) -> Result<()> {
         let started = self.ledger.running(name).with_context(|| format!("{name} is not running"))?;
-        started.kill();
+        started.process.signal(Signal::KILL);
         Ok(())
     }
 

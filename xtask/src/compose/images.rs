@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use fulcrum_test_support::process::on_path;
 
 use crate::debian_fetch::{self, Package, Tools};
 use crate::image::{RUNTIME, docker, ensure_runtime, succeeds_silently};
-use crate::process::{on_path, succeeds};
+use crate::process::succeeds;
 use crate::workspace::root;
 
 /// An image that is built from packages.

@@ -12,10 +12,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use fulcrum_test_support::wait::until;
 use serde_json::Value;
 
 use super::{COLLECTOR, Compose, IMAGE, traced};
-use crate::cluster::until;
 use crate::dashboards::prometheus::Prometheus;
 use crate::image::docker;
 use crate::process::{self, succeeds};

@@ -7,11 +7,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::http;
+use fulcrum_test_support::wait::until;
 use serde_json::{Value, json};
 
-use crate::cluster::plan::Role;
-use crate::cluster::{Ledger, until};
-use crate::http::{self, with_query};
+use crate::cluster::Ledger;
 use crate::process::Background;
 use crate::workspace::{remove_folder, root};
 
@@ -22,7 +23,6 @@ const INTERVAL: &str = "1s";
 const REPLACED_INTERVALS: [&str; 3] = ["scrape_interval", "scrape_timeout", "evaluation_interval"];
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-const MAX_RESPONSE_BYTES: u64 = 64 * 1024 * 1024;
 /// Number of points in a range query.
 const POINTS: f64 = 60.0;
 const CLUSTER: &str = "check";
@@ -70,8 +70,8 @@ impl Prometheus {
         let mut ended = false;
         let is_ready = || {
             ended = !matches!(process.ended(), Ok(None));
-            let response = http::get(address, "/-/ready", RESPONSE_TIMEOUT, MAX_RESPONSE_BYTES);
-            (ended || response.is_ok_and(|response| response.is_ok())).then_some(())
+            let response = http::get(address, "/-/ready", RESPONSE_TIMEOUT);
+            (ended || response.is_ok_and(|response| response.status == 200)).then_some(())
         };
         let settled = until(READY_WITHIN, is_ready);
         if ended || settled.is_none() {
@@ -89,10 +89,9 @@ impl Prometheus {
     /// Calls the HTTP API and returns the data of the response.
     pub(crate) fn call(&self, path: &str, query: &[(&str, &str)]) -> Result<Value> {
         let path = with_query(path, query);
-        let response =
-            http::get(&self.address, &path, RESPONSE_TIMEOUT, MAX_RESPONSE_BYTES).context("cannot call Prometheus")?;
+        let response = http::get(&self.address, &path, RESPONSE_TIMEOUT).context("cannot call Prometheus")?;
         let json: Value = serde_json::from_str(&response.body).context("cannot parse the response of Prometheus")?;
-        match response.is_ok() {
+        match response.status == 200 {
             true => Ok(json["data"].clone()),
             false => bail!("Prometheus: {}", json["error"].as_str().unwrap_or("unknown error")),
         }
@@ -186,10 +185,19 @@ fn targets(ledger: &Ledger) -> Value {
             Role::Router => "router",
             Role::Coordinator => "coordinator",
         };
-        let address = started.metrics.trim_start_matches("http://").trim_end_matches("/metrics");
-        json!({"targets": [address], "labels": {"cluster": CLUSTER, "service": service}})
+        json!({"targets": [started.metrics], "labels": {"cluster": CLUSTER, "service": service}})
     };
     ledger.started.iter().map(target).collect()
+}
+
+/// Appends a query to a path. Encodes all characters of the values that have a meaning in a URL.
+fn with_query(path: &str, query: &[(&str, &str)]) -> String {
+    let encode = |byte: u8| match byte {
+        b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'.' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    let pair = |(name, value): &(&str, &str)| format!("{name}={}", value.bytes().map(encode).collect::<String>());
+    format!("{path}?{}", query.iter().map(pair).collect::<Vec<_>>().join("&"))
 }
 
 /// Returns all values in the result of a query. A range query has many points for each series, an instant query has
@@ -206,6 +214,14 @@ fn values(data: &Value) -> Vec<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn encodes_a_query() {
+        assert_eq!(
+            with_query("/api", &[("query", "a{b=\"c\"} + 1"), ("time", "1.5")]),
+            "/api?query=a%7Bb%3D%22c%22%7D%20%2B%201&time=1.5"
+        );
+    }
 
     #[test]
     fn reads_the_results_of_instant_and_range_queries() {

@@ -11,11 +11,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::wait::until;
 
 use super::Cluster;
 use super::prometheus::Prometheus;
-use crate::cluster::plan::Role;
-use crate::cluster::until;
 use crate::process::{self, Background, succeeds};
 
 const SYNC: &str = "check-sync";

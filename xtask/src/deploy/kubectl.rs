@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, bail};
+use fulcrum_test_support::process::on_path;
 
 use crate::debian_fetch::{self, Package, Tools};
-use crate::process::{self, on_path};
+use crate::process;
 
 const VARIABLE: &str = "FULCRUM_KUBECTL";
 const PACKAGE: Package = Package { name: "kubernetes-client", program: "usr/bin/kubectl" };

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use fulcrum_test_support::process::on_path;
 
-use crate::process::{self, on_path, succeeds};
+use crate::process::{self, succeeds};
 
 /// Whether Python can be used.
 #[derive(Debug)]

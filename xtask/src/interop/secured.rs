@@ -4,31 +4,27 @@
 //! id. Environment variables give the tests the router's address, the cluster's certificates, certificates from a
 //! different CA, and the root token.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use fulcrum_test_support::cluster::{Launcher, Role};
 
-use crate::cluster::wait::until;
-use crate::http;
-use crate::process::{Background, output_of, succeeds};
+use crate::cluster::plan::Member;
+use crate::cluster::{Cluster, Ledger, begin, down};
+use crate::process::{output_of, succeeds};
+use crate::workspace::remove_folder;
 
 const CLUSTER: &str = "secured";
-const READY_WITHIN: Duration = Duration::from_secs(30);
-const PROBE_WITHIN: Duration = Duration::from_secs(1);
-const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
-/// Offset from the base port to the first port of the secured cluster. The offset is above all ports of the main test
-/// cluster.
-const PORTS_AT: u16 = 180;
+/// Offset from the base port to the first port of the secured cluster. The first cluster leaves this port, the next
+/// one and their metrics ports free.
+const PORTS_AT: u16 = 80;
 
-/// The running processes of the cluster that requires TLS and tokens. Dropping this value kills them.
+/// The running processes of the cluster that requires TLS and tokens. Dropping this value stops them.
 pub(super) struct Secured {
     folder: PathBuf,
     router: String,
     root_token: String,
-    running: Vec<Background>,
 }
 
 impl Secured {
@@ -36,11 +32,12 @@ impl Secured {
     ///
     /// # Errors
     /// A file could not be written, or a process did not become ready.
-    pub(super) fn start(folder: PathBuf, programs: &Path, etcd: &str, base_port: u16) -> Result<Self> {
-        if folder.exists() {
-            std::fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()))?;
-        }
-        std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    pub(super) fn start(folder: PathBuf, first: &Cluster) -> Result<Self> {
+        // An interrupted run may have left processes behind.
+        down(&folder)?;
+        remove_folder(&folder)?;
+        begin(&folder, false)?;
+        let (programs, plan) = (first.programs.clone(), first.ledger.plan);
         let fulcrum = || Command::new(programs.join("fulcrum"));
         for name in ["certs", "strangers"] {
             succeeds(fulcrum().args(["cert", "dev", "--dir"]).arg(folder.join(name)))?;
@@ -61,46 +58,22 @@ impl Secured {
             write("root-token", &root_token)?,
         );
         let settings = write("settings.toml", &settings)?;
-        let port = base_port + PORTS_AT;
-        let mut secured = Self {
-            router: format!("127.0.0.1:{}", port + 1),
-            root_token: root_token.trim().to_owned(),
-            folder,
-            running: Vec::new(),
-        };
-        let node = secured.folder.join("node-1");
-        let node = ["--node", "1", "--data-dir", node.to_str().context("the path of the data folder is not UTF-8")?];
-        for (program, port, own) in [("fulcrum-shard-node", port, &node[..]), ("fulcrum-router", port + 1, &[])] {
-            println!("starting {program} with TLS");
-            let mut command = Command::new(programs.join(program));
-            command.args(["--etcd", etcd, "--cluster-id", CLUSTER]).args(own);
-            command.args(["--listen", &format!("127.0.0.1:{port}")]);
-            command.args(["--metrics-listen", &metrics(port)]);
+        let port = plan.base_port + PORTS_AT;
+        let node = Member { name: "secured-node".to_owned(), role: Role::Node, number: 1, port };
+        let router = Member { name: "secured-router".to_owned(), role: Role::Router, number: 1, port: port + 1 };
+        let mut ledger = Ledger::load(&folder)?;
+        let secured = Self { router: router.address(), root_token: root_token.trim().to_owned(), folder };
+        let launcher = Launcher { programs, etcd: plan.etcd_url(), cluster: CLUSTER.to_owned() };
+        for member in [node, router] {
+            let mut command = member.service(&launcher, &secured.folder.join("data"));
             command.arg("--config").arg(&settings);
-            secured.spawn(command, program, port)?;
+            for (flag, file) in [("--tls-ca", "ca.pem"), ("--tls-cert", "service.pem"), ("--tls-key", "service.key")] {
+                command.arg(flag).arg(secured.certificates().join(file));
+            }
+            ledger.start(&member, command)?;
+            ledger.until_ready(&member)?;
         }
         Ok(secured)
-    }
-
-    fn spawn(&mut self, mut command: Command, name: &str, port: u16) -> Result<()> {
-        for (flag, file) in [("--tls-ca", "ca.pem"), ("--tls-cert", "service.pem"), ("--tls-key", "service.key")] {
-            command.arg(flag).arg(self.certificates().join(file));
-        }
-        let path = self.folder.join(format!("{name}.log"));
-        let log = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        command.stdout(log.try_clone()?).stderr(log);
-        let mut started = Background::start(&mut command)?;
-        let ready = until(READY_WITHIN, || {
-            let response = http::get(&metrics(port), "/readyz", PROBE_WITHIN, MAX_RESPONSE_BYTES);
-            let ready = response.is_ok_and(|response| response.is_ok());
-            let has_ended = !matches!(started.ended(), Ok(None));
-            (ready || has_ended).then_some(ready)
-        });
-        self.running.push(started);
-        if ready != Some(true) {
-            bail!("{name} is not ready; see {}", path.display());
-        }
-        Ok(())
     }
 
     /// The folder with the certificates of the cluster.
@@ -118,6 +91,10 @@ impl Secured {
     }
 }
 
-fn metrics(port: u16) -> String {
-    format!("127.0.0.1:{}", port + 10)
+impl Drop for Secured {
+    fn drop(&mut self) {
+        if let Err(error) = down(&self.folder) {
+            eprintln!("cannot stop the secured cluster: {error:#}");
+        }
+    }
 }

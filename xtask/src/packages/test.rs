@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use fulcrum_test_support::process::on_path;
 
 use super::{MISSING, SERVICES, copy};
 use crate::image;
-use crate::process::{on_path, succeeds};
+use crate::process::succeeds;
 use crate::report::Report;
 use crate::workspace::{remove_folder, root};
 

@@ -1,7 +1,6 @@
 //! Tests that a pipeline answers every request, even if its stream breaks.
 
 use crate::support::{Reaction, connected};
-#[allow(dead_code, reason = "each test file uses a part of it")]
 use fulcrum_client::{ErrorAction, RequestError};
 use std::time::Duration;
 

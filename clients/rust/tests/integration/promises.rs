@@ -2,7 +2,6 @@
 
 use crate::support::{FakeServer, Reaction, connected};
 use fulcrum_api::sockets::ReservedPort;
-#[allow(dead_code, reason = "each test file uses a part of it")]
 use fulcrum_client::{Client, Config, Error, ErrorAction, Outcome, Range, RequestError, Session};
 use futures::TryStreamExt;
 use std::time::Duration;

@@ -2,7 +2,6 @@
 
 use crate::support::{FakeServer, Reaction};
 use fulcrum_api::sockets::ReservedPort;
-#[allow(dead_code, reason = "each test file uses a part of it")]
 use fulcrum_client::{Client, Config, NodeId, RequestError};
 
 struct Cluster {

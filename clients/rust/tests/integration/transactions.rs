@@ -2,7 +2,6 @@
 //! response, including lost ones.
 
 use crate::support::{FakeServer, Reaction};
-#[allow(dead_code, reason = "each test file uses a part of it")]
 use fulcrum_client::{
     AbortCause, Client, Config, Error, ErrorAction, GroupId, InDoubt, ListInDoubt, PendingTransaction, RequestError,
     Session, TransactionId, TransactionInfo, TransactionOutcome, Version,

@@ -2,7 +2,6 @@
 
 use crate::support::{Reaction, connected};
 use fulcrum_api::wire::v1;
-#[allow(dead_code, reason = "each test file uses a part of it")]
 use fulcrum_client::{Error, ErrorAction, RequestError, WatchEvent, WatchPosition, WatchToken};
 use fulcrum_types::{
     Change, ChangeKind, Cursor, GroupId, LogPosition, MapVersion, ReplicatedTime, SlotSet, Version, Versioned,

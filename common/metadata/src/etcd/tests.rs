@@ -7,15 +7,23 @@ mod outages;
 mod users;
 
 use crate::conformance::{Subject, next, put, succeeded};
-use crate::etcd::testing::Etcd;
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{Metadata, Op, Revision, WatchError};
 use async_trait::async_trait;
 use fulcrum_api::{Clock, SystemClock};
+use fulcrum_test_support::etcd::Etcd;
 use fulcrum_types::Mono;
 use futures::StreamExt;
 use std::sync::Arc;
 use std::time::Duration;
+
+fn config_for(etcd: &Etcd) -> EtcdConfig {
+    EtcdConfig { endpoints: vec![etcd.endpoint()], ..EtcdConfig::default() }
+}
+
+fn store_in(etcd: &Etcd) -> EtcdMetadata {
+    EtcdMetadata::new(config_for(etcd)).unwrap()
+}
 
 struct OverEtcd {
     etcd: Etcd,
@@ -23,8 +31,8 @@ struct OverEtcd {
 }
 
 async fn over_etcd() -> Option<OverEtcd> {
-    let etcd = Etcd::start().await?;
-    let store = Arc::new(etcd.metadata());
+    let etcd = Etcd::start()?;
+    let store = Arc::new(store_in(&etcd));
     Some(OverEtcd { etcd, store })
 }
 
@@ -76,8 +84,9 @@ async fn compact_as(user: &str, password: &str, etcd: &Etcd, revision: Revision)
 
 #[tokio::test]
 async fn stores_with_different_prefixes_are_isolated() {
-    let Some(etcd) = Etcd::start().await else { return };
-    let prefixed = |prefix: &str| EtcdMetadata::new(EtcdConfig { prefix: prefix.to_owned(), ..etcd.config() }).unwrap();
+    let Some(etcd) = Etcd::start() else { return };
+    let prefixed =
+        |prefix: &str| EtcdMetadata::new(EtcdConfig { prefix: prefix.to_owned(), ..config_for(&etcd) }).unwrap();
     let (one, other) = (prefixed("one"), prefixed("other"));
     let mut seen = one.watch("/", Revision(1)).await.unwrap();
     put(&other, "/a", "theirs").await;
@@ -86,13 +95,13 @@ async fn stores_with_different_prefixes_are_isolated() {
     assert_eq!((reported.key(), reported.revision()), ("/a", revision));
     assert_eq!(one.list("").await.unwrap().entries.len(), 1);
     assert_eq!(one.get("/a").await.unwrap().unwrap().value, "ours");
-    assert_eq!(etcd.metadata().list("").await.unwrap().entries.len(), 2);
+    assert_eq!(store_in(&etcd).list("").await.unwrap().entries.len(), 2);
 }
 
 #[tokio::test]
 async fn a_watch_reports_a_compacted_delete_at_its_first_revision() {
-    let Some(etcd) = Etcd::start().await else { return };
-    let store = etcd.metadata();
+    let Some(etcd) = Etcd::start() else { return };
+    let store = store_in(&etcd);
     put(&store, "/a", "1").await;
     let deleted = succeeded(store.txn(vec![], vec![Op::Delete { key: "/a".to_owned() }]).await);
     compact(&etcd, deleted).await;

@@ -4,13 +4,16 @@
 //! The callers share 16 connections to the leader, so that no member forwards requests. Gets are linearizable.
 
 use super::driver::{self, CLIENTS, Caller, Sample, Turn};
-use super::sandbox::{Program, Sandbox, Server, until_ready};
+use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
 use crate::load::KeyDraw;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Result, bail, ensure};
 use etcd_client::{Client, KvClient, Txn, TxnOp};
+use fulcrum_test_support::etcd;
+use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;
+use std::path::Path;
 
 /// The error if etcd is not installed.
 pub(super) const MISSING: &str =
@@ -27,7 +30,7 @@ const LOADERS: u64 = 8;
 pub(super) struct Members {
     /// The client URL of each member.
     pub(super) urls: Vec<String>,
-    _servers: Vec<Server>,
+    _servers: Vec<Process>,
 }
 
 impl Members {
@@ -49,12 +52,9 @@ impl Members {
         let cluster = cluster.join(",");
         let (mut urls, mut servers) = (Vec::new(), Vec::new());
         for (member, url, peer_url) in members {
-            let arguments = format!(
-                "--name {member} --data-dir {member} --initial-cluster {cluster} {settings} \
-                 --listen-client-urls {url} --advertise-client-urls {url} \
-                 --listen-peer-urls {peer_url} --initial-advertise-peer-urls {peer_url}"
-            );
-            servers.push(sandbox.start(&member, program, &arguments)?);
+            let mut command = etcd::member(&program.path, &member, Path::new(&member), &url, &peer_url);
+            command.args(["--initial-cluster", &cluster]).args(settings.split_whitespace());
+            servers.push(sandbox.launch(&member, command)?);
             urls.push(url);
         }
         let members = Self { urls, _servers: servers };

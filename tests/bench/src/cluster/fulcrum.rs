@@ -3,21 +3,21 @@
 //! All keyspaces have three replicas and the fsync policy `always`. The callers share 16 clients, and each client sends
 //! its requests through the router. The services use their default settings, unless the environment overrides them.
 
+use super::ClusterOptions;
 use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
-use super::etcd::Members;
-use super::sandbox::{Program, Sandbox, Server, until_ready};
+use super::processes::Processes;
+use super::sandbox::{Sandbox, until_ready};
 use super::work::{ACCOUNTS, Work};
 use crate::Plan;
 use crate::load::KeyDraw;
 use crate::process::{cpu_seconds, cpu_seconds_of, resident_mib_of};
 use crate::scenario::{self, FEW_KEYS, VALUE_BYTES, annotate, balance};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Client, Config, Keyspace, Pipeline, Range};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -43,30 +43,15 @@ pub(super) struct Fulcrum {
     control: Client,
     clients: Vec<(Client, Pipeline)>,
     keys: u64,
-    router: Server,
-    nodes: Vec<Server>,
-    _metadata: Members,
+    processes: Processes,
 }
 
 impl Fulcrum {
-    /// Starts the processes from the directory `programs`, creates the keyspaces and fills them.
-    pub(super) async fn start(sandbox: &Sandbox, programs: &Path, etcd: &Program, plan: Plan) -> Result<Self> {
-        let node = service(&programs.join("fulcrum-shard-node"))?;
-        let router = service(&programs.join("fulcrum-router"))?;
-        let metadata = Members::start(sandbox, etcd, "metadata", 1, "").await?;
-        let store = metadata.urls.join(",");
-        let mut nodes = Vec::new();
-        for number in 1..=NODES {
-            let (name, port) = (format!("node-{number}"), sandbox.port()?);
-            let arguments = format!(
-                "--etcd {store} --listen 127.0.0.1:{port} --node {number} --zone zone-{number} --data-dir {name}"
-            );
-            nodes.push(sandbox.start(&name, &node, &arguments)?);
-        }
-        let address = format!("127.0.0.1:{}", sandbox.port()?);
-        let router = sandbox.start("router", &router, &format!("--etcd {store} --listen {address}"))?;
-        let config = Config::new(address).deadline(DEADLINE);
-        let control = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, NODES).await).await?;
+    /// Starts the processes, creates the keyspaces and fills them.
+    pub(super) async fn start(sandbox: &Sandbox, options: &ClusterOptions, plan: Plan) -> Result<Self> {
+        let processes = Processes::start(sandbox, options, NODES).await?;
+        let config = Config::new(&processes.router_address).deadline(DEADLINE);
+        let control = Client::connect(config.clone()).await?;
 
         for (name, groups) in KEYSPACES {
             let keyspace = scenario::keyspace(&control, name, plan.mode, NODES, groups).await?;
@@ -82,7 +67,7 @@ impl Fulcrum {
             let pipeline = client.pipeline();
             clients.push((client, pipeline));
         }
-        Ok(Self { control, clients, keys: plan.keys, router, nodes, _metadata: metadata })
+        Ok(Self { control, clients, keys: plan.keys, processes })
     }
 
     /// Measures the workload of `turn`, which can be of any kind. Gets and puts use the large keyspace.
@@ -135,7 +120,7 @@ impl Fulcrum {
 
     /// Returns the resident memory of each node in MiB.
     pub(super) fn resident_mib(&self) -> Option<Vec<f64>> {
-        self.nodes.iter().map(|node| resident_mib_of(node.pid()).ok()).collect()
+        self.processes.nodes.iter().map(|node| resident_mib_of(node.server.pid()).ok()).collect()
     }
 
     /// Kills all nodes and starts them again. Returns the time from their start until every group has accepted a put.
@@ -151,9 +136,9 @@ impl Fulcrum {
                 number += 1;
             }
         }
-        self.nodes.iter_mut().for_each(Server::kill);
+        self.processes.nodes.iter_mut().for_each(|node| node.server.kill());
         let begun = Instant::now();
-        self.nodes.iter_mut().try_for_each(Server::restart)?;
+        self.processes.nodes.iter_mut().try_for_each(|node| node.server.restart())?;
         try_join_all(probes.into_values().map(|(keyspace, key)| first_put(keyspace, key))).await?;
         Ok(begun.elapsed())
     }
@@ -172,31 +157,16 @@ impl Fulcrum {
     }
 
     fn node_cpu_seconds(&self) -> Option<f64> {
-        self.nodes.iter().map(|node| cpu_seconds_of(node.pid())).sum()
+        self.processes.nodes.iter().map(|node| cpu_seconds_of(node.server.pid())).sum()
     }
 
     fn cpu_times(&self) -> Option<CpuTimes> {
         Some(CpuTimes {
             client: cpu_seconds() * 1e6,
-            router: cpu_seconds_of(self.router.pid())? * 1e6,
+            router: cpu_seconds_of(self.processes.router.pid())? * 1e6,
             nodes: self.node_cpu_seconds()? * 1e6,
         })
     }
-}
-
-/// Finds the program of a service.
-pub(super) fn service(path: &Path) -> Result<Program> {
-    let advice = "run `cargo xtask bench`, which builds it, or name its directory with --programs";
-    Program::find(path).with_context(|| format!("cannot find {}; {advice}", path.display()))
-}
-
-/// Connects to the router. Fails if the router does not reach all nodes yet.
-pub(super) async fn connect_to_complete_cluster(config: &Config, count: u32) -> Result<Client> {
-    let client = Client::connect(config.clone()).await?;
-    let nodes = client.admin().status(None).await?.nodes;
-    let ready = nodes.iter().filter(|node| node.leased && node.unreachable.is_none()).count();
-    ensure!(ready == count as usize, "{ready} of {count} shard-nodes are ready");
-    Ok(client)
 }
 
 /// Repeats a put until it succeeds. The value is 0, so that the sum of the balances stays the same.

@@ -7,11 +7,12 @@
 
 use super::driver::{self, Caller, Sample, Turn};
 use super::postgres_protocol::{Connection, USER};
-use super::sandbox::{Program, Sandbox, Server, search_path, until_ready};
+use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::{ACCOUNTS, CASES, Work};
 use crate::load::KeyDraw;
 use anyhow::{Result, ensure};
-use rustix::process::{Signal, geteuid};
+use fulcrum_test_support::process::{Process, Signal, search_path};
+use rustix::process::geteuid;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use tokio::sync::Mutex;
@@ -36,7 +37,7 @@ pub(super) struct Postgres {
     pub(super) version: String,
     ports: [u16; 2],
     sessions: Vec<Rc<Mutex<Session>>>,
-    _servers: Vec<Server>,
+    _servers: Vec<Process>,
 }
 
 impl Postgres {
@@ -107,7 +108,7 @@ impl Programs {
 }
 
 /// Starts a primary at `port` and its standby. Waits until the standby is synchronous.
-async fn start_pair(sandbox: &Sandbox, programs: &Programs, port: u16) -> Result<[Server; 2]> {
+async fn start_pair(sandbox: &Sandbox, programs: &Programs, port: u16) -> Result<[Process; 2]> {
     let start = |name: &str, port: u16| {
         let arguments = format!("-D postgres/{name} -p {port} {SETTINGS}");
         sandbox.start(name, &programs.server, &arguments)

@@ -7,11 +7,12 @@
 
 use super::driver::{self, Caller, Sample, Turn};
 use super::redis_protocol::{Connection, Reply, command};
-use super::sandbox::{Program, Sandbox, Server, until_ready};
+use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
 use crate::load::KeyDraw;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
+use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;
 use std::path::Path;
 use std::rc::Rc;
@@ -38,7 +39,7 @@ cluster-replica-no-failover yes
 pub(super) struct Redis {
     pub(super) version: String,
     primaries: Vec<Primary>,
-    _servers: Vec<Server>,
+    _servers: Vec<Process>,
 }
 
 struct Primary {

@@ -1,17 +1,17 @@
 //! Runs servers as child processes, with free loopback ports and a temporary directory.
 //!
-//! Dropping a [`Server`] stops its process. If `setpriv` of util-linux is installed, the kernel also stops the servers
+//! Dropping a [`Process`] stops its process. If `setpriv` of util-linux is installed, the kernel also stops the servers
 //! when this process is killed with SIGKILL. The temporary directory then remains.
 
 use anyhow::{Context, Error, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use fulcrum_test_support::process::{Process, Signal, search_path, wrapped};
 use std::cell::Cell;
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -23,11 +23,10 @@ const FIRST_PORT: u16 = 10_000;
 const BUS_OFFSET: u16 = 10_000;
 const RETRY_FOR: Duration = Duration::from_secs(120);
 const RETRY_EVERY: Duration = Duration::from_millis(20);
-const LOG_LINES_SHOWN: usize = 5;
 
 /// An executable file, and how to run it.
 pub(super) struct Program {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// The signal that stops the program: SIGKILL or SIGQUIT.
     pub(super) stop: Signal,
     /// User id and group id of the process. `None` keeps those of this process.
@@ -42,12 +41,6 @@ impl Program {
         let found = candidates.into_iter().find(|path| path.is_file())?;
         Some(Self { path: std::path::absolute(found).ok()?, stop: Signal::KILL, user: None })
     }
-}
-
-/// Returns the directories of `PATH`.
-pub(super) fn search_path() -> Vec<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).collect()
 }
 
 /// The working directory and the ports of all servers. Dropping it removes the directory.
@@ -88,13 +81,15 @@ impl Sandbox {
     }
 
     /// Starts a server. Whitespace separates the arguments, and paths in them are relative to the sandbox.
-    pub(super) fn start(&self, name: &str, program: &Program, arguments: &str) -> Result<Server> {
-        let log = self.path().join(format!("{name}.log"));
-        let output = File::create(&log)?;
-        let mut command = self.command(program, arguments);
-        command.stdout(output.try_clone()?).stderr(output);
-        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-        Ok(Server { name: name.to_owned(), stop: program.stop, log, command, child })
+    pub(super) fn start(&self, name: &str, program: &Program, arguments: &str) -> Result<Process> {
+        let mut process = Process::start(self.command(program, arguments), &self.log(name))?;
+        process.kill_signal = program.stop;
+        Ok(process)
+    }
+
+    /// Starts etcd or a service. Paths in the command are relative to the sandbox.
+    pub(super) fn launch(&self, name: &str, command: Command) -> Result<Process> {
+        Process::start(self.confined(command, Signal::KILL), &self.log(name))
     }
 
     /// Runs a program to its end. Fails if the program fails.
@@ -107,67 +102,28 @@ impl Sandbox {
         Ok(())
     }
 
+    fn log(&self, name: &str) -> PathBuf {
+        self.path().join(format!("{name}.log"))
+    }
+
     fn command(&self, program: &Program, arguments: &str) -> Command {
-        let mut command = Command::new(&program.path);
-        if self.has_setpriv {
-            // `setpriv` replaces itself with the program, so the child's process id is that of the program.
-            let stop = if program.stop == Signal::QUIT { "QUIT" } else { "KILL" };
-            command = Command::new("setpriv");
-            command.args(["--pdeathsig", stop]).arg(&program.path);
-        }
+        let mut command = self.confined(Command::new(&program.path), program.stop);
+        command.args(arguments.split_whitespace());
         if let Some(user) = program.user {
             command.uid(user).gid(user);
         }
-        command.args(arguments.split_whitespace());
-        command.current_dir(self.path()).stdin(Stdio::null());
         command
     }
-}
 
-/// A child process. Dropping it stops the process. If the process has already failed, the end of its log is printed.
-pub(super) struct Server {
-    name: String,
-    stop: Signal,
-    log: PathBuf,
-    command: Command,
-    child: Child,
-}
-
-impl Server {
-    /// The process id.
-    pub(super) fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Stops the process without an orderly shutdown, and waits for its end.
-    pub(super) fn kill(&mut self) {
-        match self.child.try_wait() {
-            // The child is not reaped yet, so its id cannot belong to another process.
-            Ok(None) => {
-                let _ = kill_process(Pid::from_child(&self.child), self.stop);
-                let _ = self.child.wait();
-            }
-            Ok(Some(status)) if !status.success() => {
-                let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-                let lines: Vec<&str> = log.lines().collect();
-                let last = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
-                eprintln!("{} has ended ({status}); the last lines of its log:\n{last}", self.name);
-            }
-            _ => {}
+    /// Makes a command run in the sandbox, and receive the signal `stop` when this process ends.
+    fn confined(&self, mut command: Command, stop: Signal) -> Command {
+        if self.has_setpriv {
+            // `setpriv` replaces itself with the program, so the child's process id is that of the program.
+            let stop = if stop == Signal::QUIT { "QUIT" } else { "KILL" };
+            command = wrapped(&["setpriv", "--pdeathsig", stop], command);
         }
-    }
-
-    /// Starts a killed server again, with the same arguments.
-    pub(super) fn restart(&mut self) -> Result<()> {
-        let child = self.command.spawn();
-        self.child = child.with_context(|| format!("cannot restart {}", self.name))?;
-        Ok(())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
+        command.current_dir(self.path());
+        command
     }
 }
 

@@ -173,7 +173,7 @@ impl Backend for Processes {
             }
             Network::Proxies(network) => {
                 self.members.start(member, &network.address(member), Vec::new())?;
-                network.set_process(member, self.members.pid(member)?);
+                network.set_process(member, self.members.process(member)?.pid().cast_signed());
                 Ok(())
             }
         }
@@ -288,7 +288,7 @@ impl Backend for Processes {
     }
 
     async fn end(&mut self) -> Result<()> {
-        self.members.end_all().await;
+        self.members.end_all();
         if self.setup.small_disks {
             for node in 1..=self.setup.nodes {
                 let target = self.data(NodeId(node)).display().to_string();

@@ -1,21 +1,17 @@
 //! Changes of a keyspace while clients use it.
 
-use crate::in_process::support::{TIMEOUT, World, key, put, text, writes};
+use crate::in_process::support::{World, key, put, text, writes};
 use fulcrum_client::{Client, KeyspaceSpec};
+use fulcrum_test_support::eventually;
 use fulcrum_types::{Mode, NodeId, OutcomeRequest, RequestError};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 pub fn to_mode(mode: Mode) -> KeyspaceSpec {
     KeyspaceSpec { mode: Some(mode.to_string()), ..KeyspaceSpec::default() }
 }
 
 pub async fn until_changed(client: &Client, name: &str) {
-    let began = Instant::now();
-    while let Some(target) = client.admin().show_keyspace(name).await.unwrap().becoming {
-        assert!(began.elapsed() < 3 * TIMEOUT, "{name} is still changing to {target:?}");
-        sleep(Duration::from_millis(20)).await;
-    }
+    eventually!(format!("{name} has changed"), client.admin().show_keyspace(name).await.unwrap().becoming.is_none());
 }
 
 pub async fn alter(client: &Client, name: &str, spec: KeyspaceSpec) {
@@ -102,11 +98,7 @@ async fn the_replication_factor_grows_and_shrinks() {
         alter(&world.client, name, replicas(3)).await;
         assert!(keyspace.put("new", "1").await.unwrap().receipt.acknowledged_by.len() >= 2);
         alter(&world.client, name, replicas(1)).await;
-        let began = Instant::now();
-        while admin.status(Some(name)).await.unwrap().groups[0].replicas.len() > 1 {
-            assert!(began.elapsed() < 3 * TIMEOUT, "{name} keeps its replicas");
-            sleep(Duration::from_millis(50)).await;
-        }
+        eventually!("one replica is left", admin.status(Some(name)).await.unwrap().groups[0].replicas.len() <= 1);
         assert_eq!(keyspace.put("new", "2").await.unwrap().receipt.acknowledged_by.len(), 1);
         assert!(keyspace.get("old").await.unwrap().value.is_some());
     };

@@ -4,6 +4,7 @@
 use fulcrum_client::{Client, Config, Error, GroupPrimary, GroupStatus, KeyspaceSpec, Level};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
+use fulcrum_test_support::eventually;
 use fulcrum_types::{Mode, NodeId};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -19,11 +20,7 @@ async fn group(client: &Client) -> GroupStatus {
 }
 
 async fn until(what: &str, client: &Client, holds: impl Fn(&GroupStatus) -> bool) {
-    let begun = Instant::now();
-    while !holds(&group(client).await) {
-        assert!(begun.elapsed() < TIMEOUT, "{what}: {:?}", group(client).await);
-        sleep(Duration::from_millis(100)).await;
-    }
+    eventually!(format!("{what}: {:?}", group(client).await), holds(&group(client).await));
 }
 
 /// Starts three nodes with a keyspace of one group and one key. All replicas are in sync.

@@ -9,12 +9,12 @@ use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::{self, batch_get_response, batch_write_response};
 use fulcrum_lab::local_cluster::LocalCluster;
+use fulcrum_test_support::eventually;
 use fulcrum_types::{
     Condition, Feature, GroupId, Level, Mode, Mutation, NodeId, Receipt, RequestError, Role, SessionToken, WriteOp,
     WriteOutcome,
 };
 use std::fmt::Debug;
-use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -47,11 +47,10 @@ impl World {
             admin,
             group,
         };
-        let in_sync = async || {
+        eventually!("all replicas are in sync", {
             let group = world.status().await;
             group.ready && group.in_sync.len() == 3
-        };
-        until(in_sync).await;
+        });
         world
     }
 
@@ -63,15 +62,6 @@ impl World {
     fn at(&self, node: NodeId) -> Kv {
         kv(self.cluster.node_address(node).unwrap())
     }
-}
-
-async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(3 * TIMEOUT, waiting).await.unwrap();
 }
 
 fn timed<T>(message: T) -> Request<T> {
@@ -292,7 +282,10 @@ async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     }
     assert_eq!(texts(&ok(world.kv.get(timed(get("n"))).await).value), ["4"]);
     world.cluster.network().set_paused(preferred, false);
-    until(async || receipt(ok(world.kv.get(timed(get("n"))).await).receipt).replica == preferred).await;
+    eventually!(
+        "the router prefers the replica again",
+        receipt(ok(world.kv.get(timed(get("n"))).await).receipt).replica == preferred
+    );
 
     world.cluster.crash_node(preferred).await;
     assert_eq!(texts(&ok(world.kv.get(timed(get("n"))).await).value), ["4"]);

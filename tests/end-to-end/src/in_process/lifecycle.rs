@@ -3,6 +3,7 @@
 use fulcrum_client::{Client, Config, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_metadata::error::StartError;
+use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
 use std::path::Path;
 use std::time::Duration;
@@ -117,10 +118,7 @@ async fn a_planned_hand_over_reports_no_losses() {
     let admin = client.admin();
     let group = admin.create_keyspace("events", spec).await.unwrap().groups[0];
     client.keyspace("events").put("k", "1").await.unwrap();
-    let all_in_sync = async || admin.status(None).await.unwrap().groups[0].in_sync.len() == 3;
-    while !all_in_sync().await {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually!("all replicas are in sync", admin.status(None).await.unwrap().groups[0].in_sync.len() == 3);
     admin.promote(group, None).await.unwrap();
     client.keyspace("events").put("k", "2").await.unwrap();
     // As soon as the old primary learns of the new epoch, it records that it lost nothing. Poll for a second to check

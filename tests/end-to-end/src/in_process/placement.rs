@@ -5,6 +5,7 @@ use fulcrum_client::{Client, Config, GroupStatus, KeyspaceSpec, Traffic};
 use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
+use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,15 +44,10 @@ async fn cluster_state(cluster: &LocalCluster) -> ClusterState {
 
 /// Waits until the cluster state satisfies `wanted`. Returns that state.
 async fn until(cluster: &LocalCluster, what: &str, wanted: impl Fn(&ClusterState) -> bool) -> ClusterState {
-    let began = Instant::now();
-    loop {
-        let cluster_state = cluster_state(cluster).await;
-        if wanted(&cluster_state) {
-            return cluster_state;
-        }
-        assert!(began.elapsed() < TIMEOUT, "the cluster is not {what} in time: {cluster_state:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually!(
+        format!("the cluster is {what}: {:?}", cluster_state(cluster).await),
+        Some(cluster_state(cluster).await).filter(&wanted)
+    )
 }
 
 fn is_whole(cluster_state: &ClusterState) -> bool {

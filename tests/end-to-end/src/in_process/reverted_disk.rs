@@ -4,11 +4,10 @@
 use crate::in_process::support::TIMEOUT;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 const NODES: u64 = 3;
 const KEYS: usize = 20;
@@ -71,11 +70,7 @@ fn revert(data: &Path, copies: &Path, node: u64) {
 }
 
 async fn until_in_sync(client: &Client) {
-    let begun = Instant::now();
-    while client.admin().status(None).await.unwrap().groups[0].in_sync.len() < 3 {
-        assert!(begun.elapsed() < TIMEOUT, "not all replicas are in sync again");
-        sleep(Duration::from_millis(100)).await;
-    }
+    eventually!("all replicas are in sync", client.admin().status(None).await.unwrap().groups[0].in_sync.len() >= 3);
 }
 
 #[tokio::test]

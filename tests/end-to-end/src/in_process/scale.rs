@@ -1,6 +1,6 @@
 //! A keyspace gets more and fewer groups while clients use it.
 
-use crate::in_process::scale_load::{FIXED, NAME, Scene, moved, until};
+use crate::in_process::scale_load::{FIXED, NAME, Scene, moved};
 use crate::in_process::support::{Transactions, put, writes};
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
@@ -10,6 +10,7 @@ use fulcrum_client::{
     WriteOutcome,
 };
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
+use fulcrum_test_support::eventually;
 use fulcrum_types::{
     ClientId, CommitOutcome, CommitRequest, GroupId, OutcomeRequest, SLOTS, Sequence, TransactionOutcome,
 };
@@ -226,11 +227,10 @@ async fn an_emptied_group_is_removed_and_its_sessions_continue() {
     assert!(session.export().contains(&format!("{}=", last.0)));
 
     admin.scale_keyspace("brief", 3).await.unwrap();
-    until("the group is removed", async || {
+    eventually!("the group is removed", {
         let groups = admin.status(Some("brief")).await.unwrap().groups;
-        groups.iter().all(|group| group.id != last).then_some(())
-    })
-    .await;
+        groups.iter().all(|group| group.id != last)
+    });
     let shown = admin.show_keyspace("brief").await.unwrap();
     assert_eq!((shown.options.groups, shown.groups.len(), shown.retired.len()), (3, 3, 0));
     let brief = scene.client.keyspace("brief").in_session(&session).at(Level::Session);

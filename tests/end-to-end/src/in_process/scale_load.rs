@@ -10,6 +10,7 @@ use fulcrum_client::{
 use fulcrum_cluster::{ClusterMap, SlotTable};
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_metadata::ClusterEvent;
+use fulcrum_test_support::eventually;
 use fulcrum_types::{GroupId, NodeId, SLOTS, Slot, SlotMove};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
@@ -33,19 +34,6 @@ const KEYS_PER_WRITER: usize = 24;
 const ACCOUNTS: usize = 16;
 /// Pause between two rounds of a task. It leaves CPU time for the move.
 const PAUSE: Duration = Duration::from_millis(60);
-
-/// Repeats `probe` until it returns a value.
-pub async fn until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
-    let found = timeout(LIMIT, async {
-        loop {
-            match probe().await {
-                Some(found) => return found,
-                None => sleep(Duration::from_millis(20)).await,
-            }
-        }
-    });
-    found.await.unwrap_or_else(|_| panic!("timed out before {what}"))
-}
 
 /// Returns the old and the new owner of each slot whose owner differs.
 pub fn moved(before: &SlotTable, after: &SlotTable) -> Vec<(GroupId, GroupId)> {
@@ -99,21 +87,19 @@ impl Scene {
     }
 
     pub async fn primary(&self, group: GroupId) -> NodeId {
-        until("the group has a primary", async || {
+        eventually!("the group has a primary", {
             let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
             groups.iter().find(|status| status.id == group && status.ready)?.primary
         })
-        .await
     }
 
     /// Waits until all replicas are in sync.
     pub async fn in_sync(&self) {
-        until("all replicas are in sync", async || {
+        eventually!("all replicas are in sync", {
             let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
             let mut all = groups.iter();
-            all.all(|group| group.ready && group.in_sync.len() == group.replicas.len()).then_some(())
-        })
-        .await;
+            all.all(|group| group.ready && group.in_sync.len() == group.replicas.len())
+        });
     }
 
     pub async fn begin_scale(&self, groups: u32) {
@@ -146,19 +132,17 @@ impl Scene {
 
     /// Waits until no move runs and exactly `groups` groups own slots. Then waits until the router has that map.
     pub async fn scaled(&self, groups: u32) {
-        let version = until("the scale is complete", async || {
+        let version = eventually!("the scale is complete", {
             let map = self.map().await;
             let keyspace = map.keyspace_by_name(NAME).unwrap();
             let owners = map.groups_of(keyspace.id);
             let owners = owners.filter(|group| !keyspace.slots.set_of(*group).is_empty());
             (keyspace.scaling.current.is_none() && owners.count() == groups as usize).then(|| map.version())
-        })
-        .await;
-        until("the router has the map", async || {
+        });
+        eventually!("the router has the map", {
             let status = self.client.admin().status(Some(NAME)).await.unwrap();
-            (status.map_version >= version).then_some(())
-        })
-        .await;
+            status.map_version >= version
+        });
     }
 
     /// Checks that the fixed rows are unchanged, and that the groups have deleted the keys that they do not own.
@@ -171,12 +155,11 @@ impl Scene {
 
     /// Waits until the groups together store this many keys.
     pub async fn until_key_count(&self, expected: usize) {
-        until("the groups store the expected number of keys", async || {
+        eventually!("the groups store the expected number of keys", {
             let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
             let keys: u64 = groups.iter().map(|group| group.data().keys).sum();
-            (keys == expected as u64).then_some(())
-        })
-        .await;
+            keys == expected as u64
+        });
     }
 
     /// Starts writers of all kinds, a scanner and, if the mode allows transactions, transfers.

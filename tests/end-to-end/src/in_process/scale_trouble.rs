@@ -1,9 +1,10 @@
 //! Failures and conflicting commands during a scale. The answers must be clear, and the scale must lose nothing.
 
-use crate::in_process::scale_load::{ACCOUNT, FIXED, NAME, Scene, balance, moved, until};
+use crate::in_process::scale_load::{ACCOUNT, FIXED, NAME, Scene, balance, moved};
 use crate::in_process::support::scrape;
 use bytes::Bytes;
 use fulcrum_client::{Client, Error, KeyspaceSpec, Level, Mode, Row};
+use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -46,16 +47,15 @@ async fn a_scale_needs_enough_live_nodes_but_not_all_of_them() {
     let holds_none = |node: &NodeId| !group.in_sync.contains(node);
     let spare = scene.cluster.nodes().find(holds_none).unwrap();
     assert!(scene.cluster.crash_node(away).await && scene.cluster.crash_node(spare).await);
-    until("the leases of both nodes have expired", async || {
+    eventually!("the leases of both nodes have expired", {
         let nodes = admin.status(None).await.unwrap().nodes;
-        (nodes.iter().filter(|node| node.leased).count() == 2).then_some(())
-    })
-    .await;
+        nodes.iter().filter(|node| node.leased).count() == 2
+    });
     rejected(admin.scale_keyspace(NAME, 2).await, &["needs 3 nodes", "only 2", "start more nodes"]);
     assert_eq!((scene.map().await.groups().len(), scene.slots().await), (1, before));
 
     scene.cluster.restart_node(spare).await.unwrap();
-    until("the scale is accepted", async || admin.scale_keyspace(NAME, 2).await.ok()).await;
+    eventually!("the scale is accepted", admin.scale_keyspace(NAME, 2).await.ok());
     scene.scaled(2).await;
     let map = scene.map().await;
     let new = *map.groups().keys().last().unwrap();
@@ -99,15 +99,14 @@ async fn only_sealed_slots_wait_for_the_metadata_store() {
     sleep(Duration::from_millis(500)).await;
     let brief = scene.client.keyspace(NAME).at(Level::Linearizable).within(Duration::from_secs(1));
     let mut unread: Vec<&Row> = scene.fixed.iter().collect();
-    until("the keys of all other slots are readable", async || {
+    eventually!("the keys of all other slots are readable", {
         let got = join_all(unread.iter().map(|row| brief.get(&row.key).send())).await;
         let errors: Vec<&Error> = got.iter().filter_map(|got| got.as_ref().err()).collect();
         println!("{} keys are unavailable: {:?}", errors.len(), errors.first());
         let failed = unread.iter().zip(&got).filter(|(_, got)| got.is_err());
         unread = failed.map(|(row, _)| *row).collect();
-        (unread.len() < scene.fixed.len() / 10).then_some(())
-    })
-    .await;
+        unread.len() < scene.fixed.len() / 10
+    });
     scene.cluster.resume_metadata();
     scene.scaled(2).await;
     load.finish().await;
@@ -123,12 +122,11 @@ async fn crash_primaries_during_a_move(mode: Mode) {
         scene.in_sync().await;
         let (primary, before) = (scene.primary(group).await, scene.slots().await);
         assert!(scene.cluster.crash_node(primary).await);
-        until("the move continues without the node", async || {
+        eventually!("the move continues without the node", {
             let map = scene.map().await;
             let keyspace = map.keyspace_by_name(NAME).unwrap();
-            (moved(&before, &keyspace.slots).len() > 32 || keyspace.scaling.current.is_none()).then_some(())
-        })
-        .await;
+            moved(&before, &keyspace.slots).len() > 32 || keyspace.scaling.current.is_none()
+        });
         scene.cluster.restart_node(primary).await.unwrap();
     }
     scene.scaled(2).await;
@@ -168,7 +166,7 @@ async fn a_backup_during_a_move_contains_every_key_once() {
     let load = scene.load().await;
     scene.begin_scale(2).await;
     let mut backups = 0;
-    until("the scale has ended", async || {
+    eventually!("the scale has ended", {
         let found = back_up(&scene.client).await?;
         let with = |prefix: &'static str| found.values().filter(|row| row.key.starts_with(prefix.as_bytes()));
         assert!(with(FIXED).eq(&scene.fixed), "{} fixed rows", with(FIXED).count());
@@ -176,8 +174,7 @@ async fn a_backup_during_a_move_contains_every_key_once() {
         backups += 1;
         let keyspace = scene.client.admin().show_keyspace(NAME).await.unwrap();
         keyspace.scaling.is_none().then_some(())
-    })
-    .await;
+    });
     println!("{backups} backups");
     load.finish().await;
 }
@@ -193,6 +190,6 @@ async fn a_drop_during_a_move_removes_the_old_and_the_new_groups() {
     for node in scene.cluster.nodes() {
         let address = scene.cluster.node_metrics_address(node).unwrap();
         let is_idle = async || scrape(address).await.contains("\nfulcrum_move_active 0\n").then_some(());
-        until("the driver has ended", is_idle).await;
+        eventually!("the driver has ended", is_idle().await);
     }
 }

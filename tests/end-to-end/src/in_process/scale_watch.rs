@@ -1,11 +1,12 @@
 //! Watches continue while slots move. The tests compare the reported versions of each key with the acknowledged ones.
 
-use crate::in_process::scale_load::{LIMIT, NAME, Scene, until};
+use crate::in_process::scale_load::{LIMIT, NAME, Scene};
 use bytes::Bytes;
 use fulcrum_client::{
     ChangeKind, Client, Config, GroupId, Keyspace, Mode, Mutation, Version, Watch, WatchEvent, WatchEvents, WatchToken,
     WriteOp, WriteOutcome,
 };
+use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -206,7 +207,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     let moved = singles.iter().position(|single| single.groups.contains(&retired)).unwrap();
     let single = watch.clone().key(keys[moved].clone());
     for outdated in [watch.from(old), single.from(old_singles[moved].clone())] {
-        let error = until("the router has seen the removal", async || {
+        let error = eventually!("the router has seen the removal", {
             let mut events = outdated.clone().events();
             loop {
                 match events.try_next().await {
@@ -216,7 +217,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
                 }
             }
         });
-        assert_eq!(error.await.code(), "COMPACTED");
+        assert_eq!(error.code(), "COMPACTED");
     }
     live.resume();
     writer.write_all(LAST).await;

@@ -6,8 +6,8 @@ use fulcrum_client::{
     WriteOp,
 };
 use fulcrum_lab::local_cluster::LocalCluster;
+use fulcrum_test_support::eventually;
 use std::collections::BTreeSet;
-use std::time::Duration;
 use tokio_stream::StreamExt;
 
 fn config(cluster: &LocalCluster) -> Config {
@@ -17,15 +17,6 @@ fn config(cluster: &LocalCluster) -> Config {
 /// Returns a handle of a new client, which knows neither the mode nor any context.
 async fn open(cluster: &LocalCluster, name: &str) -> Keyspace {
     Client::connect(config(cluster)).await.unwrap().keyspace(name)
-}
-
-async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(3 * TIMEOUT, waiting).await.unwrap();
 }
 
 /// Creates a keyspace, and waits until all replicas are in sync.
@@ -38,11 +29,10 @@ async fn create(cluster: &LocalCluster, name: &str, mode: Mode, conflicts: Optio
         ..KeyspaceSpec::default()
     };
     client.admin().create_keyspace(name, spec).await.unwrap();
-    until(async || {
+    eventually!("all replicas are in sync", {
         let groups = client.admin().status(Some(name)).await.unwrap().groups;
         groups.iter().all(|group| group.ready && group.in_sync.len() == 3)
-    })
-    .await;
+    });
     client
 }
 

@@ -9,6 +9,7 @@ use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Client, Config, KeyspaceSpec};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
+use fulcrum_test_support::eventually;
 use fulcrum_types::{
     ClientId, CommitOutcome, CommitRequest, Committed, Condition, GroupId, InDoubt, InKeyspace, KeyCondition, KeyWrite,
     ListInDoubt, Mutation, NamedKey, Observed, OutcomeRequest, OutcomeResponse, Priority, ReadCheck, RequestError,
@@ -17,8 +18,6 @@ use fulcrum_types::{
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -221,16 +220,10 @@ impl World {
     /// Waits until all replicas of all groups are in sync. Tests call this between node crashes. If a group's last
     /// in-sync replica crashes, the group has no primary until that replica returns.
     pub async fn in_sync(&self) {
-        let began = SystemClock.now().mono;
-        loop {
+        eventually!("all replicas are in sync", {
             let groups = self.client.admin().status(None).await.unwrap().groups;
-            let behind: Vec<_> = groups.iter().filter(|g| g.in_sync.len() < g.replicas.len()).collect();
-            if behind.is_empty() {
-                return;
-            }
-            assert!(SystemClock.now().mono.since(began) < TIMEOUT, "replicas are still not in sync: {behind:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            groups.iter().all(|group| group.in_sync.len() >= group.replicas.len())
+        });
     }
 
     pub fn group_of(&self, map: &fulcrum_cluster::ClusterMap, at: &NamedKey) -> GroupId {
@@ -244,10 +237,5 @@ impl World {
 
 /// Returns the content of `/metrics`.
 pub async fn scrape(address: SocketAddr) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let head = b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    stream.write_all(head).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer.split_once("\r\n\r\n").expect("the response has headers and a body").1.to_owned()
+    tokio::task::spawn_blocking(move || fulcrum_test_support::http::metrics(address)).await.unwrap().unwrap()
 }

@@ -1,25 +1,18 @@
 //! The web console of a router process.
 
-use crate::processes::support::{World, probe, until};
+use crate::processes::support::{World, announced, probe};
 
-#[tokio::test]
-async fn a_router_serves_the_console_as_configured_and_has_no_lab() {
-    let Some(mut world) = World::new().await else { return };
+#[test]
+fn a_router_serves_the_console_as_configured_and_has_no_lab() {
+    let Some(mut world) = World::new() else { return };
     world.gate_settings = vec![
         ("FULCRUM__ROUTER__CONSOLE_LISTEN", "127.0.0.1:0"),
         ("FULCRUM__ROUTER__CONSOLE_VALUES", "false"),
-        // `probe` sends the host name `x`.
-        ("FULCRUM__ROUTER__CONSOLE_HOSTS", "db.example.com, x"),
+        // `probe` sends the host name `fulcrum.test`.
+        ("FULCRUM__ROUTER__CONSOLE_HOSTS", "db.example.com, fulcrum.test"),
     ];
     world.add_router();
-    let router = world.router.as_ref().unwrap();
-    let mut announced = None;
-    until("the router serves", || {
-        announced = router.serves();
-        announced.is_some()
-    })
-    .await;
-    let console = announced.unwrap()["console"].as_str().unwrap().to_owned();
+    let console = announced(world.router.as_ref().unwrap(), "console");
 
     assert_eq!(probe(&console, "/").0, 200);
     assert!(probe(&console, "/api/keys?keyspace=a").1.contains("VALUES_HIDDEN"));

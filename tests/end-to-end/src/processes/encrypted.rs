@@ -1,13 +1,15 @@
 //! A cluster of processes with mutual TLS on every connection.
 
 use crate::processes::support::handshake::handshake;
-use crate::processes::support::{Encrypted, World, until};
-use fulcrum_metadata::etcd::testing::{Authority, Holds};
+use crate::processes::support::{Encrypted, World, announced, ended, program};
+use fulcrum_test_support::certificates::{Authority, Holds};
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::Signal;
 use rustls::version::TLS13;
 
 #[tokio::test]
 async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
-    let Some(mut world) = World::new().await else { return };
+    let Some(mut world) = World::new() else { return };
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
     let names = ["fulcrum-service", "127.0.0.1"];
@@ -15,20 +17,13 @@ async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
     let client = authority.sign_for_clients("client", &["application"], Holds::Now);
     world.encrypted =
         Some(Encrypted { authority: authority.file(), processes: processes.clone(), client: client.clone() });
-    world.add_router();
-    for _ in 0..3 {
-        world.add_node();
-    }
+    world.start(3);
     let mut coordinator = world.coordinator();
-    world.wait_for_router();
-    until("the cluster map has three nodes", || {
-        world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)
-    })
-    .await;
+    world.wait_for_nodes().await;
 
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
-    until("all replicas are in sync", || world.all_in_sync()).await;
+    eventually!("all replicas are in sync", world.all_in_sync());
     assert_eq!(world.ok(&["get", "users", "alice"])["value"], "1");
     world.ok(&["keyspace", "create", "orders", "--groups", "1"]);
     let script = ["txn", "run", "-e", "put users bob 1", "-e", "put orders first bob"];
@@ -39,19 +34,19 @@ async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
     world.nodes[victim - 1].kill();
     world.ok(&["--deadline", "20s", "put", "users", "alice", "2"]);
     world.restart_node(victim);
-    until("the restarted node is in sync", || world.all_in_sync()).await;
+    eventually!("the restarted node is in sync", world.all_in_sync());
 
     // Clients may connect only to the router.
-    let own = coordinator.address();
+    let own = announced(&coordinator, "address");
     assert!(handshake(&world.router_address, Some(&client), &TLS13).await.is_ok());
     assert!(handshake(&world.router_address, None, &TLS13).await.is_err());
     assert!(handshake(&own, Some(&client), &TLS13).await.is_err());
     assert!(handshake(&own, Some(&processes), &TLS13).await.is_ok());
-    until("the coordinator logs the reason", || coordinator.log().contains("wrong_role")).await;
+    eventually!("the coordinator logs the reason", coordinator.log().contains("wrong_role"));
     let flags = ["--router", &world.router_address, "--deadline", "2s", "get", "users", "alice"];
-    let plain = std::process::Command::new(crate::processes::support::program("fulcrum")).args(flags).output().unwrap();
+    let plain = program("fulcrum").args(flags).output().unwrap();
     assert_eq!(plain.status.code(), Some(6), "{plain:?}");
 
-    coordinator.ask_to_stop();
-    assert!(coordinator.ended().await.success(), "{}", coordinator.log());
+    coordinator.signal(Signal::TERM);
+    assert!(ended(&mut coordinator).await.success(), "{}", coordinator.log());
 }

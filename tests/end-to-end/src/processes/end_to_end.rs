@@ -1,11 +1,14 @@
 //! Real processes with a real etcd: operator commands and failures.
 
-use crate::processes::support::{World, now, probe, until};
+use crate::processes::support::{World, announced, ended, now, probe, program};
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_api::{Clock, SystemClock};
 use fulcrum_metadata::Metadata;
+use fulcrum_test_support::etcd::Etcd;
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::Signal;
 use fulcrum_types::{
     CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyWrite, ListInDoubt, Mutation, OutcomeRequest,
     OutcomeResponse, Priority, TransactionId, TransactionOutcome,
@@ -22,7 +25,7 @@ const DOUBT: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn a_cluster_of_processes_survives_failures_and_restarts() {
-    let Some(mut world) = World::new().await else { return };
+    let Some(mut world) = World::new() else { return };
     starts_without_etcd_and_waits_for_it(&mut world).await;
     stores_and_returns_values(&world).await;
     survives_the_loss_of_a_primary(&mut world).await;
@@ -44,32 +47,28 @@ async fn starts_without_etcd_and_waits_for_it(world: &mut World) {
     let endpoint = world.etcd.endpoint();
     let router = world.router.as_ref().unwrap();
     let node = &world.nodes[0];
-    until("the router and the node log that they wait for etcd", || {
+    eventually!("the router and the node log that they wait for etcd", {
         [(router.log(), "waiting for the cluster's metadata"), (node.log(), "cannot open the metadata store; retrying")]
             .iter()
             .all(|(log, what)| log.contains(what) && log.contains(&endpoint))
-    })
-    .await;
-    assert!(router.serves().is_none(), "a router without a cluster map must not serve");
+    });
+    assert!(router.announcement(Duration::ZERO).is_none(), "a router without a cluster map must not serve");
     for (probed, reason) in [(&world.router_probed, endpoint.as_str()), (&world.probed[0], "no cluster map yet")] {
         assert_eq!(probe(probed, "/healthz").0, 200, "a process that waits for etcd must be healthy");
         let (status, reported) = probe(probed, "/readyz");
         assert!(status == 503 && reported.contains(reason), "{reported}");
     }
-    world.etcd.start_again().await;
+    world.etcd.start_again();
     world.wait_for_router();
-    until("the router is ready", || probe(&world.router_probed, "/readyz").0 == 200).await;
+    eventually!("the router is ready", probe(&world.router_probed, "/readyz").0 == 200);
 }
 
 async fn stores_and_returns_values(world: &World) {
-    until("the cluster map has three nodes", || {
-        world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)
-    })
-    .await;
+    world.wait_for_nodes().await;
     assert_eq!(world.ok(&["status"])["nodes"][1]["zone"], "zone-2");
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
-    until("all nodes are ready", || world.all_ready()).await;
+    eventually!("all nodes are ready", world.all_ready());
     assert!(world.all_in_sync(), "ready nodes must be in sync: {}", world.group());
     let budget = world.ok(&["failover", "budget", "users"])[0]["between_failovers"].clone();
     assert_eq!((&budget["first_ms"], &budget["longest_ms"]), (&2_000.into(), &30_000.into()));
@@ -88,7 +87,7 @@ async fn survives_the_loss_of_a_primary(world: &mut World) {
     assert_ne!(world.primary(), Some(victim));
     world.restart_node(victim);
     assert!(!world.all_ready(), "a restarted node must not be ready before it is in sync");
-    until("the node that was killed is ready again", || world.all_ready()).await;
+    eventually!("the node that was killed is ready again", world.all_ready());
     assert!(world.all_in_sync(), "ready nodes must be in sync: {}", world.group());
 }
 
@@ -116,15 +115,15 @@ async fn does_not_need_etcd_to_serve(world: &mut World) {
     world.nodes[victim - 1].kill();
     let put = world.fulcrum(&["--deadline", "2s", "put", "users", "bob", "lost?"]);
     assert!(!put.status.success(), "a write was acknowledged without a primary: {put:?}");
-    world.etcd.start_again().await;
+    world.etcd.start_again();
     world.ok(&["--deadline", "20s", "put", "users", "bob", "kept"]);
     assert_eq!(world.ok(&["get", "users", "bob"])["value"], "kept");
     world.restart_node(victim);
-    until("the node that was killed without etcd is in sync again", || world.all_in_sync()).await;
-    until("keyspaces can be created again", || {
+    eventually!("the node that was killed without etcd is in sync again", world.all_in_sync());
+    eventually!(
+        "keyspaces can be created again",
         world.fulcrum(&["keyspace", "create", "later", "--groups", "1"]).status.success()
-    })
-    .await;
+    );
     world.ok(&["--deadline", "20s", "put", "later", "carol", "3"]);
 }
 
@@ -146,7 +145,7 @@ fn transaction(number: u64) -> CommitRequest {
 async fn survives_the_loss_of_a_coordinator(world: &World) {
     let mut coordinator = world.coordinator();
     let connect = |address: &str| TransactionsClient::connect(format!("http://{address}"));
-    let mut alone = connect(&coordinator.address()).await.unwrap();
+    let mut alone = connect(&announced(&coordinator, "address")).await.unwrap();
     let mut router = connect(&world.router_address).await.unwrap();
 
     let request = transaction(1);
@@ -188,9 +187,9 @@ async fn survives_the_loss_of_a_coordinator(world: &World) {
     assert!(matches!(response.outcome, TransactionOutcome::Committed(_)), "{response:?}");
 
     let mut another = world.coordinator();
-    another.address();
-    another.ask_to_stop();
-    assert_eq!(another.ended().await.code(), Some(0), "{}", another.log());
+    announced(&another, "address");
+    another.signal(Signal::TERM);
+    assert_eq!(ended(&mut another).await.code(), Some(0), "{}", another.log());
 }
 
 /// Checks that no write fails while `doing` runs.
@@ -214,12 +213,12 @@ async fn writes_go_on<T>(mut write: std::process::Command, doing: impl Future<Ou
 
 async fn hands_over_when_it_is_stopped(world: &mut World) {
     let leader = world.primary().unwrap();
-    until("all nodes are ready", || world.all_ready()).await;
+    eventually!("all nodes are ready", world.all_ready());
     let writes = world.command(&["--deadline", "5s", "put", "users", "dave", "1"]);
     let leaving = &mut world.nodes[leader - 1];
     let status = writes_go_on(writes, async {
-        leaving.ask_to_stop();
-        leaving.ended().await
+        leaving.signal(Signal::TERM);
+        ended(leaving).await
     })
     .await;
     assert_eq!(status.code(), Some(0), "{}", world.nodes[leader - 1].log());
@@ -230,18 +229,18 @@ async fn hands_over_when_it_is_stopped(world: &mut World) {
     let data = world.data_dir(leader);
     for (node, cluster, reported) in [(leader, "other", "belongs to cluster 'test'"), (9, "test", "belongs to n")] {
         let mut stranger = world.shard_node(node, cluster, &data, "127.0.0.1:0");
-        let status = stranger.ended().await;
+        let status = ended(&mut stranger).await;
         assert!(!status.success() && stranger.log().contains(reported), "{status}: {}", stranger.log());
     }
     world.restart_node(leader);
-    until("the node that was stopped is in sync again", || world.all_in_sync()).await;
+    eventually!("the node that was stopped is in sync again", world.all_in_sync());
     assert_eq!(world.ok(&["get", "users", "alice"])["value"], "4");
 }
 
 async fn rejects_a_second_node_with_the_same_number(world: &World) {
     let before = world.ok(&["status"])["nodes"].clone();
     let mut second = world.shard_node(1, "test", &world.data_dir(99), "127.0.0.1:0");
-    let status = second.ended().await;
+    let status = ended(&mut second).await;
     assert_eq!(status.code(), Some(1));
     let log = second.log();
     assert!(log.contains("n1 is alive with another data directory"), "{log}");
@@ -250,7 +249,7 @@ async fn rejects_a_second_node_with_the_same_number(world: &World) {
     let copied = std::process::Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status();
     assert!(copied.unwrap().success());
     let mut third = world.shard_node(1, "test", &copy, "127.0.0.1:0");
-    let status = third.ended().await;
+    let status = ended(&mut third).await;
     assert_eq!(status.code(), Some(1));
     let log = third.log();
     assert!(log.contains("uses a copy of this data directory"), "{log}");
@@ -260,13 +259,12 @@ async fn rejects_a_second_node_with_the_same_number(world: &World) {
 
 async fn keeps_serving_if_etcd_has_lost_its_data(world: &mut World) {
     world.etcd.lose_data();
-    world.etcd.start_again().await;
-    until("all nodes log that etcd has lost its data", || {
+    world.etcd.start_again();
+    eventually!("all nodes log that etcd has lost its data", {
         let mut logs = world.nodes.iter().map(|node| node.log());
         logs.all(|log| log.contains("has lost this cluster's metadata"))
-    })
-    .await;
-    let map = world.etcd.metadata().get("/fulcrum/test/map").await;
+    });
+    let map = world.metadata().get("/fulcrum/test/map").await;
     assert_eq!(map, Ok(None), "a process created a new cluster with the same name");
     world.ok(&["--deadline", "2s", "put", "users", "alice", "5"]);
     assert_eq!(world.ok(&["get", "users", "alice"])["value"], "5");
@@ -275,34 +273,34 @@ async fn keeps_serving_if_etcd_has_lost_its_data(world: &mut World) {
 async fn stops_with_exit_code_0(world: &mut World) {
     let mut all: Vec<_> = world.router.take().into_iter().chain(world.nodes.drain(..)).collect();
     for service in &all {
-        service.ask_to_stop();
+        service.signal(Signal::TERM);
     }
     for service in &mut all {
-        let status = service.ended().await;
+        let status = ended(service).await;
         assert_eq!(status.code(), Some(0), "{}", service.log());
     }
 }
 
 async fn does_not_join_another_cluster_with_the_same_name(world: &mut World) {
-    world.replace_etcd().await;
+    world.etcd = Etcd::start().unwrap();
     let mut node = world.shard_node(1, "test", &world.data_dir(1), "127.0.0.1:0");
-    let status = node.ended().await;
+    let status = ended(&mut node).await;
     assert_eq!(status.code(), Some(1));
     let log = node.log();
     assert!(log.contains("no cluster named 'test'"), "{log}");
-    assert_eq!(world.etcd.metadata().get("/fulcrum/test/map").await, Ok(None), "the node wrote to the other cluster");
+    assert_eq!(world.metadata().get("/fulcrum/test/map").await, Ok(None), "the node wrote to the other cluster");
 }
 
 /// Invalid settings must stop a process at once, with exit code 2 and the name of the setting.
 #[test]
 fn invalid_settings_stop_a_process_with_exit_code_2() {
-    let run = |program: &str, arguments: &[&str]| {
-        let output = std::process::Command::new(program).args(arguments).output().unwrap();
+    let run = |name: &str, arguments: &[&str]| {
+        let output = program(name).args(arguments).output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
-    let node = crate::processes::support::program("fulcrum-shard-node");
-    let router = crate::processes::support::program("fulcrum-router");
-    let coordinator = crate::processes::support::program("fulcrum-coordinator");
+    let node = "fulcrum-shard-node";
+    let router = "fulcrum-router";
+    let coordinator = "fulcrum-coordinator";
     let cases = [
         (node, vec![], "--node"),
         (node, vec!["--nodes", "1"], "--nodes"),
@@ -316,7 +314,7 @@ fn invalid_settings_stop_a_process_with_exit_code_2() {
         assert!(said.contains(named), "the output lacks '{named}': {said}");
     }
     // An invalid environment variable also stops the process. Here the router gets a variable for a shard-node setting.
-    let reported = std::process::Command::new(router).env("FULCRUM__SHARD_NODE__NODE", "1").output().unwrap();
+    let reported = program(router).env("FULCRUM__SHARD_NODE__NODE", "1").output().unwrap();
     assert_eq!(reported.status.code(), Some(2));
     assert!(String::from_utf8(reported.stderr).unwrap().contains("FULCRUM__SHARD_NODE__NODE"));
     for program in [node, router, coordinator] {

@@ -2,19 +2,20 @@
 //! connections to it. The node logs and counts each rejection, but does not tell the caller the reason.
 
 use crate::processes::support::handshake::{PREFACE, handshake, is_closed_by_server, old_handshake};
-use crate::processes::support::{Service, TIMEOUT, now, probe, tls_flags, until};
+use crate::processes::support::{announced, lonely_node, probe, tls_flags};
 use fulcrum_api::wire::batch::RequestBatch;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
-use fulcrum_metadata::etcd::testing::{Authority, Holds, Signed};
 use fulcrum_server::metrics::Metrics;
 use fulcrum_server::tls::{Dialer, Tls, TlsConfig};
+use fulcrum_test_support::certificates::{Authority, Holds, Signed};
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::Process;
 use rustls::version::{TLS12, TLS13};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -43,36 +44,22 @@ impl World {
         Authority::new(&self.folder.path().join("other-authority"))
     }
 
-    fn arguments(&self, own: &Signed) -> Vec<String> {
-        let data = self.folder.path().join("data").display().to_string();
-        let flags = ["--node", "1", "--data-dir", &data, "--listen", "127.0.0.1:0"];
-        let nowhere = ["--metrics-listen", "127.0.0.1:0", "--etcd", "http://127.0.0.1:1"];
-        let mut arguments: Vec<String> = flags.into_iter().chain(nowhere).map(str::to_owned).collect();
-        arguments.extend(tls_flags(&self.authority.file(), own));
-        arguments
-    }
-
-    fn log(&self) -> PathBuf {
-        self.folder.path().join("node.log")
+    fn command(&self, own: &Signed) -> Command {
+        let mut command = lonely_node(&self.folder.path().join("data"));
+        command.args(tls_flags(&self.authority.file(), own));
+        command
     }
 
     fn start(&self, settings: &[(&str, &str)]) -> Node {
-        let service = Service::spawn(
-            crate::processes::support::program("fulcrum-shard-node"),
-            &self.arguments(&self.own),
-            settings,
-            self.log(),
-        );
-        let (address, probed) = service.addresses();
-        Node { service, address, probed: probed.unwrap() }
+        let mut command = self.command(&self.own);
+        command.envs(settings.iter().copied());
+        let service = Process::start(command, &self.folder.path().join("node.log")).unwrap();
+        Node { address: announced(&service, "address"), probed: announced(&service, "metrics"), service }
     }
 
     /// Checks that a node with this certificate does not start and reports the reason.
     fn does_not_start(&self, own: &Signed, words: &[&str]) {
-        let ended = Command::new(crate::processes::support::program("fulcrum-shard-node"))
-            .args(self.arguments(own))
-            .output()
-            .unwrap();
+        let ended = self.command(own).output().unwrap();
         let said = String::from_utf8_lossy(&ended.stderr);
         assert_eq!(ended.status.code(), Some(2), "{said}");
         let last = said.lines().last().unwrap_or_default();
@@ -83,7 +70,7 @@ impl World {
 }
 
 struct Node {
-    service: Service,
+    service: Process,
     address: String,
     probed: String,
 }
@@ -98,12 +85,11 @@ impl Node {
 
     /// Waits until the node has logged and counted a rejected connection with this reason.
     async fn has_refused(&self, reason: &str, words: &[&str]) {
-        until(&format!("the node logs and counts a rejected connection: {reason}"), || {
+        eventually!(format!("the node logs and counts a rejected connection: {reason}"), {
             let log = self.service.log();
             let reported = |line: &str| line.contains(reason) && words.iter().all(|word| line.contains(word));
             self.refused(reason) > 0 && log.lines().any(reported)
-        })
-        .await;
+        });
     }
 
     async fn accepts(&self, identity: &Signed) -> bool {
@@ -150,7 +136,7 @@ async fn older_tls_versions_and_plain_text_are_rejected() {
     node.has_refused("version", &["TLS 1.3"]).await;
     let versions = node.refused("version");
     is_closed_by_server(&node.address, &old_handshake()).await;
-    until("a TLS 1.1 handshake is rejected", || node.refused("version") > versions).await;
+    eventually!("a TLS 1.1 handshake is rejected", node.refused("version") > versions);
 
     for plain in [PREFACE, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"] {
         is_closed_by_server(&node.address, plain).await;
@@ -190,30 +176,25 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
     for broken in ["", "-----BEGIN CERTIFICATE-----\nnonsense\n-----END CERTIFICATE-----\n"] {
         let said = node.service.log().matches("the previous ones stay in use").count();
         std::fs::write(&world.own.certificate, broken).unwrap();
-        until("the node logs the invalid certificate file", || {
+        eventually!(
+            "the node logs the invalid certificate file",
             node.service.log().matches("the previous ones stay in use").count() > said
-        })
-        .await;
+        );
         assert!(node.accepts(&restored(&world, &good)).await, "the previous certificate must stay in use");
     }
     let other_key = world.authority.sign("other", &[ROLE, HERE], Holds::Now);
     std::fs::copy(&other_key.key, &world.own.key).unwrap();
     std::fs::write(&world.own.certificate, &good).unwrap();
-    until("the node logs that the key does not match the certificate", || {
+    eventually!(
+        "the node logs that the key does not match the certificate",
         node.service.log().contains("tls.key: the key does not match")
-    })
-    .await;
+    );
 
     std::fs::copy(&other_key.certificate, &world.own.certificate).unwrap();
-    let begun = now();
-    let mut after = loop {
-        let tls_connection = handshake(&node.address, Some(&other_key), &TLS13).await.unwrap();
-        if tls_connection.shown() != before.shown() {
-            break tls_connection;
-        }
-        assert!(now().since(begun) < TIMEOUT, "the node does not use the new certificate: {}", node.service.log());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    let mut after = eventually!(format!("the node uses the new certificate: {}", node.service.log()), {
+        let connection = handshake(&node.address, Some(&other_key), &TLS13).await.unwrap();
+        (connection.shown() != before.shown()).then_some(connection)
+    });
     assert!(after.is_alive().await);
     assert!(before.is_alive().await, "the new certificate closed an existing connection");
 }
@@ -263,17 +244,17 @@ async fn an_authority_can_be_replaced_without_an_outage() {
     assert!(!node.accepts(&of_next).await);
     let both = [world.authority.file(), next.file()].map(|file| std::fs::read_to_string(file).unwrap());
     std::fs::write(world.authority.file(), both.concat()).unwrap();
-    until("the node accepts both authorities", || {
+    eventually!(
+        "the node accepts both authorities",
         node.service.log().contains("new connections use the new certificate files")
-    })
-    .await;
+    );
     assert!(node.accepts(&of_next).await && node.accepts(&world.own).await);
     // The node rejects a new CA file if that CA did not sign the node's own certificate.
     std::fs::copy(next.file(), world.authority.file()).unwrap();
-    until("the node rejects an authority that did not sign its own certificate", || {
+    eventually!(
+        "the node rejects an authority that did not sign its own certificate",
         node.service.log().contains("not signed by the authority in tls.ca")
-    })
-    .await;
+    );
     assert!(node.accepts(&world.own).await);
 }
 

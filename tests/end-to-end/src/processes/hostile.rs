@@ -1,12 +1,14 @@
 //! Hostile clients attack a router, a coordinator and the shard-nodes at once. The test watches the memory of every
 //! process, and the latency of a keyspace that they do not touch.
 
-use crate::processes::support::{Service, TIMEOUT, World, now, probe, until};
+use crate::processes::support::{TIMEOUT, World, announced, now, probe};
 use bytes::Bytes;
 use fulcrum_api::wire::batch::PipelineRequest;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_cluster::limits::{MAX_MESSAGE_BYTES, MAX_VALUE_BYTES};
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::Process;
 use futures::future::join_all;
 use prost::Message;
 use std::cell::Cell;
@@ -170,6 +172,14 @@ async fn use_large_values(router: &str) {
     join_all((0..12).map(write_and_read)).await;
 }
 
+/// The most memory that a process has had, in MiB.
+fn peak_mib(process: &Process) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let kib = peak.unwrap_or_else(|| panic!("the process has ended: {}", process.log()));
+    kib.trim_end_matches("kB").trim().parse::<u64>().unwrap() / 1024
+}
+
 /// Returns the median latency of small writes. Measures at least 21, and until `is_over`. A failure counts as 30 s.
 async fn median_latency(kv: &mut Kv, is_over: &Cell<bool>) -> Duration {
     let mut latencies = Vec::new();
@@ -185,19 +195,17 @@ async fn median_latency(kv: &mut Kv, is_over: &Cell<bool>) -> Duration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
-    let Some(mut world) = World::new().await else { return };
+    let Some(mut world) = World::new() else { return };
     world.settings.push(("FULCRUM__SHARD_NODE__MEMORY", "64MiB"));
     world.gate_settings = vec![("FULCRUM__ROUTER__MEMORY", "64MiB")];
-    (0..3).for_each(|_| world.add_node());
-    world.add_router();
-    world.wait_for_router();
+    world.start(3);
     world.gate_settings = vec![("FULCRUM__COORDINATOR__MEMORY", "64MiB")];
     let coordinator = world.coordinator();
-    let coordinator_address = coordinator.address();
+    let coordinator_address = announced(&coordinator, "address");
     for (name, mode) in [("attacked", "raft"), ("innocent", "raft"), ("siblings", "leaderless")] {
         world.ok(&["keyspace", "create", name, "--mode", mode, "--groups", "1"]);
         let is_ready = || world.fulcrum(&["put", name, "warm", "up"]).status.success();
-        until("the keyspace serves", is_ready).await;
+        eventually!("the keyspace serves", is_ready());
     }
     let mut kv = connect(&world.router_address);
     put_large(&mut kv, "attacked", "large").await;
@@ -205,7 +213,7 @@ async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     let calm = median_latency(&mut kv, &Cell::new(true)).await;
     assert!(calm < TIMEOUT, "most writes fail without an attack");
     let processes = || world.nodes.iter().chain(&world.router).chain([&coordinator]);
-    let before: Vec<u64> = processes().map(Service::peak_mib).collect();
+    let before: Vec<u64> = processes().map(peak_mib).collect();
 
     let _held = hold_memory(&world, &coordinator_address).await;
     let is_over = Cell::new(false);
@@ -215,7 +223,7 @@ async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     };
     let (attacked, ()) = tokio::join!(median_latency(&mut kv, &is_over), attack);
 
-    let grown: Vec<u64> = processes().zip(before).map(|(process, before)| process.peak_mib() - before).collect();
+    let grown: Vec<u64> = processes().zip(before).map(|(process, before)| peak_mib(process) - before).collect();
     println!("MiB grown at nodes, router and coordinator: {grown:?}; median latency: {calm:?}, then {attacked:?}");
     assert!(grown.iter().all(|mib| *mib <= GROWTH_MIB), "{grown:?}");
     // The constant covers a machine whose load changes. A request that waits for an eviction takes 2 s.

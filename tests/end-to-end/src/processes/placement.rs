@@ -1,13 +1,14 @@
 //! Four real nodes in three zones, with a real etcd. One node is killed permanently, and another one is drained.
 
-use crate::processes::support::{World, until};
+use crate::processes::support::World;
+use fulcrum_test_support::eventually;
 use serde_json::Value;
 
 const KEYS: u32 = 60;
 
 #[tokio::test]
 async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
-    let Some(mut world) = World::new().await else { return };
+    let Some(mut world) = World::new() else { return };
     world.zones = 3;
     world.settings = vec![
         ("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s"),
@@ -16,17 +17,16 @@ async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
     start(&mut world).await;
     let victim = 1;
     world.nodes[victim - 1].kill();
-    until("status reports under-replicated groups", || !short(&world).is_empty()).await;
-    until("all replicas of n1 are rebuilt on other nodes", || is_whole(&world) && holders(&world, victim) == 0).await;
-    until("primaries are balanced", || are_even(&world, &[2, 3, 4])).await;
+    eventually!("status reports under-replicated groups", !short(&world).is_empty());
+    eventually!("all replicas of n1 are rebuilt on other nodes", is_whole(&world) && holders(&world, victim) == 0);
+    eventually!("primaries are balanced", are_even(&world, &[2, 3, 4]));
     check_all_values(&world);
 
     world.restart_node(victim);
-    until("n1 has restarted without replicas", || {
+    eventually!("n1 has restarted without replicas", {
         let node = &world.ok(&["status"])["nodes"][victim - 1];
         node["leased"] == true && node["replicas"] == 0
-    })
-    .await;
+    });
     let drained = world.ok(&["node", "drain", "n2", "--within", "60s"]);
     assert_eq!(drained["replicas"], 0, "{drained}");
     assert!(is_whole(&world) && holders(&world, 2) == 0 && holders(&world, victim) > 0);
@@ -36,16 +36,8 @@ async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
 
 /// Starts the cluster with short placement timeouts, and writes data.
 async fn start(world: &mut World) {
-    world.add_router();
-    for _ in 0..4 {
-        world.add_node();
-    }
-    world.wait_for_router();
-    until("the cluster map has four nodes", || {
-        let status = world.ok(&["status"]);
-        status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 4)
-    })
-    .await;
+    world.start(4);
+    world.wait_for_nodes().await;
     let times = [
         "placement",
         "set",
@@ -64,7 +56,7 @@ async fn start(world: &mut World) {
         let (key, value) = (format!("user/{i}"), i.to_string());
         world.ok(&["--deadline", "20s", "put", "users", &key, &value]);
     }
-    until("all replicas are in sync", || is_whole(world)).await;
+    eventually!("all replicas are in sync", is_whole(world));
     let placement = &world.ok(&["status"])["placement"];
     assert_eq!((&placement["zones"], &placement["narrow"]), (&3.into(), &Value::Array(vec![])));
 }

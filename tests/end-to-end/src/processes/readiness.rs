@@ -1,7 +1,7 @@
 //! Tests the readiness of routers and coordinators. A rolling restart waits until a process is ready before it stops
 //! the next one. Readiness depends only on the process itself, not on etcd or the shard-nodes.
 
-use crate::processes::support::{Service, World, probe, until};
+use crate::processes::support::{World, announced, ended, probe};
 use bytes::Bytes;
 use fulcrum_api::wire::batch::{BatchBuilder, PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::v1;
@@ -9,6 +9,8 @@ use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_api::{Clock, SystemClock};
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::{Process, Signal};
 use fulcrum_types::{CommitOutcome, CommitRequest, Committed, InKeyspace, KeyWrite, Mutation, Priority, TransactionId};
 use std::net::TcpStream;
 use std::process::Stdio;
@@ -22,30 +24,25 @@ const LONG: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
-    let Some(mut world) = World::new().await else { return };
+    let Some(mut world) = World::new() else { return };
     world.etcd.stop();
     world.add_router();
     let coordinator = world.coordinator();
     let probed = [world.router_probed.clone(), world.coordinator_probed.clone()];
     for probed in &probed {
-        until("the process is healthy but not ready while it waits for etcd", || {
+        eventually!("the process is healthy but not ready while it waits for etcd", {
             let (status, reported) = probe(probed, "/readyz");
             probe(probed, "/healthz").0 == 200
                 && status == 503
                 && reported.contains("waiting for the cluster's metadata")
-        })
-        .await;
+        });
     }
-    world.etcd.start_again().await;
+    world.etcd.start_again();
     world.wait_for_router();
-    let alone = coordinator.address();
+    let alone = announced(&coordinator, "address");
     are(200, &probed).await;
     world.add_node();
-    until("the cluster map has the node", || {
-        let nodes = world.ok(&["status"])["nodes"].clone();
-        nodes.as_array().is_some_and(|nodes| nodes.len() == 1)
-    })
-    .await;
+    world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "users", "--groups", "1", "--replication-factor", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     does_not_depend_on_others(&mut world, &probed).await;
@@ -55,7 +52,7 @@ async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
 /// Waits until `/readyz` returns `status` at every address.
 async fn are(status: u16, probed: &[String]) {
     for probed in probed {
-        until(&format!("the readiness becomes {status}"), || probe(probed, "/readyz").0 == status).await;
+        eventually!(format!("the readiness becomes {status}"), probe(probed, "/readyz").0 == status);
         assert_eq!(probe(probed, "/healthz").0, 200);
     }
 }
@@ -64,14 +61,14 @@ async fn are(status: u16, probed: &[String]) {
 /// help.
 async fn does_not_depend_on_others(world: &mut World, probed: &[String]) {
     world.etcd.stop();
-    world.nodes[0].pause();
+    world.nodes[0].signal(Signal::STOP);
     for probed in probed {
         for path in ["/readyz", "/healthz"] {
             assert_eq!(probe(probed, path).0, 200, "{path} of {probed}");
         }
     }
-    world.nodes[0].resume();
-    world.etcd.start_again().await;
+    world.nodes[0].signal(Signal::CONT);
+    world.etcd.start_again();
     world.ok(&["--deadline", "20s", "put", "users", "alice", "2"]);
 }
 
@@ -131,10 +128,10 @@ impl Streams {
 
 /// Checks that a router and a coordinator that were told to stop report "not ready", but still answer the requests in
 /// flight.
-async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service, alone: &str, probed: &[String]) {
+async fn answers_requests_in_flight(world: &mut World, mut coordinator: Process, alone: &str, probed: &[String]) {
     let mut alone_client = TransactionsClient::connect(format!("http://{alone}")).await.unwrap();
     let streams = Streams::open(&world.router_address).await;
-    world.nodes[0].pause();
+    world.nodes[0].signal(Signal::STOP);
     streams.put("carol").await;
     let mut put = world.command(&["--deadline", "20s", "put", "users", "alice", "3"]);
     let put = put.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -144,12 +141,12 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service,
         (&probed[1], "\nfulcrum_coordinator_calls_in_flight 1\n"),
     ];
     for (probed, metric) in in_flight {
-        until("a request is in flight", || probe(probed, "/metrics").1.contains(metric)).await;
+        eventually!("a request is in flight", probe(probed, "/metrics").1.contains(metric));
     }
 
     let mut router = world.router.take().unwrap();
     for service in [&router, &coordinator] {
-        service.ask_to_stop();
+        service.signal(Signal::TERM);
     }
     are(503, probed).await;
     for (probed, reason) in probed.iter().zip(["the router is stopping", "the coordinator is stopping"]) {
@@ -157,10 +154,10 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service,
         assert!(reported.contains(reason), "{reported}");
     }
     for address in [&world.router_address, alone] {
-        until("new connections are rejected", || TcpStream::connect(address).is_err()).await;
+        eventually!("new connections are rejected", TcpStream::connect(address).is_err());
     }
 
-    world.nodes[0].resume();
+    world.nodes[0].signal(Signal::CONT);
     let put = tokio::task::spawn_blocking(|| put.wait_with_output());
     let put = put.await.unwrap().unwrap();
     assert!(put.status.success(), "{put:?}\n{}", router.log());
@@ -168,7 +165,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service,
     let committed = Committed::try_from(commit.await.unwrap().unwrap().into_inner()).unwrap();
     assert!(matches!(committed.outcome, CommitOutcome::Committed { .. }), "{committed:?}");
     for service in [&mut router, &mut coordinator] {
-        let status = service.ended().await;
+        let status = ended(service).await;
         assert_eq!(status.code(), Some(0), "{}", service.log());
         assert!(!service.log().contains("still in flight"), "{}", service.log());
     }

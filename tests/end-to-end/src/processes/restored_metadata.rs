@@ -1,26 +1,20 @@
 //! Tests a restore of etcd from an older snapshot. The cluster must keep its data and its keyspaces. An operator then
 //! repairs the metadata store.
 
-use crate::processes::support::{World, probe, until};
+use crate::processes::support::{World, probe};
 use fulcrum_metadata::{Metadata, Op};
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::Process;
 use serde_json::Value;
 use std::path::PathBuf;
 
 const NODES: usize = 3;
 
 async fn start() -> Option<World> {
-    let mut world = World::new().await?;
+    let mut world = World::new()?;
     world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "3s")];
-    world.add_router();
-    for _ in 0..NODES {
-        world.add_node();
-    }
-    world.wait_for_router();
-    until("the cluster map has all nodes", || {
-        let nodes = world.ok(&["status"])["nodes"].clone();
-        nodes.as_array().is_some_and(|nodes| nodes.len() == NODES)
-    })
-    .await;
+    world.start(NODES);
+    world.wait_for_nodes().await;
     Some(world)
 }
 
@@ -47,7 +41,7 @@ fn keyspaces(world: &World) -> Vec<String> {
 
 /// Waits until every node is ready. Every group then has a primary, and all its replicas are in sync.
 async fn all_in_sync(world: &World) {
-    until("all replicas are in sync", || world.all_ready()).await;
+    eventually!("all replicas are in sync", world.all_ready());
 }
 
 fn is_rolled_back(world: &World) -> bool {
@@ -59,7 +53,7 @@ async fn go_on_after_a_snapshot(world: &mut World) -> PathBuf {
     create(world, "old");
     create(world, "dropped");
     all_in_sync(world).await;
-    let snapshot = world.etcd.save_snapshot("snapshot").await;
+    let snapshot = world.etcd.save_snapshot("snapshot");
 
     create(world, "late");
     world.ok(&["keyspace", "drop", "dropped", "--yes"]);
@@ -88,7 +82,7 @@ fn restart_router(world: &mut World) {
 async fn repair(world: &mut World) {
     let repaired = world.ok(&["metadata", "repair"]);
     assert_eq!(repaired["was_needed"], true, "{repaired}");
-    until("the rollback is over", || !is_rolled_back(world)).await;
+    eventually!("the rollback is over", !is_rolled_back(world));
     assert_eq!(keyspaces(world), ["late", "old"]);
     create(world, "new");
     assert_eq!((get(world, "old"), get(world, "late")), ("2".into(), "2".into()));
@@ -105,9 +99,9 @@ async fn repair(world: &mut World) {
 async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
     let Some(mut world) = start().await else { return };
     let snapshot = go_on_after_a_snapshot(&mut world).await;
-    world.etcd.restore(&snapshot).await;
+    world.etcd.restore(&snapshot);
 
-    until("the rollback is reported", || is_rolled_back(&world)).await;
+    eventually!("the rollback is reported", is_rolled_back(&world));
     assert_eq!((get(&world, "old"), get(&world, "late")), ("2".into(), "2".into()));
     put(&world, "late", "2");
     let refused = world.fulcrum(&["--deadline", "2s", "keyspace", "create", "new"]);
@@ -135,12 +129,12 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
 async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
     let Some(mut world) = start().await else { return };
     let snapshot = go_on_after_a_snapshot(&mut world).await;
-    world.nodes.iter_mut().for_each(crate::processes::support::Service::kill);
+    world.nodes.iter_mut().for_each(Process::kill);
     world.router = None;
-    let etcd = world.etcd.metadata();
+    let etcd = world.metadata();
     let newest = etcd.list("/").await.unwrap().revision;
-    world.etcd.restore(&snapshot).await;
-    let etcd = world.etcd.metadata();
+    world.etcd.restore(&snapshot);
+    let etcd = world.metadata();
     while etcd.list("/").await.unwrap().revision <= newest {
         etcd.txn(Vec::new(), vec![Op::put("/other/application", "1")]).await.unwrap();
     }
@@ -149,8 +143,8 @@ async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
         world.restart_node(node);
     }
     restart_router(&mut world);
-    until("the rollback is reported", || is_rolled_back(&world)).await;
-    until("the newest keyspaces are served", || keyspaces(&world) == ["late", "old"]).await;
+    eventually!("the rollback is reported", is_rolled_back(&world));
+    eventually!("the newest keyspaces are served", keyspaces(&world) == ["late", "old"]);
     assert_eq!((get(&world, "old"), get(&world, "late")), ("2".into(), "2".into()));
     repair(&mut world).await;
 }

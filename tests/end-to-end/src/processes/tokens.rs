@@ -1,10 +1,12 @@
 //! Tests access tokens with real processes and a real etcd. The tests run operator commands, stop etcd, and check that
 //! no secret appears in stores or logs.
 
-use crate::processes::support::{TIMEOUT, World, until};
+use crate::processes::support::{TIMEOUT, World, announced};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
 use fulcrum_client::{Client, Config, RequestError, Token};
 use fulcrum_metadata::Metadata;
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -55,7 +57,7 @@ impl Tokens {
 
 #[tokio::test]
 async fn a_cluster_with_required_tokens_rejects_calls_without_rights() {
-    let Some(world) = World::new().await else { return };
+    let Some(world) = World::new() else { return };
     let mut tokens = started(world).await;
     let root = tokens.file("root", &tokens.root);
     let app = an_operator_creates_tokens(&tokens, &root).await;
@@ -81,20 +83,15 @@ pub async fn started(mut world: World) -> Tokens {
     world.settings = auth.to_vec();
     world.gate_settings = auth.to_vec();
     world.gate_settings.push(("FULCRUM__AUDIT__FILE", kept(&world.folder().join("audit"))));
-    world.add_router();
-    for _ in 0..3 {
-        world.add_node();
-    }
-    world.wait_for_router();
+    world.start(3);
     Tokens { world, root, internal }
 }
 
 async fn an_operator_creates_tokens(tokens: &Tokens, root: &Path) -> PathBuf {
-    until("the cluster map has three nodes", || {
+    eventually!("the cluster map has three nodes", {
         let nodes = tokens.ok(root, &["status"])["nodes"].as_array().map(Vec::len);
         nodes == Some(3)
-    })
-    .await;
+    });
     tokens.ok(root, &["keyspace", "create", "orders", "--groups", "1"]);
     tokens.ok(root, &["--deadline", "20s", "put", "orders", "k", "1"]);
     let make = ["token", "create", "app", "--right", "orders:read", "--right", "orders:write", "--expires", "90d"];
@@ -107,7 +104,7 @@ async fn an_operator_creates_tokens(tokens: &Tokens, root: &Path) -> PathBuf {
     assert_eq!(tokens.refused(Some(&app), &["get", "users", "k"]), "PERMISSION_DENIED");
     let listed = tokens.ok(root, &["token", "list"]);
     assert_eq!((&listed[0]["name"], &listed[0]["text"]), (&"app".into(), &Value::Null));
-    until("all nodes are ready", || tokens.world.all_ready()).await;
+    eventually!("all nodes are ready", tokens.world.all_ready());
     app
 }
 
@@ -136,7 +133,7 @@ async fn only_the_log_gives_the_reason_for_a_rejected_token(tokens: &Tokens, app
 
 async fn a_stand_alone_coordinator_requires_tokens(tokens: &Tokens, app: &Path) {
     let coordinator = tokens.world.coordinator();
-    let address = format!("http://{}", coordinator.address());
+    let address = format!("http://{}", announced(&coordinator, "address"));
     let list = || fulcrum_api::wire::v1::ListInDoubtRequest::default();
     let mut rpc = fulcrum_api::wire::v1::transactions_client::TransactionsClient::connect(address).await.unwrap();
     let refused = rpc.list_in_doubt(list()).await.unwrap_err();
@@ -146,22 +143,21 @@ async fn a_stand_alone_coordinator_requires_tokens(tokens: &Tokens, app: &Path) 
     request.metadata_mut().insert("authorization", shown.parse().unwrap());
     let listed = rpc.list_in_doubt(request).await.unwrap().into_inner();
     assert!(listed.silent_groups.is_empty(), "a group rejected the coordinator");
-    coordinator.ask_to_stop();
+    coordinator.signal(Signal::TERM);
 }
 
 async fn a_router_without_the_internal_secret_is_rejected(tokens: &Tokens) {
     let mut other = tokens.world.other_router();
-    let address = other.address();
+    let address = announced(&other, "address");
     let client = Client::connect(Config::new(address)).await.unwrap();
     let asked = client.keyspace("orders").get("k").await;
     assert!(asked.is_err(), "nodes answered a router without the internal secret: {asked:?}");
-    until("a node logs the rejected router", || {
+    eventually!("a node logs the rejected router", {
         let mut nodes = tokens.world.nodes.iter();
         nodes.any(|node| {
             node.log().contains("compare auth.internal_secret_file") || node.log().contains("no authorization header")
         })
-    })
-    .await;
+    });
     other.kill();
 }
 
@@ -170,7 +166,7 @@ async fn tokens_stay_valid_while_etcd_is_down(tokens: &mut Tokens, app: &Path) {
     tokens.ok(app, &["put", "orders", "k", "4"]);
     assert_eq!(tokens.ok(app, &["get", "orders", "k"])["value"], "4");
     assert_eq!(tokens.refused(None, &["get", "orders", "k"]), "UNAUTHENTICATED");
-    tokens.world.etcd.start_again().await;
+    tokens.world.etcd.start_again();
 }
 
 async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &Path) {
@@ -178,22 +174,14 @@ async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &
     let client = Client::connect_smart(Config::new(&tokens.world.router_address).token(token)).await.unwrap();
     let orders = client.keyspace("orders").within(TIMEOUT);
     assert!(orders.get("k").await.is_ok());
-    until("the token is revoked after etcd has restarted", || {
+    eventually!(
+        "the token is revoked after etcd has restarted",
         tokens.fulcrum(Some(root), &["token", "revoke", "app"]).status.success()
-    })
-    .await;
+    );
     assert_eq!(tokens.refused(Some(app), &["get", "orders", "k"]), "UNAUTHENTICATED");
-    let begun = crate::processes::support::now();
     // The node must also reject the token, once its watch on the metadata store delivers the revocation.
-    loop {
-        match orders.get("k").await {
-            Err(error) => break assert_eq!(error.request_error(), Some(&RequestError::Unauthenticated)),
-            Ok(_) => assert!(
-                crate::processes::support::now().since(begun) < TIMEOUT,
-                "the node still accepts the revoked token"
-            ),
-        }
-    }
+    let error = eventually!("the node rejects the revoked token", orders.get("k").await.err());
+    assert_eq!(error.request_error(), Some(&RequestError::Unauthenticated));
 }
 
 async fn no_secret_is_logged_or_stored(tokens: &Tokens, app: &Path) {
@@ -201,7 +189,7 @@ async fn no_secret_is_logged_or_stored(tokens: &Tokens, app: &Path) {
     let secrets = [&app, &tokens.root, &tokens.internal].map(|text| text.rsplit('_').next().unwrap().to_owned());
     let logs = tokens.world.logs();
     let audit = std::fs::read_to_string(tokens.world.folder().join("audit")).unwrap();
-    let stored = tokens.world.etcd.metadata().list("/fulcrum/").await.unwrap();
+    let stored = tokens.world.metadata().list("/fulcrum/").await.unwrap();
     assert!(!stored.entries.is_empty());
     for secret in &secrets {
         assert!(!logs.contains(secret) && !audit.contains(secret));

@@ -2,11 +2,12 @@
 
 mod collector;
 
-use super::support::{TIMEOUT, World, now, until};
+use super::support::{TIMEOUT, World};
 use collector::{Collector, Seen};
 use fulcrum_api::trace::{self, SpanSide};
 use fulcrum_client::{Client, Config, Error, Level, Range, TraceContext, WatchEvent};
 use fulcrum_server::telemetry::{self, TelemetryConfig};
+use fulcrum_test_support::eventually;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use tokio::sync::Mutex;
@@ -39,23 +40,15 @@ async fn in_a_trace<T>(what: impl Future<Output = T>) -> (u128, T) {
 }
 
 async fn cluster(traces: (String, &'static str)) -> Option<World> {
-    let mut world = World::new().await?;
+    let mut world = World::new()?;
     world.traces = Some(traces);
-    world.add_router();
-    for _ in 0..3 {
-        world.add_node();
-    }
-    world.wait_for_router();
-    until("the cluster map has three nodes", || {
-        let status = world.ok(&["status"]);
-        status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)
-    })
-    .await;
+    world.start(3);
+    world.wait_for_nodes().await;
     for keyspace in ["orders", "stock"] {
         world.ok(&["keyspace", "create", keyspace, "--groups", "1"]);
         world.ok(&["--deadline", "20s", "put", keyspace, "first", "1"]);
     }
-    until("all nodes are ready", || world.all_ready()).await;
+    eventually!("all nodes are ready", world.all_ready());
     Some(world)
 }
 
@@ -112,11 +105,7 @@ async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) ->
         counts.remove(WAIT);
         counts
     };
-    let begun = now();
-    while counted() != wanted {
-        assert!(now().since(begun) < TIMEOUT, "spans: {:#?}, expected: {wanted:#?}", counted());
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    eventually!(format!("the spans {:#?} are {wanted:#?}", counted()), counted() == wanted);
     collector.trace(id)
 }
 
@@ -237,7 +226,7 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     let commit = client.commit().put("orders", "t", "1").put("stock", "t", "1");
     let (id, done) = in_a_trace(commit.into_future()).await;
     assert!(done.unwrap().outcome.is_ok());
-    until("two backups have traced every step", || {
+    eventually!("two backups have traced every step", {
         let spans = collector.trace(id);
         // The trace may also contain the replication of the home group's `Forget` command. Therefore look only at the
         // `prepare`, `commit` and `resolve` steps.
@@ -246,8 +235,7 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
             steps.iter().any(|write| appends(&spans, write).len() == 2)
         };
         ["prepare", "commit", "resolve"].into_iter().all(on_backups) && !all(&spans, "test", "test").is_empty()
-    })
-    .await;
+    });
     let spans = collector.trace(id);
     let call = "fulcrum.v1.Transactions/Commit";
     let commits = all(&spans, ROUTER, "commit");
@@ -394,7 +382,7 @@ async fn a_snapshot(client: &Client, collector: &Collector) -> u128 {
 /// A scan asks every group. Each span names its group.
 async fn a_scan(world: &World, client: &Client, collector: &Collector) -> u128 {
     world.ok(&["keyspace", "create", "wide", "--groups", "2"]);
-    until("all nodes are ready", || world.all_ready()).await;
+    eventually!("all nodes are ready", world.all_ready());
     let wide = client.keyspace("wide").within(TIMEOUT);
     wide.put("one", "row").await.unwrap();
     let rows = || async { wide.scan(Range::all()).rows().collect::<Result<Vec<_>, _>>().await };

@@ -3,17 +3,20 @@
 //! Each problem must produce a message that names it. The process then either refuses to start or continues to serve.
 //! `end_to_end.rs` covers duplicate node numbers, clusters with the same name, and an etcd that lost its data.
 
-use crate::processes::support::{World, now, until};
+use crate::processes::support::{World, lonely_node, program};
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::ClusterStore;
-use fulcrum_metadata::etcd::testing::{Authority, Holds};
 use fulcrum_metadata::{Replacement, StoreError};
+use fulcrum_test_support::certificates::{Authority, Holds};
+use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::wrapped;
 use fulcrum_types::{GroupId, NodeId};
 use serde_json::Value;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::Arc;
 
 /// A node that does not exist.
@@ -30,13 +33,6 @@ fn is_refused(ended: &Output, words: &[&str]) {
     }
 }
 
-/// Arguments of a node without a reachable etcd.
-fn node_in(data_dir: &Path) -> Vec<String> {
-    let data_dir = data_dir.display().to_string();
-    let arguments = ["--node", "1", "--data-dir", &data_dir, "--listen", "127.0.0.1:0", "--etcd", "http://127.0.0.1:1"];
-    arguments.map(str::to_owned).to_vec()
-}
-
 #[test]
 fn an_unusable_data_directory_is_reported_by_name() {
     let folder = tempfile::tempdir().unwrap();
@@ -44,10 +40,7 @@ fn an_unusable_data_directory_is_reported_by_name() {
     std::fs::write(&file, "in the way").unwrap();
     // Not even root can create a directory at these places.
     for place in [file.clone(), file.join("data"), "/proc/self/data".into()] {
-        let ended = Command::new(crate::processes::support::program("fulcrum-shard-node"))
-            .args(node_in(&place))
-            .output()
-            .unwrap();
+        let ended = lonely_node(&place).output().unwrap();
         is_refused(&ended, &[&place.display().to_string(), "make it readable and writable"]);
     }
     assert_eq!(std::fs::read(&file).unwrap(), b"in the way");
@@ -59,21 +52,13 @@ const READ_ONLY: &str = r#"mount --bind "$0" "$0" && mount -o remount,ro,bind "$
 #[test]
 fn a_data_directory_on_a_read_only_disk_is_reported_by_name() {
     let folder = tempfile::tempdir().unwrap();
-    let read_only = |command: &[String]| {
-        let mut unshare = Command::new("unshare");
-        unshare.args(["--user", "--map-root-user", "--mount", "sh", "-c", READ_ONLY]);
-        unshare.arg(folder.path()).args(command).stdin(Stdio::null());
-        unshare.output()
-    };
-    if !read_only(&["true".to_owned()]).is_ok_and(|output| output.status.success()) {
+    let unshare = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", READ_ONLY];
+    let unshare = [&unshare[..], &[folder.path().to_str().unwrap()]].concat();
+    if !wrapped(&unshare, Command::new("true")).output().is_ok_and(|output| output.status.success()) {
         eprintln!("skipped: cannot create a mount namespace on this machine");
         return;
     }
-    let start = |data_dir: &Path| {
-        let mut command = vec![crate::processes::support::program("fulcrum-shard-node").to_owned()];
-        command.extend(node_in(data_dir));
-        read_only(&command).unwrap()
-    };
+    let start = |data_dir: &Path| wrapped(&unshare, lonely_node(data_dir)).output().unwrap();
     // Try two data directories on the read-only mount: one that exists and is empty, and one that does not exist.
     for place in [folder.path().to_owned(), folder.path().join("data")] {
         is_refused(&start(&place), &[&place.display().to_string(), "Read-only"]);
@@ -87,19 +72,15 @@ fn a_process_with_an_expired_certificate_does_not_start() {
     let authority = Authority::new(folder.path());
     let expired = authority.sign("node", &["node"], Holds::Expired);
     let data = folder.path().join("data");
-    for program in [
-        crate::processes::support::program("fulcrum-shard-node"),
-        crate::processes::support::program("fulcrum-router"),
-        crate::processes::support::program("fulcrum-coordinator"),
-    ] {
-        let mut command = Command::new(program);
+    for role in [Role::Node, Role::Router, Role::Coordinator] {
+        let mut command = program(role.program());
         command
             .env("FULCRUM__ETCD__ENDPOINTS", "https://127.0.0.1:1")
             .env("FULCRUM__ETCD__CA_FILE", authority.file())
             .env("FULCRUM__ETCD__CERTIFICATE_FILE", &expired.certificate)
             .env("FULCRUM__ETCD__KEY_FILE", &expired.key)
             .args(["--listen", "127.0.0.1:0"]);
-        if program.ends_with("shard-node") {
+        if role == Role::Node {
             command.args(["--node", "1", "--data-dir"]).arg(&data);
         }
         let ended = command.output().unwrap();
@@ -114,41 +95,34 @@ fn a_process_with_an_expired_certificate_does_not_start() {
 
 #[tokio::test]
 async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
-    let Some(mut world) = World::new().await else { return };
+    let Some(mut world) = World::new() else { return };
     world.settings = vec![
         ("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s"),
         ("FULCRUM__SHARD_NODE__TIMES__PLACEMENT_CHECK", "200ms"),
     ];
-    world.add_router();
-    for _ in 0..4 {
-        world.add_node();
-    }
-    world.wait_for_router();
-    until("the cluster map has four nodes", || {
-        let nodes = world.ok(&["status"])["nodes"].clone();
-        nodes.as_array().is_some_and(|nodes| nodes.len() == 4)
-    })
-    .await;
+    world.start(4);
+    world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
-    until("three replicas are in sync", || is_whole(&world)).await;
+    eventually!("three replicas are in sync", is_whole(&world));
 
     add_a_missing_node(&world).await;
     world.ok(&["--deadline", "2s", "put", "users", "alice", "2"]);
     let primary = world.primary().unwrap();
-    until("the primary logs the missing node", || {
+    eventually!("the primary logs the missing node", {
         let log = world.nodes[primary - 1].log();
         log.contains("is not in the cluster map") && log.contains("n9")
-    })
-    .await;
+    });
     assert!(short(&world), "{}", world.group());
     assert!(replicas(&world).contains(&MISSING.0), "the missing node was replaced before `rebuild_after`");
     let got = world.ok(&["--deadline", "2s", "get", "users", "alice"]);
     assert_eq!((&got["value"], &got["receipt"]["achieved"]), (&"2".into(), &"linearizable".into()));
 
     world.ok(&["placement", "set", "--rebuild-after", "2s"]);
-    until("another node has replaced the missing one", || is_whole(&world) && !replicas(&world).contains(&MISSING.0))
-        .await;
+    eventually!(
+        "another node has replaced the missing one",
+        is_whole(&world) && !replicas(&world).contains(&MISSING.0)
+    );
     world.ok(&["--deadline", "2s", "put", "users", "alice", "3"]);
     assert!(!short(&world));
 }
@@ -157,18 +131,10 @@ async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
 /// fail to open data files and stop.
 #[tokio::test]
 async fn a_node_survives_more_connections_than_its_file_limit() {
-    let Some(mut world) = World::new().await else { return };
+    let Some(mut world) = World::new() else { return };
     world.open_files = Some(256);
-    world.add_router();
-    for _ in 0..2 {
-        world.add_node();
-    }
-    world.wait_for_router();
-    until("the cluster map has two nodes", || {
-        let nodes = world.ok(&["status"])["nodes"].clone();
-        nodes.as_array().is_some_and(|nodes| nodes.len() == 2)
-    })
-    .await;
+    world.start(2);
+    world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "users", "--groups", "4", "--replication-factor", "2"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     let address = world.ok(&["status"])["nodes"][0]["address"].clone();
@@ -194,14 +160,8 @@ fn is_closed(mut connection: &TcpStream) -> bool {
 /// Fulcrum itself never does this.
 async fn add_a_missing_node(world: &World) {
     let id = ClusterId::new("test").unwrap();
-    let store = ClusterStore::open(Arc::new(world.etcd.metadata()), id).await.unwrap();
-    let begun = now();
-    while !replaced(&store).await.unwrap() {
-        assert!(
-            now().since(begun) < crate::processes::support::TIMEOUT,
-            "could not replace the replica: the configuration keeps changing"
-        );
-    }
+    let store = ClusterStore::open(Arc::new(world.metadata()), id).await.unwrap();
+    eventually!("the replica is replaced", replaced(&store).await.unwrap());
 }
 
 async fn replaced(store: &ClusterStore) -> Result<bool, StoreError> {

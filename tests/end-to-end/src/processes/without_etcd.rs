@@ -1,17 +1,18 @@
 //! Tests processes that cannot reach etcd, with real processes and required tokens.
 
-use crate::processes::support::{World, probe, until};
+use crate::processes::support::{World, announced, probe};
 use crate::processes::tokens::{Tokens, started};
+use fulcrum_test_support::eventually;
 use std::path::Path;
 
 const MODES: [&str; 3] = ["raft", "paxos", "leaderless"];
 
 #[tokio::test]
 async fn processes_serve_and_start_without_etcd() {
-    let Some(world) = World::new().await else { return };
+    let Some(world) = World::new() else { return };
     let mut tokens = started(world).await;
     let root = tokens.file("root", &tokens.root);
-    until("all nodes are ready", || tokens.world.all_ready()).await;
+    eventually!("all nodes are ready", tokens.world.all_ready());
     for mode in MODES {
         tokens.ok(&root, &["keyspace", "create", mode, "--mode", mode, "--groups", "1"]);
         tokens.ok(&root, &["--deadline", "20s", "put", mode, "k", "1"]);
@@ -21,12 +22,11 @@ async fn processes_serve_and_start_without_etcd() {
     a_node_without_a_connection_takes_part_in_a_scale(&mut tokens, &root).await;
     all_processes_start_after_a_power_cut(&mut tokens, &app).await;
 
-    tokens.world.etcd.start_again().await;
-    until("all nodes have a lease again", || {
+    tokens.world.etcd.start_again();
+    eventually!("all nodes have a lease again", {
         let nodes = tokens.ok(&root, &["status"])["nodes"].clone();
         (0..3).all(|at| nodes[at]["leased"] == true && nodes[at]["metadata_problem"].is_null())
-    })
-    .await;
+    });
     tokens.ok(&app, &["--deadline", "20s", "put", "sync", "k", "2"]);
 }
 
@@ -38,16 +38,15 @@ async fn a_node_without_a_connection_takes_part_in_a_scale(tokens: &mut Tokens, 
     tokens.world.without_etcd = Some(node);
     tokens.world.restart_node(node);
     tokens.world.without_etcd = None;
-    until("the status shows the node's relay", || {
+    eventually!("the status shows the node's relay", {
         let problem = tokens.ok(root, &["status"])["nodes"][node - 1]["metadata_problem"].clone();
         problem.as_str().is_some_and(|problem| problem.contains("relayed by"))
-    })
-    .await;
+    });
     let metrics = probe(&tokens.world.probed[node - 1], "/metrics").1;
     assert!(metrics.contains("fulcrum_metadata_disconnected 1"), "{metrics}");
     tokens.ok(root, &["keyspace", "create", "sync", "--groups", "1"]);
     tokens.ok(root, &["keyspace", "scale", "leaderless", "--groups", "2"]);
-    until("all nodes are ready", || tokens.world.all_ready()).await;
+    eventually!("all nodes are ready", tokens.world.all_ready());
 }
 
 async fn all_processes_start_after_a_power_cut(tokens: &mut Tokens, app: &Path) {
@@ -63,7 +62,7 @@ async fn all_processes_start_after_a_power_cut(tokens: &mut Tokens, app: &Path) 
     assert!(!early.status.success(), "two unchecked voters have elected a primary");
     tokens.world.restart_node(3);
     let coordinator = tokens.world.coordinator();
-    coordinator.address();
+    announced(&coordinator, "address");
     for mode in MODES {
         assert_eq!(tokens.ok(app, &["--deadline", "20s", "get", mode, "k"])["value"], "1");
         tokens.ok(app, &["--deadline", "20s", "put", mode, "l", "2"]);

@@ -1,18 +1,19 @@
 //! TLS to etcd: which certificates are rejected, and the error messages.
 
-use super::{next, put};
-use crate::etcd::testing::{Authority, Etcd, Holds, Setup, Signed};
+use super::{config_for, next, put};
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{Metadata, MetadataError, Op, Revision};
+use fulcrum_test_support::certificates::{Authority, Holds, Signed};
+use fulcrum_test_support::etcd::Etcd;
 use std::path::Path;
 use std::time::Duration;
 
 const HERE: &[&str] = &["localhost", "127.0.0.1"];
 
 /// Starts an etcd that serves TLS with `certificate` and requires client certificates.
-async fn encrypted(authority: &Authority, certificate: Signed) -> Option<Etcd> {
-    let setup = Setup { certificate: Some(certificate), clients_authority: Some(authority.file()), ..Setup::default() };
-    Etcd::start_as(setup).await
+fn encrypted(authority: &Authority, own: Signed) -> Option<Etcd> {
+    let [certificate, key, ca] = [own.certificate, own.key, authority.file()].map(|file| file.display().to_string());
+    Etcd::start_with(&["--cert-file", &certificate, "--key-file", &key, "--client-cert-auth", "--trusted-ca-file", &ca])
 }
 
 fn reached(etcd: &Etcd, authority: &Path, own: Option<&Signed>) -> EtcdConfig {
@@ -20,7 +21,7 @@ fn reached(etcd: &Etcd, authority: &Path, own: Option<&Signed>) -> EtcdConfig {
         ca_file: Some(authority.to_owned()),
         certificate_file: own.map(|own| own.certificate.clone()),
         key_file: own.map(|own| own.key.clone()),
-        ..etcd.config()
+        ..config_for(etcd)
     }
 }
 
@@ -44,7 +45,7 @@ async fn is_refused(config: EtcdConfig, words: &[&str]) {
 async fn all_calls_succeed_with_mutual_tls() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(mut etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)).await else {
+    let Some(mut etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)) else {
         return;
     };
     let own = authority.sign("node", &["node"], Holds::Now);
@@ -57,7 +58,7 @@ async fn all_calls_succeed_with_mutual_tls() {
 
     etcd.stop();
     assert!(matches!(store.get("/a").await, Err(MetadataError::Unavailable(_))));
-    etcd.start_again().await;
+    etcd.start_again();
     let mut tries = 0;
     while store.keep_alive(lease).await.is_err() {
         tries += 1;
@@ -74,7 +75,7 @@ async fn errors_of_invalid_certificates_name_the_setting_to_change() {
     let authority = Authority::new(&folder.path().join("authority"));
     let stranger = Authority::new(&folder.path().join("stranger"));
     let namesake = Authority::new(&folder.path().join("later/authority"));
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)).await else {
+    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)) else {
         return;
     };
     let own = authority.sign("node", &["node"], Holds::Now);
@@ -94,7 +95,7 @@ async fn errors_of_invalid_certificates_name_the_setting_to_change() {
 async fn an_expired_certificate_of_etcd_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Expired)).await else {
+    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Expired)) else {
         return;
     };
     let own = authority.sign("node", &["node"], Holds::Now);
@@ -107,7 +108,7 @@ async fn an_expired_certificate_of_etcd_is_reported() {
 async fn the_name_in_etcds_certificate_can_be_configured() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", &["etcd.example"], Holds::Now)).await else {
+    let Some(etcd) = encrypted(&authority, authority.sign("etcd", &["etcd.example"], Holds::Now)) else {
         return;
     };
     let own = authority.sign("node", &["node"], Holds::Now);
@@ -121,7 +122,7 @@ async fn the_name_in_etcds_certificate_can_be_configured() {
 async fn a_renewed_certificate_is_used_without_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)).await else {
+    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)) else {
         return;
     };
     let strangers = Authority::new(&folder.path().join("strangers")).sign("node", &["node"], Holds::Now);

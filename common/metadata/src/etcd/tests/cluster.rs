@@ -1,10 +1,10 @@
 //! Tests of [`ClusterStore`] over etcd. The services use this combination.
 
-use super::compact;
+use super::{compact, store_in};
 use crate::conformance::{next, taken_over};
-use crate::etcd::testing::Etcd;
 use crate::{CasResult, ClusterEvent, ClusterStore, Metadata};
 use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+use fulcrum_test_support::etcd::Etcd;
 use fulcrum_types::{GroupConfiguration, GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ async fn swap(store: &ClusterStore, by: u64) -> GroupConfiguration {
 
 #[tokio::test]
 async fn keyspaces_configurations_and_leases_are_stored_in_etcd() {
-    let Some(etcd) = Etcd::start().await else { return };
-    let store = cluster(etcd.metadata()).await;
+    let Some(etcd) = Etcd::start() else { return };
+    let store = cluster(store_in(&etcd)).await;
     let largest =
         KeyspaceOptions { groups: fulcrum_cluster::keyspace::MAX_GROUPS, ..KeyspaceOptions::of(Mode::Sync, 3) };
     let (id, map) = store.create_keyspace("large", largest).await.unwrap();
@@ -54,8 +54,8 @@ async fn keyspaces_configurations_and_leases_are_stored_in_etcd() {
 /// not received yet.
 #[tokio::test]
 async fn a_watch_continues_after_an_outage_and_a_compaction() {
-    let Some(mut etcd) = Etcd::start().await else { return };
-    let store = cluster(etcd.metadata()).await;
+    let Some(mut etcd) = Etcd::start() else { return };
+    let store = cluster(store_in(&etcd)).await;
     let one = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Sync, 3) };
     let (_, map) = store.create_keyspace("a", one).await.unwrap();
     let mut events = store.watch();
@@ -65,10 +65,10 @@ async fn a_watch_continues_after_an_outage_and_a_compaction() {
     assert_eq!(next(&mut events).await, ClusterEvent::Configuration(GroupId(1), won));
 
     etcd.stop();
-    etcd.start_again().await;
+    etcd.start_again();
     // Another client changes the configuration twice, and then etcd's history is compacted. The watch may reconnect
     // before or after the compaction. In both cases, it must deliver the latest configuration.
-    let others = ClusterStore::open(Arc::new(etcd.metadata()), store.cluster_id().clone()).await.unwrap();
+    let others = ClusterStore::open(Arc::new(store_in(&etcd)), store.cluster_id().clone()).await.unwrap();
     swap(&others, 2).await;
     let won = swap(&others, 3).await;
     compact(&etcd, crate::Revision(won.version.0)).await;

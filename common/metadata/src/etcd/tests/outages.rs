@@ -1,10 +1,10 @@
 //! Behaviour and error messages while etcd is unreachable, slow or restarting.
 
-use super::{compact, next, put};
-use crate::etcd::testing::Etcd;
+use super::{compact, next, put, store_in};
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{LeaseId, Metadata, MetadataError, Op, Revision, WatchError};
 use fulcrum_api::sockets::ReservedPort;
+use fulcrum_test_support::etcd::Etcd;
 use futures::StreamExt;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
@@ -108,7 +108,7 @@ async fn writes_that_may_have_arrived_have_an_unknown_outcome() {
 
 #[tokio::test]
 async fn calls_succeed_if_one_endpoint_works() {
-    let Some(etcd) = Etcd::start().await else { return };
+    let Some(etcd) = Etcd::start() else { return };
     let (_port, endpoint) = unreachable_endpoint();
     let store = at(&[endpoint.clone(), etcd.endpoint(), endpoint]);
     for _ in 0..20 {
@@ -119,7 +119,7 @@ async fn calls_succeed_if_one_endpoint_works() {
 
 #[tokio::test]
 async fn a_silent_endpoint_is_tried_only_once() {
-    let Some(etcd) = Etcd::start().await else { return };
+    let Some(etcd) = Etcd::start() else { return };
     let store = at(&[silent().await, etcd.endpoint()]);
     unknown(store.txn(vec![], vec![Op::put("/a", "1")]).await);
     for _ in 0..5 {
@@ -129,7 +129,7 @@ async fn a_silent_endpoint_is_tried_only_once() {
 
 #[tokio::test]
 async fn a_call_that_its_caller_cancels_also_marks_a_silent_endpoint() {
-    let Some(etcd) = Etcd::start().await else { return };
+    let Some(etcd) = Etcd::start() else { return };
     let store = at(&[silent().await, etcd.endpoint()]);
     let dropped = tokio::time::timeout(Duration::from_millis(200), store.get("/a")).await;
     assert!(dropped.is_err(), "{dropped:?}");
@@ -138,8 +138,8 @@ async fn a_call_that_its_caller_cancels_also_marks_a_silent_endpoint() {
 
 #[tokio::test]
 async fn calls_watches_and_leases_work_again_after_an_outage() {
-    let Some(mut etcd) = Etcd::start().await else { return };
-    let store = etcd.metadata();
+    let Some(mut etcd) = Etcd::start() else { return };
+    let store = store_in(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
     let held = Op::Put { key: "/n".to_owned(), value: "x".into(), lease: Some(lease) };
     store.txn(vec![], vec![held]).await.unwrap();
@@ -153,7 +153,7 @@ async fn calls_watches_and_leases_work_again_after_an_outage() {
     assert!(!matches!(lost, MetadataError::NoSuchLease { .. }), "{lost}");
     unavailable(store.get("/a").await);
 
-    etcd.start_again().await;
+    etcd.start_again();
     // Retry, because the first calls after etcd's restart may still use the old, broken connection.
     let mut tries = 0;
     while store.keep_alive(lease).await.is_err() {

@@ -1,16 +1,14 @@
 //! Authentication: users, and tokens that expire.
 
-use super::{compact_as, next, plain_client, put};
-use crate::etcd::testing::{Etcd, Setup};
+use super::{compact_as, config_for, next, plain_client, put};
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{LeaseId, Metadata, MetadataError, Op, Revision};
+use fulcrum_test_support::etcd::Etcd;
 use std::time::Duration;
 
 /// Starts an etcd with a user `root`. `arguments` configure its tokens.
 async fn guarded(arguments: &[&str]) -> Option<Etcd> {
-    let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-    let setup = Setup { arguments, ..Setup::default() };
-    let etcd = Etcd::start_as(setup).await?;
+    let etcd = Etcd::start_with(arguments)?;
     let mut client = plain_client(&etcd).await;
     client.user_add("root", "right", None).await.unwrap();
     client.user_grant_role("root", "root").await.unwrap();
@@ -29,7 +27,7 @@ fn with(etcd: &Etcd, user: Option<(&str, &str)>) -> EtcdMetadata {
     EtcdMetadata::new(EtcdConfig {
         user: user.map(|(name, _)| name.to_owned()),
         password: user.map(|(_, password)| password.to_owned()),
-        ..etcd.config()
+        ..config_for(etcd)
     })
     .unwrap()
 }
@@ -127,7 +125,7 @@ async fn a_token_that_etcd_lost_in_a_restart_is_renewed() {
     let store = right(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
     etcd.stop();
-    etcd.start_again().await;
+    etcd.start_again();
     let mut tries = 0;
     // Retry, because the first calls after etcd's restart may still use the old, broken connection.
     while let Err(error) = store.keep_alive(lease).await {

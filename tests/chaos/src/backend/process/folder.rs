@@ -3,14 +3,13 @@
 //!
 //! A running invocation holds a lock on its directory. On loopback, the directory also contains a list of all started
 //! processes. An unlocked directory belongs to an invocation that has ended. The next invocation deletes that directory
-//! ([`sweep`]) and kills the listed processes that still run. A process is killed only if its id, start time and
-//! program match the list. In isolated namespaces, the kernel has already killed all processes.
+//! ([`sweep`]) and kills the listed processes that still run. A process is killed only if its id and start time
+//! match the list. In isolated namespaces, the kernel has already killed all processes.
 
 use super::super::Member;
 use anyhow::{Context, Result};
+use fulcrum_test_support::process::{Identity, Signal};
 use fulcrum_types::NodeId;
-use rustix::process::{Pid, Signal, kill_process};
-use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -19,14 +18,6 @@ use std::sync::Arc;
 const PREFIX: &str = "cluster-";
 const LEDGER: &str = "processes.json";
 const LOCK: &str = "lock";
-
-/// A process that the chaos tool has started.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct StartedProcess {
-    pid: i32,
-    ticks: u64,
-    program: PathBuf,
-}
 
 /// The directory of a cluster. It stays locked until the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -86,10 +77,10 @@ impl Folder {
     }
 
     /// Adds a process to the list of started processes.
-    pub(super) fn enter(&self, pid: i32) -> Result<()> {
+    pub(super) fn enter(&self, process: Identity) -> Result<()> {
         let mut started = ledger(&self.path)?;
-        started.retain(StartedProcess::is_running);
-        started.extend(StartedProcess::seen(pid));
+        started.retain(Identity::is_running);
+        started.push(process);
         let (file, draft) = (self.path.join(LEDGER), self.path.join("processes.new"));
         std::fs::write(&draft, serde_json::to_vec_pretty(&started)?)
             .and_then(|()| std::fs::rename(&draft, &file))
@@ -138,15 +129,15 @@ pub fn sweep(parent: &Path) -> Result<()> {
         if lock.try_lock().is_err() {
             continue;
         }
-        for left in ledger(&path)?.iter().filter(|left| left.is_running()) {
-            left.kill();
+        for left in ledger(&path)? {
+            left.signal(Signal::KILL);
         }
         std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     Ok(())
 }
 
-fn ledger(folder: &Path) -> Result<Vec<StartedProcess>> {
+fn ledger(folder: &Path) -> Result<Vec<Identity>> {
     let file = folder.join(LEDGER);
     match std::fs::read(&file) {
         Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| format!("cannot read {}", file.display())),
@@ -194,35 +185,10 @@ pub(super) fn empty(directory: &Path, but: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-impl StartedProcess {
-    /// Reads the data of a process from `/proc`. Returns `None` if it has ended.
-    fn seen(pid: i32) -> Option<Self> {
-        let folder = PathBuf::from(format!("/proc/{pid}"));
-        let stat = std::fs::read_to_string(folder.join("stat")).ok()?;
-        // The process name in parentheses can contain any character. After it, the state is the first field and the
-        // start time is the twentieth.
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        if matches!(fields.first(), Some(&("Z" | "X"))) {
-            return None;
-        }
-        Some(Self { pid, ticks: fields.get(19)?.parse().ok()?, program: std::fs::read_link(folder.join("exe")).ok()? })
-    }
-
-    fn is_running(&self) -> bool {
-        StartedProcess::seen(self.pid).as_ref() == Some(self)
-    }
-
-    fn kill(&self) {
-        if let Some(pid) = Pid::from_raw(self.pid).filter(|_| self.is_running()) {
-            // The process may have ended in the meantime, which is fine.
-            let _ = kill_process(pid, Signal::KILL);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_test_support::wait::{TIMEOUT, until};
     use std::process::{Child, Command};
 
     fn sleeping() -> Child {
@@ -230,26 +196,22 @@ mod tests {
     }
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "the test has no event loop, and waits at most 5 s")]
     fn sweep_removes_only_the_remains_of_ended_commands() {
         let parent = tempfile::tempdir().unwrap();
         let (alive, dead) = (Folder::make(parent.path()).unwrap(), Folder::make(parent.path()).unwrap());
         assert_ne!(alive.path, dead.path);
         let (mut kept, mut left) = (sleeping(), sleeping());
         for (folder, child) in [(&alive, &kept), (&dead, &left)] {
-            folder.enter(i32::try_from(child.id()).unwrap()).unwrap();
+            folder.enter(Identity::of(child.id())).unwrap();
         }
         let path = dead.path.clone();
         drop(dead);
         // Retry the cleanup. A child process that another test has just forked inherits the directory lock and holds it
         // until `exec`.
-        for _ in 0..500 {
+        until(TIMEOUT, || {
             sweep(parent.path()).unwrap();
-            if !path.exists() {
-                break;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(10));
-        }
+            !path.exists()
+        });
         assert!(alive.path.exists() && !path.exists());
         assert!(!left.wait().unwrap().success(), "the remaining process was killed");
         assert!(kept.try_wait().unwrap().is_none(), "the process of a running command was not killed");
@@ -257,19 +219,5 @@ mod tests {
         kept.wait().unwrap();
         alive.remove().unwrap();
         sweep(&parent.path().join("none")).unwrap();
-    }
-
-    #[test]
-    fn a_process_is_identified_by_its_program_and_start_time() {
-        let mut child = sleeping();
-        let seen = StartedProcess::seen(i32::try_from(child.id()).unwrap()).unwrap();
-        let other = StartedProcess { program: "/bin/cat".into(), ..seen.clone() };
-        let later = StartedProcess { ticks: seen.ticks + 1, ..seen.clone() };
-        assert!(seen.is_running() && !other.is_running() && !later.is_running());
-        other.kill();
-        assert!(child.try_wait().unwrap().is_none());
-        child.kill().unwrap();
-        child.wait().unwrap();
-        assert!(!seen.is_running());
     }
 }

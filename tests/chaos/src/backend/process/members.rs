@@ -4,21 +4,17 @@ use super::super::{Condition, Member, Signal};
 use super::folder::Folder;
 use super::{Links, Setup};
 use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, kill_process};
+use fulcrum_test_support::cluster::{Launcher, Role};
+use fulcrum_test_support::etcd;
+use fulcrum_test_support::process::{self, Identity, Process};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::process::{Child, Command};
+use std::process::Command;
 
 const CLUSTER: &str = "chaos";
-const PROBE_WITHIN: Duration = Duration::from_secs(1);
-const LONGEST_ANSWER: u64 = 64 * 1024;
-const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The addresses that a member uses.
 #[derive(Clone, Debug)]
@@ -43,7 +39,7 @@ pub(super) struct Members {
     /// Whether to record processes for later cleanup. Needed on loopback, where members keep running if the chaos tool
     /// is killed.
     keep_ledger: bool,
-    children: BTreeMap<Member, Child>,
+    children: BTreeMap<Member, Process>,
 }
 
 impl Members {
@@ -62,91 +58,60 @@ impl Members {
         if self.condition(member)? != Condition::Gone {
             bail!("{member} is already running");
         }
-        let program = match member {
-            Member::Etcd => self.etcd.clone(),
-            Member::Node(_) => self.programs.join("fulcrum-shard-node"),
-            Member::Router(_) => self.programs.join("fulcrum-router"),
-        };
-        let mut line = wrapped;
-        line.push(program.display().to_string());
-        line.extend(self.arguments(member, address));
-        let path = self.folder.log(member);
-        let log = File::options().create(true).append(true).open(&path);
-        let log = log.with_context(|| format!("cannot open {}", path.display()))?;
-        let mut command = Command::new(&line[0]);
-        command
-            .args(&line[1..])
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            // Ctrl-C must reach only the chaos tool, which then stops the members itself.
-            .process_group(0)
-            .kill_on_drop(true);
-        if let Member::Node(node) = member {
-            command.env("FULCRUM__SHARD_NODE__FAILPOINTS", self.folder.failpoints(node));
-        }
-        let child = command.spawn().with_context(|| format!("cannot start {}", line[0]))?;
-        if let Some(pid) = child.id().filter(|_| self.keep_ledger) {
-            self.folder.enter(i32::try_from(pid).unwrap_or(0))?;
+        let mut command = process::wrapped(&wrapped, self.command(member, address));
+        // Ctrl-C must reach only the chaos tool, which then stops the members itself.
+        command.process_group(0);
+        let child = Process::start(command, &self.folder.log(member))?;
+        if self.keep_ledger {
+            self.folder.enter(Identity::of(child.pid()))?;
         }
         self.children.insert(member, child);
         Ok(())
     }
 
-    fn arguments(&self, member: Member, address: &Address) -> Vec<String> {
-        let data = self.folder.data(member).display().to_string();
-        if member == Member::Etcd {
-            return etcd_arguments(address, data);
-        }
-        let mut arguments = flags([
-            ("--etcd", &address.etcd),
-            ("--cluster-id", CLUSTER),
-            ("--listen", &address.listens),
-            ("--metrics-listen", &address.probed),
-        ]);
-        arguments.push("--insecure-listen".to_owned());
-        if let Member::Node(node) = member {
-            let (number, zone) = (node.0.to_string(), format!("zone-{}", node.0));
-            arguments.extend(flags([
-                ("--node", &number),
-                ("--zone", &zone),
-                ("--data-dir", &data),
-                ("--advertise", &address.serves),
-            ]));
-        }
-        arguments
+    fn command(&self, member: Member, address: &Address) -> Command {
+        let Address { listens, serves, probed, peers, .. } = address;
+        let launcher =
+            Launcher { programs: self.programs.clone(), etcd: address.etcd.clone(), cluster: CLUSTER.into() };
+        let data = self.folder.data(member);
+        let mut command = match member {
+            Member::Etcd => {
+                let (clients, peers) = (format!("http://{listens}"), format!("http://{peers}"));
+                return etcd::member(&self.etcd, CLUSTER, &data, &clients, &peers);
+            }
+            Member::Router(_) => launcher.service(Role::Router, listens, probed),
+            Member::Node(node) => {
+                let mut command = launcher.node(node.0, node.0, &data, listens, probed);
+                command.args(["--advertise", serves]);
+                command.env("FULCRUM__SHARD_NODE__FAILPOINTS", self.folder.failpoints(node));
+                command
+            }
+        };
+        command.arg("--insecure-listen");
+        command
     }
 
-    pub(super) fn pid(&self, member: Member) -> Result<i32> {
-        let pid = self.children.get(&member).and_then(Child::id);
-        let pid = pid.with_context(|| format!("{member} is not running"))?;
-        i32::try_from(pid).context("invalid process id")
+    pub(super) fn process(&self, member: Member) -> Result<&Process> {
+        self.children.get(&member).with_context(|| format!("{member} is not running"))
     }
 
     pub(super) fn signal(&mut self, member: Member, signal: Signal) -> Result<()> {
-        let pid = Pid::from_raw(self.pid(member)?).context("invalid process id")?;
-        let number = match signal {
-            Signal::Kill => rustix::process::Signal::KILL,
-            Signal::Stop => rustix::process::Signal::STOP,
-            Signal::Continue => rustix::process::Signal::CONT,
-            Signal::Terminate => rustix::process::Signal::TERM,
-        };
-        kill_process(pid, number).with_context(|| format!("cannot send a signal to {member}"))
+        self.process(member)?.signal(match signal {
+            Signal::Kill => process::Signal::KILL,
+            Signal::Stop => process::Signal::STOP,
+            Signal::Continue => process::Signal::CONT,
+            Signal::Terminate => process::Signal::TERM,
+        });
+        Ok(())
     }
 
     /// Reads the state of a member's process from `/proc`.
     pub(super) fn condition(&mut self, member: Member) -> Result<Condition> {
-        let Some(child) = self.children.get_mut(&member) else {
-            return Ok(Condition::Gone);
-        };
-        if child.try_wait().with_context(|| format!("cannot check the process of {member}"))?.is_some() {
+        if self.children.get_mut(&member).is_none_or(|child| child.exit_status().is_some()) {
             self.children.remove(&member);
             return Ok(Condition::Gone);
         }
-        let pid = self.pid(member)?;
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().next());
-        Ok(match state {
+        Ok(match process::stat(self.process(member)?.pid()).first().map(String::as_str) {
             Some("T" | "t") => Condition::Stopped,
             Some("Z" | "X") | None => Condition::Gone,
             Some(_) => Condition::Running,
@@ -154,62 +119,20 @@ impl Members {
     }
 
     /// Kills all members and waits for them to end.
-    pub(super) async fn end_all(&mut self) {
-        for (_, mut child) in std::mem::take(&mut self.children) {
-            // Killing a process that has already ended fails, which is fine.
-            let _ = child.start_kill();
-            let _ = tokio::time::timeout(ENDS_WITHIN, child.wait()).await;
-        }
+    pub(super) fn end_all(&mut self) {
+        self.children.clear();
     }
-}
-
-fn etcd_arguments(address: &Address, data: String) -> Vec<String> {
-    let clients = format!("http://{}", address.listens);
-    let peers = format!("http://{}", address.peers);
-    let cluster = format!("{CLUSTER}={peers}");
-    flags([
-        ("--name", CLUSTER),
-        ("--data-dir", &data),
-        ("--initial-cluster", &cluster),
-        ("--listen-client-urls", &clients),
-        ("--advertise-client-urls", &clients),
-        ("--listen-peer-urls", &peers),
-        ("--initial-advertise-peer-urls", &peers),
-    ])
-}
-
-fn flags<const N: usize>(flags: [(&str, &str); N]) -> Vec<String> {
-    let both = |(flag, value): (&str, &str)| [flag.to_owned(), value.to_owned()];
-    flags.into_iter().flat_map(both).collect()
 }
 
 /// Checks whether a member reports that it is ready.
 pub(in crate::backend) async fn ready(member: Member, at: &str) -> Result<(), String> {
-    let path = match member {
-        Member::Etcd => "/health",
-        _ => "/readyz",
+    let role = match member {
+        Member::Etcd => Role::Etcd,
+        Member::Node(_) => Role::Node,
+        Member::Router(_) => Role::Router,
     };
-    let asked = tokio::time::timeout(PROBE_WITHIN, get(at, path)).await;
-    let answer = match asked {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => return Err(format!("no response: {error}")),
-        Err(_) => return Err(format!("no response within {} s", PROBE_WITHIN.as_secs())),
-    };
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
-    match head.split(' ').nth(1) {
-        Some("200") if member != Member::Etcd || body.contains("\"true\"") => Ok(()),
-        _ => Err(body.trim().to_owned()),
-    }
-}
-
-/// Sends an HTTP GET request and returns the whole response.
-pub(in crate::backend) async fn get(at: &str, path: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(at).await?;
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {at}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    stream.take(LONGEST_ANSWER).read_to_string(&mut answer).await?;
-    Ok(answer)
+    let at = at.to_owned();
+    tokio::task::spawn_blocking(move || role.ready(&at)).await.map_err(|error| error.to_string())?
 }
 
 /// Appends to a file until the disk is full.

@@ -1,6 +1,7 @@
 //! A keyspace is dropped while transactions are in flight. Keys of other keyspaces must not stay locked.
 
 use super::*;
+use fulcrum_test_support::eventually;
 
 /// Returns three keys in different groups: one in `accounts`, which has the home group, and two in `stock`. Also
 /// returns the two `stock` keys separately.
@@ -96,11 +97,7 @@ async fn another_router_finishes_a_drop() {
     let store = world.cluster.store();
     // Simulates a router that crashed after it began to drop the keyspace.
     let (id, _) = store.begin_drop("accounts").await.unwrap();
-    let began = Instant::now();
-    while store.load_map().await.unwrap().keyspace(id).is_some() {
-        assert!(began.elapsed() < TIMEOUT, "the groups still exist");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually!("the keyspace is gone", store.load_map().await.unwrap().keyspace(id).is_none());
     let map = store.load_map().await.unwrap();
     assert!(map.is_drained(GroupId(1)) && !map.groups().contains_key(&GroupId(1)));
 }

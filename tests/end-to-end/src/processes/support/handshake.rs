@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use fulcrum_metadata::etcd::testing::Signed;
+use fulcrum_test_support::certificates::Signed;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The start of an HTTP/2 connection by a client: the preface and empty settings.

@@ -1,14 +1,15 @@
 //! Starts a cluster, uses it, kills and restarts a node, and stops the cluster.
 
-use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use fulcrum_test_support::cluster::built_programs;
+use fulcrum_test_support::etcd;
+use fulcrum_test_support::process::{Identity, Signal};
+use fulcrum_test_support::wait::{TIMEOUT, until};
 use serde_json::Value;
 
 struct World {
     folder: tempfile::TempDir,
-    /// The folder in which `up` builds the programs.
-    programs: PathBuf,
     base_port: u16,
 }
 
@@ -20,11 +21,10 @@ fn succeeds(command: &mut Command) -> String {
 
 impl World {
     fn new() -> Self {
-        let programs = Path::new(env!("CARGO_BIN_EXE_xtask")).parent().unwrap().to_owned();
         // Derive the base port from the process id. This avoids the default port, and makes a conflict with concurrent
         // tests unlikely.
         let base_port = 20_000 + u16::try_from(std::process::id() % 190).unwrap() * 200;
-        Self { folder: tempfile::tempdir().unwrap(), programs, base_port }
+        Self { folder: tempfile::tempdir().unwrap(), base_port }
     }
 
     fn cluster(&self, arguments: &[&str]) -> Output {
@@ -38,21 +38,22 @@ impl World {
 
     fn up(&self, arguments: &[&str]) -> Output {
         let base_port = self.base_port.to_string();
-        let own = ["up", "--base-port", &base_port];
+        let programs = built_programs().display().to_string();
+        let own = ["up", "--base-port", &base_port, "--programs", &programs];
         self.cluster(&[&own, arguments].concat())
     }
 
     fn fulcrum(&self, arguments: &[&str]) -> String {
         let router = format!("127.0.0.1:{}", self.base_port);
-        let mut command = Command::new(self.programs.join("fulcrum"));
+        let mut command = Command::new(built_programs().join("fulcrum"));
         succeeds(command.args(["--router", &router, "--deadline", "20s"]).args(arguments))
     }
 
-    fn pid(&self, name: &str) -> u64 {
+    fn process(&self, name: &str) -> Identity {
         let ledger = std::fs::read(self.folder.path().join("processes.json")).unwrap();
         let ledger: Value = serde_json::from_slice(&ledger).unwrap();
         let mut started = ledger["started"].as_array().unwrap().iter();
-        started.find(|one| one["name"] == name).unwrap()["pid"].as_u64().unwrap()
+        serde_json::from_value(started.find(|one| one["name"] == name).unwrap()["process"].clone()).unwrap()
     }
 }
 
@@ -63,26 +64,13 @@ impl Drop for World {
     }
 }
 
-fn is_alive(pid: u64) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, fields)| !fields.starts_with('Z'))
-}
-
-fn kill_at_once(pid: u64) {
-    succeeds(Command::new("kill").args(["-9", &pid.to_string()]));
-    // Wait for the process to exit, because the signal takes effect asynchronously.
-    while is_alive(pid) {
-        std::thread::yield_now();
-    }
-}
-
 fn said(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
 #[test]
 fn a_cluster_survives_the_restart_of_a_node_and_keeps_its_data() {
-    if std::env::var_os("FULCRUM_ETCD").is_some_and(|named| named == "none") {
+    if etcd::for_tests().is_none() {
         return;
     }
     let world = World::new();
@@ -102,8 +90,9 @@ fn a_cluster_survives_the_restart_of_a_node_and_keeps_its_data() {
     world.fulcrum(&["txn", "run", "-e", "if orders a = 1", "-e", "put orders a 2", "-e", "put orders b 2"]);
     assert!(world.fulcrum(&["get", "orders", "b"]).contains('2'));
 
-    let (victim, survivor) = (world.pid("node-1"), world.pid("node-2"));
-    kill_at_once(victim);
+    let (victim, survivor) = (world.process("node-1"), world.process("node-2"));
+    victim.signal(Signal::KILL);
+    until(TIMEOUT, || !victim.is_running()).unwrap();
     world.fulcrum(&["put", "orders", "a", "3"]);
     let status = world.cluster(&["status"]);
     assert_eq!(status.status.code(), Some(1));
@@ -114,17 +103,16 @@ fn a_cluster_survives_the_restart_of_a_node_and_keeps_its_data() {
     let again = world.up(&[]);
     assert!(again.status.success(), "{}", said(&again));
     assert!(said(&again).contains("starting node-1") && !said(&again).contains("starting node-2"));
-    assert_eq!(world.pid("node-2"), survivor);
+    assert_eq!(world.process("node-2"), survivor);
     assert!(world.fulcrum(&["get", "orders", "a"]).contains('3'));
 
-    let all: Vec<u64> = ["etcd", "node-1", "node-2", "node-3", "router-1", "router-2", "coordinator"]
-        .map(|name| world.pid(name))
-        .to_vec();
+    let all =
+        ["etcd", "node-1", "node-2", "node-3", "router-1", "router-2", "coordinator"].map(|name| world.process(name));
     let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
     let down = world.cluster(&["down"]);
     assert!(down.status.success(), "{}", said(&down));
     assert!(!said(&down).contains("killed"), "a process did not stop by itself: {}", said(&down));
-    assert!(all.iter().all(|pid| !is_alive(*pid)));
+    assert!(!all.iter().any(Identity::is_running));
     assert!(stranger.try_wait().unwrap().is_none(), "a foreign process was killed");
     stranger.kill().unwrap();
     stranger.wait().unwrap();

@@ -1,5 +1,7 @@
 //! Runs `xtask` with a fake cargo script, and checks the cargo calls, exit codes and signal handling.
 
+mod cluster;
+
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};

@@ -1,4 +1,6 @@
 //! Certificates for tests: a private certificate authority and the certificates that it signs.
+//!
+//! The functions panic if they cannot write a file.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -34,10 +36,6 @@ pub enum Holds {
 
 impl Authority {
     /// Creates a certificate authority named after `folder`, and writes its files there.
-    ///
-    /// # Panics
-    /// If files cannot be written.
-    #[must_use]
     pub fn new(folder: &Path) -> Self {
         std::fs::create_dir_all(folder).unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -52,36 +50,23 @@ impl Authority {
     }
 
     /// The authority's own certificate.
-    #[must_use]
     pub fn file(&self) -> PathBuf {
         self.folder.join("authority.pem")
     }
 
     /// Signs a certificate for `names` that is valid for both servers and clients. `file` is the base name of the
     /// certificate and key files.
-    ///
-    /// # Panics
-    /// If files cannot be written.
-    #[must_use]
     pub fn sign(&self, file: &str, names: &[&str], holds: Holds) -> Signed {
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.sign_for(&usages, file, names, holds)
     }
 
     /// Signs a certificate for clients only.
-    ///
-    /// # Panics
-    /// If files cannot be written.
-    #[must_use]
     pub fn sign_for_clients(&self, file: &str, names: &[&str], holds: Holds) -> Signed {
         self.sign_for(&[ExtendedKeyUsagePurpose::ClientAuth], file, names, holds)
     }
 
     /// Signs a certificate for servers only.
-    ///
-    /// # Panics
-    /// If files cannot be written.
-    #[must_use]
     pub fn sign_for_servers(&self, file: &str, names: &[&str], holds: Holds) -> Signed {
         self.sign_for(&[ExtendedKeyUsagePurpose::ServerAuth], file, names, holds)
     }
