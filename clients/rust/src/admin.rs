@@ -16,6 +16,18 @@ use fulcrum_types::{
 use std::time::Duration;
 
 /// Operator requests. Obtained from [`Client::admin`].
+///
+/// Every method fails with [`Error::Request`] if the token lacks a right, and with [`Error::Unreachable`] if no router
+/// answers before the deadline. Each method names its further reasons for [`Error::Request`].
+///
+/// ```no_run
+/// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+/// let admin = client.admin();
+/// admin.create_keyspace("orders", fulcrum_client::KeyspaceSpec::default()).await?;
+/// let status = admin.status(Some("orders")).await?;
+/// println!("{} groups on {} nodes", status.groups.len(), status.nodes.len());
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Admin {
     client: Client,

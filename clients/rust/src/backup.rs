@@ -17,6 +17,20 @@ use fulcrum_types::{CutId, GroupId, KeyspaceId, LogPosition, MapVersion};
 
 /// A consistent cut through all groups. Each transaction is either completely included or completely excluded. Created
 /// by [`Client::cut`].
+///
+/// ```no_run
+/// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+/// let cut = client.cut(&[]).await?;
+/// for group in &cut.groups {
+///     let mut pages = cut.pages(group.group, Default::default());
+///     while let Some(rows) = pages.next().await? {
+///         println!("{} rows", rows.len());
+///         cut.keep().await?;
+///     }
+/// }
+/// cut.end().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Cut {
     client: Client,

@@ -113,7 +113,7 @@ impl Client {
     /// of their group, whatever the local wall clock shows.
     ///
     /// # Errors
-    /// See [`Error::action`].
+    /// [`Error::Unreachable`] if no router answers before the deadline.
     pub async fn time_ms(&self) -> Result<u64, Error> {
         let identity = self.inner.identity(self.inner.until(None)).await?;
         Ok(identity.time_ms(identity::now()))
@@ -121,8 +121,19 @@ impl Client {
 
     /// Looks up the outcome of a write whose response was lost.
     ///
+    /// ```no_run
+    /// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+    /// use fulcrum_client::{Error, Outcome};
+    ///
+    /// if let Err(Error::Unknown { write, .. }) = client.keyspace("orders").put("order:1", "paid").await {
+    ///     let executed = matches!(client.outcome(&write).await?, Outcome::Known(_));
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
-    /// See [`Error::action`].
+    /// [`Error::Request`] if the keyspace is leaderless, or if the group has no primary before the deadline.
+    /// [`Error::Unreachable`] if no router answers before the deadline.
     pub async fn outcome(&self, write: &UnfinishedWrite) -> Result<Outcome, Error> {
         let request = v1::GetOutcomeRequest {
             keyspace: write.keyspace.clone(),

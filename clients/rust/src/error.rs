@@ -11,6 +11,21 @@ use std::sync::Arc;
 use thiserror::Error;
 
 /// Why a request failed. [`Error::action`] says what to do.
+///
+/// The client has already repeated every attempt that was safe to repeat, until the deadline. Every request can fail
+/// with [`Error::Request`], [`Error::Unreachable`] or [`Error::Answer`].
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::ErrorAction;
+///
+/// match orders.put("order:1", "paid").await {
+///     Ok(written) => println!("version {:?}", written.version()),
+///     Err(error) if error.action() == ErrorAction::CheckOutcome => println!("may have been applied: {error}"),
+///     Err(error) => return Err(error),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Error)]
 pub enum Error {
     /// A server or the client rejected the request. Nothing was applied, unless the error is [`RequestError::Unknown`].

@@ -53,6 +53,18 @@ impl<const N: usize> IntoBytes for &[u8; N] {
 }
 
 /// A keyspace and the default options of its requests. Clones are cheap.
+///
+/// A key has 1 to 4,096 bytes, and a value at most 1 MiB.
+///
+/// ```no_run
+/// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::Level;
+/// use std::time::Duration;
+///
+/// let orders = client.keyspace("orders").at(Level::Eventual).within(Duration::from_millis(200));
+/// let got = orders.get("order:1").await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Keyspace {
     pub(crate) client: Client,
@@ -199,6 +211,12 @@ impl Keyspace {
     /// In an ordered keyspace, the client retries the increment like any write, and it is applied once. A leaderless
     /// keyspace needs `conflicts = counter`. It cannot recognise a retry, so a lost response ends the request with
     /// [`Error::Unknown`].
+    ///
+    /// ```no_run
+    /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+    /// let left = orders.increment("apples", -1).await?.counter();
+    /// # Ok(()) }
+    /// ```
     pub fn increment(&self, key: impl IntoBytes, by: i64) -> Write<'_> {
         self.write(key, Mutation::Increment { by })
     }
@@ -290,6 +308,16 @@ macro_rules! awaited {
 pub(crate) use awaited;
 
 /// A get request. Await it to send it.
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::Level;
+/// use std::time::Duration;
+///
+/// let got = orders.get("order:1").at(Level::Bounded(Duration::from_millis(500))).or_at(Level::Eventual).await?;
+/// println!("{:?}, with the receipt {:?}", got.value, got.receipt);
+/// # Ok(()) }
+/// ```
 #[must_use = "a request is sent when awaited"]
 pub struct Get<'a> {
     keyspace: &'a Keyspace,
@@ -317,7 +345,8 @@ impl<'a> Get<'a> {
     /// Sends the request. Same as awaiting it, but without boxing the future.
     ///
     /// # Errors
-    /// See [`Error::action`].
+    /// [`Error::Conflict`] if the key has siblings. [`Error::Request`] if the keyspace does not exist, or if no replica
+    /// can prove an accepted level before the deadline.
     pub async fn send(self) -> Result<GetResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
@@ -340,6 +369,13 @@ impl<'a> Get<'a> {
 awaited!(Get -> GetResult);
 
 /// A get request that returns all values of the key. Await it to send it.
+///
+/// ```no_run
+/// # async fn example(carts: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// let read = carts.get("alice").siblings().await?;
+/// carts.put("alice", "apples, pears").replacing(&read).await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a request is sent when awaited"]
 pub struct GetSiblings<'a>(Get<'a>);
 
@@ -347,7 +383,7 @@ impl GetSiblings<'_> {
     /// Sends the request. Same as awaiting it, but without boxing the future.
     ///
     /// # Errors
-    /// See [`Error::action`].
+    /// As for [`Get::send`], except for [`Error::Conflict`].
     pub async fn send(self) -> Result<SiblingsResult, Error> {
         SiblingsResult::of(self.0.send().await)
     }
@@ -363,6 +399,16 @@ impl GetSiblings<'_> {
 awaited!(GetSiblings -> SiblingsResult);
 
 /// A batch of gets. Await it to send it.
+///
+/// The response has at most 16 MiB. Keys whose values do not fit fail on their own, so read them in another batch.
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// for item in orders.batch_get(["order:1", "order:2"]).await?.items {
+///     println!("{item:?}");
+/// }
+/// # Ok(()) }
+/// ```
 #[must_use = "a request is sent when awaited"]
 pub struct BatchGet<'a> {
     keyspace: &'a Keyspace,

@@ -42,6 +42,14 @@ impl Admin {
     /// Creates a token. The router that created the token accepts it immediately. Other routers accept it as soon as
     /// they learn about it.
     ///
+    /// ```no_run
+    /// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+    /// let read_orders = "orders:read".parse().unwrap();
+    /// let token = client.admin().create_token("shop", &[read_orders], None).await?;
+    /// println!("{}", token.text);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// The name is taken, or the rights are invalid.
     pub async fn create_token(
@@ -63,7 +71,7 @@ impl Admin {
     /// Lists all tokens.
     ///
     /// # Errors
-    /// See [`Error::action`].
+    /// The caller lacks the right `admin` in all keyspaces.
     pub async fn list_tokens(&self) -> Result<Vec<TokenInfo>, Error> {
         let listed = self.call(v1::ListTokensRequest {}).await?;
         let tokens = listed.tokens.into_iter().map(TryInto::try_into);

@@ -1,24 +1,5 @@
 //! Transactions: read and write many keys, and commit everything atomically.
 //!
-//! ```no_run
-//! use fulcrum_client::{Client, Error};
-//!
-//! # async fn example(client: Client) -> Result<(), Error> {
-//! let moved = client
-//!     .transaction(async |t| -> Result<_, Error> {
-//!         let stock = t.get("stock", "apples").await?;
-//!         if stock.as_deref() != Some(b"1") {
-//!             return Ok(false);
-//!         }
-//!         t.delete("stock", "apples");
-//!         t.put("orders", "order:7", "apples");
-//!         Ok(true)
-//!     })
-//!     .await?;
-//! println!("{:?}, attempts: {}", moved.outcome, moved.attempts);
-//! # Ok(()) }
-//! ```
-//!
 //! Transactions are optimistic:
 //!
 //! 1. The closure reads from the groups and buffers its writes (`handle`). It takes no locks and sends no writes.
@@ -112,6 +93,23 @@ use options;
 impl Client {
     /// Runs a transaction. See [`Transactions::run`].
     ///
+    /// A transaction has at most 1,024 keys and 8 MiB, in at most 32 groups. Each attempt must be decided within 30 s.
+    ///
+    /// ```no_run
+    /// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+    /// let sold = client
+    ///     .transaction(async |t| -> Result<_, fulcrum_client::Error> {
+    ///         let in_stock = t.get("stock", "apples").await?.is_some();
+    ///         if in_stock {
+    ///             t.delete("stock", "apples");
+    ///             t.put("orders", "order:7", "apples");
+    ///         }
+    ///         Ok(in_stock)
+    ///     })
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// The error that the closure returned, or the reason why the transaction did not commit.
     pub async fn transaction<T, E, Fut>(&self, run: impl FnMut(Transaction) -> Fut) -> Result<TransactionResult<T>, E>
@@ -185,8 +183,15 @@ impl Transactions {
 
     /// Reads a consistent snapshot of keys from any keyspaces in one call. This is a read-only transaction.
     ///
+    /// ```no_run
+    /// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+    /// let both = client.transactions().snapshot([("stock", "apples"), ("orders", "order:7")]).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
-    /// See [`Error::action`].
+    /// [`Error::GaveUp`] if every attempt was aborted. [`Error::Request`] if a keyspace has no transactions, or if the
+    /// values exceed 16 MiB.
     pub async fn snapshot<S: Into<String>, K: IntoBytes>(
         &self,
         keys: impl IntoIterator<Item = (S, K)>,

@@ -34,6 +34,16 @@ macro_rules! write_quorum {
 /// the last context that this client has seen for the key. If the client knows none, it reads the key first, which
 /// needs the read right. Such a write can replace a value that the caller has never seen. [`Keyspace::update`] and
 /// [`Write::context`] never do that.
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::Condition;
+/// use std::time::Duration;
+///
+/// let written = orders.put("lock", "alice").only_if(Condition::Absent).expires_in(Duration::from_secs(30)).await?;
+/// println!("took the lock: {}", written.applied());
+/// # Ok(()) }
+/// ```
 #[must_use = "a request is sent when awaited"]
 pub struct Write<'a> {
     keyspace: &'a Keyspace,
@@ -110,7 +120,8 @@ impl<'a> Write<'a> {
     /// Sends the request. Same as awaiting it, but without boxing the future.
     ///
     /// # Errors
-    /// See [`Error::action`].
+    /// [`Error::Unknown`] if the write may have been applied. [`Error::Request`] if the cluster rejects it, for example
+    /// because too few replicas are in sync. A condition that does not hold is no error.
     pub async fn send(mut self) -> Result<WriteResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
@@ -236,7 +247,8 @@ impl Keyspace {
     /// ```
     ///
     /// # Errors
-    /// See [`Error::action`]. The handle's deadline limits all attempts together.
+    /// As for [`Get::send`](crate::Get::send) and [`Write::send`], except for [`Error::Conflict`]. The handle's
+    /// deadline limits all attempts together.
     pub async fn update<V: IntoBytes>(
         &self,
         key: impl IntoBytes,
@@ -266,6 +278,17 @@ impl Keyspace {
 ///
 /// In a leaderless keyspace, the client first reads the contexts of all puts and deletes that have none. If several of
 /// these writes have the same key, it sends only the last one, and reports its result for all of them.
+///
+/// The keys and values of a batch have at most 8 MiB.
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::{Mutation, WriteOp};
+///
+/// let deletes = ["order:1", "order:2"].map(|key| WriteOp::new(key, Mutation::Delete));
+/// let failed = orders.batch_write(deletes).await?.items.iter().filter(|item| item.is_err()).count();
+/// # Ok(()) }
+/// ```
 #[must_use = "a request is sent when awaited"]
 pub struct BatchWrite<'a> {
     keyspace: &'a Keyspace,

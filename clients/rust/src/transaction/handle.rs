@@ -81,8 +81,8 @@ impl Transaction {
     /// return the first result.
     ///
     /// # Errors
-    /// See [`Error::action`]. After a failed read, the transaction cannot commit, even if the closure ignores the
-    /// error.
+    /// [`Error::Request`] if the keyspace has no transactions, or if the key cannot be read before the deadline. After
+    /// a failed read, the transaction cannot commit, even if the closure ignores the error.
     pub async fn get(&self, keyspace: &str, key: impl IntoBytes) -> Result<Option<Bytes>, Error> {
         Ok(self.get_many([(keyspace, key)]).await?.pop().flatten())
     }

@@ -61,6 +61,14 @@ impl From<&UnfinishedTransaction> for UnfinishedTransaction {
 }
 
 /// A lookup of a transaction's outcome. Await it to send it.
+///
+/// ```no_run
+/// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+/// if let Err(fulcrum_client::Error::UnknownTransaction { transaction, .. }) = client.commit().delete("a", "k").await {
+///     let outcome = client.transaction_outcome(&transaction).settle().await?;
+/// }
+/// # Ok(()) }
+/// ```
 #[must_use = "a request is sent when awaited"]
 pub struct TransactionLookUp {
     client: Client,
@@ -104,7 +112,8 @@ impl TransactionLookUp {
     /// Sends the lookup. Same as awaiting it, but without boxing the future.
     ///
     /// # Errors
-    /// See [`Error::action`].
+    /// [`Error::Request`] if a group that may hold the decision does not answer before the deadline. The lookup can be
+    /// repeated.
     pub async fn send(self) -> Result<TransactionOutcome, Error> {
         let inner = &self.client.inner;
         let until = inner.until(self.deadline);
