@@ -64,8 +64,6 @@ mod record;
 mod snapshot;
 mod store;
 #[cfg(test)]
-pub(crate) mod testing;
-#[cfg(test)]
 mod tests;
 mod watch_backlog;
 mod watermark;

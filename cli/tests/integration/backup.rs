@@ -29,10 +29,9 @@ fn key(account: u64) -> String {
 
 /// Makes transfers until `over` is set.
 async fn teller(client: Client, number: u64, moved: Sender<()>, over: Arc<AtomicBool>) {
-    let mut turn = number;
+    let mut random = fastrand::Rng::with_seed(number);
     while !over.load(Ordering::Relaxed) {
-        turn = turn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let (from, to) = ((turn >> 33) % ACCOUNTS, (turn >> 40) % ACCOUNTS);
+        let (from, to) = (random.u64(..ACCOUNTS), random.u64(..ACCOUNTS));
         if from == to {
             continue;
         }

@@ -32,16 +32,8 @@ const SLOWLY: &str = "10000";
 
 /// Returns an incompressible value that differs for each number.
 fn value(number: u64) -> String {
-    let mut state = number + 1;
-    let mut next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        format!("{:016x}", state)
-    };
-    let mut value = String::new();
-    while value.len() < VALUE {
-        value.push_str(&next());
-    }
-    value
+    let mut random = fastrand::Rng::with_seed(number);
+    (0..VALUE).map(|_| random.digit(16)).collect()
 }
 
 /// Starts a cluster with a keyspace `orders` that contains this number of keys.

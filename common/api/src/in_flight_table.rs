@@ -110,11 +110,8 @@ mod tests {
     #[test]
     fn it_behaves_like_an_ordered_map() {
         let (mut table, mut map) = (InFlightTable::default(), BTreeMap::new());
-        let (mut noise, mut last) = (1u64, 0);
-        let mut draw = |below: u64| {
-            noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (noise >> 33) % below
-        };
+        let (mut random, mut last) = (fastrand::Rng::with_seed(1), 0);
+        let mut draw = |below: u64| random.u64(..below);
         for step in 0..200_000 {
             match draw(100) {
                 0..48 => {

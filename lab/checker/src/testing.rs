@@ -5,27 +5,6 @@ use crate::transactions::{Element, Step, Transaction, TransactionKey, Transactio
 use bytes::Bytes;
 use fulcrum_types::{ClientId, GroupId, Index, KeyspaceId, Level, LogPosition, NodeId, Role, StalenessBasis};
 
-/// Random number generator (splitmix64).
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub(crate) fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
-
 /// An operation of client 1 on key `k` that runs from `times.0` to `times.1`. The methods of [`Shape`] change it.
 pub(crate) fn op(times: (u64, u64), call: Call, outcome: Outcome) -> Operation {
     Operation {

@@ -229,26 +229,26 @@ impl Changes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::testing::Random;
+    use fastrand::Rng;
 
     /// Returns a key of group 0 with up to 40 bytes. Most bytes are zero, so that many keys are prefixes of others.
-    fn key(random: &mut Random) -> Vec<u8> {
-        let mut key = vec![0; random.below(41) as usize];
-        if let Some(byte) = key.get_mut(GROUP_BYTES + random.below(32) as usize) {
-            *byte = [0, 1, 255][random.below(3) as usize];
+    fn key(random: &mut Rng) -> Vec<u8> {
+        let mut key = vec![0; random.usize(..41)];
+        if let Some(byte) = key.get_mut(GROUP_BYTES + random.usize(..32)) {
+            *byte = [0, 1, 255][random.usize(..3)];
         }
         key
     }
 
     #[test]
     fn changes_agree_with_a_map_of_bytes() {
-        let mut random = Random::new(1);
+        let mut random = Rng::with_seed(1);
         let (mut changes, mut model) = (Changes::default(), BTreeMap::new());
         for _ in 0..300 {
             let mut later = Changes::default();
-            for _ in 0..random.below(200) {
-                let (key, length) = (key(&mut random), random.below(SMALL_BYTES as u64 + 100) as usize);
-                let value = (random.below(4) > 0).then(|| Bytes::from(vec![random.next() as u8; length]));
+            for _ in 0..random.u64(..200) {
+                let (key, length) = (key(&mut random), random.usize(..SMALL_BYTES + 100));
+                let value = (random.u64(..4) > 0).then(|| Bytes::from(vec![random.u8(..); length]));
                 later.set(&key, value.clone(), false);
                 assert_eq!(later.get(&key), Some(value.clone()));
                 model.insert(Bytes::from(key), value);

@@ -169,7 +169,7 @@ pub(super) fn decode_never_led(record: &Bytes) -> Result<EpochNeverLed, Malforme
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::testing::Random;
+    use fastrand::Rng;
     use fulcrum_types::{ConfigVersion, GroupConfiguration, Payload};
 
     fn entry(index: u64, payload: Payload) -> Entry {
@@ -273,10 +273,10 @@ mod tests {
 
     #[test]
     fn random_bytes_never_cause_a_panic() {
-        let mut random = Random::new(1);
+        let mut random = Rng::with_seed(1);
         for _ in 0..20_000 {
-            let length = random.below(80);
-            let noise: Vec<u8> = (0..length).map(|_| random.below(256) as u8).collect();
+            let length = random.u64(..80);
+            let noise: Vec<u8> = (0..length).map(|_| random.u8(..)).collect();
             // Use a valid checksum, so that the decoders see the content.
             let record = seal(noise.len(), |buffer| buffer.put_slice(&noise));
             let _ = (decode_run(&record), decode_hard_state(&record), decode_divergence(&record));

@@ -83,18 +83,13 @@ async fn random_bytes_on_the_port_do_not_stop_the_node() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
     let address = cluster.nodes[&1].local_addr();
-    let mut state = 0x2545_f491_4f6c_dd1d_u64;
+    let mut random = fastrand::Rng::with_seed(1);
     for round in 0..64 {
         let mut noise: Vec<u8> = Vec::new();
         if round % 2 == 0 {
             noise.extend(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
         }
-        for _ in 0..round * 8 {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            noise.extend(state.to_le_bytes());
-        }
+        noise.extend((0..round * 64).map(|_| random.u8(..)));
         let mut stream = TcpStream::connect(address).await.unwrap();
         // The node may close the connection during the write.
         let _ = stream.write_all(&noise).await;

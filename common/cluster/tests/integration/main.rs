@@ -4,10 +4,11 @@ mod balancing;
 mod leaderless;
 mod world;
 
+use fastrand::Rng;
 use fulcrum_cluster::placement::{Effect, Reason, RebuildBlocked, assess};
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
-use world::{Rng, World};
+use world::World;
 
 /// Creates a world from the number of nodes, zones, groups and replicas per group.
 type Create = fn(u64, u64, u64, usize) -> World;
@@ -246,32 +247,32 @@ fn show(effect: &Effect) -> String {
 #[test]
 fn random_failures_and_drains_end_fully_replicated() {
     for (seed, mode) in (0..50).flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Leaderless].map(|mode| (seed, mode))) {
-        let mut rng = Rng(seed);
-        let nodes = 4 + rng.below(5);
-        let wanted = if nodes > 5 { 3 + rng.below(2) as usize } else { 3 };
+        let mut rng = Rng::with_seed(seed);
+        let nodes = 4 + rng.u64(..5);
+        let wanted = if nodes > 5 { 3 + rng.usize(..2) } else { 3 };
         let mut world = match mode {
             // Voting groups have an odd number of replicas.
-            Mode::Raft => World::voting(nodes, rng.below(4), 1 + rng.below(20), wanted | 1),
-            Mode::Leaderless => World::leaderless(nodes, rng.below(4), 1 + rng.below(20), wanted),
-            _ => World::new(nodes, rng.below(4), 1 + rng.below(20), wanted),
+            Mode::Raft => World::voting(nodes, rng.u64(..4), 1 + rng.u64(..20), wanted | 1),
+            Mode::Leaderless => World::leaderless(nodes, rng.u64(..4), 1 + rng.u64(..20), wanted),
+            _ => World::new(nodes, rng.u64(..4), 1 + rng.u64(..20), wanted),
         };
-        world.catch_up = 1 + rng.below(20);
+        world.catch_up = 1 + rng.u64(..20);
         let mut dead: BTreeSet<u64> = BTreeSet::new();
         for _ in 0..300 {
-            if rng.below(20) == 0 {
-                let node = 1 + rng.below(nodes);
+            if rng.u64(..20) == 0 {
+                let node = 1 + rng.u64(..nodes);
                 let back = dead.remove(&node);
                 if !back && (dead.len() as u64 + 1) * 2 < nodes {
                     dead.insert(node);
                 }
                 world.set_alive(node, !dead.contains(&node));
             }
-            if rng.below(60) == 0 {
-                let node = world.cluster_state.nodes.get_mut(&NodeId(1 + rng.below(nodes))).unwrap();
+            if rng.u64(..60) == 0 {
+                let node = world.cluster_state.nodes.get_mut(&NodeId(1 + rng.u64(..nodes))).unwrap();
                 node.draining = !node.draining;
             }
-            let mut chance = Rng(rng.below(u64::MAX));
-            world.tick(|| chance.below(4) == 0);
+            let mut chance = Rng::with_seed(rng.u64(..u64::MAX));
+            world.tick(|| chance.u64(..4) == 0);
         }
         (1..=nodes).for_each(|node| world.set_alive(node, true));
         world.cluster_state.nodes.values_mut().for_each(|n| n.draining = false);

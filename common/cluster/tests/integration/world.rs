@@ -8,19 +8,6 @@ use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, M
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Seeded random numbers (SplitMix64).
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (x ^ (x >> 31)) % end.max(1)
-    }
-}
-
 pub struct World {
     pub cluster_state: ClusterState,
     pub placement: Placement,

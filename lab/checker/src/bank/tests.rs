@@ -2,9 +2,9 @@
 //! small random ledgers.
 
 use super::*;
-use crate::testing::Rng;
 use crate::transactions::TransactionKey;
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::{ClientId, KeyspaceId};
 use std::collections::BTreeSet;
 
@@ -238,25 +238,25 @@ fn has_an_order_by(operations: &[BankOperation], precedes: Precedes) -> bool {
 /// `wrong` is true, some recorded outcomes are incorrect.
 fn random(rng: &mut Rng, statements: u64, wrong: bool) -> Vec<BankOperation> {
     let mut planned = Vec::new();
-    for n in 0..2 + rng.below(4) + statements {
-        let begin = rng.below(60);
-        planned.push((begin + rng.below(15), begin, n));
+    for n in 0..2 + rng.u64(..4) + statements {
+        let begin = rng.u64(..60);
+        planned.push((begin + rng.u64(..15), begin, n));
     }
     planned.sort_unstable();
     let mut balances = [100_i64; 3];
     let mut operations = Vec::new();
     for (effect, begin, n) in planned {
-        let times = (begin, effect + rng.below(15));
+        let times = (begin, effect + rng.u64(..15));
         if n < statements {
             operations.push(statement(times, &balances));
             continue;
         }
         let small = |n: u64| usize::try_from(n).expect("small");
-        let (from, to, amount) = (small(rng.below(3)), small(rng.below(3)), 1 + rng.below(4));
-        let (ended, happens) = match rng.below(6) {
-            0 => (TransactionOutcome::Failed, wrong && rng.one_in(4)),
-            1 | 2 => (TransactionOutcome::Unknown, rng.one_in(2)),
-            _ => (TransactionOutcome::Committed, !wrong || !rng.one_in(4)),
+        let (from, to, amount) = (small(rng.u64(..3)), small(rng.u64(..3)), 1 + rng.u64(..4));
+        let (ended, happens) = match rng.u64(..6) {
+            0 => (TransactionOutcome::Failed, wrong && rng.u64(..4) == 0),
+            1 | 2 => (TransactionOutcome::Unknown, rng.u64(..2) == 0),
+            _ => (TransactionOutcome::Committed, !wrong || rng.u64(..4) != 0),
         };
         operations.push(transfer_of(times, from, to, amount).ended(ended));
         if happens {
@@ -271,7 +271,7 @@ fn random(rng: &mut Rng, statements: u64, wrong: bool) -> Vec<BankOperation> {
 #[test]
 fn correct_ledgers_pass() {
     for seed in 0..10_000 {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::with_seed(seed);
         let operations = random(&mut rng, 1 + seed % 4, false);
         assert_eq!(broken(&operations), [""; 0], "seed {seed}");
     }
@@ -282,7 +282,7 @@ fn with_one_statement_the_result_matches_the_definition_except_for_the_order_of_
     let mut wrong = 0;
     let mut names = BTreeSet::new();
     for seed in 0..20_000 {
-        let operations = random(&mut Rng(seed), 1, true);
+        let operations = random(&mut Rng::with_seed(seed), 1, true);
         let found = judge(&operations).1.violations;
         let expected = has_an_order_by(&operations, BankOperation::precedes_around_statement);
         assert_eq!(found.is_empty(), expected, "seed {seed}: {found:?}");
@@ -297,7 +297,7 @@ fn with_one_statement_the_result_matches_the_definition_except_for_the_order_of_
 fn with_several_statements_no_violation_is_false_and_few_are_missed() {
     let (mut wrong, mut missed) = (0, 0);
     for seed in 0..20_000 {
-        let operations = random(&mut Rng(seed), 3, true);
+        let operations = random(&mut Rng::with_seed(seed), 3, true);
         let passes = broken(&operations).is_empty();
         if !has_an_order(&operations) {
             wrong += 1;
@@ -310,22 +310,22 @@ fn with_several_statements_no_violation_is_false_and_few_are_missed() {
 /// Creates 50,000 operations on 100 accounts. `amounts` is the maximum amount of a transfer. Every tenth operation is a
 /// statement. One transfer in 200 has an unknown outcome.
 fn large(amounts: u64) -> Vec<BankOperation> {
-    let mut rng = Rng(3);
+    let mut rng = Rng::with_seed(3);
     let mut balances = [100_i64; 100];
     let mut operations = Vec::new();
     let small = |n: u64| usize::try_from(n).expect("small");
     for n in 0..50_000_u64 {
         let effect = 10_000 + n * 100;
-        let times = (effect - rng.below(1_500), effect + rng.below(1_500));
+        let times = (effect - rng.u64(..1_500), effect + rng.u64(..1_500));
         if n % 10 == 0 {
             operations.push(statement(times, &balances));
             continue;
         }
-        let (from, to, amount) = (small(rng.below(100)), small(rng.below(100)), 1 + rng.below(amounts));
+        let (from, to, amount) = (small(rng.u64(..100)), small(rng.u64(..100)), 1 + rng.u64(..amounts));
         let mut transfer = transfer_of(times, from, to, amount);
         let mut happens = true;
-        if rng.one_in(200) {
-            happens = rng.one_in(2);
+        if rng.u64(..200) == 0 {
+            happens = rng.u64(..2) == 0;
             transfer = transfer.unknown();
         }
         operations.push(transfer);

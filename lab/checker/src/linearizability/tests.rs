@@ -4,6 +4,7 @@
 use super::*;
 use crate::history::{Call, Condition, Outcome, Seen, ValueId};
 use crate::testing::*;
+use fastrand::Rng;
 use fulcrum_types::Level;
 
 fn is_linearizable(operations: impl IntoIterator<Item = Operation>) -> bool {
@@ -162,15 +163,15 @@ struct Atomic {
 
 impl Atomic {
     fn small_history(&mut self) -> Vec<Operation> {
-        let count = 3 + self.rng.below(5);
+        let count = 3 + self.rng.u64(..5);
         self.history(count, 40)
     }
 
     fn history(&mut self, count: u64, span: u64) -> Vec<Operation> {
         let mut instants: Vec<(u64, u64, u64)> = Vec::new();
         for i in 0..count {
-            let begin = self.rng.below(span);
-            let effect = begin + self.rng.below(25);
+            let begin = self.rng.u64(..span);
+            let effect = begin + self.rng.u64(..25);
             instants.push((effect, begin, i));
         }
         instants.sort_unstable();
@@ -179,27 +180,27 @@ impl Atomic {
     }
 
     fn operation(&mut self, begin: u64, effect: u64, i: u64) -> Operation {
-        let end = effect + self.rng.below(25);
-        let value = ValueId(if self.unique { i + 1 } else { 1 + self.rng.below(2) });
-        let call = match self.rng.below(8) {
+        let end = effect + self.rng.u64(..25);
+        let value = ValueId(if self.unique { i + 1 } else { 1 + self.rng.u64(..2) });
+        let call = match self.rng.u64(..8) {
             0..=2 => Call::Get(Level::Linearizable),
             3 | 4 => Call::Put(value),
             5 => Call::Delete,
             _ => Call::CompareAndSet { condition: self.condition(), value: Some(value) },
         };
-        if self.rng.one_in(12) && call.writes().is_some() {
+        if self.rng.u64(..12) == 0 && call.writes().is_some() {
             return op((begin, end), call, Outcome::Failed).by(i);
         }
         let mut outcome = self.apply(&call);
-        let never_applied = self.rng.one_in(8) && call.writes().is_none();
-        if self.rng.one_in(self.unanswered) || never_applied {
+        let never_applied = self.rng.u64(..8) == 0 && call.writes().is_none();
+        if self.rng.u64(..self.unanswered) == 0 || never_applied {
             outcome = Outcome::Unknown;
         }
         op((begin, end), call, outcome).by(i)
     }
 
     fn condition(&mut self) -> Condition {
-        match self.rng.below(4) {
+        match self.rng.u64(..4) {
             0 => Condition::Absent,
             1 => Condition::Exists,
             2 => Condition::ValueIs(ValueId(self.state.map_or(1, |(value, _)| value))),
@@ -226,11 +227,11 @@ impl Atomic {
                 Condition::VersionIs(v) => self.state.is_some_and(|(_, version)| version == v.0),
             };
             if !met {
-                let seen = Some(self.seen()).filter(|_| self.rng.below(2) == 0);
+                let seen = Some(self.seen()).filter(|_| self.rng.u64(..2) == 0);
                 return Outcome::Mismatch { seen };
             }
         }
-        self.version += 1 + self.rng.below(2);
+        self.version += 1 + self.rng.u64(..2);
         self.state = value.map(|v| (v.0, self.version));
         let version = self.versions.then_some(Index(self.version));
         Outcome::Written { version }
@@ -239,10 +240,10 @@ impl Atomic {
     /// Changes the response of one random operation.
     fn mutate(&mut self, operations: &mut [Operation]) {
         let count = u64::try_from(operations.len()).expect("small");
-        let at = usize::try_from(self.rng.below(count)).expect("small");
-        let value = 1 + self.rng.below(4);
-        let version = 1 + self.rng.below(10);
-        let other = match self.rng.one_in(4) {
+        let at = usize::try_from(self.rng.u64(..count)).expect("small");
+        let value = 1 + self.rng.u64(..4);
+        let version = 1 + self.rng.u64(..10);
+        let other = match self.rng.u64(..4) == 0 {
             true => Seen::Absent,
             false => Seen::Present { value: ValueId(value), version: self.versions.then_some(Index(version)) },
         };
@@ -258,15 +259,15 @@ impl Atomic {
 }
 
 fn random_histories(seed: u64, count: usize) -> impl Iterator<Item = (Vec<Operation>, Vec<Operation>)> {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::with_seed(seed);
     (0..count).map(move |_| {
         let mut register = Atomic {
-            unique: rng.below(3) > 0,
-            versions: rng.below(3) > 0,
-            rng: Rng(rng.next()),
+            unique: rng.u64(..3) > 0,
+            versions: rng.u64(..3) > 0,
+            rng: Rng::with_seed(rng.u64(..)),
             state: None,
             version: 0,
-            unanswered: 2 + rng.below(4),
+            unanswered: 2 + rng.u64(..4),
         };
         let valid = register.small_history();
         let mut mutated = valid.clone();
@@ -306,7 +307,7 @@ fn busy_keys_with_many_unknown_outcomes_are_decided() {
     let mut undecided = Vec::new();
     for seed in 0..40 {
         let mut register =
-            Atomic { rng: Rng(seed), state: None, version: 0, unique: true, versions: true, unanswered: 2 };
+            Atomic { rng: Rng::with_seed(seed), state: None, version: 0, unique: true, versions: true, unanswered: 2 };
         let operations = register.history(300, 600);
         let report = check_within(&history(operations), 100_000);
         assert!(report.violations.is_empty(), "seed {seed}: {:?}", report.violations);
@@ -319,7 +320,7 @@ fn busy_keys_with_many_unknown_outcomes_are_decided() {
 fn long_histories_with_many_open_writes_are_decided() {
     for seed in 0..20 {
         let mut register =
-            Atomic { rng: Rng(seed), state: None, version: 0, unique: true, versions: true, unanswered: 20 };
+            Atomic { rng: Rng::with_seed(seed), state: None, version: 0, unique: true, versions: true, unanswered: 20 };
         let operations = register.history(400, 2_000);
         let report = check(&history(operations));
         assert_eq!(report.verdict(), Verdict::Linearizable, "seed {seed}");

@@ -5,9 +5,9 @@ use super::brute_force;
 use super::cycles::{self, Cycle};
 use super::graph::{Edge, Graph, Kind};
 use super::*;
-use crate::testing::Rng;
 use crate::transactions::{Element, Step, Transaction, TransactionKey};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::{ClientId, KeyspaceId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,26 +50,26 @@ impl Workload {
         let mut instants: Vec<(u64, u64, usize)> = Vec::new();
         let mut planned = Vec::new();
         for n in 0..count {
-            let begin = self.rng.below(span);
-            let effect = begin + self.rng.below(25);
-            let steps: Vec<(u64, bool)> = (0..1 + self.rng.below(self.steps))
-                .map(|_| (self.rng.below(self.keys), self.rng.below(2) == 0))
+            let begin = self.rng.u64(..span);
+            let effect = begin + self.rng.u64(..25);
+            let steps: Vec<(u64, bool)> = (0..1 + self.rng.u64(..self.steps))
+                .map(|_| (self.rng.u64(..self.keys), self.rng.u64(..2) == 0))
                 .collect();
             let place = planned.len();
             match self.store {
-                Isolation::Unisolated => instants.extend(steps.iter().map(|_| (begin + self.rng.below(25), n, place))),
+                Isolation::Unisolated => instants.extend(steps.iter().map(|_| (begin + self.rng.u64(..25), n, place))),
                 _ => instants.push((effect, n, place)),
             }
-            let outcome = match self.rng.below(10) {
+            let outcome = match self.rng.u64(..10) {
                 0 => TransactionOutcome::Failed,
-                _ if self.rng.one_in(self.unknown) => TransactionOutcome::Unknown,
+                _ if self.rng.u64(..self.unknown) == 0 => TransactionOutcome::Unknown,
                 _ => TransactionOutcome::Committed,
             };
-            let returned = (outcome != TransactionOutcome::Unknown).then_some(begin + 25 + self.rng.below(20));
+            let returned = (outcome != TransactionOutcome::Unknown).then_some(begin + 25 + self.rng.u64(..20));
             let transaction = Transaction { client: ClientId(n), steps: Vec::new(), invoked: begin, returned, outcome };
             let happens = outcome == TransactionOutcome::Committed
-                || outcome == TransactionOutcome::Unknown && self.rng.below(2) == 0
-                || self.store == Isolation::Careless && self.rng.one_in(8);
+                || outcome == TransactionOutcome::Unknown && self.rng.u64(..2) == 0
+                || self.store == Isolation::Careless && self.rng.u64(..8) == 0;
             planned.push((transaction, steps.into_iter(), happens, effect));
         }
         instants.sort_unstable();
@@ -90,7 +90,7 @@ impl Workload {
                 let element = Element(element);
                 transaction.steps.push(Step::Append { key: Self::key(key), element });
                 view.entry(key).or_default().push(element);
-                let forgotten = self.store == Isolation::Careless && self.rng.one_in(8);
+                let forgotten = self.store == Isolation::Careless && self.rng.u64(..8) == 0;
                 if *happens && !forgotten {
                     state.entry(key).or_default().push(element);
                 }
@@ -118,29 +118,29 @@ impl Workload {
 
     /// Simulates a read from a lagging replica: one time in three, drops the last one or two elements of `list`.
     fn lagging(&mut self, list: &[Element]) -> Vec<Element> {
-        let lag = if self.rng.one_in(3) { 1 + self.rng.below(2) } else { 0 };
+        let lag = if self.rng.u64(..3) == 0 { 1 + self.rng.u64(..2) } else { 0 };
         list[..list.len().saturating_sub(usize::try_from(lag).expect("small"))].to_vec()
     }
 }
 
 fn small(seed: u64, store: Isolation) -> (Vec<Transaction>, Rng) {
-    let mut rng = Rng(seed);
-    let mut workload = Workload { keys: 1 + rng.below(3), steps: 2 + rng.below(4), unknown: 5, store, rng };
-    let count = 2 + workload.rng.below(6);
-    let span = [1, 30, 80][usize::try_from(workload.rng.below(3)).expect("small")];
+    let mut rng = Rng::with_seed(seed);
+    let mut workload = Workload { keys: 1 + rng.u64(..3), steps: 2 + rng.u64(..4), unknown: 5, store, rng };
+    let count = 2 + workload.rng.u64(..6);
+    let span = [1, 30, 80][workload.rng.usize(..3)];
     (workload.run(count, span), workload.rng)
 }
 
 /// Changes a read result or the outcome of one random transaction.
 fn mutate(transactions: &mut [Transaction], rng: &mut Rng) {
-    let pick = |rng: &mut Rng, len: usize| usize::try_from(rng.below(len.max(1) as u64)).expect("small");
+    let pick = |rng: &mut Rng, len: usize| rng.usize(..len.max(1));
     let at = pick(rng, transactions.len());
     let transaction = &mut transactions[at];
     let step = pick(rng, transaction.steps.len());
-    match (transaction.steps.get_mut(step), rng.below(6)) {
+    match (transaction.steps.get_mut(step), rng.u64(..6)) {
         (Some(Step::Read { seen, .. }), 0 | 1) => drop(seen.pop()),
         (Some(Step::Read { seen, .. }), 2) => seen.reverse(),
-        (Some(Step::Read { seen, .. }), 3) => seen.push(Element(1 + rng.below(8))),
+        (Some(Step::Read { seen, .. }), 3) => seen.push(Element(1 + rng.u64(..8))),
         (_, 4) => transaction.outcome = TransactionOutcome::Failed,
         _ => {
             transaction.outcome = TransactionOutcome::Committed;
@@ -171,7 +171,7 @@ fn the_checker_agrees_with_the_definition() {
     for seed in 0..30_000 {
         let store = STORES[usize::try_from(seed % 5).expect("small")];
         let (mut transactions, mut rng) = small(seed, store);
-        if store == Isolation::Serial || rng.one_in(2) {
+        if store == Isolation::Serial || rng.u64(..2) == 0 {
             mutate(&mut transactions, &mut rng);
         }
         let expected = brute_force::is_strictly_serializable(&transactions);
@@ -272,27 +272,27 @@ fn assert_is_cycle(cycle: &Cycle, graph: &Graph, transactions: &[Transaction]) {
 /// Generates `count` transactions of a simulated serial store. The set of keys changes every `list` transactions, so
 /// that lists stay short. About `open` transactions overlap at any time.
 fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
-    let mut rng = Rng(7);
+    let mut rng = Rng::with_seed(7);
     let mut state = Lists::new();
     let mut transactions = Vec::new();
     let mut element = 0;
     for n in 0..count {
         // One transaction takes effect every 100 ns. Each overlaps other transactions.
         let effect = 10_000 + n * 100;
-        let outcome = match rng.below(100) {
+        let outcome = match rng.u64(..100) {
             0 => TransactionOutcome::Unknown,
             1 | 2 => TransactionOutcome::Failed,
             _ => TransactionOutcome::Committed,
         };
         let happens =
-            outcome == TransactionOutcome::Committed || outcome == TransactionOutcome::Unknown && rng.one_in(2);
+            outcome == TransactionOutcome::Committed || outcome == TransactionOutcome::Unknown && rng.u64(..2) == 0;
         let mut steps = Vec::new();
-        for _ in 0..1 + rng.below(4) {
-            let number = n / list * 10 + rng.below(10);
+        for _ in 0..1 + rng.u64(..4) {
+            let number = n / list * 10 + rng.u64(..10);
             let key = Workload::key(number);
             let list = state.entry(number).or_default();
             let touched = steps.iter().any(|s: &Step| *s.key() == key);
-            match rng.one_in(2) && !touched {
+            match rng.u64(..2) == 0 && !touched {
                 true => steps.push(Step::Read { key, seen: list.clone() }),
                 false => {
                     element += 1;
@@ -303,11 +303,11 @@ fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
                 }
             }
         }
-        let end = effect + 1 + rng.below(open * 100);
+        let end = effect + 1 + rng.u64(..open * 100);
         transactions.push(Transaction {
             client: ClientId(n % 64),
             steps,
-            invoked: effect - rng.below(open * 100),
+            invoked: effect - rng.u64(..open * 100),
             returned: (outcome != TransactionOutcome::Unknown).then_some(end),
             outcome,
         });

@@ -153,7 +153,7 @@ fn number(decoder: &mut Decoder) -> Result<u32, Malformed> {
 mod tests {
     use super::*;
     use crate::kv::state_machine::value::Content;
-    use crate::storage::testing::Random;
+    use fastrand::Rng;
 
     fn sample() -> EntryAnnotation {
         EntryAnnotation {
@@ -195,12 +195,12 @@ mod tests {
     #[test]
     fn damaged_annotations_are_rejected_without_a_panic() {
         let whole = sample().encode();
-        let mut random = Random::new(3);
+        let mut random = Rng::with_seed(3);
         for _ in 0..20_000 {
             let mut damaged = whole.to_vec();
-            let at = random.below(damaged.len() as u64) as usize;
-            damaged[at] = random.below(256) as u8;
-            damaged.truncate(random.below(damaged.len() as u64 + 1) as usize);
+            let at = random.usize(..damaged.len());
+            damaged[at] = random.u8(..);
+            damaged.truncate(random.usize(..=damaged.len()));
             let _ = EntryAnnotation::decode(Bytes::from(damaged));
         }
         assert!(EntryAnnotation::decode(Bytes::from_static(&[9])).is_err());

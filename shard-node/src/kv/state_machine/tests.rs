@@ -9,9 +9,9 @@ mod retries;
 mod transactions;
 
 use super::*;
-use crate::storage::testing::Random;
 use crate::storage::{GroupStore, MemoryDisk, Store};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::{
     ClientId, DataSize, Epoch, IdempotencyKey, LogPosition, Mutation, RecordedOutcome, Sequence, Slot, Version,
     WriteOp, WriteRequest,
@@ -275,16 +275,16 @@ fn a_scan_passes_deleted_and_expired_keys_in_short_steps_and_only_once() {
 #[test]
 fn restarts_do_not_change_the_state() {
     for seed in 0..10 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let limits = Limits { tombstones: Duration::from_millis(40), ..short_retention(90) };
         let (mut steady, mut restarted) = (Bench::new(limits.clone()), Bench::new(limits.clone()));
         let mut time = 100;
         for step in 0..300 {
-            time += random.below(20);
-            let key = ["a", "b", "c", "d", "e"][random.below(5) as usize];
-            let op = match random.below(4) {
+            time += random.u64(..20);
+            let key = ["a", "b", "c", "d", "e"][random.usize(..5)];
+            let op = match random.u64(..4) {
                 0 => put(key, "x"),
-                1 => put_for(key, "y", random.below(100)),
+                1 => put_for(key, "y", random.u64(..100)),
                 2 => put_if(key, "z", Condition::Exists),
                 _ => delete(key),
             };

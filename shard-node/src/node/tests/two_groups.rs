@@ -6,9 +6,9 @@ mod story;
 
 use super::fake::at;
 use crate::kv::verdict_of;
-use crate::storage::testing::Random;
 use bank::{ACCOUNTS, Bank, OPENING, Result, answer_of, balance};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::*;
 use std::collections::BTreeMap;
 

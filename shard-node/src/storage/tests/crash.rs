@@ -1,9 +1,9 @@
 //! Crash tests. The store must keep a prefix of the batches, including every batch that was reported as synced.
 
 use super::mirror::{open_disk, owner};
-use crate::storage::testing::Random;
 use crate::storage::*;
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::GroupId;
 use std::sync::Arc;
 
@@ -30,18 +30,18 @@ pub(super) fn prefix(store: &impl Reader) -> u64 {
 #[test]
 fn a_crash_keeps_synced_batches_and_a_prefix_of_the_others() {
     for seed in 0..300 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let disk = MemoryDisk::new();
         let (backend, _) = disk.open(Arc::new(|_| {}));
         let mut store = Store::new(Box::new(backend));
         let (mut staged, mut synced) = (0, 0);
         let mut submitted = 0;
-        for _ in 0..random.below(40) {
-            match random.below(3) {
+        for _ in 0..random.u64(..40) {
+            match random.u64(..3) {
                 0 => {
                     staged += 1;
                     let urgent = [Durability::Lazy, Durability::Written, Durability::Synced];
-                    stage(&mut store, staged, urgent[random.below(3) as usize]);
+                    stage(&mut store, staged, urgent[random.usize(..3)]);
                 }
                 1 => submitted = store.close_iteration().map_or(submitted, |_| staged),
                 _ => {
@@ -53,7 +53,7 @@ fn a_crash_keeps_synced_batches_and_a_prefix_of_the_others() {
                 }
             }
         }
-        let survivors = random.below(disk.unsynced() as u64 + 1) as usize;
+        let survivors = random.usize(..=disk.unsynced());
         disk.crash(survivors);
         let (backend, clean) = disk.open(Arc::new(|_| {}));
         assert!(!clean);

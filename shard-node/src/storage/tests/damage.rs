@@ -6,9 +6,9 @@ use super::mirror::{Model, open_disk, open_with, owner};
 use crate::storage::directory::Directory;
 use crate::storage::engine::Engine;
 use crate::storage::journal::{Journal, Recovered};
-use crate::storage::testing::Random;
 use crate::storage::*;
 use bytes::Bytes;
+use fastrand::Rng;
 use std::fs;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
@@ -108,9 +108,9 @@ fn a_torn_tail_is_truncated_to_the_last_complete_batch() {
         let intact = ended(&UNSYNCED_TAIL[..last]);
         for seed in 0..6 {
             let store = intact.copy();
-            let mut random = Random::new(seed);
+            let mut random = Rng::with_seed(seed);
             let (start, end) = (store.ends[last - 2], store.ends[last - 1]);
-            let torn = start + random.below((end - start) as u64) as usize;
+            let torn = start + random.usize(..end - start);
             store.damage(|bytes| bytes.truncate(torn));
             assert_eq!(store.open().unwrap(), whole, "{last} batches, truncated at byte {torn}");
         }
@@ -239,19 +239,19 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
 /// That is too few for a merge, so every run creates the same tables.
 fn closed(path: &Path) -> Model {
     let mut model = Model::new();
-    let mut random = Random::new(11);
+    let mut random = Rng::with_seed(11);
     for _ in 0..2 {
         let (backend, _, done) = open_with(path, CHECKPOINT_BYTES).unwrap();
         let mut store = Store::new(Box::new(backend));
         for _ in 0..40 {
             for _ in 0..25 {
-                let space = Space::ALL[random.below(4) as usize];
-                let key = Bytes::from(format!("key{:03}", random.below(400)));
-                if random.below(4) == 0 {
+                let space = Space::ALL[random.usize(..4)];
+                let key = Bytes::from(format!("key{:03}", random.u64(..400)));
+                if random.u64(..4) == 0 {
                     store.delete(space, key.clone());
                     model.remove(&(space, key));
                 } else {
-                    let value = Bytes::from(vec![random.next() as u8; random.below(300) as usize]);
+                    let value = Bytes::from(vec![random.u8(..); random.usize(..300)]);
                     store.put(space, key.clone(), value.clone());
                     model.insert((space, key), value);
                 }
@@ -301,9 +301,9 @@ fn random_damage_never_causes_wrong_reads() {
         .collect();
     let (mut harmless, mut refused) = (0, 0);
     for seed in 0..200 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let copy = files::copy(intact.path());
-        let victim = &victims[random.below(victims.len() as u64) as usize];
+        let victim = &victims[random.usize(..victims.len())];
         let how = files::damage(&copy.path().join(victim), &mut random);
         let how = format!("seed {seed}: {} {how}", victim.display());
         match check(copy.path(), &model, &how) {

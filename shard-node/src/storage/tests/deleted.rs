@@ -1,12 +1,12 @@
 //! Deleted records: no step reads many of them, and no walk reads them again.
 
 use super::mirror::open_with;
-use crate::storage::testing::Random;
 use crate::storage::{
     Durability, Generation, GroupStore, Kept, MemoryDisk, Reader, SnapshotSource, Space, StateKind, Store, state_key,
     state_range,
 };
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::GroupId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,13 +48,13 @@ fn tombstones_in_the_tables_are_read_once() {
 
 #[test]
 fn walks_find_every_key_that_is_put_among_deleted_ones() {
-    let (mut store, mut random, mut model) = (in_memory(), Random::new(3), BTreeSet::new());
+    let (mut store, mut random, mut model) = (in_memory(), Rng::with_seed(3), BTreeSet::new());
     (0..KEYS).for_each(|number| store.delete(Space::State, key(2 * number)));
     for _ in 0..300 {
-        let number = random.below(2 * u64::from(KEYS)) as u32;
+        let number = random.u32(..2 * KEYS);
         store.put(Space::State, key(number), "value".into());
         model.insert(number);
-        let from = random.below(u64::from(KEYS)) as u32;
+        let from = random.u32(..KEYS);
         assert_eq!(walk(&store, from).0, Vec::from_iter(model.range(from..).copied().map(key)));
         if model.len() > 3 {
             std::mem::take(&mut model).into_iter().for_each(|number| store.delete(Space::State, key(number)));

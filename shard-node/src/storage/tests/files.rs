@@ -1,6 +1,6 @@
 //! Test helpers for the files of a data directory.
 
-use crate::storage::testing::Random;
+use fastrand::Rng;
 use std::fs;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
@@ -77,22 +77,22 @@ pub(super) fn trim(journal: &Path) {
 }
 
 /// Damages a file in one of several random ways. Returns a description.
-pub(super) fn damage(path: &Path, random: &mut Random) -> String {
+pub(super) fn damage(path: &Path, random: &mut Rng) -> String {
     let mut bytes = fs::read(path).unwrap();
     let length = bytes.len() as u64;
-    let at = random.below(length.max(1)) as usize;
-    let end = (at + 1 + random.below(600) as usize).min(bytes.len());
-    let what = match random.below(if bytes.is_empty() { 2 } else { 7 }) {
+    let at = random.u64(..length.max(1)) as usize;
+    let end = (at + 1 + random.usize(..600)).min(bytes.len());
+    let what = match random.u64(..if bytes.is_empty() { 2 } else { 7 }) {
         0 => {
             fs::remove_file(path).unwrap();
             return "removed".into();
         }
         1 => {
-            bytes.extend((0..1 + random.below(300)).map(|_| random.next() as u8));
+            bytes.extend((0..1 + random.u64(..300)).map(|_| random.u8(..)));
             "grown".to_owned()
         }
         2 => {
-            bytes[at] ^= 1 << random.below(8);
+            bytes[at] ^= 1 << random.u64(..8);
             format!("bit flipped at {at}")
         }
         3 => {
@@ -100,7 +100,7 @@ pub(super) fn damage(path: &Path, random: &mut Random) -> String {
             format!("zeros from {at} to {end}")
         }
         4 => {
-            bytes[at..end].fill_with(|| random.next() as u8);
+            bytes[at..end].fill_with(|| random.u8(..));
             format!("noise from {at} to {end}")
         }
         5 => {
@@ -108,7 +108,7 @@ pub(super) fn damage(path: &Path, random: &mut Random) -> String {
             format!("truncated at {at}")
         }
         _ => {
-            let from = random.below(length) as usize;
+            let from = random.u64(..length) as usize;
             let taken = bytes[from..(from + end - at).min(bytes.len())].to_vec();
             bytes[at..at + taken.len().min(end - at)].copy_from_slice(&taken[..taken.len().min(end - at)]);
             format!("bytes from {from} copied to {at}")

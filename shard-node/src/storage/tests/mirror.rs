@@ -1,9 +1,9 @@
 //! Runs random operations on both backends. Every read must return the same result.
 
 use super::files;
-use crate::storage::testing::Random;
 use crate::storage::*;
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -121,8 +121,8 @@ fn open_mirror(path: &Path, memory: &MemoryDisk, checkpoint_bytes: u64) -> (Stor
     (Store::new(Box::new(Mirror { disk, disk_done, memory, notifier })), done)
 }
 
-fn key(random: &mut Random) -> Bytes {
-    Bytes::from(format!("key{:02}", random.below(60)))
+fn key(random: &mut Rng) -> Bytes {
+    Bytes::from(format!("key{:02}", random.u64(..60)))
 }
 
 fn check_all(reader: &impl Reader, model: &Model) {
@@ -141,18 +141,18 @@ fn both_backends_agree_with_a_map_at_every_step() {
         let directory = files::temporary();
         let memory = MemoryDisk::immediate();
         let mut model = Model::new();
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let checkpoint_bytes = 64 * seed;
         let (mut store, mut done) = open_mirror(directory.path(), &memory, checkpoint_bytes);
         let mut snapshots: VecDeque<(StoreSnapshot, Model)> = VecDeque::new();
         for step in 0..1500u64 {
-            let space = Space::ALL[random.below(4) as usize];
+            let space = Space::ALL[random.usize(..4)];
             let key = key(&mut random);
-            match random.below(12) {
+            match random.u64(..12) {
                 0..5 => {
                     let value = Bytes::from(format!("value{step}"));
                     let is_new = model.insert((space, key.clone()), value.clone()).is_none();
-                    if is_new && random.below(2) == 0 {
+                    if is_new && random.u64(..2) == 0 {
                         store.put_new(space, key, value);
                     } else {
                         store.put(space, key, value);
@@ -174,7 +174,7 @@ fn both_backends_agree_with_a_map_at_every_step() {
                         store.persisted(d.id);
                     }
                 }
-                10 if random.below(10) == 0 => {
+                10 if random.u64(..10) == 0 => {
                     let before = model.clone();
                     let snapshot = store.snapshot();
                     store.put(space, key.clone(), Bytes::from_static(b"later"));
@@ -183,7 +183,7 @@ fn both_backends_agree_with_a_map_at_every_step() {
                     snapshots.push_front((snapshot, before));
                     snapshots.truncate(3);
                 }
-                11 if random.below(60) == 0 => {
+                11 if random.u64(..60) == 0 => {
                     while done.try_recv().is_ok() {}
                     store.close().unwrap();
                     // Snapshots keep the directory locked.

@@ -2,11 +2,11 @@
 
 use super::files;
 use super::mirror::open_with;
-use crate::storage::testing::Random;
 use crate::storage::{
     BatchDone, Durability, Generation, GroupStore, Kept, Reader, Space, StateKind, Store, state_key, state_range,
 };
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_types::GroupId;
 use std::ops::Range;
 use std::path::Path;
@@ -44,11 +44,11 @@ fn write(store: &mut Store, done: &Receiver<BatchDone>, records: Range<u32>) {
 }
 
 fn fill(store: &mut Store, done: &Receiver<BatchDone>) {
-    let mut random = Random::new(7);
+    let mut random = Rng::with_seed(7);
     for record in 0..RECORDS {
         for group in GROUPS {
             let key = state_key(group, Generation(0), StateKind::Value, &record.to_be_bytes());
-            let value: Bytes = (0..RECORD_BYTES / 8).flat_map(|_| random.next().to_be_bytes()).collect();
+            let value: Bytes = (0..RECORD_BYTES / 8).flat_map(|_| random.u64(..).to_be_bytes()).collect();
             store.put(Space::State, key, value);
         }
         if record % 100 == 0 {

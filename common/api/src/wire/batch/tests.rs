@@ -174,15 +174,9 @@ fn random_and_truncated_bytes_cause_no_panic() {
         let items: Vec<_> = truncated.items().collect();
         assert!(items.len() <= 2 && items.iter().take(items.len().saturating_sub(1)).all(Result::is_ok));
     }
-    let mut noise = 1u64;
+    let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..20_000 {
-        let bytes: Vec<u8> = (0..noise % 40)
-            .map(|_| {
-                noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                (noise >> 56) as u8
-            })
-            .collect();
-        noise = noise.wrapping_add(1);
+        let bytes: Vec<u8> = (0..random.u8(..40)).map(|_| random.u8(..)).collect();
         let batch = PipelineRequest::decode(&bytes[..]).unwrap();
         let _ = (batch.count(), batch.items().count());
     }

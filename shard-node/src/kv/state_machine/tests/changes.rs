@@ -160,25 +160,25 @@ fn annotations_survive_a_restart_and_are_removed_with_their_entries() {
 fn replayed_changes_produce_the_state() {
     const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
     for seed in 0..60 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut logged = Logged::new(MemoryDisk::new());
         let mut model: BTreeMap<Bytes, (u64, Bytes, u64)> = BTreeMap::new();
         let mut time = 1000;
         let mut sequence = 0;
         for _ in 0..300 {
-            time += random.below(40);
-            let payload = match random.below(20) {
+            time += random.u64(..40);
+            let payload = match random.u64(..20) {
                 0 => Payload::Noop,
                 _ => {
-                    let ops: Vec<WriteOp> = (0..=random.below(4))
+                    let ops: Vec<WriteOp> = (0..=random.u64(..4))
                         .map(|_| {
-                            let key = KEYS[random.below(6) as usize];
+                            let key = KEYS[random.usize(..6)];
                             random_op(&mut random, key)
                         })
                         .collect();
                     // Some requests reuse an earlier idempotency key, possibly with different writes. Such requests
                     // must change nothing.
-                    sequence += u64::from(random.below(5) > 0);
+                    sequence += u64::from(random.u64(..5) > 0);
                     writes(request(sequence, 1000, 0), ops)
                 }
             };
@@ -199,18 +199,18 @@ fn replayed_changes_produce_the_state() {
     }
 }
 
-fn random_op(random: &mut Random, key: &'static str) -> WriteOp {
-    let condition = match random.below(6) {
+fn random_op(random: &mut Rng, key: &'static str) -> WriteOp {
+    let condition = match random.u64(..6) {
         0 => Condition::Absent,
         1 => Condition::Exists,
-        2 => Condition::VersionIs(Version(random.below(300))),
+        2 => Condition::VersionIs(Version(random.u64(..300))),
         _ => Condition::None,
     };
-    let op = match random.below(7) {
+    let op = match random.u64(..7) {
         0 => delete(key),
-        1 => put_for(key, "short", 1 + random.below(100)),
-        2 => put_for(key, "long", 1 + random.below(5000)),
-        3 => put_for(key, "7", 1 + random.below(300)),
+        1 => put_for(key, "short", 1 + random.u64(..100)),
+        2 => put_for(key, "long", 1 + random.u64(..5000)),
+        3 => put_for(key, "7", 1 + random.u64(..300)),
         4 => put(key, "for ever"),
         _ => increment(key, 3),
     };

@@ -147,7 +147,7 @@ fn alone(outcome: ApplyOutcome) -> Result<WriteOutcome, RequestError> {
 fn coalesced_writes_have_the_same_results_as_separate_ones() {
     const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "locked"];
     let limits = Limits::default;
-    let mut random = Random::new(7);
+    let mut random = Rng::with_seed(7);
     let (mut refused, mut repeated) = (0, 0);
     for _ in 0..50 {
         let (mut one, mut other) = (Bench::new(limits()), Bench::new(limits()));
@@ -156,12 +156,12 @@ fn coalesced_writes_have_the_same_results_as_separate_ones() {
         }
         let (mut time, mut sequence) = (1, 1);
         for _ in 0..40 {
-            time += random.below(30);
+            time += random.u64(..30);
             let mut write = |key| {
-                sequence += random.below(2);
-                let known = 1 + random.below(sequence);
-                let low_water = known.min(1 + sequence.saturating_sub(random.below(9)));
-                let op = match random.below(5) {
+                sequence += random.u64(..2);
+                let known = 1 + random.u64(..sequence);
+                let low_water = known.min(1 + sequence.saturating_sub(random.u64(..9)));
+                let op = match random.u64(..5) {
                     0 => put(key, "1"),
                     1 => put_for(key, "2", 40),
                     2 => put_if(key, "3", Condition::Absent),
@@ -171,7 +171,7 @@ fn coalesced_writes_have_the_same_results_as_separate_ones() {
                 single(request(known, 1, low_water).filter(|_| !known.is_multiple_of(7)), op)
             };
             let writes: Vec<WriteRequest> = KEYS.into_iter().map(&mut write).collect();
-            let mut writes: Vec<WriteRequest> = writes.into_iter().filter(|_| random.below(3) > 0).collect();
+            let mut writes: Vec<WriteRequest> = writes.into_iter().filter(|_| random.u64(..3) > 0).collect();
             if writes.is_empty() {
                 writes.push(single(None, put("a", "5")));
             }

@@ -162,22 +162,22 @@ fn one_entry_deletes_a_bounded_number_of_outcomes() {
 fn no_request_is_applied_twice_and_replicas_agree() {
     let limits = Limits { retry_clock_step: Duration::from_millis(6), ..short_retention(100) };
     for seed in 0..20 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let [mut bench, mut other] = [(); 2].map(|()| Bench::new(limits.clone()));
         let (mut time, mut elapsed) = (1_000, 0);
         let (mut requests, mut written) = (Vec::new(), BTreeMap::new());
         for step in 0..500 {
-            let passed = random.below(6);
+            let passed = random.u64(..6);
             elapsed += passed;
-            time += if random.below(200) == 0 { HOUR } else { passed };
-            let client = random.below(6);
+            time += if random.u64(..200) == 0 { HOUR } else { passed };
+            let client = random.u64(..6);
             let new = match client % 2 {
                 0 => plain(client + 10 * (step / 150), step),
-                _ => request(step + 9, time / 50 * 50, step + random.below(9))
+                _ => request(step + 9, time / 50 * 50, step + random.u64(..9))
                     .map(|key| IdempotencyKey { client: ClientId(client + 10 * (time / 50)), ..key }),
             };
             requests.push((new.unwrap(), elapsed));
-            let (key, numbered) = requests[(step - random.below(2) * random.below(step.min(200) + 1)) as usize];
+            let (key, numbered) = requests[(step - random.u64(..2) * random.u64(..step.min(200) + 1)) as usize];
             let is_plain = key.low_water == Sequence::ZERO;
             if is_plain && elapsed - numbered > 270 {
                 continue;
@@ -194,7 +194,7 @@ fn no_request_is_applied_twice_and_replicas_agree() {
                 ApplyOutcome::Repeated(outcomes) => assert_eq!(written.get(&key), Some(&outcomes), "seed {seed}"),
                 _ => assert!(!is_plain || elapsed - numbered > 70, "seed {seed}: {key:?} was rejected"),
             }
-            if random.below(20) == 0 {
+            if random.u64(..20) == 0 {
                 bench.restart();
                 other.machine.stage_applied(&mut other.store);
                 let [one, two] = [&bench, &other].map(|bench| bench.machine.checksum(&bench.store).unwrap());

@@ -1,7 +1,7 @@
 //! Tests of watches, also during failovers. The tests compare the reported changes with the acknowledged writes.
 
 use super::*;
-use crate::storage::testing::Random;
+use fastrand::Rng;
 
 /// A test client for a watch. It keeps its cursor and can send each poll to any replica.
 struct Watch {
@@ -118,31 +118,31 @@ fn a_waiting_poll_reports_a_write_at_once_and_an_empty_poll_proves_freshness() {
 #[test]
 fn a_watch_across_failovers_reports_each_write_exactly_once() {
     for seed in 0..12 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut world = World::new(options(Mode::Sync, Fsync::Always));
         world.primary();
         world.until_in_sync(3);
         let mut watch = Watch::new();
         let mut acknowledged = Vec::new();
         for _ in 0..6 {
-            for _ in 0..random.below(6) {
+            for _ in 0..random.u64(..6) {
                 let primary = world.primary();
                 if let Ok(answered) = world.ask(primary, write(vec![put("k", "v")])) {
                     acknowledged.push(written(&answered));
                 }
                 // The chosen node may be behind, deposed or down. A later poll then tries another node.
-                let node = NodeId(1 + random.below(3));
+                let node = NodeId(1 + random.u64(..3));
                 if world.nodes.contains_key(&node) {
-                    let _ = watch.step(&mut world, node, random.below(3) * 20);
+                    let _ = watch.step(&mut world, node, random.u64(..3) * 20);
                 }
             }
             let primary = world.primary();
-            if random.below(2) == 0 {
+            if random.u64(..2) == 0 {
                 // The test does not wait for this write's response. The backups may or may not receive the write.
                 let id = RequestId(50_000 + world.ms);
                 let request = group_request(write(vec![put("k", "in doubt")]));
                 world.iterate(primary, Event::Request { id, request });
-                if random.below(2) == 0 {
+                if random.u64(..2) == 0 {
                     world.inbox.clear();
                 }
             }

@@ -4,6 +4,7 @@ use super::super::fake::{KEYSPACE, at};
 use crate::event::{Event, Output, RequestId};
 use crate::node::{Boot, Node, NodeSettings};
 use crate::storage::{BatchDone, MemoryDisk, Store};
+use fastrand::Rng;
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions};
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
 use fulcrum_replication::CasOutcome;
@@ -28,7 +29,7 @@ struct RunningDriver {
 
 pub(super) struct World {
     pub(super) ms: u64,
-    random: u64,
+    random: Rng,
     /// Whether messages and maps are delayed, lost and repeated.
     pub(super) is_hostile: bool,
     /// All versions of the cluster map, oldest first.
@@ -64,7 +65,7 @@ impl World {
         map.add_keyspace("a", KeyspaceOptions { groups: 1, ..options }).unwrap();
         let mut world = Self {
             ms: 10_000,
-            random: seed,
+            random: Rng::with_seed(seed),
             is_hostile: false,
             maps: Vec::new(),
             revision: 0,
@@ -88,8 +89,7 @@ impl World {
     }
 
     pub(super) fn below(&mut self, limit: u64) -> u64 {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (self.random >> 33) % limit
+        self.random.u64(..limit)
     }
 
     /// Whether a fault with this probability happens.

@@ -24,7 +24,7 @@ impl Story {
     fn new(seed: u64, bank: Bank) -> Self {
         let mut story = Story {
             bank,
-            random: Random::new(seed),
+            random: Rng::with_seed(seed),
             open: Vec::new(),
             all: BTreeMap::new(),
             reported: BTreeMap::new(),
@@ -35,7 +35,7 @@ impl Story {
     }
 
     fn below(&mut self, n: usize) -> usize {
-        self.random.below(n as u64) as usize
+        self.random.usize(..n)
     }
 
     fn step(&mut self, number: u64) {
@@ -52,7 +52,7 @@ impl Story {
             }
             24 if !self.open.is_empty() => {
                 let stalls = self.below(self.open.len());
-                self.open[stalls].stalled_until = self.bank.ms + self.random.below(3_000);
+                self.open[stalls].stalled_until = self.bank.ms + self.random.u64(..3_000);
             }
             18..=19 if !self.open.is_empty() => {
                 let dies = self.below(self.open.len());
@@ -90,7 +90,7 @@ impl Story {
         let (from, to) = if self.below(2) == 0 { (from, to) } else { (to, from) };
         let memo = self.below(3) == 0;
         let amount = if memo { 0 } else { 1 + self.below(10) as i64 };
-        let id = TransactionId::new(at(self.bank.ms).wall_ms, self.random.below(5), number);
+        let id = TransactionId::new(at(self.bank.ms).wall_ms, self.random.u64(..5), number);
         let mut transfer =
             Transfer { id, from, to, amount, memo, waits: BTreeMap::new(), step: Step::Deciding, stalled_until: 0 };
         let booked = Booked { from, to, amount, memo };

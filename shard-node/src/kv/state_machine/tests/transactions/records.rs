@@ -145,7 +145,7 @@ fn a_snapshot_contains_intents_and_transaction_records() {
 #[test]
 fn restarts_and_repeated_commands_change_nothing() {
     for seed in 0..30 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let limits = Limits {
             tombstones: Duration::from_millis(100),
             retention: Duration::from_millis(90),
@@ -156,7 +156,7 @@ fn restarts_and_repeated_commands_change_nothing() {
         let [mut steady, mut restarted] = [(); 2].map(|()| Bench::new(limits.clone()));
         let mut time = T;
         for step in 0..400u64 {
-            time += random.below(6);
+            time += random.u64(..6);
             let command = any_command(&mut random, time);
             let outcome = steady.command(time, command.clone());
             assert_eq!(
@@ -170,7 +170,7 @@ fn restarts_and_repeated_commands_change_nothing() {
                 restarted.checksum(),
                 "seed {seed}, step {step}: the restart changed the state"
             );
-            if random.below(3) == 0 {
+            if random.u64(..3) == 0 {
                 let again = steady.command(time, command.clone());
                 assert_eq!(restarted.command(time, command.clone()), again);
                 assert!(
@@ -183,13 +183,13 @@ fn restarts_and_repeated_commands_change_nothing() {
     }
 }
 
-fn any_command(random: &mut Random, time: u64) -> Command {
-    let n = (time - T).saturating_sub(random.below(50));
+fn any_command(random: &mut Rng, time: u64) -> Command {
+    let n = (time - T).saturating_sub(random.u64(..50));
     let id = id(n / 4 * 4);
     let key = || ["a", "b", "c"];
     let mut wanted = part();
     for key in key() {
-        wanted = match random.below(4) {
+        wanted = match random.u64(..4) {
             0 => wanted.put(key, "x"),
             1 => wanted.delete(key),
             2 => wanted.read(key, 0),
@@ -197,7 +197,7 @@ fn any_command(random: &mut Random, time: u64) -> Command {
         };
     }
     let home = if n % 8 < 4 { here() } else { elsewhere() };
-    match random.below(6) {
+    match random.u64(..6) {
         0 => Command::Transact {
             at: here(),
             request: Box::new(Transact {
@@ -216,7 +216,7 @@ fn any_command(random: &mut Random, time: u64) -> Command {
         }),
         4 => Command::Resolve(vec![Resolution {
             id,
-            verdict: match random.below(2) {
+            verdict: match random.u64(..2) {
                 0 => abort_of(any_fingerprint(random, id)),
                 _ => Verdict::Commit(fingerprint(id)),
             },
@@ -226,8 +226,8 @@ fn any_command(random: &mut Random, time: u64) -> Command {
 }
 
 /// Randomly returns the transaction's fingerprint, the fingerprint of another transaction with the same id, or `None`.
-fn any_fingerprint(random: &mut Random, id: TransactionId) -> Option<Fingerprint> {
-    match random.below(4) {
+fn any_fingerprint(random: &mut Rng, id: TransactionId) -> Option<Fingerprint> {
+    match random.u64(..4) {
         0 => None,
         1 => Some(Fingerprint(7)),
         _ => Some(fingerprint(id)),

@@ -1,7 +1,7 @@
 //! Requests that wait for locks: their order, their timeouts, and no lost wake-ups.
 
 use super::*;
-use crate::storage::testing::Random;
+use fastrand::Rng;
 
 #[test]
 fn writes_wait_for_a_lock_and_continue_in_the_order_of_arrival() {
@@ -215,13 +215,13 @@ fn a_prepare_that_was_aborted_while_it_waited_is_rejected() {
 #[test]
 fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
     for seed in 0..12 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let (mut world, mut primary) = World::settled();
         let (mut open, mut held): (Vec<(u64, Option<TransactionId>)>, Vec<TransactionId>) = (vec![], vec![]);
         for step in 0..250 {
-            let key = ["a", "b", "c"][random.below(3) as usize];
-            let other = ["a", "b", "c"][random.below(3) as usize];
-            match random.below(10) {
+            let key = ["a", "b", "c"][random.usize(..3)];
+            let other = ["a", "b", "c"][random.usize(..3)];
+            match random.u64(..10) {
                 _ if step == 60 + 30 * seed => {
                     world.crash(primary);
                     let old = primary;
@@ -233,7 +233,7 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
                     open.push((request, None));
                 }
                 3..=6 => {
-                    let id = TransactionId { sequence: Sequence(random.below(1_000) * 1_000 + step), ..world.id(0) };
+                    let id = TransactionId { sequence: Sequence(random.u64(..1_000) * 1_000 + step), ..world.id(0) };
                     let wanted = match other == key {
                         true => part(&[], &[(key, "t")]),
                         false => part(&[], &[(key, "t"), (other, "t")]),
@@ -253,9 +253,9 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
                 }
                 (Some(_), _) => false,
             });
-            if !held.is_empty() && random.below(4) == 0 {
-                let id = held.swap_remove(random.below(held.len() as u64) as usize);
-                let operation = if random.below(2) == 0 { commit(id) } else { abort(id) };
+            if !held.is_empty() && random.u64(..4) == 0 {
+                let id = held.swap_remove(random.usize(..held.len()));
+                let operation = if random.u64(..2) == 0 { commit(id) } else { abort(id) };
                 let request = world.begin(primary, operation);
                 open.push((request, None));
             }
