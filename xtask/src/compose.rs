@@ -82,12 +82,6 @@ pub(crate) fn run(args: &ComposeArgs) -> Result<u8> {
     }
 }
 
-/// Builds the missing replacement images.
-pub(crate) fn ensure_images() -> Result<()> {
-    ensure_docker()?;
-    images::ensure().map(drop)
-}
-
 /// The command for compose: `docker compose` or `docker-compose`.
 struct Compose(Vec<&'static str>);
 

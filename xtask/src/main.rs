@@ -105,7 +105,6 @@ enum Command {
     #[command(after_help = "Examples:\n  \
         cargo xtask chaos --list                                 list all scenarios\n  \
         cargo xtask chaos --scenario kill-primary --runs 20      20 runs with new seeds\n  \
-        cargo xtask chaos --backend docker --scenario one-way    in containers, needs docker\n  \
         cargo xtask chaos -- --help                              all flags and exit codes")]
     Chaos(PassThrough),
     /// Start, show or stop a cluster of processes on this machine

@@ -20,16 +20,13 @@ Examples:
   cargo xtask chaos --mode raft --scenario all               with raft keyspaces only
   cargo xtask chaos --mode leaderless --scenario scale       scales during random faults, also without a leader
   cargo xtask chaos --release --scenario all --runs 20       with an optimised build
-  cargo xtask chaos --backend docker --scenario one-way      in containers
   cargo xtask chaos --backend kind --nodes 3 --scenario machine-pause  in the pods of an installed Helm release
 
 As root, the tool gives each member its own network namespace. Otherwise, all members run on loopback, and proxies between
 them block links. Reports are in target/chaos: report.md, report.json, and a directory in failed/ for every failed run.
 That directory contains the logs, the histories and the command that repeats the run. See docs/guides/chaos.md.
 
---backend docker needs a Docker engine on this machine, compose, the images of `cargo xtask image` and `cargo xtask compose
-images`, and root to block links. Its reports are in target/chaos/docker. The tool skips scenarios that a backend does not
-support, and prints the reason.
+The tool skips scenarios that a backend does not support, and prints the reason.
 
 Exit codes: 0 all runs passed; 1 a check failed, a requirement was missed, or a run was invalid; 2 wrong usage; 3 the cluster
 cannot be started; 130 interrupted.";
@@ -81,12 +78,6 @@ pub struct Options {
     /// Path of the etcd program
     #[arg(long, value_name = "FILE")]
     pub etcd: Option<PathBuf>,
-    /// Container image with the programs of the services
-    #[arg(long, value_name = "IMAGE", default_value = concat!("fulcrum:", env!("CARGO_PKG_VERSION")))]
-    pub image: String,
-    /// Container image with etcd
-    #[arg(long, value_name = "IMAGE", default_value = "fulcrum-etcd:debian")]
-    pub etcd_image: String,
     /// Directory for reports
     #[arg(long, value_name = "DIR", default_value = "target/chaos")]
     pub output: PathBuf,
@@ -110,12 +101,6 @@ pub enum Datagram {
         /// Destination
         to: SocketAddr,
     },
-    /// Opens a connection
-    #[command(hide = true)]
-    Reach {
-        /// Destination
-        to: SocketAddr,
-    },
 }
 
 /// Where a cluster can run.
@@ -125,8 +110,6 @@ pub enum BackendKind {
     Process,
     /// Pods of an installed release, on a Kubernetes cluster whose machines are Docker containers on this host
     Kind,
-    /// Containers of the Docker engine on this machine
-    Docker,
 }
 
 impl BackendKind {
@@ -135,7 +118,6 @@ impl BackendKind {
     pub fn flag(self) -> &'static str {
         match self {
             BackendKind::Process => "",
-            BackendKind::Docker => " --backend docker",
             BackendKind::Kind => " --backend kind",
         }
     }
@@ -158,7 +140,6 @@ impl Options {
     pub fn folder(&self) -> PathBuf {
         match self.backend {
             BackendKind::Process => self.output.clone(),
-            BackendKind::Docker => self.output.join("docker"),
             BackendKind::Kind => self.output.join("kind"),
         }
     }

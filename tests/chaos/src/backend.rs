@@ -1,14 +1,12 @@
 //! The interface of backends. A backend runs a cluster and injects faults into it.
 //!
-//! Scenarios refer only to cluster members and the network links between them, not to processes, containers or pods. A
+//! Scenarios refer only to cluster members and the network links between them, not to processes or pods. A
 //! backend starts members, sends them signals and blocks links. It must also verify each fault by observing its effect,
 //! not from its own records. If a fault was not observed, the run is invalid ([`crate::faults`]).
 //!
-//! There are three backends: [`process`] runs processes on this machine, [`docker`] runs containers with compose, and
-//! [`kubernetes`] uses pods. A backend reports which faults it cannot inject, and why ([`SupportedFaults`]). Scenarios
-//! that need them are skipped.
+//! There are two backends: [`process`] runs processes on this machine, and [`kubernetes`] uses pods. A backend reports
+//! which faults it cannot inject, and why ([`SupportedFaults`]). Scenarios that need them are skipped.
 
-pub mod docker;
 pub mod kubernetes;
 pub mod process;
 
@@ -166,9 +164,9 @@ impl SupportedFaults {
     }
 }
 
-/// Why most backends cannot inject machine faults.
+/// Why the process backend cannot inject machine faults.
 pub(crate) const NO_MACHINES: &str = "all members run on this machine; use --backend kind";
-/// Why most backends cannot replace members.
+/// Why the process backend cannot replace members.
 pub(crate) const NO_ROLLOUTS: &str = "no orchestrator manages the members; use --backend kind";
 
 /// Returns all members of a cluster, in the order in which they start.
@@ -183,8 +181,6 @@ pub(crate) fn all(nodes: u64, routers: u64) -> Vec<Member> {
 pub enum Setup {
     /// A cluster of processes.
     Process(process::Setup),
-    /// A cluster of containers.
-    Docker(docker::Engine, docker::Setup),
     /// A cluster of pods.
     Kubernetes(kubernetes::Setup),
 }
@@ -197,7 +193,6 @@ impl Setup {
     pub async fn make(self, folder: process::folder::Folder) -> Result<Box<dyn Backend>> {
         Ok(match self {
             Setup::Process(setup) => Box::new(process::Processes::new(setup, folder).await?),
-            Setup::Docker(engine, setup) => Box::new(docker::Docker::new(engine, setup, folder).await?),
             Setup::Kubernetes(setup) => Box::new(kubernetes::Kubernetes::new(setup).await?),
         })
     }

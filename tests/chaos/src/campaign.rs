@@ -100,8 +100,6 @@ pub async fn all(options: &Options, site: &Site) -> Result<u8> {
             break;
         }
     }
-    // An interrupted cluster start can leave resources behind that no backend object owns, so remove them here.
-    site.sweep(options).await?;
     if summaries.is_empty() && code == ALL_PASSED {
         bail!("no scenario was run; skipped: {}", skipped.join(", "));
     }

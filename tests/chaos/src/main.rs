@@ -30,18 +30,13 @@ fn begin(options: &Options) -> Result<u8> {
         return Ok(0);
     }
     options.scenarios()?;
-    let links = match options.backend {
-        BackendKind::Process => Some(enclose(options)?),
-        BackendKind::Docker | BackendKind::Kind => None,
+    let site = match options.backend {
+        BackendKind::Process => Site::Process(enclose(options)?),
+        BackendKind::Kind => Site::Kubernetes,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {
-        let site = match links {
-            Some(links) => Site::Process(links),
-            None if options.backend == BackendKind::Kind => Site::Kubernetes,
-            None => Site::containers(options).await?,
-        };
-        if let Some(Links::Namespaces) = links {
+        if let Site::Process(Links::Namespaces) = site {
             enclosure::furnish().await?;
         }
         campaign::all(options, &site).await

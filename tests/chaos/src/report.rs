@@ -333,7 +333,7 @@ mod tests {
             let options = Options::parse_from([&["x", "--output", output][..], flags].concat());
             ReportDirectory::new(&options)
         };
-        let other_options = reports(&["--backend", "docker", "--mode", "raft"]);
+        let other_options = reports(&["--backend", "kind", "--mode", "raft"]);
         let reports = reports(&[]);
         let failed = RunResult::invalid(7, "the link still delivers data".to_owned());
         reports.put(&series(vec![failed.clone()])).unwrap();
@@ -348,7 +348,7 @@ mod tests {
         assert_eq!(replay.trim(), "cargo xtask chaos --scenario kill-primary --runs 1 --seed 7");
         assert_eq!(
             other_options.replay(&scenario, 7),
-            "cargo xtask chaos --backend docker --mode raft --scenario kill-primary --runs 1 --seed 7"
+            "cargo xtask chaos --backend kind --mode raft --scenario kill-primary --runs 1 --seed 7"
         );
         assert!(table(&[other.summary()], Paint::plain()).contains("drain"));
     }

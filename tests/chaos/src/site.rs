@@ -2,7 +2,7 @@
 
 use crate::args::{LinksChoice, Options};
 use crate::backend::process::{self, Links};
-use crate::backend::{Ability, Setup, docker, kubernetes};
+use crate::backend::{Ability, Setup, kubernetes};
 use crate::scenario::Scenario;
 use anyhow::{Context, Result};
 use std::path::PathBuf;
@@ -14,43 +14,17 @@ const ROUTERS: u64 = 2;
 pub enum Site {
     /// Processes on this machine.
     Process(Links),
-    /// Containers.
-    Docker(docker::Engine),
     /// Pods of an installed release.
     Kubernetes,
 }
 
 impl Site {
-    /// Finds the Docker engine, and removes the clusters that killed invocations of the chaos tool left behind.
-    ///
-    /// # Errors
-    /// There is no Docker engine, or the leftover clusters cannot be removed.
-    pub async fn containers(options: &Options) -> Result<Self> {
-        let site = Site::Docker(docker::Engine::find().await?);
-        site.sweep(options).await?;
-        Ok(site)
-    }
-
     /// Name of the backend, for reports.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
             Site::Process(links) => format!("{links:?}").to_lowercase(),
-            Site::Docker(_) => "docker".to_owned(),
             Site::Kubernetes => "kubernetes".to_owned(),
-        }
-    }
-
-    /// Removes what killed invocations of the chaos tool left behind. The process backend does this earlier, before the
-    /// tool enters its namespaces.
-    ///
-    /// # Errors
-    /// Something cannot be removed.
-    pub async fn sweep(&self, options: &Options) -> Result<()> {
-        match self {
-            // The Kubernetes backend removes old faults when it starts.
-            Site::Process(_) | Site::Kubernetes => Ok(()),
-            Site::Docker(engine) => docker::sweep(engine, &options.folder()).await,
         }
     }
 
@@ -59,7 +33,6 @@ impl Site {
     pub fn refuses(&self, options: &Options, scenario: &Scenario) -> Option<String> {
         let offer = match self {
             Site::Process(links) => process::offer(links_for(*links, options, scenario)),
-            Site::Docker(_) => docker::offer(),
             Site::Kubernetes => kubernetes::offer(),
         };
         offer.lacks(scenario.needs)
@@ -82,16 +55,6 @@ impl Site {
                 etcd: path(&options.etcd, "--etcd")?,
                 small_disks,
             }),
-            Site::Docker(engine) => Setup::Docker(
-                engine.clone(),
-                docker::Setup {
-                    nodes: options.nodes,
-                    routers: ROUTERS,
-                    image: options.image.clone(),
-                    etcd_image: options.etcd_image.clone(),
-                    small_disks,
-                },
-            ),
             Site::Kubernetes => Setup::Kubernetes(kubernetes::Setup {
                 release: kubernetes::Release {
                     namespace: options.namespace.clone(),
@@ -142,14 +105,5 @@ mod tests {
             skipped(&Site::Kubernetes, &[]),
             ["disk-full", "slow-links", "async-tail", "random", "scale", "alter"]
         );
-        let with = |partitioned| -> Vec<&'static str> {
-            let offer = docker::offered(partitioned);
-            let refused = ALL.iter().filter(|scenario| offer.lacks(scenario.needs).is_some());
-            refused.map(|scenario| scenario.name).collect()
-        };
-        assert_eq!(with(Ok(())), and_machines(&["slow-links"]));
-        let without_root = with(Err("no root".to_owned()));
-        assert!(without_root.contains(&"one-way") && without_root.contains(&"slow-links"));
-        assert!(!without_root.contains(&"kill-primary") && !without_root.contains(&"disk-full"));
     }
 }

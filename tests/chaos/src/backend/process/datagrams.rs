@@ -1,11 +1,11 @@
 //! Tests links between members. A sender and a receiver run as separate processes in the members' namespaces. Datagrams
-//! test one direction. Connections test both directions together.
+//! test one direction.
 
 use super::super::ObservedLink;
 use crate::args::Datagram;
 use anyhow::{Context, Result, bail};
-use std::io::{ErrorKind, Write};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::io::Write;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -21,14 +21,12 @@ const APART: Duration = Duration::from_millis(40);
 const HEARD_WITHIN: Duration = Duration::from_millis(400);
 const WORD: &[u8] = b"fulcrum chaos";
 
-/// Runs the sender or the receiver of a link test. Returns 0 if a datagram was received or sent, or if a connection was
-/// made.
+/// Runs the sender or the receiver of a link test. Returns 0 if a datagram was received or sent.
 #[must_use]
 pub fn run(end: &Datagram) -> u8 {
     let done = match end {
         Datagram::Hear { at, within_ms } => hear(*at, Duration::from_millis(*within_ms)),
         Datagram::Say { to } => say(*to),
-        Datagram::Reach { to } => reach(*to),
     };
     u8::from(done.is_err())
 }
@@ -68,25 +66,11 @@ pub(in crate::backend) async fn passage_by(
     }
 }
 
-/// Whether an attempt to connect from a namespace to the address `to` gets a response. A refusal counts as a response.
-pub(in crate::backend) async fn reaches(from: &[String], to: &str) -> Result<bool> {
-    let own = std::env::current_exe().context("cannot determine the path of this program")?;
-    let reached = inside(&own, from, &["reach", to])?.status().await.context("cannot start the connection test")?;
-    Ok(reached.success())
-}
-
 fn inside(program: &Path, wrapped: &[String], arguments: &[&str]) -> Result<Command> {
     let (first, others) = wrapped.split_first().context("the command prefix for the namespace is empty")?;
     let mut command = Command::new(first);
     command.args(others).arg(program).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     Ok(command)
-}
-
-fn reach(to: SocketAddr) -> std::io::Result<()> {
-    match TcpStream::connect_timeout(&to, HEARD_WITHIN) {
-        Err(error) if error.kind() != ErrorKind::ConnectionRefused => Err(error),
-        _ => Ok(()),
-    }
 }
 
 fn hear(at: SocketAddr, within: Duration) -> std::io::Result<()> {

@@ -45,15 +45,11 @@ impl Folder {
         self.path.join("data").join(member.to_string())
     }
 
-    pub(in crate::backend) fn log(&self, member: Member) -> PathBuf {
+    pub(super) fn log(&self, member: Member) -> PathBuf {
         self.path.join("logs").join(format!("{member}.log"))
     }
 
-    pub(in crate::backend) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    pub(in crate::backend) fn failpoints_folder(&self) -> PathBuf {
+    pub(super) fn failpoints_folder(&self) -> PathBuf {
         self.path.join("failpoints")
     }
 
@@ -62,7 +58,7 @@ impl Folder {
     }
 
     /// Sets the failpoints of a node. The file is replaced atomically, because the node reads it continuously.
-    pub(in crate::backend) fn set_failpoints(&self, node: NodeId, lines: &str) -> Result<()> {
+    pub(super) fn set_failpoints(&self, node: NodeId, lines: &str) -> Result<()> {
         let file = self.failpoints(node);
         let draft = file.with_extension("new");
         std::fs::write(&draft, lines)
@@ -71,7 +67,7 @@ impl Folder {
     }
 
     /// Returns the failpoint status that the node reports.
-    pub(in crate::backend) fn seen_failpoints(&self, node: NodeId) -> Result<String> {
+    pub(super) fn seen_failpoints(&self, node: NodeId) -> Result<String> {
         let file = self.failpoints(node).with_extension("seen");
         std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))
     }
@@ -87,7 +83,7 @@ impl Folder {
             .with_context(|| format!("cannot write {}", file.display()))
     }
 
-    pub(in crate::backend) fn copy_logs(&self, into: &Path) -> Result<()> {
+    pub(super) fn copy_logs(&self, into: &Path) -> Result<()> {
         std::fs::create_dir_all(into).with_context(|| format!("cannot create {}", into.display()))?;
         for entry in std::fs::read_dir(self.path.join("logs"))? {
             let entry = entry?;
@@ -96,15 +92,9 @@ impl Folder {
         Ok(())
     }
 
-    pub(in crate::backend) fn remove(&self) -> Result<()> {
+    pub(super) fn remove(&self) -> Result<()> {
         std::fs::remove_dir_all(&self.path).with_context(|| format!("cannot remove {}", self.path.display()))
     }
-}
-
-/// Whether a running invocation of the chaos tool uses this directory.
-pub(in crate::backend) fn is_alive(folder: &Path) -> bool {
-    let lock = File::open(folder.join(LOCK));
-    lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
 /// Deletes the directories in `parent` that killed invocations left behind, and kills their remaining processes.
