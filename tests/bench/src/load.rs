@@ -1,81 +1,13 @@
-//! Closed-loop load: each caller sends the next request when the previous one is answered.
-
-use crate::process::cpu_seconds;
-use anyhow::Result;
-use serde::{Deserialize, Serialize};
-use std::future::Future;
-use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+//! The result of a load, and the choice of its keys.
 
 /// The result of one round.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Load {
     pub(crate) per_second: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     pub(crate) slowest_us: f64,
     pub(crate) answered: u64,
-    /// CPU time per response, in microseconds. It covers the whole process, including the servers that run in it.
-    pub(crate) cpu_us: f64,
-}
-
-/// Runs `callers` tasks for the given time, on the current runtime. `make` creates the request function of each task.
-pub(crate) async fn closed_loop<M, C, F>(callers: usize, time: Duration, make: M) -> Result<Load>
-where
-    M: Fn(usize) -> C,
-    C: FnMut() -> F + Send + 'static,
-    F: Future<Output = Result<()>> + Send,
-{
-    let stopwatch = Stopwatch::start();
-    let until = stopwatch.begun + time;
-    let mut tasks = JoinSet::new();
-    for caller in 0..callers {
-        let mut call = make(caller);
-        tasks.spawn(async move {
-            let mut latencies = Vec::with_capacity(16 * 1024);
-            let mut now = Instant::now();
-            while now < until {
-                call().await?;
-                let answered = Instant::now();
-                latencies.push(u32::try_from((answered - now).as_micros()).unwrap_or(u32::MAX));
-                now = answered;
-            }
-            anyhow::Ok(latencies)
-        });
-    }
-    let mut latencies = Vec::new();
-    while let Some(caller) = tasks.join_next().await {
-        latencies.extend(caller??);
-    }
-    let answered = latencies.len() as u64;
-    Ok(with_latencies(stopwatch.stop(answered), latencies))
-}
-
-/// Measures the elapsed time and the CPU time of a round.
-pub(crate) struct Stopwatch {
-    begun: Instant,
-    cpu: f64,
-}
-
-impl Stopwatch {
-    pub(crate) fn start() -> Self {
-        Self { begun: Instant::now(), cpu: cpu_seconds() }
-    }
-
-    pub(crate) fn elapsed(&self) -> Duration {
-        self.begun.elapsed()
-    }
-
-    pub(crate) fn stop(&self, answered: u64) -> Load {
-        let answers = answered.max(1) as f64;
-        Load {
-            per_second: answered as f64 / self.elapsed().as_secs_f64(),
-            answered,
-            cpu_us: (cpu_seconds() - self.cpu) * 1e6 / answers,
-            ..Load::default()
-        }
-    }
 }
 
 /// Returns `load` with the percentiles of `latencies` filled in. The latencies are in microseconds.

@@ -6,11 +6,6 @@ use rustix::time::{ClockId, clock_gettime};
 /// The unit of CPU times in `/proc` (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Returns the resident memory of this process in MiB.
-pub(crate) fn resident_mib() -> Result<f64> {
-    resident_mib_of(std::process::id())
-}
-
 /// Returns the resident memory of a process in MiB.
 pub(crate) fn resident_mib_of(pid: u32) -> Result<f64> {
     let path = format!("/proc/{pid}/status");

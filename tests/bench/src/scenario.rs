@@ -1,9 +1,8 @@
-//! Code that all scenarios share: the cluster, keyspaces, keys and values.
+//! Code that all scenarios share: keyspaces, keys and values.
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use fulcrum_client::{Client, Config, Error, Keyspace, KeyspaceSpec, Mode, Mutation, WriteOp};
-use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
+use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Mode, Mutation, WriteOp};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -21,15 +20,6 @@ const BATCH: u64 = 500;
 const LOADERS: u64 = 8;
 /// Time limit for a new keyspace to serve requests.
 const READY_WITHIN: Duration = Duration::from_secs(30);
-
-pub(crate) async fn cluster(nodes: u64) -> Result<LocalCluster> {
-    let options = LocalClusterOptions { nodes, metrics: MetricsPorts::Any, ..LocalClusterOptions::default() };
-    Ok(LocalCluster::start(options).await?)
-}
-
-pub(crate) fn config(cluster: &LocalCluster) -> Config {
-    Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20))
-}
 
 pub(crate) fn key(number: u64) -> String {
     format!("user{number:012}")

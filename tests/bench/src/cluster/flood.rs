@@ -16,9 +16,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Name of the scenario.
-pub(crate) const FLOOD: &str = "flood";
-
+/// Name of the keyspace that receives the flood.
+const FLOOD: &str = "flood";
 const REPLICAS: u32 = 3;
 const GROUPS: u32 = 3;
 const CLIENTS: u64 = 32;

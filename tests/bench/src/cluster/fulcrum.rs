@@ -7,7 +7,7 @@ use super::ClusterOptions;
 use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
 use super::processes::Processes;
 use super::sandbox::{Sandbox, until_ready};
-use super::work::{ACCOUNTS, Work};
+use super::work::{ACCOUNTS, HOT_ACCOUNTS, Work};
 use crate::Plan;
 use crate::load::KeyDraw;
 use crate::process::{cpu_seconds, cpu_seconds_of, resident_mib_of};
@@ -190,10 +190,8 @@ impl Caller for FulcrumCaller {
             Work::Get => scenario::get(&self.keyspace, draw.below(self.keys)).await,
             Work::PipelinedPut => self.pipelined_puts(draw).await,
             Work::PipelinedGet => self.pipelined_gets(draw).await,
-            Work::Transfer => {
-                let (from, to) = (scenario::key(draw.below(ACCOUNTS)), scenario::key(draw.below(ACCOUNTS)));
-                self.transfer(&from, &to).await
-            }
+            Work::Transfer => self.transfer(draw, ACCOUNTS).await,
+            Work::HotTransfer => self.transfer(draw, HOT_ACCOUNTS).await,
         }
     }
 }
@@ -226,10 +224,13 @@ impl FulcrumCaller {
         Ok(())
     }
 
-    /// Reads both balances in one round, then writes both.
-    async fn transfer(&self, from: &str, to: &str) -> Result<()> {
+    /// Draws two of the first `accounts` accounts. Reads both balances in one round, then writes both.
+    async fn transfer(&self, draw: &mut KeyDraw, accounts: u64) -> Result<()> {
+        let (from, to) = (&scenario::key(draw.below(accounts)), &scenario::key(draw.below(accounts)));
         self.client
-            .transaction(async |t| -> Result<()> {
+            .transactions()
+            .attempts(u32::MAX)
+            .run(async |t| -> Result<()> {
                 let found = t.get_many([(DEBIT, from), (CREDIT, to)]).await?;
                 t.put(DEBIT, from, (balance(found[0].as_deref())? - 1).to_string());
                 t.put(CREDIT, to, (balance(found[1].as_deref())? + 1).to_string());

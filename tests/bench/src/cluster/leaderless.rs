@@ -8,17 +8,14 @@ use super::processes::Processes;
 use super::work::Work;
 use super::{ClusterOptions, with_processes};
 use crate::Plan;
-use crate::load::{KeyDraw, Load, closed_loop};
+use crate::load::{KeyDraw, Load};
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, CALLERS};
 use anyhow::Result;
 use fulcrum_client::{Client, Keyspace, KeyspaceSpec, Level, Mode};
 use futures::future::try_join_all;
 use std::time::Duration;
-use tokio::time::sleep;
-
-/// Name of the scenario.
-pub(crate) const LEADERLESS: &str = "leaderless";
+use tokio::time::{Instant, sleep};
 
 const REPLICAS: u32 = 3;
 const GROUPS: u32 = 8;
@@ -156,12 +153,16 @@ async fn pauses(processes: &mut Processes, pairs: &[Pair]) -> Result<Vec<Row>> {
 }
 
 async fn slowest_put_ms(keyspace: &Keyspace) -> Result<f64> {
-    let writer = |number| {
-        let (keyspace, mut draw) = (keyspace.clone(), KeyDraw::new(number));
-        move || {
-            let (keyspace, key) = (keyspace.clone(), own_key(number, &mut draw));
-            async move { scenario::put(&keyspace, key, scenario::value()).await }
-        }
-    };
-    Ok(closed_loop(WRITERS, WRITE_FOR, writer).await?.slowest_us / 1e3)
+    let slowest = try_join_all((0..WRITERS).map(|writer| slowest_put(keyspace, writer))).await?;
+    Ok(slowest.into_iter().max().unwrap_or_default().as_secs_f64() * 1e3)
+}
+
+async fn slowest_put(keyspace: &Keyspace, writer: usize) -> Result<Duration> {
+    let (began, mut draw, mut slowest) = (Instant::now(), KeyDraw::new(writer), Duration::ZERO);
+    while began.elapsed() < WRITE_FOR {
+        let sent = Instant::now();
+        scenario::put(keyspace, own_key(writer, &mut draw), scenario::value()).await?;
+        slowest = slowest.max(sent.elapsed());
+    }
+    Ok(slowest)
 }

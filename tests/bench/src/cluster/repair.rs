@@ -17,9 +17,6 @@ use fulcrum_client::{Level, Mode};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-/// Name of the scenario.
-pub(crate) const REPAIR: &str = "repair";
-
 const KEYSPACE: &str = "repaired";
 const REPLICAS: u32 = 3;
 const GROUPS: u32 = 8;

@@ -17,7 +17,7 @@ use super::processes::Processes;
 use super::sandbox::until_ready;
 use super::{ClusterOptions, with_processes};
 use crate::report::Row;
-use crate::{Plan, scenario};
+use crate::{Plan, Scenario, scenario};
 use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
 use fulcrum_api::config::duration;
@@ -28,11 +28,6 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use workload::Workload;
-
-/// Name of the scenario with load.
-pub(crate) const SCALE: &str = "scale";
-/// Name of the scenario with idle groups.
-pub(crate) const COPY: &str = "copy";
 
 const KEYSPACE: &str = "scaled";
 const REPLICAS: u32 = 3;
@@ -87,12 +82,15 @@ pub(crate) struct Verdict {
     pub(crate) is_correct: bool,
 }
 
-/// Runs the scenario [`SCALE`] or [`COPY`]. Stops all servers and removes their data before it returns.
-pub(crate) fn run(name: &str, plan: Plan, cluster: &ClusterOptions, options: &ScaleOptions) -> Result<Verdict> {
+/// Runs the scenario `scale` or `copy`. Stops all servers and removes their data before it returns.
+pub(crate) fn run(which: Scenario, plan: Plan, cluster: &ClusterOptions, options: &ScaleOptions) -> Result<Verdict> {
     ensure!(options.groups != options.scale_to, "--scale-to must differ from --groups");
-    ensure!(plan.mode.is_strict() || name == COPY, "the scenario {SCALE} needs transactions; use another --mode");
-    with_processes(cluster, options.nodes, async |sandbox, processes| match name {
-        COPY => copy::run(sandbox, processes, plan.mode, options).await,
+    ensure!(
+        plan.mode.is_strict() || which == Scenario::Copy,
+        "the scenario `scale` needs transactions; use another --mode"
+    );
+    with_processes(cluster, options.nodes, async |sandbox, processes| match which {
+        Scenario::Copy => copy::run(sandbox, processes, plan.mode, options).await,
         _ => under_load(processes, plan, options).await,
     })
 }

@@ -6,6 +6,8 @@ use clap::ValueEnum;
 const PIPELINE_DEPTH: usize = 32;
 /// Number of accounts on each side of a transfer. Each account starts with a balance of 0.
 pub(super) const ACCOUNTS: u64 = 100_000;
+/// Number of accounts on each side of a hot transfer.
+pub(super) const HOT_ACCOUNTS: u64 = 50;
 
 /// What each caller does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -20,6 +22,8 @@ pub(super) enum Work {
     PipelinedGet,
     /// Transactions that move 1 from an account in one keyspace to an account in another
     Transfer,
+    /// Transfers among 100 accounts, which conflict. An aborted transfer is repeated until it commits
+    HotTransfer,
 }
 
 impl Work {
@@ -31,6 +35,7 @@ impl Work {
             Work::Get => "linearizable get",
             Work::PipelinedGet => "pipelined get",
             Work::Transfer => "transfer",
+            Work::HotTransfer => "hot transfer",
         }
     }
 
@@ -38,7 +43,7 @@ impl Work {
     pub(super) fn depth(self) -> usize {
         match self {
             Work::PipelinedPut | Work::PipelinedGet => PIPELINE_DEPTH,
-            Work::Put | Work::Get | Work::Transfer => 1,
+            Work::Put | Work::Get | Work::Transfer | Work::HotTransfer => 1,
         }
     }
 
@@ -87,7 +92,7 @@ const fn case(work: Work, callers: usize, peers: &'static [(System, Option<f64>)
 
 /// All cases, in the order of a round.
 #[rustfmt::skip]
-pub(super) const CASES: [Case; 8] = [
+pub(super) const CASES: [Case; 9] = [
     case(Work::Put, 1, &[(System::Etcd, None), (System::Redis, None)]),
     case(Work::Put, 64, &[(System::Etcd, Some(5.0)), (System::Redis, Some(1.5))]),
     case(Work::Put, 256, &[(System::Etcd, Some(8.0)), (System::Redis, None)]),
@@ -96,4 +101,5 @@ pub(super) const CASES: [Case; 8] = [
     case(Work::PipelinedGet, 64, &[(System::Redis, Some(0.6))]),
     case(Work::Transfer, 1, &[(System::Postgres, Some(1.2))]),
     case(Work::Transfer, 64, &[(System::Postgres, Some(3.0))]),
+    case(Work::HotTransfer, 64, &[]),
 ];
