@@ -45,8 +45,6 @@ pub(crate) use apply::open_machine;
 #[cfg(test)]
 pub(crate) use cuts::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
 pub(crate) use hot_slots::HotSlots;
-#[cfg(test)]
-pub(crate) use in_doubt::verdict_of;
 
 use crate::event::RequestId;
 use crate::kv::state_machine::StateMachine;

@@ -296,7 +296,7 @@ impl KeyValueService {
 
 /// Converts the home group's decision into the verdict for a participant. The decision must come from the home group
 /// named in that participant's prepare.
-pub(crate) fn verdict_of(decision: &Decision) -> Verdict {
+pub(super) fn verdict_of(decision: &Decision) -> Verdict {
     match decision {
         Decision::Committed { fingerprint, .. } => Verdict::Commit(*fingerprint),
         Decision::Aborted(cause) => Verdict::Abort { of: None, cause: *cause },

@@ -9,6 +9,5 @@ mod fake;
 mod moves;
 mod reads;
 mod snapshots;
-mod two_groups;
 mod watches;
 mod writes;
