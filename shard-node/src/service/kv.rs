@@ -1,7 +1,7 @@
 //! The public API for the groups on this node. It serves clients that route their requests themselves, without a
 //! router.
 
-use super::convert::{self, Frame, Part, PartAnswer};
+use super::convert::{self, Frame};
 use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::{ServiceContext, asked_by, respond};
 use crate::event_loop::Inquiry;
@@ -9,18 +9,16 @@ use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::wire::Malformed;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
-use fulcrum_api::wire::batch_get::BatchGetCollector;
 use fulcrum_api::wire::status::{error_to_status, error_to_wire};
 use fulcrum_api::wire::trace;
-use fulcrum_api::wire::v1::batch_write_response::Item;
 use fulcrum_api::wire::v1::{self, PipelineAnswer};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::{Needs, permitted};
 use fulcrum_server::listener::StreamMessages;
-use fulcrum_types::{Answered, GroupRequest, Mono, RequestError, TraceContext};
-use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
+use fulcrum_types::{Answered, GroupRequest, Mono, RequestError};
+use futures::stream::BoxStream;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -44,26 +42,12 @@ impl KvService {
         Account::current().keep(charge);
         respond(answered.and_then(answer))
     }
-
-    /// Sends the parts of a batch to their groups concurrently. Passes each result to `done` as it arrives, with the
-    /// positions of its items in the batch.
-    async fn call_parts<T>(
-        &self,
-        parts: Vec<Part>,
-        trace: Option<TraceContext>,
-        answer: fn(Answered) -> PartAnswer<T>,
-        mut done: impl FnMut(&[usize], PartAnswer<T>),
-    ) {
-        let ask = |Part { at, request }| async move { (at, self.context.ask(request, trace).await) };
-        let mut asked: FuturesUnordered<_> = parts.into_iter().map(ask).collect();
-        while let Some((at, (result, _charge))) = asked.next().await {
-            done(&at, result.and_then(answer));
-        }
-    }
 }
 
-fn items_of(parts: &[Part]) -> usize {
-    parts.iter().map(|part| part.at.len()).sum()
+/// Rejects a request that spans the groups of a keyspace.
+fn only_at_routers<T>(request: &str) -> Result<T, Status> {
+    let reason = format!("a shard-node holds only some groups of a keyspace; send the {request} to a router");
+    Err(error_to_status(&RequestError::Invalid { reason }))
 }
 
 impl StreamResponse for PipelineAnswer {
@@ -191,51 +175,24 @@ impl v1::kv_server::Kv for KvService {
         self.call(request, Frame::outcome, convert::outcome_response).await
     }
 
-    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
-        let frame = Frame { map: self.context.map(), deadline };
-        let parts = frame.batch_get(permitted(request)?).map_err(|error| error_to_status(&error))?;
-        let mut collector = BatchGetCollector::new(items_of(&parts));
-        self.call_parts(parts, trace, convert::values, |at, result| collector.add(at, result)).await;
-        Ok(Response::new(collector.finish()))
+    async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+        only_at_routers("batch")
     }
 
-    async fn batch_write(
-        &self,
-        request: Request<v1::BatchWriteRequest>,
-    ) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
-        let frame = Frame { map: self.context.map(), deadline };
-        let parts = frame.batch_write(permitted(request)?).map_err(|error| error_to_status(&error))?;
-        let (mut items, mut receipts) = (vec![Item::default(); items_of(&parts)], Vec::new());
-        let done = |positions: &[usize], result: PartAnswer<Item>| match result {
-            Ok((outcomes, receipt)) => {
-                receipts.push(receipt);
-                positions.iter().zip(outcomes).for_each(|(at, outcome)| items[*at] = outcome);
-            }
-            Err(error) => positions.iter().for_each(|at| items[*at] = Item::from(&error)),
-        };
-        self.call_parts(parts, trace, convert::outcomes, done).await;
-        receipts.sort_by_key(|receipt| receipt.group);
-        Ok(Response::new(v1::BatchWriteResponse { items, receipts }))
+    async fn batch_write(&self, _: Request<v1::BatchWriteRequest>) -> Result<Response<v1::BatchWriteResponse>, Status> {
+        only_at_routers("batch")
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanPage, Status>>;
 
     async fn scan(&self, _: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let reason =
-            "a shard-node cannot scan, because it holds only some groups of a keyspace; send the scan to a router"
-                .to_owned();
-        Err(error_to_status(&RequestError::Invalid { reason }))
+        only_at_routers("scan")
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let reason =
-            "a shard-node cannot watch, because it holds only some groups of a keyspace; send the watch to a router"
-                .to_owned();
-        Err(error_to_status(&RequestError::Invalid { reason }))
+        only_at_routers("watch")
     }
 
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;

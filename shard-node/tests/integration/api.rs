@@ -1,4 +1,4 @@
-//! Tests of the API for clients and operators: batches, pipelines, errors, status, loss certificates and metrics.
+//! Tests of the API for clients and operators: pipelines, errors, status, loss certificates and metrics.
 
 use crate::support::{Cluster, channel, get, put, scrape};
 use bytes::Bytes;
@@ -61,28 +61,6 @@ async fn a_pipeline_answers_every_operation_by_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_is_answered_item_by_item() {
-    let cluster = Cluster::start(1).await;
-    let options = KeyspaceOptions { groups: 4, ..one(Mode::Sync) };
-    cluster.store.create_keyspace("users", options).await.unwrap();
-    let mut kv = cluster.kv(1).await;
-    for i in 0..40 {
-        cluster.write("users", &format!("k{i}"), &format!("v{i}")).await;
-    }
-    let keys = (0..41).map(|i| format!("k{i}").into_bytes().into()).collect();
-    let request = v1::BatchGetRequest { keyspace: "users".into(), keys, options: None };
-    let answer = kv.batch_get(request).await.unwrap().into_inner();
-    assert_eq!(answer.receipts.len(), 4);
-    for (i, item) in answer.items.iter().enumerate() {
-        match item.result.as_ref().unwrap() {
-            v1::batch_get_response::item::Result::Value(value) => assert_eq!(value.value, format!("v{i}").as_bytes()),
-            v1::batch_get_response::item::Result::Missing(_) => assert_eq!(i, 40),
-            other => panic!("{other:?}"),
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_keep_their_details_over_the_network() {
     let cluster = Cluster::start(1).await;
     cluster.create("fast", one(Mode::Async)).await;
@@ -93,10 +71,13 @@ async fn errors_keep_their_details_over_the_network() {
     assert_eq!(error_of(asked).await, RequestError::IllegalLevel { level: Level::Linearizable, mode: Mode::Async });
     assert_eq!(error_of(get("slow", "k")).await, RequestError::UnknownKeyspace { keyspace: "slow".into() });
     assert!(matches!(error_of(get("fast", &"k".repeat(5000))).await, RequestError::Invalid { .. }));
-    let scan = kv.scan(v1::ScanRequest { keyspace: "fast".into(), ..Default::default() }).await;
-    assert!(
-        matches!(error_from_status(&scan.unwrap_err()), RequestError::Invalid { reason } if reason.contains("router"))
-    );
+    for rejected in [
+        kv.scan(v1::ScanRequest::default()).await.unwrap_err(),
+        kv.batch_get(v1::BatchGetRequest::default()).await.unwrap_err(),
+        kv.batch_write(v1::BatchWriteRequest::default()).await.unwrap_err(),
+    ] {
+        assert!(matches!(error_from_status(&rejected), RequestError::Invalid { reason } if reason.contains("router")));
+    }
     let session = kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
     assert!(session.client != 0 && session.issued_at_ms > 1_700_000_000_000);
 }

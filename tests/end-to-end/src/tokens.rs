@@ -186,6 +186,9 @@ async fn each_right_allows_the_same_operations_at_every_service() {
     at_the_router_only(&world.calls(world.router(), &read), None, Some("a:write")).await;
     at_the_router_only(&world.calls(world.router(), &write), Some("a:read"), None).await;
     reads_and_writes(&world.calls(world.router(), &both), None, None, None).await;
+    batches(&world.calls(world.router(), &read), None, Some("a:write"), Some("a:write")).await;
+    batches(&world.calls(world.router(), &write), Some("a:read"), None, Some("a:read")).await;
+    batches(&world.calls(world.router(), &both), None, None, None).await;
 }
 
 /// Returns the missing right, or `None` if the call was allowed. A node may reject an allowed call because another node
@@ -203,27 +206,31 @@ fn said<T>(result: Result<Response<T>, Status>) -> Option<String> {
 async fn reads_and_writes(calls: &TokenClients, read: Option<&str>, write: Option<&str>, conditional: Option<&str>) {
     let mut kv = calls.kv.clone();
     assert_eq!(said(kv.get(get("a")).await).as_deref(), read);
-    let many = v1::BatchGetRequest { keyspace: "a".into(), keys: vec!["k".into()], options: None };
-    assert_eq!(said(kv.batch_get(many).await).as_deref(), read);
     assert_eq!(said(kv.put(put("a")).await).as_deref(), write);
     let delete = v1::DeleteRequest { keyspace: "a".into(), key: "k".into(), ..v1::DeleteRequest::default() };
     assert_eq!(said(kv.delete(delete).await).as_deref(), write);
-    assert_eq!(said(kv.batch_write(batch("a", None)).await).as_deref(), write);
     let when = v1::PutRequest { condition: Some(condition()), ..put("a") };
     assert_eq!(said(kv.put(when).await).as_deref(), conditional, "a condition requires the right to read");
-    assert_eq!(said(kv.batch_write(batch("a", Some(condition()))).await).as_deref(), conditional);
     let increment =
         v1::IncrementRequest { keyspace: "a".into(), key: "counter".into(), ..v1::IncrementRequest::default() };
     assert_eq!(said(kv.increment(increment).await).as_deref(), conditional);
-    let mut increments = batch("a", None);
-    increments.writes[0].mutation = Some(v1::write::Mutation::Increment(v1::write::Increment { by: 1 }));
-    assert_eq!(said(kv.batch_write(increments).await).as_deref(), conditional);
     let outcome = v1::GetOutcomeRequest {
         keyspace: "a".into(),
         key: "k".into(),
         idempotency: Some(v1::IdempotencyKey::default()),
     };
     assert_eq!(said(kv.get_outcome(outcome).await).as_deref(), write);
+}
+
+async fn batches(calls: &TokenClients, read: Option<&str>, write: Option<&str>, conditional: Option<&str>) {
+    let mut kv = calls.kv.clone();
+    let many = v1::BatchGetRequest { keyspace: "a".into(), keys: vec!["k".into()], options: None };
+    assert_eq!(said(kv.batch_get(many).await).as_deref(), read);
+    assert_eq!(said(kv.batch_write(batch("a", None)).await).as_deref(), write);
+    assert_eq!(said(kv.batch_write(batch("a", Some(condition()))).await).as_deref(), conditional);
+    let mut increments = batch("a", None);
+    increments.writes[0].mutation = Some(v1::write::Mutation::Increment(v1::write::Increment { by: 1 }));
+    assert_eq!(said(kv.batch_write(increments).await).as_deref(), conditional);
 }
 
 async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Option<&str>) {

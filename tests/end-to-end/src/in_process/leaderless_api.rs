@@ -152,14 +152,14 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
             let Answer::Get(got) = answer else { panic!("{answer:?}") };
             assert_eq!(&(texts(&got.value), texts(&got.siblings)), expected);
         }
-        let many = v1::BatchGetRequest { keyspace: NAME.into(), keys: keys.map(Bytes::from).into(), options: None };
-        let items = ok(kv.batch_get(timed(many)).await).items;
-        let results: Vec<_> = items.iter().flat_map(|item| &item.result).collect();
-        use batch_get_response::item::Result::{Missing, Siblings, Value};
-        let [Missing(_), Value(_), Siblings(siblings)] = results[..] else { panic!("{items:?}") };
-        assert_eq!(texts(&siblings.values), ["a", "b"]);
-        assert!(!items[2].context.is_empty());
     }
+    let many = v1::BatchGetRequest { keyspace: NAME.into(), keys: keys.map(Bytes::from).into(), options: None };
+    let items = ok(kv.batch_get(timed(many)).await).items;
+    let results: Vec<_> = items.iter().flat_map(|item| &item.result).collect();
+    use batch_get_response::item::Result::{Missing, Siblings, Value};
+    let [Missing(_), Value(_), Siblings(siblings)] = results[..] else { panic!("{items:?}") };
+    assert_eq!(texts(&siblings.values), ["a", "b"]);
+    assert!(!items[2].context.is_empty());
     let scan = v1::ScanRequest { keyspace: NAME.into(), ..Default::default() };
     let rows = ok(kv.scan(timed(scan.clone())).await).message().await.unwrap().unwrap().rows;
     let found = rows.iter().map(|row| (texts(&row.value), texts(&row.siblings)));
@@ -184,9 +184,9 @@ async fn errors_name_the_modes_and_limits_that_apply() {
     let mode = Mode::Leaderless;
     let lacks = |feature| RequestError::NotInMode { feature, mode };
     assert!(lacks(Feature::Watches).to_string().contains("sync, async, raft or paxos"));
+    let conditional = WriteOp { condition: Condition::Absent, ..WriteOp::new("k", Mutation::put("v")) };
+    assert_eq!(error(world.kv.batch_write(batch([conditional])).await), lacks(Feature::Conditions));
     for mut kv in [world.kv.clone(), world.at(world.replicas[0])] {
-        let conditional = WriteOp { condition: Condition::Absent, ..WriteOp::new("k", Mutation::put("v")) };
-        assert_eq!(error(kv.batch_write(batch([conditional])).await), lacks(Feature::Conditions));
         let with = |write_quorum| v1::PutRequest { write_quorum, ..blind("k", "v") };
         for quorum in [1, 4] {
             assert!(error(kv.put(with(quorum)).await).to_string().contains("use 2 to 3"));

@@ -120,6 +120,7 @@ async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
     let scan = v1::ScanRequest { keyspace: "attacked".into(), ..Default::default() };
     let watch = v1::WatchRequest { keyspace: "attacked".into(), include_current: true, ..Default::default() };
     let mut held = vec![
+        never_reads(router, "Kv/BatchGet", 43, batch).await,
         never_reads(router, "Kv/Scan", 300, scan).await,
         never_reads(router, "Kv/Watch", 300, watch).await,
         never_reads(router, "Kv/Pipeline", 1, gets(&get("siblings", "k"), 300)).await,
@@ -127,7 +128,6 @@ async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
     ];
     for server in [router, &node] {
         held.push(never_reads(server, "Kv/Pipeline", 1, gets(&large, 300)).await);
-        held.push(never_reads(server, "Kv/BatchGet", 43, batch.clone()).await);
         held.push(stalled(server, "Kv/Put", 8, &framed(MAX_MESSAGE_BYTES, &[0; 5000]), false).await);
     }
     held
