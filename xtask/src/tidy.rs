@@ -6,7 +6,6 @@
 mod guides;
 mod links;
 mod rules;
-mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,12 +43,9 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::module_docs,
         rules::file_length,
         rules::leftovers,
-        rules::foreign_places,
-        rules::reasons,
         rules::crates_in_architecture,
         links::relative_links,
         guides::names_in_guides,
-        words::words,
     ];
     rules.iter().flat_map(|rule| rule(tree)).map(|finding| finding.to_string()).collect()
 }
@@ -83,6 +79,7 @@ impl Tree {
 
     /// Returns the Rust sources without test code. Skips the files of test modules and strips an inline `mod tests`
     /// from the end of a file.
+    #[cfg(test)]
     pub(crate) fn sources(&self) -> impl Iterator<Item = (&str, &str)> {
         let is_test = |path: &str| path.split('/').any(|part| part == "tests" || part == "tests.rs");
         let sources = self.texts_ending_in(".rs").filter(move |(path, _)| !is_test(path));

@@ -43,7 +43,7 @@ pub mod types;
 pub mod watch;
 
 /// Generated code. The modules follow the protobuf packages.
-#[allow(missing_docs, clippy::all, reason = "generated code")]
+#[allow(missing_docs, clippy::all, clippy::allow_attributes_without_reason, reason = "generated code")]
 mod generated {
     pub mod fulcrum {
         pub mod v1 {

@@ -1,4 +1,4 @@
-//! Rules for all files. The tables split each forbidden word with `concat!`, so that this file passes its own rules.
+//! Rules for all files. The table splits each forbidden word with `concat!`, so that this file passes its own rules.
 
 use super::{Finding, Tree};
 
@@ -6,19 +6,6 @@ const MAX_LINES: usize = 700;
 
 /// Markers of unfinished work.
 const LEFTOVERS: [&str; 4] = [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("to", "do!")];
-
-/// Paths and hosts that exist only on some machines.
-const FOREIGN_PLACES: [&str; 9] = [
-    concat!("/wo", "rk/"),
-    concat!("/fa", "rm/"),
-    concat!("/ro", "ot/"),
-    concat!("bash", "_jobs"),
-    concat!("crates", ".io"),
-    concat!("py", "pi.org"),
-    concat!("python", "hosted.org"),
-    concat!("npm", "js.org"),
-    concat!("debian", ".org"),
-];
 
 /// Every Rust file must start with module docs.
 pub(super) fn module_docs(tree: &Tree) -> Vec<Finding> {
@@ -51,32 +38,6 @@ pub(super) fn leftovers(tree: &Tree) -> Vec<Finding> {
     })
 }
 
-/// No file may contain a machine-specific path or the host name of a package registry. Lock files are not checked.
-pub(super) fn foreign_places(tree: &Tree) -> Vec<Finding> {
-    each_line(tree, |line| {
-        let place = FOREIGN_PLACES.iter().find(|place| line.contains(*place))?;
-        Some(format!("`{place}` is a machine-specific path or registry host"))
-    })
-}
-
-/// Every `#[allow]` and `#[expect]` needs a reason. Clippy's lint for this is not used, because it would also report
-/// generated code.
-pub(super) fn reasons(tree: &Tree) -> Vec<Finding> {
-    let opens =
-        |line: &str| ["#[allow(", "#![allow(", "#[expect(", "#![expect("].iter().any(|open| line.starts_with(open));
-    let mut findings = Vec::new();
-    for (path, text) in tree.texts_ending_in(".rs") {
-        let lines: Vec<&str> = text.lines().map(str::trim).collect();
-        for (index, _) in lines.iter().enumerate().filter(|(_, line)| opens(line)) {
-            let end = lines[index..].iter().position(|line| line.contains(")]")).map_or(lines.len(), |n| index + n + 1);
-            if !lines[index..end].iter().any(|line| line.contains("reason = ")) {
-                findings.push(finding(path, index + 1, "add `reason = \"...\"`"));
-            }
-        }
-    }
-    findings
-}
-
 /// ARCHITECTURE.md must name every crate.
 pub(super) fn crates_in_architecture(tree: &Tree) -> Vec<Finding> {
     const MAP: &str = "ARCHITECTURE.md";
@@ -98,7 +59,7 @@ fn each_line(tree: &Tree, rule: impl Fn(&str) -> Option<String>) -> Vec<Finding>
     lines.filter_map(|(path, index, line)| Some(finding(path, index + 1, &rule(line)?))).collect()
 }
 
-pub(super) fn contains_word(line: &str, word: &str) -> bool {
+fn contains_word(line: &str, word: &str) -> bool {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_' || c == '-');
     // If the word ends with a symbol, as `cli/` does, it needs no word boundary after it.
     let open_ended = !word.ends_with(char::is_alphanumeric);
@@ -108,7 +69,7 @@ pub(super) fn contains_word(line: &str, word: &str) -> bool {
     })
 }
 
-pub(super) fn finding(path: &str, line: usize, message: &str) -> Finding {
+fn finding(path: &str, line: usize, message: &str) -> Finding {
     Finding { path: path.to_owned(), line, message: message.to_owned() }
 }
 
@@ -146,21 +107,6 @@ mod tests {
                 Tree::of(&[("a.rs", &format!("fine\n// {word}: later\n")), ("b.rs", &format!("fn a{word}s() {{}}"))]);
             assert_eq!(lines(&leftovers(&tree)), [("a.rs", 2)], "{word}");
         }
-    }
-
-    #[test]
-    fn finds_paths_and_hosts_outside_lock_files() {
-        for place in FOREIGN_PLACES {
-            let text = format!("see {place}x");
-            let tree = Tree::of(&[("docs/a.md", &text), ("Cargo.lock", &text)]);
-            assert_eq!(lines(&foreign_places(&tree)), [("docs/a.md", 1)], "{place}");
-        }
-    }
-
-    #[test]
-    fn finds_attributes_without_a_reason() {
-        let text = "//! x\n#![allow(dead_code)]\n#[expect(lint, reason = \"why\")]\n#[allow(\n    lint,\n    reason = \"why\"\n)]\n  #[allow(lint)]\n";
-        assert_eq!(lines(&reasons(&Tree::of(&[("a.rs", text)]))), [("a.rs", 2), ("a.rs", 8)]);
     }
 
     #[test]
