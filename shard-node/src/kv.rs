@@ -27,7 +27,6 @@ mod lock_queue;
 mod lock_waits;
 mod moves;
 mod pending_reads;
-mod planted;
 mod read_table;
 mod reads;
 pub mod state_machine;
@@ -234,7 +233,7 @@ impl KeyValueService {
 
     fn on_event(&mut self, node: &mut NodeContext, now: Now, event: LogEvent) -> Result<(), ReplicaFault> {
         match event {
-            LogEvent::Ordered { id, position } => self.proposed(node, now, RequestId(id.0), position),
+            LogEvent::Ordered { id, position } => self.proposed(RequestId(id.0), position),
             LogEvent::Rejected { id, reason } => self.proposal_rejected(node, now, RequestId(id.0), &reason),
             LogEvent::Committed => self.apply(node, now)?,
             LogEvent::Acknowledged { through, by, recheck_before } => {

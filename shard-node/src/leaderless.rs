@@ -16,7 +16,6 @@ mod moves;
 mod records;
 mod status;
 
-use crate::bugs::Bug;
 use crate::event::{Observation, Output, RequestId};
 use crate::kv::{Forgotten, HotSlots, Tick};
 use crate::log::{ReplicaFault, durability};
@@ -117,8 +116,6 @@ impl LeaderlessService {
             is_disk_unchecked,
             is_stopping: false,
         };
-        #[cfg(feature = "planted-bugs")]
-        node.io.bugs.plant_in(&mut service.core);
         service.load_oldest_map(node)?;
         service.resume_membership(node, now)?;
         service.check(node, now)?;
@@ -248,7 +245,7 @@ impl LeaderlessService {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send { to, message } => self.send(node, to, Body::Leaderless(message.0)),
-                Effect::Persist(write) => self.persist(node, now, write)?,
+                Effect::Persist(write) => self.persist(node, write),
                 Effect::Reply { id, result } => self.reply(node, now.mono, RequestId(id.0), result),
                 Effect::Admit => self.admit_self(node),
                 Effect::Leave(version) => self.remove_self(node, version),
@@ -267,18 +264,14 @@ impl LeaderlessService {
         node.io.out.push(Output::Send { to, group, message });
     }
 
-    fn persist(&mut self, node: &mut NodeContext, now: Now, write: WriteId) -> Result<(), ReplicaFault> {
+    fn persist(&mut self, node: &mut NodeContext, write: WriteId) {
         // The store defers state, because a log can rebuild it. This group has no log.
         node.io.store.anchor(self.id);
         if std::mem::replace(&mut self.synced_timeline, self.core.timeline()) != self.synced_timeline {
             node.io.store.require(Durability::Synced);
         }
         let batch = node.io.store.require(durability(self.keyspace.options.fsync));
-        if node.io.bugs.has(Bug::SendBeforePersisted) {
-            return self.step(node, now, Input::Persisted(write));
-        }
         self.writes.push_back((write, batch));
-        Ok(())
     }
 
     /// Removes a request without answering it. The core may still apply a write.

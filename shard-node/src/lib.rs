@@ -20,7 +20,6 @@ mod inbox;
 mod kv;
 mod leaderless;
 
-mod bugs;
 mod cluster;
 mod disk;
 mod effects;

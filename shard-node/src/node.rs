@@ -34,7 +34,6 @@ mod status;
 mod tests;
 mod write_latencies;
 
-pub use crate::bugs::Bug;
 pub use crate::disk::DiskSpace;
 pub(crate) use context::NodeContext;
 pub use settings::NodeSettings;
@@ -105,7 +104,7 @@ impl Node {
         Self::with_cores(settings, store, boot, entropy, now, cores)
     }
 
-    /// Creates a node with protocol cores from the caller. Tests use it for scripted cores and planted bugs.
+    /// Creates a node with protocol cores from the caller. Tests use it for scripted cores.
     pub fn with_cores(
         settings: NodeSettings,
         store: Store,
@@ -137,18 +136,6 @@ impl Node {
             ticks: 0,
             fatal: None,
         })
-    }
-
-    /// Enables a deliberate bug, to check that the tests detect it. Call this before the first event.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, bug: Bug) {
-        self.context.io.bugs.plant(bug);
-    }
-
-    /// Enables a deliberate bug in the cores of leaderless replicas. Call this before the first event.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant_in_leaderless(&mut self, bug: fulcrum_replication::leaderless::planted::Bug) {
-        self.context.io.bugs.leaderless.push(bug);
     }
 
     /// Handles one event.

@@ -9,6 +9,7 @@
 
 mod tasks;
 
+mod mutants;
 mod policy;
 mod tidy;
 
@@ -62,7 +63,7 @@ enum Command {
                       Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
     )]
     Test(TestArgs),
-    /// Check format, clippy, rustdoc, dependency policy and tidiness. Changes no file
+    /// Check format, clippy, rustdoc, dependency policy, planted bugs and tidiness. Changes no file
     #[command(
         after_help = "`cargo xtask fix` fixes format and some clippy warnings. The dependency policy is in deny.toml."
     )]
@@ -91,7 +92,8 @@ enum Command {
         cargo xtask conformance -- --help               all flags")]
     Conformance(PassThrough),
     /// Activate each planted bug and check that the simulation finds it
-    #[command(after_help = "`cargo xtask mutants -- --help` lists all flags.")]
+    #[command(after_help = "`cargo xtask mutants -- --help` lists all flags.\n\
+                            `cargo xtask mutants --plant` only writes the copy with the bugs, and prints its path.")]
     Mutants(PassThrough),
     /// Run the benchmarks in a release build. Results are ratios within one run
     #[command(after_help = "Examples:\n  \
@@ -190,7 +192,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Fix => tasks::fix(),
         Command::Sim(args) => tasks::sim(args.flags),
         Command::Conformance(args) => tasks::run_binary(&tasks::CONFORMANCE, &args.flags),
-        Command::Mutants(args) => tasks::run_binary(&tasks::MUTANTS, &args.flags),
+        Command::Mutants(args) => tasks::mutants(&args.flags),
         Command::Bench(args) => bench::run(&args.flags),
         Command::Chaos(args) => chaos::run(&args.flags),
         Command::Cluster(args) => cluster::run(&args),

@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 
 use crate::etcd::{self, Etcd};
 use crate::report::Report;
-use crate::workspace::{Metadata, cargo, programs, root, target};
-use crate::{policy, process, tidy};
+use crate::workspace::{Metadata, cargo, root, target};
+use crate::{mutants, policy, process, tidy};
 
 /// A program of the workspace that a command builds and runs.
 pub(crate) struct Binary {
@@ -17,19 +17,15 @@ pub(crate) struct Binary {
     name: &'static str,
     /// The cargo profile to build with. `None` selects the default profile.
     profile: Option<&'static str>,
-    /// Cargo features to build it with.
-    features: &'static [&'static str],
 }
 
-const SIM: Binary = Binary { package: "fulcrum-sim", name: "sim", profile: None, features: &[] };
-pub(crate) const CONFORMANCE: Binary =
-    Binary { package: "fulcrum-sim", name: "conformance", profile: None, features: &[] };
-pub(crate) const MUTANTS: Binary =
-    Binary { package: "fulcrum-sim", name: "mutants", profile: None, features: &["planted-bugs"] };
+const SIM: Binary = Binary { package: "fulcrum-sim", name: "sim", profile: None };
+pub(crate) const CONFORMANCE: Binary = Binary { package: "fulcrum-sim", name: "conformance", profile: None };
+const MUTANTS: Binary = Binary { package: "fulcrum-sim", name: "mutants", profile: None };
 
-/// Cargo arguments for the single build that all steps of `cargo xtask test` share. The build contains the planted
-/// bugs, which are inactive until a test selects one.
-const ALL_TESTS: [&str; 5] = ["test", "--workspace", "--locked", "--features", "fulcrum-sim/planted-bugs"];
+/// Cargo arguments for the single build that all steps of `cargo xtask test` share. Cargo runs in the copy with the
+/// planted bugs, which are inactive until a test activates one.
+const ALL_TESTS: [&str; 3] = ["test", "--workspace", "--locked"];
 
 /// `cargo xtask test`
 pub(crate) fn test(seeds: u64) -> Result<u8> {
@@ -44,11 +40,10 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
         }
         Ok(0)
     })?;
+    let copy = mutants::plant()?;
     let mut built = 1;
     report.step("build", || {
-        // Also build the programs without planted bugs, because the test of `cargo xtask cluster` runs them.
-        programs(false)?;
-        built = process::run(cargo(&ALL_TESTS).arg("--no-run"))?;
+        built = process::run(mutants::cargo(&copy, &ALL_TESTS).arg("--no-run"))?;
         Ok(built)
     })?;
     if built != 0 {
@@ -63,7 +58,7 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
             results.try_for_each(|result| finished.send(result)).is_ok()
         });
         report.step("unit and end-to-end tests", || {
-            let mut tests = cargo(&ALL_TESTS);
+            let mut tests = mutants::cargo(&copy, &ALL_TESTS);
             if left_out.is_some() {
                 tests.env(etcd::VARIABLE, etcd::WITHOUT);
             }
@@ -116,6 +111,17 @@ pub(crate) fn sim(flags: Vec<String>) -> Result<u8> {
     run_binary(&Binary { profile, ..SIM }, &flags)
 }
 
+/// `cargo xtask mutants`
+pub(crate) fn mutants(flags: &[String]) -> Result<u8> {
+    let copy = mutants::plant()?;
+    if flags == ["--plant"] {
+        println!("{}", copy.display());
+        return Ok(0);
+    }
+    let run = ["run", "--quiet", "--locked", "--package", MUTANTS.package, "--bin", MUTANTS.name, "--"];
+    process::run(mutants::cargo(&copy, &run).args(flags))
+}
+
 /// `cargo xtask verify`
 pub(crate) fn verify() -> Result<u8> {
     ensure_component("fmt", "rustfmt")?;
@@ -135,6 +141,7 @@ pub(crate) fn verify() -> Result<u8> {
         outcome.notes.iter().for_each(|note| println!("note: {note}"));
         Ok(print_findings(&outcome.violations))
     })?;
+    report.step("planted bugs", || mutants::check().map(|()| 0))?;
     report.step("tidy", tidy)?;
     Ok(report.finish())
 }
@@ -169,9 +176,6 @@ pub(crate) fn run_binary(binary: &Binary, flags: &[String]) -> Result<u8> {
     let mut command = cargo(&["run", "--quiet", "--locked"]);
     if let Some(profile) = binary.profile {
         command.args(["--profile", profile]);
-    }
-    for feature in binary.features {
-        command.args(["--features", feature]);
     }
     command.args(["--package", binary.package, "--bin", binary.name, "--"]).args(flags);
     process::run(&mut command)

@@ -94,7 +94,7 @@ impl Tree {
 
 /// Lists the files. Without git, for example in an unpacked archive, these are all files outside `target` and hidden
 /// folders.
-fn listed(root: &Path) -> Result<Vec<String>> {
+pub(crate) fn listed(root: &Path) -> Result<Vec<String>> {
     let mut git = Command::new("git");
     git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     if let Ok(output) = process::output_of(git.stderr(std::process::Stdio::null())) {

@@ -31,8 +31,6 @@ pub struct TwoPhase {
     next_call: u64,
     /// The effects of the current step.
     pub(crate) effects: Vec<Effect>,
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) bug: Option<crate::planted::Bug>,
 }
 
 /// A client request without a response yet.
@@ -111,17 +109,7 @@ impl TwoPhase {
             next_forget: Mono::default(),
             next_call: 0,
             effects: Vec::new(),
-            #[cfg(feature = "planted-bugs")]
-            bug: None,
         }
-    }
-
-    /// Plants a bug that tests must find.
-    #[cfg(feature = "planted-bugs")]
-    #[must_use]
-    pub fn with_bug(mut self, bug: crate::planted::Bug) -> Self {
-        self.bug = Some(bug);
-        self
     }
 
     fn take(&mut self, input: Input) {
@@ -276,9 +264,6 @@ impl TwoPhase {
 
     /// Sends heartbeats to participants that have prepared an undecided transaction.
     fn send_heartbeats(&mut self) {
-        if planted!(self, NoHeartbeats) {
-            return;
-        }
         let mut alive: BTreeMap<Participant, BTreeSet<TransactionId>> = BTreeMap::new();
         for ((id, _), transaction) in &self.transactions {
             if !matches!(transaction.stage, Stage::Preparing | Stage::Deciding) {

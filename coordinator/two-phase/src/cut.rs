@@ -59,8 +59,6 @@ pub struct Cutting {
     /// Groups that have not confirmed that they resumed. `None` until all groups are paused.
     resuming: Option<BTreeSet<Participant>>,
     over: bool,
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) bug: Option<crate::planted::Bug>,
 }
 
 /// The next operations and the state of the attempt after a group has answered.
@@ -77,23 +75,10 @@ impl Cutting {
     /// time that each group stays paused.
     #[must_use]
     pub fn new(id: CutId, pause: Duration, groups: impl IntoIterator<Item = Participant>) -> (Self, Asks) {
-        let cutting = Self {
-            id,
-            paused: groups.into_iter().map(|group| (group, None)).collect(),
-            resuming: None,
-            over: false,
-            #[cfg(feature = "planted-bugs")]
-            bug: None,
-        };
+        let cutting =
+            Self { id, paused: groups.into_iter().map(|group| (group, None)).collect(), resuming: None, over: false };
         let asks = cutting.all(CutStep::Pause { id, pause });
         (cutting, asks)
-    }
-
-    /// Plants a bug that tests must find.
-    #[cfg(feature = "planted-bugs")]
-    #[must_use]
-    pub fn with_bug(self, bug: crate::planted::Bug) -> Self {
-        Self { bug: Some(bug), ..self }
     }
 
     /// Handles a group's answer to the latest operation that it received.
@@ -105,7 +90,6 @@ impl Cutting {
         match answer {
             Ok(CutAnswer::Paused(point)) if self.resuming.is_none() => self.on_paused(at, point),
             Ok(CutAnswer::Paused(point)) if since == Some(point) => self.on_resumed(at),
-            Ok(_) if self.resuming.is_some() && planted!(self, TrustLapsedPauses) => self.on_resumed(at),
             Ok(_) => self.fail(NotCut::Lapsed { at }),
             Err(error) => self.fail(NotCut::Rejected { at, error }),
         }
@@ -320,18 +304,6 @@ mod tests {
             assert_eq!(steps(&over.asks), both(CutStep::End { id: ID }));
             assert_eq!(over.ended, Some(Err(NotCut::Lapsed { at: at(1) })));
         }
-    }
-
-    /// With the planted bug `TrustLapsedPauses`, a cut succeeds although a pause ended early. This shows that the
-    /// previous test would detect the bug.
-    #[cfg(feature = "planted-bugs")]
-    #[test]
-    fn the_planted_bug_makes_a_cut_after_a_lapsed_pause() {
-        let (cutting, _) = Cutting::new(ID, PAUSE, [at(1)]);
-        let mut cutting = cutting.with_bug(crate::planted::Bug::TrustLapsedPauses);
-        cutting.answered(at(1), paused(5));
-        let over = cutting.answered(at(1), Ok(CutAnswer::Lapsed));
-        assert!(matches!(over.ended, Some(Ok(_))), "{:?}", over.ended);
     }
 
     fn transaction(number: u64) -> TransactionId {

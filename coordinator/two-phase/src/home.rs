@@ -17,9 +17,6 @@ impl TwoPhase {
         let Some(home) = self.transactions.get(&key).and_then(Transaction::home_part) else {
             return;
         };
-        if planted!(self, AnswerBeforeRecord) {
-            self.answer_unrecorded(key, None);
-        }
         self.enter(key, Stage::Deciding);
         self.request_vote(key, home);
     }
@@ -28,9 +25,6 @@ impl TwoPhase {
     /// Clients and participants are notified only after the abort is recorded.
     pub(crate) fn abort(&mut self, key: Key, cause: AbortCause, error: Option<RequestError>) {
         self.drop_votes(key);
-        if planted!(self, ReportAbortUnrecorded) {
-            self.answer_unrecorded(key, Some(cause));
-        }
         self.enter(key, Stage::Aborting { cause, error });
         self.call_home(key);
     }
@@ -133,9 +127,7 @@ impl TwoPhase {
             transaction.rounds += 1;
         }
         match decision {
-            Decision::Committed { fingerprint, parts }
-                if fingerprint == transaction.fingerprint() || planted!(self, IgnoreFingerprint) =>
-            {
+            Decision::Committed { fingerprint, parts } if fingerprint == transaction.fingerprint() => {
                 self.committed(key, parts, receipt);
             }
             Decision::Committed { .. } => {
@@ -143,7 +135,7 @@ impl TwoPhase {
                 let error = RequestError::TransactionIdReused { id: key.0 };
                 self.aborted(key, Evidence::OtherCommitted, cause, Outcome::Rejected(error));
             }
-            Decision::Aborted(AbortCause::Expired) if !planted!(self, ExpiredIsAborted) => {
+            Decision::Aborted(AbortCause::Expired) => {
                 let outcome = Outcome::Rejected(RequestError::OutcomeExpired);
                 self.aborted(key, Evidence::PastMaxAge, AbortCause::Expired, outcome);
             }
@@ -182,9 +174,6 @@ impl TwoPhase {
         }
         self.answer(key);
         self.send_resolve(key, verdict, others);
-        if planted!(self, ForgetUnresolved) {
-            self.may_forget(home, key.0);
-        }
     }
 
     fn aborted(&mut self, key: Key, evidence: Evidence, cause: AbortCause, outcome: Outcome) {

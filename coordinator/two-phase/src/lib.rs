@@ -21,13 +21,10 @@
 //! **Files.** `core` has the fields and dispatches inputs. `transaction` is the state of one transaction. `votes` is
 //! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,
 //! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts. `cut` makes the consistent cuts of
-//! backups. `invariants` runs after every step in debug builds. `planted` contains deliberate bugs for tests.
+//! backups. `invariants` runs after every step in debug builds.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
 //! has no durable state. It does not commit across groups in one round.
-
-#[macro_use]
-pub mod planted;
 
 pub mod contract;
 mod core;

@@ -248,7 +248,7 @@ impl TwoPhase {
             return;
         }
         let second = read.parts.iter().all(|part| part.second);
-        if second || read.is_of_one_moment() || planted!(self, SkipSecondRound) {
+        if second || read.is_of_one_moment() {
             if second {
                 let took = now.since(read.validating);
                 let phase = Phase::Validate;
@@ -340,7 +340,6 @@ impl TwoPhase {
             Ok((TransactionAnswer::State(state), _)) => verdict_of(state),
             _ => None,
         };
-        let verdict = verdict.or(planted!(self, UndecidedIsAborted).then_some(crate::planted::ABANDONED));
         let deadline = self.call_deadline();
         let Some(read) = self.reads.get_mut(&request) else {
             return;

@@ -146,9 +146,6 @@ impl TwoPhase {
         if let Some(standing) = transaction.votes.get_mut(part) {
             standing.yes = Some(version);
         }
-        if planted!(self, DecideWithoutAllVotes) {
-            transaction.take_the_last_for_granted();
-        }
         if transaction.votes_of_others().is_some() {
             let took = self.now.since(transaction.began);
             let phase = Phase::Prepare;
@@ -160,8 +157,7 @@ impl TwoPhase {
     /// Handles a participant's durable no vote. The transaction is certainly aborted, because no coordinator can
     /// collect a yes from every participant.
     fn marked(&mut self, key: Key, part: usize, cause: AbortCause, receipt: Receipt) {
-        let reads = self.transactions.get(&key).map(|known| known.reads_beside(cause));
-        let reads = reads.filter(|_| !planted!(self, TrustFailedCondition)).unwrap_or_default();
+        let reads = self.transactions.get(&key).map(|known| known.reads_beside(cause)).unwrap_or_default();
         self.drop_votes(key);
         let cause = match cause {
             AbortCause::ConditionFailed { group, .. } if !reads.is_empty() => {
@@ -249,9 +245,6 @@ impl TwoPhase {
             self.refuse(key, error);
         } else if is_final(&error) {
             self.abort(key, cause, Some(error));
-        } else if planted!(self, SilenceIsRejection) && matches!(error, RequestError::Unknown { .. }) {
-            self.resolve_unrecorded(key, cause);
-            self.abort(key, cause, None);
         } else {
             standing.unsure |= matches!(error, RequestError::Unknown { .. });
             let has_waited = matches!(error, RequestError::Locked { .. } | RequestError::SlotMoving);
@@ -280,9 +273,6 @@ impl TwoPhase {
             return;
         }
         let cause = transaction.missing_vote();
-        if planted!(self, AbortAfterCommitAsked) {
-            self.take_commit_for_failed(key);
-        }
         self.abort(key, cause, None);
     }
 

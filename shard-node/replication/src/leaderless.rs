@@ -22,9 +22,6 @@
 //! - `collect` - garbage collection, expiry and the retirement of actors.
 //! - `message` and `codec` - encodings.
 
-#[macro_use]
-pub mod planted;
-
 mod attempts;
 mod clock;
 mod codec;

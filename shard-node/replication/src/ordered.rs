@@ -86,7 +86,7 @@
 //! - Clocks and reads: `lease`, `reads`, `replicated_time`, `wall`.
 //! - Diverged and lost data: `certificate`, `snapshot`, `reverted` (older copies of disks), `restart` (elections after
 //!   a restart).
-//! - Tests: `invariants` runs after every step, `planted` contains deliberate bugs.
+//! - Tests: `invariants` runs after every step.
 //!
 //! # Limitations
 //! - A group in `sync` or `async` cannot change its configuration while the metadata store is unavailable. A group that
@@ -97,9 +97,6 @@
 //!   time.
 //! - The retained log is in memory. A replica that needs entries older than the retained log gets a snapshot.
 //! - Not implemented: witnesses, chain replication, and reads at backups by lease.
-
-#[macro_use]
-pub mod planted;
 
 mod backup;
 mod body;

@@ -1,8 +1,6 @@
 //! Applies committed entries and delivers their outcomes to the waiting requests.
 
 use super::KeyValueService;
-use super::planted::delete_retry_table;
-use crate::bugs::Bug;
 use crate::event::Observation;
 use crate::kv::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine, TransactionEvent};
 use crate::log::ReplicaFault;
@@ -34,10 +32,7 @@ pub(crate) fn open_machine(
     generation: Generation,
     keyspace: &Keyspace,
 ) -> Result<StateMachine, StorageError> {
-    let cache = node.cache_share;
-    let mut machine = StateMachine::open(&node.io.store, group, generation, limits(keyspace), cache)?;
-    machine.bugs = node.io.bugs.clone();
-    Ok(machine)
+    StateMachine::open(&node.io.store, group, generation, limits(keyspace), node.cache_share)
 }
 
 /// Returns the limits for a keyspace's state machines. All replicas use the same limits, because they derive them from
@@ -149,9 +144,6 @@ impl KeyValueService {
             }
         }
         let generation = self.log.generation();
-        if node.io.bugs.has(Bug::SnapshotWithoutRetryTable) {
-            delete_retry_table(&mut node.io.store, group, generation)?;
-        }
         self.machine = open_machine(node, group, generation, &self.keyspace)?;
         self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint: None });
         self.evaluate_due(node)

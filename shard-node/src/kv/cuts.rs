@@ -17,7 +17,6 @@
 
 use super::KeyValueService;
 use super::transactions::{Arrival, check_ids};
-use crate::bugs::Bug;
 use crate::kv::state_machine::{Command, page, verdicts};
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
@@ -92,7 +91,7 @@ impl KeyValueService {
             }
             CutOperation::Read { id, at, start, max_bytes } => {
                 let bytes = max_bytes.clamp(1, PAGE_BYTES_MAX) as usize;
-                self.read_cut(node, id, at, &start, bytes)?
+                self.read_cut(id, at, &start, bytes)?
             }
             CutOperation::LookUp { id, at, transactions } => match check_ids(transactions.iter()) {
                 Ok(()) => self.look_up_in_cut(id, at, &transactions)?,
@@ -138,7 +137,6 @@ impl KeyValueService {
 
     fn read_cut(
         &self,
-        node: &NodeContext,
         id: CutId,
         at: LogPosition,
         start: &[u8],
@@ -147,7 +145,7 @@ impl KeyValueService {
         let Some(snapshot) = self.cuts.find(id, at) else {
             return Ok(Err(RequestError::BackupCutExpired { group: self.id }));
         };
-        let mut page = page(
+        let page = page(
             &snapshot.state,
             self.id,
             snapshot.generation,
@@ -156,9 +154,6 @@ impl KeyValueService {
             start,
             max_bytes,
         )?;
-        if node.io.bugs.has(Bug::CutWithoutIntents) {
-            page.intents.clear();
-        }
         Ok(Ok((snapshot.point, CutAnswer::Page(page))))
     }
 

@@ -14,7 +14,6 @@
 //! clients, and the next entry removes them.
 
 use super::KeyValueService;
-use crate::bugs::Bug;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use fulcrum_types::{GroupId, Index, Mono, Now, ReplicatedTime};
@@ -54,7 +53,7 @@ impl KeyValueService {
             return Ok(());
         }
         self.expiry = ExpiryTicker { next_check: now.mono + CHECK_EVERY, checked_at: self.applied().index };
-        if self.writes.is_queued() || node.io.bugs.has(Bug::TimeStandsStill) {
+        if self.writes.is_queued() {
             return Ok(());
         }
         self.log.expiry_tick(due);

@@ -26,7 +26,6 @@ use super::calls::CallPurpose;
 use super::in_doubt::verdict_of;
 use super::pending_reads::PendingRead;
 use super::read_table::{EvaluatedRead, Read, ReadKind, TransactionRead};
-use crate::bugs::Bug;
 use crate::event::{CallId, RequestId};
 use crate::kv::state_machine::Intent;
 use crate::log::ReplicaFault;
@@ -70,7 +69,7 @@ impl KeyValueService {
         read: &Read,
         answer: &mut Answer,
     ) -> Result<FoundIntents, ReplicaFault> {
-        if !self.machine.holds_locks() || read.past_intents || node.io.bugs.has(Bug::ReadPastIntents) {
+        if !self.machine.holds_locks() || read.past_intents {
             return Ok(FoundIntents::default());
         }
         let seen = match read.tried() {

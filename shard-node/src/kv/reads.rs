@@ -12,7 +12,6 @@ use super::KeyValueService;
 use super::intent_reads::FoundIntents;
 use super::moves::move_answer;
 use super::read_table::{EvaluatedRead, Read, ReadKind, TransactionRead, is_legal};
-use crate::bugs::Bug;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
@@ -89,7 +88,7 @@ impl KeyValueService {
             Permitted::Rejected(reason) => self.fall_back(node, id, read, &reason),
             Permitted::Permit(permit) => {
                 read.rounds += permit.rounds;
-                let ready = permit.at <= self.applied().index || node.io.bugs.has(Bug::ReadBeforeApplied);
+                let ready = permit.at <= self.applied().index;
                 if ready && node.allows_work(self.reads.work, WORK_PER_ITERATION) {
                     return self.evaluate(node, id, read, permit);
                 }
@@ -299,7 +298,6 @@ impl KeyValueService {
     fn release_read(&mut self, node: &mut NodeContext, now: Now, mut evaluated: EvaluatedRead) {
         let permit = &evaluated.permit;
         let lapsed = !evaluated.is_checked && permit.recheck_before.is_some_and(|before| now.mono >= before);
-        let lapsed = lapsed && !node.io.bugs.has(Bug::SkipLeaseRecheck);
         if !lapsed && let Some(by) = evaluated.intents.first() {
             if matches!(evaluated.read.kind, ReadKind::Query(Query::Get { coalesced: true, .. })) {
                 // A coalesced read fails instead of waiting for the decision. The router then retries each get

@@ -51,7 +51,6 @@ pub(crate) use transactions::pinned::verdicts;
 pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent};
 pub use versions::VersionBases;
 
-use crate::bugs::Bugs;
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};
 use annotation::EntryAnnotation;
 use bytes::Bytes;
@@ -278,7 +277,6 @@ pub struct StateMachine {
     ownership: Ownership,
     /// See `MoveAnswer::added`. It differs between replicas.
     pub(in crate::kv) added: u64,
-    pub(in crate::kv) bugs: Bugs,
 }
 
 impl StateMachine {
@@ -305,7 +303,6 @@ impl StateMachine {
             pause: cut::Pause::load(store, group, generation)?,
             ownership: Ownership::load(store, place)?,
             added: 0,
-            bugs: Bugs::default(),
         };
         machine.ownership.bases.start_at(machine.limits.version_base);
         Ok(machine)

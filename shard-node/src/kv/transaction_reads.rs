@@ -4,7 +4,6 @@
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind, TransactionRead};
 use super::transactions::{Arrival, invalid};
-use crate::bugs::Bug;
 use crate::kv::state_machine::ApplyRejection;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
@@ -178,7 +177,7 @@ impl KeyValueService {
     /// after the intent is resolved.
     fn intents_seen(&self, node: &NodeContext, reads: &[ReadCheck]) -> Result<BTreeSet<IntentSeen>, ReplicaFault> {
         let mut intents = BTreeSet::new();
-        for read in reads.iter().filter(|_| !node.io.bugs.has(Bug::ReadPastIntents)) {
+        for read in reads {
             if let Some(intent) = self.machine.intent_on(&node.io.store, &read.key)? {
                 let (id, home) = (intent.id, intent.home);
                 intents.insert(IntentSeen { id, home });

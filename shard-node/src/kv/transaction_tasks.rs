@@ -7,7 +7,6 @@ use super::in_doubt::InDoubt;
 use super::lock_queue::LockQueue;
 use super::pending_reads::PendingReads;
 use super::unresolved::UnresolvedCommits;
-use crate::bugs::Bug;
 use crate::event::CallId;
 use crate::node::NodeContext;
 use fulcrum_types::{Now, RequestError, TransactionId, Verdict};
@@ -47,9 +46,6 @@ impl KeyValueService {
         let hint = self.log.hint(&node.io);
         self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint });
         if self.log.is_primary() {
-            if node.io.bugs.has(Bug::ForgetLocksOnFailover) {
-                self.machine.forget_locks();
-            }
             self.track_doubts(node, now.mono);
             self.track_commits(now.mono);
         }

@@ -1,7 +1,6 @@
 //! A replica's unanswered writes and other commands.
 
 use crate::event::RequestId;
-use crate::kv::state_machine::Command;
 use foldhash::fast::RandomState;
 use fulcrum_replication::Proposal;
 use fulcrum_types::{Answer, Index, LogPosition, Mono, NodeId, RequestError};
@@ -50,8 +49,6 @@ pub(super) struct Writes {
     places: HashMap<RequestId, Index, RandomState>,
     /// Writes that are answered at the end of this iteration, if the lease is still valid.
     pub(super) complete: Vec<CompleteWrite>,
-    /// Commands that a planted bug answers as soon as they are ordered.
-    pub(super) early: BTreeMap<RequestId, Command>,
 }
 
 impl Writes {

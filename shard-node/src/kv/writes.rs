@@ -10,7 +10,6 @@
 use super::KeyValueService;
 use super::moves::move_answer;
 use super::write_table::{Acknowledged, CompleteWrite, OrderedWrite, PendingWrite};
-use crate::bugs::Bug;
 use crate::event::RequestId;
 use crate::kv::state_machine::{ApplyOutcome, Command};
 use crate::log::ReplicaFault;
@@ -24,8 +23,7 @@ use fulcrum_types::{
 impl KeyValueService {
     /// Queues the command of a request. All commands of one event loop iteration are proposed together. See
     /// [`Proposal`] for the meaning of `ends_doubt`.
-    pub(super) fn queue(&mut self, id: RequestId, arrived: Mono, mut command: Bytes, ends_doubt: bool) {
-        self.plant_in_command(id, &mut command);
+    pub(super) fn queue(&mut self, id: RequestId, arrived: Mono, command: Bytes, ends_doubt: bool) {
         self.writes.queue.push(Proposal {
             id: ProposalId(id.0),
             transactional: Command::is_transactional(&command),
@@ -62,14 +60,11 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    pub(super) fn proposed(&mut self, node: &mut NodeContext, now: Now, id: RequestId, position: LogPosition) {
+    pub(super) fn proposed(&mut self, id: RequestId, position: LogPosition) {
         let Some(arrived) = self.writes.unordered.remove(&id) else {
             return;
         };
         let write = PendingWrite { id, arrived, position };
-        if let Some(answer) = self.early_answer(id, position.index) {
-            return self.answer_write(node, now.mono, &write, &[], Ok(answer));
-        }
         self.writes.insert(OrderedWrite { write, acknowledged: None, outcome: None });
     }
 
@@ -188,10 +183,7 @@ impl KeyValueService {
         for write in complete.drain(..) {
             let CompleteWrite { write, acknowledged, outcome } = write;
             let lapsed = acknowledged.recheck_before.is_some_and(|before| now.mono >= before);
-            if lapsed
-                && !node.io.bugs.has(Bug::SkipWriteRecheck)
-                && !self.log.leads_under_lease(write.position.epoch, now)
-            {
+            if lapsed && !self.log.leads_under_lease(write.position.epoch, now) {
                 let reason = "the primary's lease expired before it could respond".into();
                 node.reply(write.id, Err(RequestError::Unknown { reason }));
                 continue;

@@ -2,7 +2,6 @@
 //! was not applied.
 
 use super::LeaderlessService;
-use crate::bugs::Bug;
 use crate::event::{Observation, RequestId};
 use crate::kv::scan_bounds;
 use crate::log::ReplicaFault;
@@ -272,7 +271,6 @@ impl LeaderlessService {
     /// event loop can stall after it has read the clock, and then handle a request that arrived much later.
     pub(crate) fn release(&mut self, node: &mut NodeContext, now: Mono) {
         for (id, evaluated, mut answered) in self.evaluated_reads.drain(..) {
-            let now = if node.io.bugs.has(Bug::SkipLeaseRecheck) { evaluated } else { now };
             let (added, level) = (self.options.with_drift(now.since(evaluated)), answered.receipt.achieved);
             let bound = answered.receipt.staleness.map(|bound| bound + added);
             answered.receipt.staleness = bound;

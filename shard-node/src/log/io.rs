@@ -1,6 +1,5 @@
 //! Node resources that the replicas share, and the faults that stop a replica.
 
-use crate::bugs::Bugs;
 use crate::event::{Observation, Output};
 use crate::storage::{StorageError, Store};
 use fulcrum_types::NodeId;
@@ -13,7 +12,6 @@ pub(crate) struct NodeIo {
     pub(crate) store: Store,
     /// Outputs for the node's environment, in order.
     pub(crate) out: Vec<Output>,
-    pub(crate) bugs: Bugs,
 }
 
 impl NodeIo {

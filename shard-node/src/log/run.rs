@@ -1,7 +1,6 @@
 //! Runs the effects of the core. This is the only place that matches on `Effect`.
 
 use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog};
-use crate::bugs::Bug;
 use crate::event::{Observation, Output};
 use crate::storage::{BatchId, Durability};
 use fulcrum_replication::{Divergence, Effect, Input, LogChange, Message};
@@ -65,7 +64,7 @@ impl ReplicatedLog {
     }
 
     fn send(&mut self, io: &mut NodeIo, to: NodeId, message: Message, after: Option<WriteId>) {
-        let must_wait = after.filter(|write| self.pending.is_pending(*write) && !io.bugs.has(Bug::SendBeforePersisted));
+        let must_wait = after.filter(|write| self.pending.is_pending(*write));
         match must_wait {
             Some(write) => self.pending.hold(write, to, message),
             None => io.out.push(Output::Send { to, group: self.id, message }),

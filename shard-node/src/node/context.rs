@@ -50,7 +50,7 @@ pub(crate) struct NodeContext {
 impl NodeContext {
     pub(super) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
         Self {
-            io: NodeIo { node: settings.node, store, out: Vec::new(), bugs: Default::default() },
+            io: NodeIo { node: settings.node, store, out: Vec::new() },
             cache_share: settings.cache_bytes,
             settings,
             boot,

@@ -19,7 +19,6 @@
 //! [`NodeSettings::quiesce_after`]: super::NodeSettings::quiesce_after
 
 use super::Node;
-use crate::bugs::Bug;
 use crate::event::Output;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Contact, Header, Idle, IdleState, Input, Message, NodeHeartbeat};
@@ -139,10 +138,7 @@ impl Node {
             return;
         };
         self.quiescence.active.insert(group, quiescent.last_event);
-        let is_backup = quiescent.idle.primary != self.context.settings.node;
-        if !(is_backup && self.context.io.bugs.has(Bug::ResumeWithoutPromise)) {
-            self.pass_contacts(now, group, quiescent.contacts);
-        }
+        self.pass_contacts(now, group, quiescent.contacts);
     }
 
     /// Resumes a replica, and keeps it active for `quiesce_after`.

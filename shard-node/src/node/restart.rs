@@ -11,7 +11,6 @@
 
 use super::hosted::HostedReplica;
 use super::{Cores, NodeContext};
-use crate::bugs::Bug;
 use crate::event::Observation;
 use crate::kv::{KeyValueService, open_machine};
 use crate::leaderless::LeaderlessService;
@@ -73,7 +72,7 @@ impl Opener<'_> {
             return self.fresh();
         };
         let trusted = self.clean || keyspace.options.fsync == Fsync::Always;
-        if (trusted && !self.reverted) || node.io.bugs.has(Bug::KeepDataId) {
+        if trusted && !self.reverted {
             return known;
         }
         // If the disk is an older copy, an ordered core reports that later through its hard state, and the log then

@@ -84,7 +84,7 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     // The simulations run beside the other tests, so the order between the two varies.
     let calls = xtask.calls();
     let (tests, simulations): (Vec<_>, Vec<_>) =
-        calls[2..].iter().partition(|call| call.starts_with("test --workspace"));
+        calls[1..].iter().partition(|call| call.starts_with("test --workspace"));
     assert_eq!(tests.len(), 1, "{calls:?}");
     let programs = [
         "--seeds 100",

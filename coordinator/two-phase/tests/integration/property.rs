@@ -98,19 +98,20 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 /// A few hundred seeds find most planted bugs. The golden scripts cover every planted bug of the transaction core.
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn random_seeds_find_the_planted_bugs() {
-    use fulcrum_two_phase::planted::Bug;
+    use fulcrum_types::planted;
     let mut survivors = Vec::new();
     // This simulation does not make backup cuts. The simulation of whole nodes covers `TrustLapsedPauses`.
-    for bug in Bug::ALL.iter().filter(|bug| **bug != Bug::TrustLapsedPauses) {
-        let found = (0..600).find(|seed| !broken_by(|| Simulation::with_bug(*seed, *bug)).0.is_empty());
+    for bug in planted::of("coordinator").filter(|bug| *bug != "TrustLapsedPauses") {
+        let _active = planted::activate(bug);
+        let found = (0..600).find(|seed| !broken_by(|| Simulation::new(*seed)).0.is_empty());
         match found {
-            Some(seed) => println!("{bug:?}: SIM_SEED={seed}"),
-            None => survivors.push(*bug),
+            Some(seed) => println!("{bug}: SIM_SEED={seed}"),
+            None => survivors.push(bug),
         }
     }
     // Only `NoHeartbeats` may go undetected. Missing heartbeats cause unnecessary aborts, but never a wrong outcome.
-    assert_eq!(survivors, [Bug::NoHeartbeats], "planted bugs that 600 seeds did not find");
+    assert_eq!(survivors, ["NoHeartbeats"], "planted bugs that 600 seeds did not find");
 }

@@ -48,9 +48,6 @@ type Lines = Result<Vec<String>, String>;
 pub struct Script {
     world: Option<World>,
     ids: BTreeMap<u64, TransactionId>,
-    /// The bug to plant in every core.
-    #[cfg(feature = "planted-bugs")]
-    bug: Option<fulcrum_two_phase::planted::Bug>,
 }
 
 fn number(prefix: char, word: Option<&&str>) -> Result<u64, String> {
@@ -81,13 +78,6 @@ fn deadline(words: &[&str]) -> Result<u64, String> {
     option(words, "deadline").map_or(Ok(5_000), |ms| plain(Some(&ms)))
 }
 
-#[cfg(feature = "planted-bugs")]
-impl Script {
-    pub fn with_bug(bug: fulcrum_two_phase::planted::Bug) -> Self {
-        Self { bug: Some(bug), ..Self::default() }
-    }
-}
-
 impl golden::Script for Script {
     fn run(&mut self, line: &str) -> Lines {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -98,8 +88,6 @@ impl golden::Script for Script {
             if let Some(most) = option(rest, "open") {
                 world.options.open_max = usize::try_from(plain(Some(&most))?).unwrap_or_default();
             }
-            #[cfg(feature = "planted-bugs")]
-            let world = World { bug: self.bug, ..world };
             self.world = Some(world);
             self.world()?.start('a');
             return Ok(Vec::new());

@@ -121,13 +121,6 @@ impl Simulation {
         }
     }
 
-    #[cfg(feature = "planted-bugs")]
-    pub fn with_bug(seed: u64, bug: fulcrum_two_phase::planted::Bug) -> Self {
-        let mut simulation = Self::new(seed);
-        simulation.world.bug = Some(bug);
-        simulation
-    }
-
     pub fn run(&mut self) {
         for name in self.names.clone() {
             self.world.start(name);

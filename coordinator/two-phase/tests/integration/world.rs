@@ -65,8 +65,6 @@ pub struct World {
     pub effects_left: Option<u64>,
     /// Number of coordinator crashes just before each kind of effect.
     pub crashes: BTreeMap<&'static str, u64>,
-    #[cfg(feature = "planted-bugs")]
-    pub bug: Option<fulcrum_two_phase::planted::Bug>,
 }
 
 impl World {
@@ -83,8 +81,6 @@ impl World {
             reported: Vec::new(),
             effects_left: None,
             crashes: BTreeMap::new(),
-            #[cfg(feature = "planted-bugs")]
-            bug: None,
         }
     }
 
@@ -100,11 +96,6 @@ impl World {
 
     pub fn start(&mut self, name: char) {
         let two_phase = TwoPhase::new(self.options);
-        #[cfg(feature = "planted-bugs")]
-        let two_phase = match self.bug {
-            Some(bug) => two_phase.with_bug(bug),
-            None => two_phase,
-        };
         let core = self.cores.entry(name).or_default();
         core.two_phase = Some(two_phase);
         core.incarnation += 1;

@@ -60,7 +60,7 @@ impl Core {
 
     pub(super) fn enter_era(&mut self, era: DataId) {
         let random = mix(self.incarnation, era.0) >> (u64::BITS - RANDOM_BITS);
-        let actor = DataId(era.0 | if planted!(self, ReuseActor) { self.options.node.0 } else { random });
+        let actor = DataId(era.0 | random);
         self.last_dot = Dot { actor, counter: 0 };
         self.state.era = era;
         self.disk.dirty = true;
@@ -75,16 +75,6 @@ impl Core {
             self.state.awaited = era;
             self.disk.dirty = true;
         }
-    }
-
-    /// Continues with the last actor of the previous incarnation.
-    #[cfg(feature = "planted-bugs")]
-    pub(super) fn reuse_actor(&mut self) {
-        let base = self.state.clock.base();
-        let is_own = |dot: &Dot| dot.actor.0 == era_of(dot.actor).0 | self.options.node.0;
-        let last = base.actors().filter(is_own).last().filter(|dot| dot.actor >= self.state.sealed);
-        self.enter_era(last.map_or(self.state.era, |dot| era_of(dot.actor)));
-        self.last_dot = last.unwrap_or(self.last_dot);
     }
 
     pub(super) fn follow_eras(&mut self, step: &mut Step<'_>, header: &Header) {
@@ -158,12 +148,9 @@ impl Core {
         let lowest = |own: DataId, of: fn(&Report) -> DataId| reports.iter().copied().map(of).fold(own, DataId::min);
         let may_seal = self.state.departed.is_empty();
         let sealed = lowest(if may_seal { self.state.era } else { DataId::ZERO }, |report| era_of(report.actor));
-        let retired = match planted!(self, RetireEarly) {
-            true => self.state.era,
-            // The covered reports can all be from times when their senders had lost their data.
-            false if !self.state.ready => DataId::ZERO,
-            false => lowest(self.reported_seal(), |report| report.sealed),
-        };
+        // The covered reports can all be from times when their senders had lost their data.
+        let retired =
+            if self.state.ready { lowest(self.reported_seal(), |report| report.sealed) } else { DataId::ZERO };
         let bases: Vec<VersionVector> = reports.iter().map(|report| report.clock.base()).collect();
         let common = |own: Dot| {
             let counter = bases.iter().map(|base| base.get(own.actor)).fold(own.counter, u64::min);

@@ -97,8 +97,6 @@ pub struct Core {
     pub(super) next_task_ms: u64,
     pub(super) mark_sweep: MarkSweep,
     pub(super) counts: Counts,
-    #[cfg(feature = "planted-bugs")]
-    pub(super) bug: Option<super::planted::Bug>,
 }
 
 impl Core {
@@ -141,8 +139,6 @@ impl Core {
             next_task_ms: 0,
             mark_sweep: MarkSweep::Ended(now.mono),
             counts: Counts::default(),
-            #[cfg(feature = "planted-bugs")]
-            bug: None,
         };
         if core.state.discarding {
             core.mark_sweep = MarkSweep::At(Bytes::new());
@@ -150,15 +146,6 @@ impl Core {
         core.begin_era(now.wall_ms);
         core.list_peers(now.mono);
         Ok(core)
-    }
-
-    /// Activates a deliberate bug.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, bug: super::planted::Bug) {
-        self.bug = Some(bug);
-        if planted!(self, ReuseActor) {
-            self.reuse_actor();
-        }
     }
 
     /// Processes one input and appends the resulting effects to `effects`.

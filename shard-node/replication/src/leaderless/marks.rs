@@ -203,7 +203,7 @@ impl Core {
         marks: &[Mark],
     ) -> Result<Option<(Increment, Increment)>, Fault> {
         let (stored_at_ms, mut copies) = (step.now.wall_ms, None);
-        for &mark in marks.iter().filter(|_| !planted!(self, ForgetRequests)) {
+        for &mark in marks {
             let new = Stored { mark, stored_at_ms, dot };
             let old = match mark.is_replaced && dot.is_some() {
                 true => None,

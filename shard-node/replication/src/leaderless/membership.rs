@@ -152,14 +152,13 @@ impl Core {
         }
         let (now, membership) = (step.now.mono, &self.state.membership);
         let is_founder = self.joining.founders.as_ref() == Some(&membership.replicas);
-        let needs_nothing = is_founder || planted!(self, CountNewReplica);
         let is_member = self.is_member(self.options.node, self.state.data);
         if self.is_leaving() && !is_member {
             return;
         }
         self.joining.admitted_in = is_member.then(|| self.joining.admitted_in.unwrap_or(membership.version));
         let version = self.joining.admitted_in.unwrap_or(ConfigVersion::ZERO);
-        if !(needs_nothing || self.has_taken_over(version)) || !self.settle_copies(now) {
+        if !(is_founder || self.has_taken_over(version)) || !self.settle_copies(now) {
             return;
         }
         let is_stored = self.disk.persisted >= self.joining.write;
@@ -311,7 +310,7 @@ impl Core {
 
     /// Number of members that must store a write. With W = 1, one replica is always enough, and reads need more.
     pub(super) fn write_quorum(&self) -> usize {
-        match self.options.write_quorum == 1 || planted!(self, SmallQuorumInChange) {
+        match self.options.write_quorum == 1 {
             true => self.options.write_quorum,
             false => self.options.write_quorum + self.extra_members(),
         }
@@ -346,10 +345,7 @@ impl Core {
             return Some(now);
         };
         let counted = |(node, report): (NodeId, Option<&Report>)| {
-            let report = match planted!(self, BoundFromContact) {
-                true => self.peers.get(&node)?.latest()?,
-                false => report?,
-            };
+            let report = report?;
             self.counts_for_reads(node, report.responder).then_some(report.probe.sent)
         };
         let mut times: Vec<Mono> = self.member_reports().filter_map(counted).collect();

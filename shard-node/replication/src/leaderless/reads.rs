@@ -313,7 +313,7 @@ impl Core {
 
     fn covers_session(&self, read: &PendingRead) -> bool {
         let seen = &read.request.seen_clock;
-        if seen.is_empty() || self.disk.base.covers_all(seen) || planted!(self, IgnoreSession) {
+        if seen.is_empty() || self.disk.base.covers_all(seen) {
             return true;
         }
         let base = self.state.clock.base();

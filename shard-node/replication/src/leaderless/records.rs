@@ -240,9 +240,6 @@ impl Core {
     pub(super) fn save(&mut self, step: &mut Step<'_>, key: &[u8], loaded: &mut Loaded) {
         let object = &mut loaded.object;
         object.context.retain(|dot| !self.state.floor.covers(dot));
-        if planted!(self, CollectEarly) && !object.versions.iter().any(Version::has_data) {
-            *object = Object::default();
-        }
         loaded.record = if object.is_empty() { Bytes::new() } else { object.encode() };
         let record = (!loaded.record.is_empty()).then(|| loaded.record.clone());
         step.store.set(Table::Objects, key, record);

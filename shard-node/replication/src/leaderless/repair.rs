@@ -194,9 +194,6 @@ impl Core {
         if self.state.clock.base().covers_all(&floor) {
             return self.pull(now, node);
         }
-        if planted!(self, SkipCopy) {
-            return self.take_floor(now, &floor);
-        }
         self.start_copy(now, node);
     }
 

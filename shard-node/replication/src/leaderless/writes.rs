@@ -153,7 +153,7 @@ impl Core {
             let (version, value) = (fulcrum_types::Version(0), count_of(object, step.now.wall_ms).unwrap_or(0));
             return Ok(WriteOutcome::Incremented { version, value });
         }
-        let hides_others = conflicts == Conflicts::Siblings && !planted!(self, ContextCoversUnseen);
+        let hides_others = conflicts == Conflicts::Siblings;
         let is_own = |v: &Version| dots.contains(&v.dot) || (v.request.is_some() && v.request == change.request);
         let mut context = self.context_for(object, |v| hides_others && v.has_data() && !is_own(v));
         if context.requests.len() < MAX_CONTEXT_ENTRIES {
@@ -509,11 +509,7 @@ impl Core {
         };
         let responder = self.responder();
         let stored = Body::Stored { id, responder };
-        if planted!(self, AcknowledgeBeforePersist) {
-            self.peer(from).post(stored.encode());
-        } else {
-            self.post_when_durable(from, &stored);
-        }
+        self.post_when_durable(from, &stored);
         Ok(())
     }
 

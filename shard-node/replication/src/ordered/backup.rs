@@ -152,11 +152,10 @@ impl OrderedReplica {
             return false;
         }
         let configuration = &self.hard.configuration;
-        if configuration.epoch == self.hard.epoch && configuration.primary != Some(from) && !planted!(self, DropFencing)
-        {
+        if configuration.epoch == self.hard.epoch && configuration.primary != Some(from) {
             return false;
         }
-        *self.backup.leader.get_or_insert(from) == from || planted!(self, DropFencing)
+        *self.backup.leader.get_or_insert(from) == from
     }
 
     /// Appends the primary's entries and processes its heartbeat data. Returns whether the entries were accepted. If
@@ -265,7 +264,7 @@ impl OrderedReplica {
         if self.primary.is_some() || !self.is_healthy(now.mono) {
             return;
         }
-        let matched = if planted!(self, AcknowledgeUnmatched) { self.log.last().index } else { self.backup.matched };
+        let matched = self.backup.matched;
         let body = Body::Acknowledge {
             persisted: matched,
             matched,

@@ -95,8 +95,7 @@ pub(super) fn advanced(position: LogPosition) -> (Epoch, fulcrum_types::Index) {
 
 impl OrderedReplica {
     pub(super) fn promise_is_over(&self, now: Mono) -> bool {
-        let started = now >= self.backup.start_grace_until || planted!(self, ForgetGrace);
-        started && (now >= self.backup.promise_until || planted!(self, BreakPromise))
+        now >= self.backup.start_grace_until && now >= self.backup.promise_until
     }
 
     pub(super) fn tick_backup(&mut self, now: Now, effects: &mut Vec<Effect>) {
@@ -115,7 +114,7 @@ impl OrderedReplica {
         if self.is_doubtful_win() {
             return;
         }
-        if self.marked != self.hard.epoch && (self.hard.led < self.hard.epoch || planted!(self, ReuseEpoch)) {
+        if self.marked != self.hard.epoch && self.hard.led < self.hard.epoch {
             self.mark_as_led(effects);
         }
         if self.marked == self.hard.epoch && self.disk.after_hard_state().is_none() {
@@ -127,7 +126,7 @@ impl OrderedReplica {
     /// and this incarnation did not see the compare-and-swap succeed. An earlier incarnation may already have led the
     /// epoch, so the replica needs a new one (rule 3).
     pub(super) fn is_doubtful_win(&self) -> bool {
-        !self.confirmed && self.won < self.hard.epoch && self.marked != self.hard.epoch && !planted!(self, ReuseEpoch)
+        !self.confirmed && self.won < self.hard.epoch && self.marked != self.hard.epoch
     }
 
     /// Records on disk that this replica leads the current epoch. A later incarnation then knows that it needs a new

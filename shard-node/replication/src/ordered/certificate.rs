@@ -158,7 +158,7 @@ impl OrderedReplica {
     /// Removes the entries from `first` on, because they conflict with the primary's log. Returns whether the log
     /// before `first` remains usable.
     pub(super) fn yield_to(&mut self, first: LogPosition, effects: &mut Vec<Effect>) -> bool {
-        let committed = first.index <= self.commit && !planted!(self, TruncateBelowCommit);
+        let committed = first.index <= self.commit;
         if committed || self.may_have_acknowledged(first.index, first.epoch) {
             self.record_divergence(first.index, first.epoch, effects);
         }
@@ -211,15 +211,12 @@ impl OrderedReplica {
     pub(super) fn must_keep(&self, from: Index) -> bool {
         let is_outvoted = self.is_voting() && self.backup.leader_commit >= from;
         let may_be_needed = (self.is_member() && !is_outvoted) || !self.changes.is_settled();
-        from <= self.commit && may_be_needed && !planted!(self, TruncateBelowCommit)
+        from <= self.commit && may_be_needed
     }
 
     /// Records the entries from `from` on as lost. The record is durable before any of them is removed. `conflicting`
     /// is the epoch of the surviving history's entry at `from`.
     fn record_divergence(&mut self, from: Index, conflicting: Epoch, effects: &mut Vec<Effect>) {
-        if planted!(self, ForgetDivergence) {
-            return;
-        }
         let led = self.hard.led;
         // The record is incomplete if some lost entries were already compacted, because it cannot list them.
         // Outside `async`, `led` can also be left over from an earlier epoch than that of the lost entries.

@@ -61,8 +61,6 @@ pub struct OrderedReplica {
     begun: bool,
     /// Whether the hard state on disk contains the current data id.
     recorded: bool,
-    #[cfg(feature = "planted-bugs")]
-    pub(super) bug: Option<super::planted::Bug>,
 }
 
 /// Health of this replica. An unhealthy replica sends neither heartbeats nor acknowledgements, so that another replica
@@ -146,23 +144,7 @@ impl OrderedReplica {
             hard,
             log,
             options,
-            #[cfg(feature = "planted-bugs")]
-            bug: None,
         }
-    }
-
-    /// Injects a deliberate bug that the tests must find.
-    #[cfg(feature = "planted-bugs")]
-    pub fn set_bug(&mut self, bug: super::planted::Bug) {
-        self.bug = Some(bug);
-    }
-
-    /// Injects a deliberate bug into a new replica.
-    #[cfg(feature = "planted-bugs")]
-    #[must_use]
-    pub fn with_bug(mut self, bug: super::planted::Bug) -> Self {
-        self.set_bug(bug);
-        self
     }
 
     /// Runs once, in the first step after a start. Persists a new data id before any message is sent, and applies the
@@ -190,7 +172,7 @@ impl OrderedReplica {
         if self.is_voting() && self.receive_election(now, from, &message, effects) {
             return;
         }
-        if header.epoch < self.hard.epoch && !planted!(self, DropFencing) {
+        if header.epoch < self.hard.epoch {
             if !matches!(message.body, Body::Stale { .. }) {
                 self.send_configuration(now, from, effects);
             }
@@ -290,7 +272,6 @@ impl OrderedReplica {
                 self.changes.lost(attempt);
                 self.adopt(now, configuration, effects);
             }
-            CasOutcome::Unknown if planted!(self, UnknownIsLost) => self.changes.lost(attempt),
             CasOutcome::Unknown => {
                 if self.changes.unknown(attempt) {
                     self.next_read_of_configuration = now.mono;
@@ -326,7 +307,7 @@ impl OrderedReplica {
             return;
         }
         self.forget_failed_elections(now, &configuration);
-        if configuration.epoch < self.hard.epoch && !is_voting && !planted!(self, DropFencing) {
+        if configuration.epoch < self.hard.epoch && !is_voting {
             return;
         }
         self.review_forced_start(&configuration);
@@ -395,10 +376,7 @@ impl OrderedReplica {
 
     /// Envelope for an acknowledgement. The message also waits until all appended entries are durable.
     pub(super) fn envelope_after_appends(&self, now: Now) -> Envelope {
-        match planted!(self, AcknowledgeBeforePersist) {
-            true => self.envelope(now),
-            false => self.envelope_after(now, self.disk.after_appends()),
-        }
+        self.envelope_after(now, self.disk.after_appends())
     }
 
     /// Envelope for a message that is sent only after the write `after` is durable. With `None`, the message is sent at
@@ -447,8 +425,7 @@ impl OrderedReplica {
     }
 
     pub(super) fn is_member(&self) -> bool {
-        let c = &self.hard.configuration;
-        c.has_member(self.me) || (planted!(self, IgnoreDataId) && c.is_in_sync(self.me.node))
+        self.hard.configuration.has_member(self.me)
     }
 
     /// Whether the group elects its primary and changes its members by votes.

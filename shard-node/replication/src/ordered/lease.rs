@@ -14,35 +14,24 @@
 //!   another replica.
 
 use super::core::OrderedReplica;
-use super::progress::PeerProgress;
 use fulcrum_types::Mono;
 
 impl OrderedReplica {
     /// End of the lease on this node's clock. None if there is no valid lease.
     pub(super) fn lease_until(&self, now: Mono) -> Option<Mono> {
         let primary = self.primary.as_ref()?;
-        if planted!(self, NoLease) {
-            return Some(now + self.options.lease);
-        }
         let given_up = primary.hand_over.as_ref().is_some_and(|h| h.given_up_at.is_some());
-        if (given_up && !planted!(self, KeepLeaseAtHandOver)) || !self.is_healthy(now) {
+        if given_up || !self.is_healthy(now) {
             return None;
         }
-        let ignored = |peer: &PeerProgress| {
-            let listed = self.hard.configuration.in_sync.iter().any(|m| peer.is(*m));
-            planted!(self, LeaseIgnoresProposal) && !listed
-        };
-        let oldest = self.reached(Some(now), None, |peer| match ignored(peer) {
-            true => Some(now),
-            false => peer.heartbeat_ack,
-        });
+        let oldest = self.reached(Some(now), None, |peer| peer.heartbeat_ack);
         let until = oldest? + self.options.lease;
         (until > now).then_some(until)
     }
 
     /// End of the lease of a primary that is ready to serve. Reads and staleness proofs depend on it (rules 3 and 9).
     pub(super) fn serving_lease(&self, now: Mono) -> Option<Mono> {
-        let ready = self.primary.as_ref().is_some_and(|p| p.ready) || planted!(self, ServeBeforeNoop);
+        let ready = self.primary.as_ref().is_some_and(|p| p.ready);
         if ready { self.lease_until(now) } else { None }
     }
 

@@ -114,7 +114,7 @@ impl OrderedReplica {
     /// Starts to lead the current epoch. The configuration must name this replica, and this incarnation must have
     /// recorded the epoch as led.
     pub(super) fn lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        assert!(self.is_member() || cfg!(feature = "planted-bugs"), "a replica outside the in-sync set must not lead");
+        assert!(self.is_member(), "a replica outside the in-sync set must not lead");
         self.backup.staleness = super::staleness::Staleness::default();
         self.backup.incoming = None;
         self.confirm_log(effects);
@@ -214,9 +214,6 @@ impl OrderedReplica {
             primary.pace.sent(self.log.last().index, now.mono);
         }
         self.replicate(now, effects);
-        if planted!(self, CommitBeforePersist) {
-            self.advance(now, effects);
-        }
     }
 
     /// Appends a no-op if the group's replicated time has reached `due` and no other entry will advance the state
@@ -254,7 +251,7 @@ impl OrderedReplica {
             return none(ProposalError::Fenced);
         }
         let (have, need) = (self.hard.configuration.in_sync.len(), self.options.min_in_sync);
-        let short = have < need && !planted!(self, IgnoreMinInSync);
+        let short = have < need;
         let waiting = self.log.last().index.0.saturating_sub(primary.acknowledged.0);
         let waiting = usize::try_from(waiting).unwrap_or(usize::MAX);
         Admission {
@@ -265,7 +262,7 @@ impl OrderedReplica {
     }
 
     fn may_acknowledge_async(&self, now: Mono) -> bool {
-        self.lease_until(now).is_some() || planted!(self, AcknowledgeWithoutLease)
+        self.lease_until(now).is_some()
     }
 
     /// Updates commit index, answers, membership, replication and reads. Called after every event that can affect them.
@@ -293,23 +290,20 @@ impl OrderedReplica {
     /// Highest index that can be committed. In `async`, an entry must be durable on the primary. In the other modes, it
     /// must be durable on a quorum, as defined by [`reached`](Self::reached).
     fn committable(&self, now: Mono) -> Index {
-        let own = if planted!(self, CommitBeforePersist) { self.log.last().index } else { self.disk.persisted() };
+        let own = self.disk.persisted();
         let Some(primary) = &self.primary else {
             return self.commit;
         };
         if self.is_async() && !self.must_wait_for_members(now) {
             return own;
         }
-        let reach = self.reached(own, Index::ZERO, |peer| {
-            let ignored = planted!(self, ForgetLeaving) && peer.leaving;
-            if ignored { own } else { peer.persisted }
-        });
+        let reach = self.reached(own, Index::ZERO, |peer| peer.persisted);
         if self.is_voting() {
             // An entry of an earlier epoch can be lost even if a majority holds it (Raft, section 5.4.2). Such entries
             // are committed only together with an entry of this epoch. The primary's own disk must also hold the
             // entries, because the primary serves reads and lists itself in receipts.
             let reach = reach.min(own);
-            let covers_noop = reach >= primary.noop || planted!(self, CommitInherited);
+            let covers_noop = reach >= primary.noop;
             return if covers_noop { reach } else { self.commit };
         }
         let awaited = primary.peers.values().filter(|p| p.is_awaited(now, &self.options));
@@ -323,7 +317,6 @@ impl OrderedReplica {
         let listed = self.hard.configuration.in_sync.len() >= need;
         let leased = !self.is_async() || self.may_acknowledge_async(now.mono);
         let recheck_before = self.lease_until(now.mono).filter(|_| self.is_async());
-        let ignored = planted!(self, IgnoreMinInSync);
         let (commit, own, is_async) = (self.commit, self.me.node, self.is_async());
         let Some(primary) = &mut self.primary else { return };
         if !primary.ready || primary.acknowledged >= commit {
@@ -335,7 +328,7 @@ impl OrderedReplica {
         // Count only the replicas that have acknowledged the entries as durable, because the response lists these
         // replicas. A restarted member therefore counts towards `min_in_sync` only after it has acknowledged its
         // entries again.
-        let enough = (listed && (is_async || by.len() >= need)) || ignored;
+        let enough = listed && (is_async || by.len() >= need);
         if enough && leased {
             effects.push(Effect::Acknowledge { through: commit, by, recheck_before });
             primary.acknowledged = commit;
@@ -399,7 +392,7 @@ impl OrderedReplica {
     /// that member. This primary therefore keeps the promises until it has had time to find and remove a slow member.
     pub(super) fn asks_for_promises(&self, now: Mono) -> bool {
         let Some(primary) = &self.primary else { return false };
-        let may_return = now <= primary.leased + self.options.retry_after || planted!(self, HoldWithoutLease);
+        let may_return = now <= primary.leased + self.options.retry_after;
         if may_return || self.lease_until(now).is_some() {
             return true;
         }

@@ -25,7 +25,7 @@ impl OrderedReplica {
         }
         let voters = &self.hard.configuration.in_sync;
         let values = || voters.iter().map(|member| of(*member));
-        if self.hard.configuration.leaving_votes && !planted!(self, LeaveVotesWithMajority) {
+        if self.hard.configuration.leaving_votes {
             return values().min().unwrap_or(nothing);
         }
         let by_majority = |value: &T| values().filter(|other| other >= value).count() * 2 > voters.len();
@@ -44,12 +44,6 @@ impl OrderedReplica {
     fn each_counted(&self, mut f: impl FnMut(Member)) {
         let c = &self.hard.configuration;
         let proposed = self.changes.proposals();
-        if planted!(self, CommitBeforeEviction)
-            && let Some(next) = self.changes.proposals().next()
-        {
-            next.in_sync.iter().copied().filter(|m| m.node != self.me.node).for_each(f);
-            return;
-        }
         for member in &c.in_sync {
             if member.node != self.me.node {
                 f(*member);

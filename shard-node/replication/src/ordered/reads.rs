@@ -68,7 +68,7 @@ impl OrderedReplica {
         let until = self.serving_lease(now)?;
         Some(ReadPermit {
             at: self.commit,
-            recheck_before: if planted!(self, SkipLeaseRecheck) { None } else { Some(until) },
+            recheck_before: Some(until),
             fresh_as_of: Some(now),
             drift_ppm: 0,
             basis: StalenessBasis::Lease,
@@ -107,7 +107,6 @@ impl OrderedReplica {
     }
 
     fn begin_round(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let old_round_counts = planted!(self, OldRoundCounts);
         let commit = self.commit;
         let Some(primary) = &mut self.primary else { return };
         let handing_over = primary.hand_over.as_ref().is_some_and(|h| h.given_up_at.is_some());
@@ -115,9 +114,7 @@ impl OrderedReplica {
         if !primary.ready || primary.round_open || handing_over || !waiting {
             return;
         }
-        if !old_round_counts || primary.round == 0 {
-            primary.round += 1;
-        }
+        primary.round += 1;
         primary.round_open = true;
         let round = primary.round;
         for read in primary.reads.iter_mut().filter(|r| r.round.is_none()) {
@@ -177,9 +174,6 @@ impl OrderedReplica {
 
     /// Checks that the committed history contains what a session has seen (rule 8).
     fn check_session(&self, seen: LogPosition) -> Result<(), ReadError> {
-        if planted!(self, SessionIndexOnly) {
-            return if seen.index <= self.commit { Ok(()) } else { Err(ReadError::Behind) };
-        }
         if seen.index <= self.commit && self.log.holds(seen) {
             return Ok(());
         }

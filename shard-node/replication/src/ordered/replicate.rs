@@ -12,7 +12,7 @@ impl OrderedReplica {
     fn may_send_heartbeats(&self, now: Mono) -> bool {
         let released =
             self.primary.as_ref().and_then(|p| p.hand_over.as_ref()).is_some_and(|h| h.given_up_at.is_some());
-        self.is_healthy(now) && (!released || planted!(self, KeepLeaseAtHandOver))
+        self.is_healthy(now) && !released
     }
 
     /// Sends the entries that the peers lack, as far as flow control allows.
@@ -79,7 +79,6 @@ impl OrderedReplica {
         heartbeat_ack: Mono,
         effects: &mut Vec<Effect>,
     ) -> Option<&mut PeerProgress> {
-        let any_message_counts = planted!(self, AdmitUnreachable);
         let silent_after = self.options.silent_after;
         let peer = self.primary.as_mut()?.peers.get_mut(&from)?;
         if peer.boot != Some(header.boot) || peer.data != Some(header.data) {
@@ -90,13 +89,12 @@ impl OrderedReplica {
             peer.reborn(now.mono, header.boot, header.data);
             peer.probe(peer.next);
         }
-        if heartbeat_ack > peer.newest_heartbeat_ack || any_message_counts {
+        if heartbeat_ack > peer.newest_heartbeat_ack {
             if now.mono.since(peer.heard) > silent_after {
                 peer.pace.interrupt();
             }
             peer.heard = now.mono;
-            peer.newest_heartbeat_ack =
-                peer.newest_heartbeat_ack.max(if any_message_counts { now.mono } else { heartbeat_ack });
+            peer.newest_heartbeat_ack = heartbeat_ack;
         }
         peer.version = peer.version.max(header.version);
         Some(peer)

@@ -89,13 +89,6 @@ impl OrderedReplica {
 
     /// Timestamp of an entry that is ordered now. Never earlier than that of the last entry.
     pub(super) fn time_of_entry(&self, now: Now) -> ReplicatedTime {
-        let wall = ReplicatedTime(now.wall_ms);
-        if planted!(self, TimeGoesBack) {
-            return wall;
-        }
-        if planted!(self, FollowWallClock) {
-            return wall.max(self.log.last_time());
-        }
         let reading = self.time.at(now.mono).unwrap_or_default();
         reading.max(self.log.last_time())
     }

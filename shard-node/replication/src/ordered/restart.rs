@@ -103,7 +103,7 @@ impl OrderedReplica {
             Some((_, extent)) if extent.has_dropped_tail => Comparison::TailDropped,
             Some(_) => Comparison::Covered,
         };
-        let is_in_doubt = !self.confirmed && !planted!(self, TrustOldCopy);
+        let is_in_doubt = !self.confirmed;
         let others = c.in_sync.iter().filter(move |m| is_in_doubt && m.node != self.me.node);
         others.map(move |member| (member.node, compare(member)))
     }

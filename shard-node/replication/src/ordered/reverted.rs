@@ -95,9 +95,6 @@ impl OrderedReplica {
     /// Takes a new data id, because this replica has lost entries that it acknowledged. The replica becomes a learner
     /// and no longer reports losses of epochs that it led.
     pub(super) fn give_up_data_id(&mut self, effects: &mut Vec<Effect>) {
-        if planted!(self, TrustOldCopy) {
-            return;
-        }
         self.hard.reverted_from = self.me.data;
         self.hard.led = Epoch::ZERO;
         self.take_new_data_id();

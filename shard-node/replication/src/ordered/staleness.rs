@@ -65,13 +65,10 @@ impl Staleness {
 
 impl OrderedReplica {
     pub(super) fn note_proof(&mut self, now: Mono, commit: Index, heartbeat: HeartbeatClocks) {
-        if planted!(self, StalenessFromContact) {
-            self.backup.staleness.prove(now, commit, self.applied);
-        }
         if self.applied > self.backup.matched {
             return;
         }
-        let same_incarnation = heartbeat.returned_boot == self.boot || planted!(self, IgnoreBootId);
+        let same_incarnation = heartbeat.returned_boot == self.boot;
         let t0 = heartbeat.returned_backup_clock.filter(|_| same_incarnation);
         if let Some(t0) = t0.filter(|t0| *t0 <= now) {
             self.backup.staleness.prove(t0, commit, self.applied);

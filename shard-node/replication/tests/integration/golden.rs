@@ -13,17 +13,18 @@ fn golden_scripts_match_their_expected_output() {
 }
 
 /// Each planted bug changes the output of at least one script.
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn each_planted_bug_changes_a_golden_script() {
-    use fulcrum_replication::ordered::planted::Bug;
+    use fulcrum_types::planted;
     let stories = stories();
     let mut survivors = Vec::new();
-    for bug in Bug::ALL {
-        let changed = stories.changed_by(|| Script::with_bug(*bug));
-        println!("{:<26} {}", bug.name(), changed.join(" "));
+    for bug in planted::of("ordered") {
+        let _active = planted::activate(bug);
+        let changed = stories.changed_by(Script::default);
+        println!("{bug:<26} {}", changed.join(" "));
         if changed.is_empty() {
-            survivors.push(bug.name());
+            survivors.push(bug);
         }
     }
     assert!(survivors.is_empty(), "no golden script finds {survivors:?}");

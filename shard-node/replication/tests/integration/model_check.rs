@@ -35,7 +35,7 @@ const CHANGES: Budget = Budget { changes: 2, ..CALM };
 /// voter and adds it again.
 const LOST_DISK: Budget = Budget { lost_disks: 1, ..CALM };
 
-fn first_state(mode: Mode, budget: Budget, prepare: impl FnOnce(&mut World)) -> State {
+fn first_state(mode: Mode, budget: Budget) -> State {
     let mut options = Options::new(GroupId(1), NodeId(1), mode);
     // One entry per message, so that a replica can hold a part of the primary's log.
     options.append_bytes = 1;
@@ -43,7 +43,6 @@ fn first_state(mode: Mode, budget: Budget, prepare: impl FnOnce(&mut World)) -> 
     // only a few heartbeats.
     options.heartbeat = Duration::from_nanos(state::HEARTBEAT);
     let mut world = World::new(options, 3);
-    prepare(&mut world);
     (1..=3).for_each(|id| world.restart(NodeId(id)));
     world.pass(3_000);
     assert_eq!(world.configuration.in_sync.len(), 3, "all replicas must be voters");
@@ -72,7 +71,7 @@ fn check(mode: Mode) {
     let is_full = std::env::var_os("MODEL_FULL").is_some();
     for budget in [RESTARTS, CHANGES, LOST_DISK] {
         let budget = if is_full { budget } else { Budget { epochs: 2, ..budget } };
-        match search(first_state(mode, budget, |_| {})) {
+        match search(first_state(mode, budget)) {
             Ok(states) => println!("{mode}, {budget:?}: {states} states"),
             Err(broken) => panic!("{mode}, {budget:?}: {broken}"),
         }
@@ -89,19 +88,19 @@ fn paxos_is_safe_in_all_states() {
     check(Mode::Paxos);
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn the_search_finds_planted_bugs() {
-    use fulcrum_replication::ordered::planted::Bug;
     for (bug, mode, budget) in [
-        (Bug::VoteTwice, Mode::Raft, CALM),
-        (Bug::VoteForBehind, Mode::Raft, RESTARTS),
-        (Bug::CommitInherited, Mode::Raft, RESTARTS),
-        (Bug::ChangeTooSoon, Mode::Raft, CHANGES),
-        (Bug::LeadWithLess, Mode::Paxos, RESTARTS),
+        ("VoteTwice", Mode::Raft, CALM),
+        ("VoteForBehind", Mode::Raft, RESTARTS),
+        ("CommitInherited", Mode::Raft, RESTARTS),
+        ("ChangeTooSoon", Mode::Raft, CHANGES),
+        ("LeadWithLess", Mode::Paxos, RESTARTS),
     ] {
-        let found = search(first_state(mode, budget, |world| world.bug = Some(bug)));
-        println!("{}: {found:?}", bug.name());
-        assert!(found.is_err(), "the search must find {}", bug.name());
+        let _active = fulcrum_types::planted::activate(bug);
+        let found = search(first_state(mode, budget));
+        println!("{bug}: {found:?}");
+        assert!(found.is_err(), "the search must find {bug}");
     }
 }

@@ -40,12 +40,11 @@ fn restart_some(world: &mut World, rng: &mut Rng, reverted: &[NodeId]) {
     }
 }
 
-fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> Result<(), String> {
+fn run(seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let mut options = Options::new(GroupId(1), NodeId(1), Mode::Sync);
     options.retain_bytes = 100 + rng.below(2_000) as usize;
     let mut world = World::new(options, 3);
-    prepare(&mut world);
     for id in 1..=3 {
         world.restart(NodeId(id));
     }
@@ -92,19 +91,16 @@ fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> Result<(), String> {
 #[test]
 fn acknowledged_entries_survive_older_copies_of_disks() {
     let failed: Vec<String> =
-        (1..=SEEDS).filter_map(|seed| run(seed, |_| {}).err().map(|why| format!("seed {seed}: {why}"))).collect();
+        (1..=SEEDS).filter_map(|seed| run(seed).err().map(|why| format!("seed {seed}: {why}"))).collect();
     assert!(failed.is_empty(), "{} of {SEEDS} seeds:\n{}", failed.len(), failed.join("\n"));
 }
 
 /// Repeats this file's seeded runs with the planted bug `TrustOldCopy`. At least one run must lose acknowledged entries
 /// or fail to recover.
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn the_check_finds_a_replica_that_trusts_an_older_copy() {
-    use fulcrum_replication::ordered::planted::Bug;
-    let found = (1..=SEEDS).any(|seed| {
-        let trusts = |world: &mut World| world.bug = Some(Bug::TrustOldCopy);
-        std::panic::catch_unwind(|| run(seed, trusts)).map_or(true, |result| result.is_err())
-    });
+    let _active = fulcrum_types::planted::activate("TrustOldCopy");
+    let found = (1..=SEEDS).any(|seed| std::panic::catch_unwind(|| run(seed)).map_or(true, |result| result.is_err()));
     assert!(found, "{SEEDS} seeds do not find the planted bug");
 }

@@ -39,9 +39,6 @@ use std::time::Duration;
 #[derive(Default)]
 pub struct Script {
     world: Option<World>,
-    /// Bug to plant in every core.
-    #[cfg(feature = "planted-bugs")]
-    bug: Option<fulcrum_replication::ordered::planted::Bug>,
 }
 
 type Lines = Result<Vec<String>, String>;
@@ -74,23 +71,12 @@ fn level(words: &[&str]) -> Result<ReadWanted, String> {
     })
 }
 
-#[cfg(feature = "planted-bugs")]
-impl Script {
-    pub fn with_bug(bug: fulcrum_replication::ordered::planted::Bug) -> Self {
-        Self { world: None, bug: Some(bug) }
-    }
-}
-
 impl golden::Script for Script {
     fn run(&mut self, line: &str) -> Lines {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (verb, rest) = words.split_first().ok_or("the command is missing")?;
         if *verb == "cluster" {
             let mut world = group(rest)?;
-            #[cfg(feature = "planted-bugs")]
-            {
-                world.bug = self.bug;
-            }
             let ids: Vec<_> = world.nodes.keys().copied().collect();
             ids.into_iter().for_each(|id| world.restart(id));
             world.trace.clear();

@@ -4,8 +4,8 @@
 //! clocks drift within the bound. The metadata store answers late or never. Invariants are checked after every step. In
 //! the end all faults are repaired, and the group must make progress.
 //!
-//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (default 1,000). With the
-//! feature `planted-bugs`, `SIM_BUG=name` looks for one bug only.
+//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (default 1,000). In the
+//! copy with planted bugs, `SIM_BUG=name` looks for one bug only.
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
@@ -14,15 +14,13 @@ mod undetected_faults;
 mod voting_faults;
 
 use crate::world::{Metadata, World};
-#[cfg(feature = "planted-bugs")]
-use fulcrum_replication::ordered::planted::Bug;
 use fulcrum_replication::{Input, LogChange, Options, ReadWanted};
 use fulcrum_test_support::Rng;
 use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Index, LogPosition, Member, Mode, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 
 struct Simulation {
@@ -41,11 +39,6 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, mode: Mode) -> Self {
         Self::build(seed, mode, |_| {})
-    }
-
-    #[cfg(feature = "planted-bugs")]
-    fn new_with(seed: u64, mode: Mode, bug: Option<Bug>) -> Self {
-        Self::build(seed, mode, |world| world.bug = bug)
     }
 
     fn build(seed: u64, mode: Mode, prepare: impl FnOnce(&mut World)) -> Self {
@@ -454,49 +447,47 @@ impl Simulation {
 }
 
 /// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
-/// the protocol core. The simulation of whole nodes (`tests/sim/mutants.txt`) or a golden script finds them.
-#[cfg(feature = "planted-bugs")]
-const TOO_RARE: [Bug; 15] = [
+/// the protocol core. The simulation of whole nodes or a golden script finds them.
+#[cfg(planted)]
+const TOO_RARE: [&str; 15] = [
     // The simulation misses this bug, because a restarted replica still waits longer than `grace` before it campaigns.
-    Bug::ForgetGrace,
-    Bug::LeaseIgnoresProposal,
-    Bug::AdmitUnreachable,
-    Bug::HoldWithoutLease,
-    Bug::DropFencing,
-    Bug::SkipLeaseRecheck,
-    Bug::IgnoreBootId,
-    Bug::ServeBeforeNoop,
-    Bug::OldRoundCounts,
-    Bug::KeepLeaseAtHandOver,
-    Bug::ForgetLeaving,
-    Bug::AcknowledgeWithoutLease,
-    Bug::FollowWallClock,
+    "ForgetGrace",
+    "LeaseIgnoresProposal",
+    "AdmitUnreachable",
+    "HoldWithoutLease",
+    "DropFencing",
+    "SkipLeaseRecheck",
+    "IgnoreBootId",
+    "ServeBeforeNoop",
+    "OldRoundCounts",
+    "KeepLeaseAtHandOver",
+    "ForgetLeaving",
+    "AcknowledgeWithoutLease",
+    "FollowWallClock",
     // `reverted_disk.rs` finds this one.
-    Bug::TrustOldCopy,
+    "TrustOldCopy",
     // The simulation of whole nodes finds this bug at once, because it checks each vote against the disk.
-    Bug::RequestBeforeDurable,
+    "RequestBeforeDurable",
 ];
 
 /// Planted bugs that only a change from `raft` or `paxos` to `sync` shows.
-#[cfg(feature = "planted-bugs")]
-const IN_CHANGE_TO_SYNC: [Bug; 4] =
-    [Bug::VoteWhileFrozen, Bug::LeaveVotesWithMajority, Bug::LeaveVotesAfterCancel, Bug::WithdrawProposedChange];
+#[cfg(planted)]
+const IN_CHANGE_TO_SYNC: [&str; 4] =
+    ["VoteWhileFrozen", "LeaveVotesWithMajority", "LeaveVotesAfterCancel", "WithdrawProposedChange"];
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn planted_bugs_are_found() {
     let seeds = variable("SIM_SEEDS").unwrap_or(1_000);
     let mut survivors = Vec::new();
     let wanted = std::env::var("SIM_BUG").ok();
-    let is_wanted = |bug: &&Bug| match &wanted {
-        Some(name) => bug.name() == name,
-        None => !TOO_RARE.contains(bug),
-    };
-    for bug in Bug::ALL.iter().filter(is_wanted) {
+    let is_wanted = |bug: &&str| wanted.as_ref().map_or(!TOO_RARE.contains(bug), |name| name == bug);
+    for bug in fulcrum_types::planted::of("ordered").filter(is_wanted) {
+        let _active = fulcrum_types::planted::activate(bug);
         let hunt = |seed: u64| {
             MODES.into_iter().find_map(|mode| {
-                let sim = || Simulation::new_with(seed, mode, Some(*bug));
-                let run = || match IN_CHANGE_TO_SYNC.contains(bug) && mode.is_voting() {
+                let sim = || Simulation::new(seed, mode);
+                let run = || match IN_CHANGE_TO_SYNC.contains(&bug) && mode.is_voting() {
                     true => sim().leave_votes_repeatedly(),
                     false => play(sim(), seed, mode, false).map(drop),
                 };
@@ -504,8 +495,8 @@ fn planted_bugs_are_found() {
             })
         };
         match (1..=seeds).find_map(|seed| Some((seed, hunt(seed)?))) {
-            Some((seed, how)) => println!("{:<26} seed {seed}: {how}", bug.name()),
-            None => survivors.push(bug.name()),
+            Some((seed, how)) => println!("{bug:<26} seed {seed}: {how}"),
+            None => survivors.push(bug),
         }
     }
     assert!(survivors.is_empty(), "the simulation does not find {survivors:?}");

@@ -56,9 +56,6 @@ pub struct World {
     pub checks: Checks,
     pub ids: u64,
     pub delivered: u64,
-    /// Bug to plant in every core.
-    #[cfg(feature = "planted-bugs")]
-    pub bug: Option<fulcrum_replication::ordered::planted::Bug>,
 }
 
 impl World {
@@ -87,8 +84,6 @@ impl World {
             checks: Checks::default(),
             ids: 0,
             delivered: 0,
-            #[cfg(feature = "planted-bugs")]
-            bug: None,
         };
         for id in replicas {
             world.nodes.insert(id, Node::new(id));
@@ -468,11 +463,6 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.crash();
         let core = OrderedReplica::new(options, node.durable.restored(boot), now);
-        #[cfg(feature = "planted-bugs")]
-        let core = match self.bug {
-            Some(bug) => core.with_bug(bug),
-            None => core,
-        };
         if let Err(broken) = core.check_invariants() {
             self.checks.fail(format!("{id} after a start: {broken}"));
         }

@@ -8,7 +8,6 @@
 //! its entry, so two writes of one key would get the same version.
 
 use super::{ApplyOutcome, Moment, StateMachine};
-use crate::bugs::{Bug, as_if_applied};
 use crate::storage::{StorageError, Store};
 use fulcrum_types::{RequestError, WriteOutcome, WriteRequest};
 
@@ -25,19 +24,13 @@ impl StateMachine {
         // Index of the request's first write within the entry.
         let mut first = 0;
         for WriteRequest { idempotency, ops, .. } in requests {
-            let idempotency = idempotency.as_ref().filter(|_| !self.bugs.has(Bug::CoalescedWithoutKeys));
-            let outcome = self.write(store, moment, idempotency, first, ops)?;
+            let outcome = self.write(store, moment, idempotency.as_ref(), first, ops)?;
             let next = first + ops.len() as u32;
             if !matches!(outcome, ApplyOutcome::Written(_)) {
                 self.annotation.unchanged.extend(first..next);
             }
             first = next;
-            results.push(match outcome {
-                ApplyOutcome::Blocked { .. } if self.bugs.has(Bug::CoalescedPastLocks) => {
-                    Ok(as_if_applied(moment.index, ops.len()))
-                }
-                outcome => answer(outcome, ops.len()),
-            });
+            results.push(answer(outcome, ops.len()));
         }
         Ok(ApplyOutcome::Several(results))
     }

@@ -17,7 +17,6 @@ use super::retry::Place;
 use super::transactions::Moment;
 use super::value::Summary;
 use super::{ApplyOutcome, ApplyRejection, StateMachine, damaged};
-use crate::bugs::Bug;
 use crate::storage::{
     Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
@@ -87,7 +86,7 @@ fn key(group: GroupId, generation: Generation) -> Bytes {
 impl StateMachine {
     /// Whether the group is paused and must not prepare or commit new transactions.
     pub(super) fn is_paused(&self, moment: Moment) -> bool {
-        !self.bugs.has(Bug::PrepareWhilePaused) && self.pause.is_some_and(|pause| pause.is_active(moment.time))
+        self.pause.is_some_and(|pause| pause.is_active(moment.time))
     }
 
     pub(super) fn cut(&mut self, store: &mut Store, moment: Moment, step: CutStep) -> ApplyOutcome {

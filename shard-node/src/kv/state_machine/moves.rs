@@ -23,7 +23,6 @@ pub(super) use listed::Listed;
 pub(super) use ownership::Ownership;
 
 use super::{StateMachine, VersionBases};
-use crate::bugs::Bug;
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
 use fulcrum_cluster::key::slot_of;
@@ -97,11 +96,6 @@ impl StateMachine {
         !self.has_moved() || keys.all(|key| self.serves(self.slot_of(key)))
     }
 
-    /// Whether a command may read and write these keys.
-    pub(super) fn may_apply<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> bool {
-        self.serves_keys(keys) || self.bugs.has(Bug::ApplyAfterSeal)
-    }
-
     /// Whether a seal waits for the locks on one of these keys' slots. New locks would postpone it forever.
     pub(super) fn awaits_seal<'a>(&self, now: ReplicatedTime, mut keys: impl Iterator<Item = &'a Bytes>) -> bool {
         let Task::Source(outgoing) = &self.ownership.task else {
@@ -167,7 +161,7 @@ impl StateMachine {
             return;
         };
         let slot = self.slot_of(key);
-        if !outgoing.moving.contains(slot) || self.bugs.has(Bug::ForgetTouched) {
+        if !outgoing.moving.contains(slot) {
             return;
         }
         let listed =

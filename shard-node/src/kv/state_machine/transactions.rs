@@ -27,7 +27,6 @@ mod intents;
 mod locks;
 mod markers;
 pub(super) mod pinned;
-mod planted;
 mod prepare;
 mod record;
 mod resolve;

@@ -19,7 +19,7 @@ impl StateMachine {
         first: u32,
         ops: &[WriteOp],
     ) -> Result<ApplyOutcome, StorageError> {
-        if !self.may_apply(ops.iter().map(|op| &op.key)) {
+        if !self.serves_keys(ops.iter().map(|op| &op.key)) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
         if let Some(key) = idempotency {

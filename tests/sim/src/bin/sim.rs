@@ -1,7 +1,6 @@
 //! Runs seeds of the simulation. Exits with 1 if one fails. `cargo xtask sim` calls this program.
 
 use clap::Parser;
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::plan::{PlanOptions, Profile};
 use fulcrum_sim::sim::pool::{Summary, each};
 use fulcrum_sim::sim::run::{REGRESSIONS, SeedReport, quiet_panics, run, seeds_of};
@@ -66,7 +65,7 @@ fn main() -> ExitCode {
     let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
     let mut summary = Summary::default();
     let progress = ProgressLine::new(seeds.len());
-    let one = |seed| run(seed, choice, PlantedBug::default(), arguments.trace);
+    let one = |seed| run(seed, choice, arguments.trace);
     each(&seeds, threads.unwrap_or(2), one, |report| {
         if report.failure.is_some() {
             progress.clear();

@@ -4,7 +4,6 @@
 //! - *Scenario.* The scenario of the property runs with every seed, and must not show its anomaly.
 
 use super::scenarios::{self, Scenario};
-use crate::planted::PlantedBug;
 use crate::sim::plan::PlanOptions;
 use crate::sim::pool::each;
 use crate::sim::run::run;
@@ -283,7 +282,7 @@ impl Simulation {
     fn run(mode: Mode, transactions: bool, seeds: &[u64], threads: usize) -> Self {
         let choice = PlanOptions { mode: Some(mode), transactions, ..PlanOptions::default() };
         let mut results = Self::default();
-        let one = |seed| run(seed, choice, PlantedBug::default(), false);
+        let one = |seed| run(seed, choice, false);
         each(seeds, threads, one, |report| {
             match report.failure {
                 None => results.passed += 1,

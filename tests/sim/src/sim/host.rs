@@ -4,7 +4,6 @@
 use super::coalesced::CoalescedWrites;
 use super::rng::Rng;
 use super::time::{NodeClock, Time};
-use crate::planted::PlantedBug;
 use fulcrum_shard_node::event::{Event, RequestId};
 use fulcrum_shard_node::node::{Boot, Cores, Node, NodeSettings};
 use fulcrum_shard_node::storage::{BatchId, MemoryDisk, StorageError, Store};
@@ -138,14 +137,7 @@ impl Host {
     ///
     /// # Errors
     /// The node cannot start.
-    pub fn boot(
-        &mut self,
-        at: Time,
-        boot: BootId,
-        settings: NodeSettings,
-        cores: Cores,
-        planted: PlantedBug,
-    ) -> Result<(), StorageError> {
+    pub fn boot(&mut self, at: Time, boot: BootId, settings: NodeSettings, cores: Cores) -> Result<(), StorageError> {
         // A machine corrects its wall clock at startup.
         self.clock.set_wall_offset(0);
         let (backend, clean) = self.disk.open(Arc::new(|_| {}));
@@ -153,8 +145,7 @@ impl Host {
         let entropy = move || chance.next();
         let start = Boot { id: boot, clean };
         let store = Store::new(Box::new(backend));
-        let mut node = Node::with_cores(settings, store, start, entropy, self.now(at), cores)?;
-        planted.plant_in_node(&mut node);
+        let node = Node::with_cores(settings, store, start, entropy, self.now(at), cores)?;
         self.boot = boot;
         self.node = Some(node);
         Ok(())

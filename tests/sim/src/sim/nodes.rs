@@ -37,7 +37,7 @@ impl World {
     }
 
     fn boot(&mut self, node: NodeId, boot: BootId) -> Result<(), StorageError> {
-        let (template, planted) = (self.plan.options.clone(), self.planted);
+        let template = self.plan.options.clone();
         let tap = self.plan.moves.as_ref().map(|_| self.moves.entries.clone());
         let cores: Cores = Box::new(move |options, restored, now| {
             // The keyspaces of a run can have different modes, but share the other options.
@@ -49,8 +49,7 @@ impl World {
                 ..template.clone()
             };
             let group = options.group;
-            let mut core = OrderedReplica::new(options, restored, now);
-            planted.plant_in_core(&mut core);
+            let core = OrderedReplica::new(options, restored, now);
             match &tap {
                 Some(tap) => tap.wrap(group, core),
                 None => Box::new(core),
@@ -59,7 +58,7 @@ impl World {
         let Some(host) = self.hosts.get_mut(&node) else {
             return Ok(());
         };
-        host.boot(self.now, boot, self.plan.settings(node), cores, planted)?;
+        host.boot(self.now, boot, self.plan.settings(node), cores)?;
         self.give_first_metadata(node);
         Ok(())
     }

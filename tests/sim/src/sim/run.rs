@@ -10,7 +10,6 @@ use super::record::RunRecord;
 use super::time::{MS, SEC, Time};
 use super::transactions;
 use super::world::{RunFailure, World};
-use crate::planted::PlantedBug;
 use bytes::Bytes;
 use fulcrum_checker::{History, Outcome, Seen};
 use fulcrum_types::{Fsync, GroupId, Level, Mode, NodeId};
@@ -52,19 +51,19 @@ pub fn seeds_of(list: &str, prefix: &str) -> Vec<u64> {
 
 /// Runs one seed.
 #[must_use]
-pub fn run(seed: u64, choice: PlanOptions, planted: PlantedBug, trace: bool) -> SeedReport {
+pub fn run(seed: u64, choice: PlanOptions, trace: bool) -> SeedReport {
     let plan = Plan::of(seed, choice);
     if trace {
         println!("{plan:#?}");
     }
-    run_plan(plan, planted, trace)
+    run_plan(plan, trace)
 }
 
 /// Runs one plan. A panic of the code under test counts as a failure.
 #[must_use]
-pub fn run_plan(plan: Plan, planted: PlantedBug, trace: bool) -> SeedReport {
+pub fn run_plan(plan: Plan, trace: bool) -> SeedReport {
     let (seed, mode, profile) = (plan.seed, plan.mode, plan.profile);
-    let mut world = World::new(plan, planted, trace);
+    let mut world = World::new(plan, trace);
     let ended = catch_unwind(AssertUnwindSafe(|| play(&mut world)));
     let lost = match ended {
         Ok(lost) => lost,

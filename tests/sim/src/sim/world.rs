@@ -21,7 +21,6 @@ use super::transactions::{TransactionSimEvent, Transactions};
 use super::watcher::Watcher;
 use super::without_store::WithoutStore;
 use crate::invariants::InvariantChecker;
-use crate::planted::PlantedBug;
 use fulcrum_replication::{CasId, CasOutcome, Message};
 use fulcrum_shard_node::event::RequestId;
 use fulcrum_types::{
@@ -189,8 +188,6 @@ pub struct World {
     pub hostile: bool,
     /// Whether client sessions start new operations.
     pub load: bool,
-    /// The deliberately injected bug, if any. It applies to all nodes.
-    pub planted: PlantedBug,
     /// The record of the run.
     pub record: RunRecord,
     /// The invariants that are checked continuously.
@@ -206,7 +203,7 @@ pub struct World {
 impl World {
     /// Creates the simulation of a plan at time 0. All machines are off.
     #[must_use]
-    pub fn new(plan: Plan, planted: PlantedBug, trace: bool) -> World {
+    pub fn new(plan: Plan, trace: bool) -> World {
         let mut rng = Rng::new(plan.seed ^ 0x5eed);
         let configurations = plan.groups.iter().map(|g| {
             let first = GroupConfiguration {
@@ -250,7 +247,6 @@ impl World {
             queue: Queue::default(),
             hostile: true,
             load: true,
-            planted,
             record: RunRecord::new(trace),
             watch: InvariantChecker::default(),
             failure: None,

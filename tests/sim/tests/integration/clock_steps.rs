@@ -1,7 +1,6 @@
 //! Tests runs in which all wall clocks jump by the same number of hours and are later corrected. Clients must be able
 //! to write afterwards, and no write may be applied twice.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::faults::Fault;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
 use fulcrum_sim::sim::pool;
@@ -16,7 +15,7 @@ fn seeds(choice: PlanOptions, count: u64) {
         // Make wall clock jumps as likely as all other faults together.
         let steps = vec![Fault::WallJump; plan.faults.len().max(1)];
         plan.faults.extend(steps);
-        run_plan(plan, PlantedBug::default(), false)
+        run_plan(plan, false)
     };
     let mut stepped = 0;
     pool::each(&seeds, 2, one, |report| {

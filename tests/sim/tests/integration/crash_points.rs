@@ -34,35 +34,35 @@ fn crash_point_scripts_print_their_expected_output() {
 /// Planted bugs that the crash point scripts cannot detect, because a single commit with a crash does not trigger these
 /// bugs. The bugs affect backups, reads, versions, old transactions, coalesced writes, conditions, several coordinators
 /// or reused ids. The simulation and the core's golden scripts find them.
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 const NOT_OF_CRASHES: [&str; 14] = [
-    "node CoalescedPastLocks",
-    "node CommitPastLocks",
-    "node ReleaseReadLocksEarly",
-    "node ApplyIntentsTwice",
-    "node VersionOfTheResolve",
-    "node PrepareWhilePaused",
-    "node CutWithoutIntents",
-    "coordinator SkipSecondRound",
-    "coordinator ExpiredIsAborted",
-    "coordinator IgnoreFingerprint",
-    "coordinator UndecidedIsAborted",
-    "coordinator NoHeartbeats",
-    "coordinator TrustLapsedPauses",
-    "coordinator TrustFailedCondition",
+    "CoalescedPastLocks",
+    "CommitPastLocks",
+    "ReleaseReadLocksEarly",
+    "ApplyIntentsTwice",
+    "VersionOfTheResolve",
+    "PrepareWhilePaused",
+    "CutWithoutIntents",
+    "SkipSecondRound",
+    "ExpiredIsAborted",
+    "IgnoreFingerprint",
+    "UndecidedIsAborted",
+    "NoHeartbeats",
+    "TrustLapsedPauses",
+    "TrustFailedCondition",
 ];
 
 /// Every planted coordinator or participant bug that is not in `NOT_OF_CRASHES` must change the output of at least one
 /// crash point script.
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn every_planted_bug_changes_the_output_of_a_script() {
-    use fulcrum_sim::planted::PlantedBug;
-    let mut survivors = Vec::new();
-    for bug in PlantedBug::all().into_iter().filter(|bug| bug.is_of_transactions()) {
-        if !NOT_OF_CRASHES.contains(&bug.name().as_str()) && !story::is_changed_by("crash_points", bug) {
-            survivors.push(bug.name());
-        }
-    }
+    use fulcrum_types::planted;
+    let bugs = planted::of("participant").chain(planted::of("coordinator"));
+    let survives = |bug: &&str| {
+        let _active = planted::activate(bug);
+        !story::is_changed("crash_points")
+    };
+    let survivors: Vec<_> = bugs.filter(|bug| !NOT_OF_CRASHES.contains(bug)).filter(survives).collect();
     assert!(survivors.is_empty(), "no script detects these planted bugs: {survivors:?}");
 }

@@ -1,7 +1,6 @@
 //! In the ordered modes, each increment counts exactly once, although faults make its client repeat it.
 
 use bytes::Bytes;
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
 use fulcrum_sim::sim::time::{MS, SEC, WALL_ORIGIN_MS};
 use fulcrum_sim::sim::world::World;
@@ -22,7 +21,7 @@ fn world(mode: Mode, first_seed: u64) -> World {
             && plan.limits().retention >= Duration::from_secs(600)
     };
     let plan = (first_seed..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
-    let mut world = World::new(plan, PlantedBug::default(), false);
+    let mut world = World::new(plan, false);
     world.load = false;
     world.begin();
     world

@@ -1,6 +1,5 @@
 //! Tests of the simulation of leaderless keyspaces. `cargo xtask sim --mode leaderless` runs more seeds.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::leaderless::{BOUND_BY_REPAIR, DUPLICATED, OLD_DISK, REPLACED, RETRIED, SIBLINGS};
 use fulcrum_sim::sim::plan::{PlanOptions, Profile};
 use fulcrum_sim::sim::pool::Summary;
@@ -9,7 +8,7 @@ use fulcrum_types::Mode;
 
 fn passing(seed: u64, profile: Profile) -> SeedReport {
     let choice = PlanOptions { mode: Some(Mode::Leaderless), profile, ..PlanOptions::default() };
-    let report = run(seed, choice, PlantedBug::default(), false);
+    let report = run(seed, choice, false);
     assert_eq!(report.failure, None, "seed {seed}, {profile}");
     report
 }

@@ -1,7 +1,6 @@
 //! Tests runs in which a keyspace changes between `raft`, `paxos` and `sync` while faults occur. `MODE_CHANGE_SEEDS`
 //! sets the number of seeds. `MODE_CHANGE_SEED` runs one seed and prints its trace.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::mode_changes::{CANCELLED_BY_VOTER, LEFT_VOTES};
 use fulcrum_sim::sim::plan::{Plan, PlanOptions};
 use fulcrum_sim::sim::pool;
@@ -24,11 +23,11 @@ fn variable(name: &str) -> Option<u64> {
 #[test]
 fn keyspaces_keep_their_guarantees_while_they_change_between_votes_and_sync() {
     if let Some(seed) = variable("MODE_CHANGE_SEED") {
-        return assert_eq!(run_plan(plan(seed), PlantedBug::default(), true).failure, None);
+        return assert_eq!(run_plan(plan(seed), true).failure, None);
     }
     let count = variable("MODE_CHANGE_SEEDS").unwrap_or(12);
     let seeds: Vec<u64> = (1..=count).collect();
-    let one = |seed| run_plan(plan(seed), PlantedBug::default(), false);
+    let one = |seed| run_plan(plan(seed), false);
     let (mut changed, mut cancelled, mut failures) = (0, 0, Vec::new());
     pool::each(&seeds, 2, one, |report| {
         changed += u64::from(report.record.reached.contains_key(LEFT_VOTES));

@@ -4,7 +4,6 @@
 //! Each row runs in one replication mode. `MOVE_CRASHES_FULL=1` runs each row in all four. `--nocapture` prints the
 //! results.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::moves::drivers::{MoveFault, SCRIPTED_FAULT, STEPS, ScriptedFault};
 use fulcrum_sim::sim::moves::{CANCELLED, FINISHED};
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
@@ -47,7 +46,7 @@ fn count(report: &SeedReport, event: &str) -> usize {
 fn run_row(mut plan: Plan, row: ScriptedFault) -> SeedReport {
     let (mode, script) = (plan.mode, script(row));
     plan.moves.as_mut().unwrap().script.clone_from(&script);
-    let report = run_plan(plan, PlantedBug::default(), false);
+    let report = run_plan(plan, false);
     assert_eq!(report.failure, None, "{row:?} in {mode}");
     assert_eq!(count(&report, SCRIPTED_FAULT), script.len(), "{row:?} in {mode} did not occur");
     let ends = (count(&report, FINISHED), count(&report, CANCELLED));

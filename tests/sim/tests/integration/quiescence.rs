@@ -1,7 +1,6 @@
 //! Tests runs in which all clients pause at regular intervals. Groups become quiescent, and faults hit them in that
 //! state. `QUIESCENCE_SEEDS` sets the number of seeds per mode.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions};
 use fulcrum_sim::sim::pool;
 use fulcrum_sim::sim::run::run_plan;
@@ -21,7 +20,7 @@ fn plan(seed: u64, choice: PlanOptions) -> Plan {
 fn seeds(choice: PlanOptions) {
     let count = std::env::var("QUIESCENCE_SEEDS").map_or(30, |count| count.parse().unwrap());
     let seeds: Vec<u64> = (1..=count).collect();
-    let one = |seed| run_plan(plan(seed, choice), PlantedBug::default(), false);
+    let one = |seed| run_plan(plan(seed, choice), false);
     let mut quiescent = 0;
     pool::each(&seeds, 2, one, |report| {
         assert_eq!(report.failure, None, "seed {} of {choice:?}", report.seed);
@@ -44,10 +43,10 @@ fn transactions_over_quiescent_groups_are_serializable() {
     seeds(PlanOptions { transactions: true, ..PlanOptions::default() });
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn the_simulation_finds_a_backup_that_forgets_its_promise() {
-    let bug = PlantedBug { node: Some(fulcrum_shard_node::node::Bug::ResumeWithoutPromise), ..PlantedBug::default() };
+    let _active = fulcrum_types::planted::activate("ResumeWithoutPromise");
     let choice = PlanOptions { profile: fulcrum_sim::sim::plan::Profile::Network, ..PlanOptions::default() };
-    assert!((1..=200).any(|seed| run_plan(plan(seed, choice), bug, false).failure.is_some()));
+    assert!((1..=200).any(|seed| run_plan(plan(seed, choice), false).failure.is_some()));
 }

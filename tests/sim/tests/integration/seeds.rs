@@ -1,6 +1,5 @@
 //! Regression seeds, which once found bugs, must pass.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions};
 use fulcrum_sim::sim::run::{REGRESSIONS, run, run_plan, seeds_of};
 use fulcrum_sim::sim::without_store::{MAP_FROM_PEER, STARTED_FROM_COPY, StoreLoss};
@@ -10,7 +9,7 @@ use fulcrum_types::Mode;
 fn kept_seeds_pass(choice: PlanOptions) -> usize {
     let seeds = seeds_of(REGRESSIONS, choice.seed_prefix());
     for seed in &seeds {
-        let report = run(*seed, choice, PlantedBug::default(), false);
+        let report = run(*seed, choice, false);
         assert_eq!(report.failure, None, "seed {}{seed}", choice.seed_prefix());
         assert!(
             choice.transactions || report.tally.ok > 100,
@@ -40,7 +39,7 @@ fn a_node_without_the_metadata_store_needs_the_other_processes() {
     let choice = PlanOptions { mode: Some(Mode::Raft), profile: "metadata".parse().unwrap(), ..PlanOptions::default() };
     let report = |store_loss| {
         let plan = Plan::of(57, choice);
-        run_plan(Plan { store_loss, ..plan }, PlantedBug::default(), false)
+        run_plan(Plan { store_loss, ..plan }, false)
     };
     let aided = report(StoreLoss::OneNode);
     assert_eq!(aided.failure, None);
@@ -58,7 +57,7 @@ fn a_node_without_the_metadata_store_needs_the_other_processes() {
 /// disks and completes too few. The test counts loss certificates to confirm that the run still has many failovers.
 #[test]
 fn seed_with_a_forced_start_on_an_old_configuration_passes() {
-    let report = run(43808, PlanOptions::default(), PlantedBug::default(), false);
+    let report = run(43808, PlanOptions::default(), false);
     assert_eq!(report.failure, None);
     let certificates = report.record.reached.get("loss certificate");
     assert!(certificates.is_some_and(|count| *count > 10), "{certificates:?}");

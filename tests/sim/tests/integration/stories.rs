@@ -1,6 +1,5 @@
 //! Simulated scenarios with one fault each, on three nodes with one group. All checkers examine the result.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::network::Endpoint;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
 use fulcrum_sim::sim::run::finish;
@@ -24,7 +23,7 @@ fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
     let mut plan = (1..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
     plan.iteration_stall_ppm = 0;
     change(&mut plan);
-    let mut world = World::new(plan, PlantedBug::default(), false);
+    let mut world = World::new(plan, false);
     world.begin();
     world.run_until(2 * SEC);
     // Wait until all replicas are in sync. `raft` and `paxos` groups can take longer, because they add their voters one

@@ -39,7 +39,6 @@ mod clients;
 mod machines;
 
 use bytes::Bytes;
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::network::Quality;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
 use fulcrum_sim::sim::time::{MS, SEC};
@@ -73,23 +72,23 @@ type CommandOutput = Result<Vec<String>, String>;
 
 /// Starts a cluster without random faults: three nodes, two coordinators, and three groups in two keyspaces. Each group
 /// has a different primary.
-fn world(planted: PlantedBug) -> World {
+fn world() -> World {
     let choice = PlanOptions { mode: Some(Mode::Sync), profile: Profile::Calm, transactions: true, moves: false };
     let fits = |plan: &Plan| {
         let all_three = plan.nodes.len() == 3 && plan.groups.len() == 3 && plan.groups[0].replicas.len() == 3;
         all_three && plan.fsync == Fsync::Always
     };
     let plans = (1..).map(|seed| Plan::of(seed, choice)).filter(fits);
-    plans.map(|plan| calm(plan, planted)).find(is_led_by_all).unwrap()
+    plans.map(calm).find(is_led_by_all).unwrap()
 }
 
-fn calm(mut plan: Plan, planted: PlantedBug) -> World {
+fn calm(mut plan: Plan) -> World {
     plan.iteration_stall_ppm = 0;
     plan.quality = Quality::GOOD;
     let transactions = plan.transactions.as_mut().unwrap();
     (transactions.coordinators, transactions.clients, transactions.crash_ppm) = (2, 1, 0);
     transactions.options = fulcrum_two_phase::Options::default();
-    let mut world = World::new(plan, planted, false);
+    let mut world = World::new(plan, false);
     world.load = false;
     world.transactions.group_calls.ignorance = 0;
     world.transactions.moments.reported = Some(Vec::new());
@@ -109,8 +108,8 @@ fn number(word: &str) -> Result<u64, String> {
 }
 
 impl Story {
-    fn new(planted: PlantedBug) -> Self {
-        Self { world: world(planted), transactions: BTreeMap::new(), coordinator: 0, called: None, sequence: 0 }
+    fn new() -> Self {
+        Self { world: world(), transactions: BTreeMap::new(), coordinator: 0, called: None, sequence: 0 }
     }
 
     fn group(&self, name: &str) -> Result<GroupId, String> {
@@ -174,8 +173,8 @@ fn text(seen: &Observed) -> String {
     value.unwrap_or_else(|| "nothing".into())
 }
 
-fn replay(text: &str, planted: PlantedBug) -> (String, World) {
-    let mut story = Story::new(planted);
+fn replay(text: &str) -> (String, World) {
+    let mut story = Story::new();
     let mut out = String::new();
     for block in text.split("\n\n").map(str::trim).filter(|block| !block.is_empty()) {
         let commands = block.split("\n---").next().unwrap_or_default();
@@ -206,12 +205,12 @@ fn stories(folder: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns whether planting this bug in all processes changes the output of any script in the folder.
-#[cfg(feature = "planted-bugs")]
-pub fn is_changed_by(folder: &str, planted: PlantedBug) -> bool {
+/// Returns whether the active planted bug changes the output of any script in the folder.
+#[cfg(planted)]
+pub fn is_changed(folder: &str) -> bool {
     let differs = |path: &PathBuf| {
         let expected = std::fs::read_to_string(path).unwrap();
-        std::panic::catch_unwind(|| replay(&expected, planted)).map_or(true, |(printed, _)| printed != expected)
+        std::panic::catch_unwind(|| replay(&expected)).map_or(true, |(printed, _)| printed != expected)
     };
     stories(folder).iter().any(differs)
 }
@@ -223,7 +222,7 @@ pub fn run_scripts(folder: &str, mut check: impl FnMut(&Path, &str, &World) -> R
     let mut wrong = Vec::new();
     for path in &paths {
         let expected = std::fs::read_to_string(path).unwrap();
-        let (printed, world) = replay(&expected, PlantedBug::default());
+        let (printed, world) = replay(&expected);
         if printed.contains("error:") {
             wrong.push(format!("{}:\n{printed}", path.display()));
         }

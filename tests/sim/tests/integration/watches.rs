@@ -1,6 +1,5 @@
 //! Tests watches under all simulated faults. No change may be missing, duplicated or wrong.
 
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
 use fulcrum_sim::sim::pool;
 use fulcrum_sim::sim::run::run_plan;
@@ -21,7 +20,7 @@ fn seeds(mode: Mode, profile: Profile, count: u64) {
         if keeps_its_logs(seed) {
             plan.options.retain_bytes = 64 * 1024 * 1024;
         }
-        run_plan(plan, PlantedBug::default(), false)
+        run_plan(plan, false)
     };
     pool::each(&seeds, 2, one, |report| {
         assert_eq!(report.failure, None, "seed {} of {profile}, {mode}", report.seed);

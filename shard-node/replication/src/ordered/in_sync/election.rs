@@ -17,7 +17,7 @@ use crate::ordered::body::Body;
 use crate::ordered::campaign::{Probing, Reply, advanced};
 use crate::ordered::core::OrderedReplica;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, Mono, NodeId, Now};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Maximum number of times a candidate lets other members campaign first. The candidate defers if another member has a
@@ -34,6 +34,16 @@ enum CampaignReason {
     PrimarySilent,
 }
 
+/// What a candidate does next. `reached` lists the healthy peers that answered the probe, if they were too few.
+enum CampaignStep {
+    Wait,
+    Probe,
+    RepeatProbe,
+    Propose,
+    ProposeAfterProbe { reached: Option<BTreeSet<NodeId>> },
+    Defer { reached: Option<BTreeSet<NodeId>>, deferrals: u32 },
+}
+
 impl OrderedReplica {
     fn campaign_reason(&self) -> Option<CampaignReason> {
         let c = &self.hard.configuration;
@@ -44,7 +54,7 @@ impl OrderedReplica {
             let new = c.epoch == Epoch::ZERO && c.in_sync.is_empty() && c.replicas.contains(&self.me.node);
             return new.then_some(CampaignReason::NewGroup);
         };
-        if !self.is_member() && !planted!(self, PromoteFromOutside) {
+        if !self.is_member() {
             return None;
         }
         if primary == self.me.node && !self.is_voting() {
@@ -70,23 +80,40 @@ impl OrderedReplica {
         if !self.changes.may_try(now.mono) || self.disk.after_hard_state().is_some() {
             return;
         }
-        let suspect = self.wall_is_suspect(now);
-        let ready = match reason {
-            CampaignReason::Forced | CampaignReason::Planned => true,
-            CampaignReason::NewGroup => now.mono >= self.turn_in_new_group(suspect),
-            CampaignReason::PrimarySilent => self.pause_is_over(now, effects) && self.is_my_turn(now, reason, effects),
-            CampaignReason::Restarted => self.is_my_turn(now, reason, effects),
-        };
-        if ready {
-            self.propose_self(now, reason, effects);
+        if reason == CampaignReason::PrimarySilent && !self.pause_is_over(now, effects) {
+            return;
+        }
+        match self.next_step(now, reason) {
+            CampaignStep::Wait => {}
+            CampaignStep::Probe => self.probe_peers(now, effects),
+            CampaignStep::RepeatProbe => self.ask_again(now, effects),
+            CampaignStep::Propose => self.propose_self(now, reason, effects),
+            CampaignStep::ProposeAfterProbe { reached } => {
+                self.end_probe(reached);
+                self.propose_self(now, reason, effects);
+            }
+            CampaignStep::Defer { reached, deferrals } => {
+                self.end_probe(reached);
+                self.backup.campaign.deferrals = deferrals;
+                self.backup.campaign.triggered_by_peer = false;
+                self.backup.election_timeout_until = now.mono + self.options.retry_after * 2;
+            }
+        }
+    }
+
+    fn next_step(&self, now: Now, reason: CampaignReason) -> CampaignStep {
+        match reason {
+            CampaignReason::NewGroup if now.mono < self.turn_in_new_group(now) => CampaignStep::Wait,
+            CampaignReason::NewGroup | CampaignReason::Forced | CampaignReason::Planned => CampaignStep::Propose,
+            CampaignReason::PrimarySilent | CampaignReason::Restarted => self.next_step_of_failover(now, reason),
         }
     }
 
     /// Returns the earliest time at which this replica may campaign to be the first primary of a new group. A replica
-    /// whose wall clock seems wrong (`suspect`) waits longer than all others.
-    fn turn_in_new_group(&self, suspect: bool) -> Mono {
+    /// whose wall clock seems wrong waits longer than all others.
+    fn turn_in_new_group(&self, now: Now) -> Mono {
         let turn = self.backup.election_timeout_until + self.options.retry_after * (2 * self.rank());
-        if suspect { turn + self.options.grace * 4 } else { turn }
+        if self.wall_is_suspect(now) { turn + self.options.grace * 4 } else { turn }
     }
 
     /// This replica's position in the order of candidates, starting at 0.
@@ -108,49 +135,46 @@ impl OrderedReplica {
         (place + size - first) % size
     }
 
-    /// Whether this replica may campaign now. First probes the other members for the extent of their logs.
-    fn is_my_turn(&mut self, now: Now, reason: CampaignReason, effects: &mut Vec<Effect>) -> bool {
+    /// A candidate waits for its turn, probes the other members for the extent of their logs, and then proposes itself
+    /// or defers.
+    fn next_step_of_failover(&self, now: Now, reason: CampaignReason) -> CampaignStep {
         let restarted = reason == CampaignReason::Restarted;
+        let campaign = &self.backup.campaign;
         let rank = if restarted { 0 } else { self.rank() };
         let turn = self.backup.election_timeout_until + self.options.retry_after * rank;
-        let forgot = planted!(self, ForgetGrace) && self.backup.heartbeat_ack.is_none();
-        let hasty = forgot || planted!(self, BreakPromise);
-        if now.mono < turn && !self.backup.campaign.triggered_by_peer && !hasty {
-            return false;
+        if now.mono < turn && !campaign.triggered_by_peer {
+            return CampaignStep::Wait;
         }
         let rivals = self.rivals();
-        if rivals.is_empty() || hasty {
-            return true;
+        if rivals.is_empty() {
+            return CampaignStep::Propose;
         }
-        let Some(probing) = &self.backup.campaign.probing else {
-            self.probe_peers(now, effects);
-            return false;
-        };
+        let Some(probing) = &campaign.probing else { return CampaignStep::Probe };
         let followers = probing.replies.iter().filter(|(_, reply)| reply.healthy);
         // A restarted primary may campaign even if few peers or none answered. It does not know yet which peers are
         // reachable, and its proposal keeps all members in the in-sync set.
         let in_reach = restarted || 1 + followers.clone().count() >= self.enough_members();
         let all_answered = in_reach && rivals.iter().all(|n| probing.replies.contains_key(n));
         if !all_answered && now.mono.since(probing.since) < self.answer_timeout() {
-            self.ask_again(now, effects);
-            return false;
+            return CampaignStep::RepeatProbe;
         }
-        let may_defer = self.backup.campaign.deferrals < MAX_DEFERRALS;
+        let reached = (!in_reach).then(|| followers.map(|(node, _)| *node).collect());
+        if self.may_lack_acknowledged(probing) || self.must_wait(self.log.last()) {
+            // Reset `deferrals`, so that the next probe waits the longest time for answers. The member with the longer
+            // log may be restarting and slow to answer.
+            return CampaignStep::Defer { reached, deferrals: 0 };
+        }
         let other_backups = rivals.iter().any(|n| Some(*n) != self.hard.configuration.primary);
         let should_defer = (!in_reach && other_backups) || self.other_is_better(now, probing);
-        let may_lack = self.may_lack_acknowledged(probing) || self.must_wait(self.log.last());
-        let defers = may_lack || (may_defer && should_defer);
-        self.backup.campaign.reached = (!in_reach).then(|| followers.map(|(node, _)| *node).collect());
-        self.backup.campaign.probing = None;
-        if defers {
-            // If another member has a longer log, reset `deferrals` so that the next probe waits the longest time for
-            // answers. That member may be restarting and slow to answer.
-            let deferrals = self.backup.campaign.deferrals.saturating_add(1);
-            self.backup.campaign.deferrals = if may_lack { 0 } else { deferrals };
-            self.backup.campaign.triggered_by_peer = false;
-            self.backup.election_timeout_until = now.mono + self.options.retry_after * 2;
+        if should_defer && campaign.deferrals < MAX_DEFERRALS {
+            return CampaignStep::Defer { reached, deferrals: campaign.deferrals + 1 };
         }
-        !defers
+        CampaignStep::ProposeAfterProbe { reached }
+    }
+
+    fn end_probe(&mut self, reached: Option<BTreeSet<NodeId>>) {
+        self.backup.campaign.reached = reached;
+        self.backup.campaign.probing = None;
     }
 
     /// How long to wait for answers to a probe. A replica that has just restarted waits longer, because the other
@@ -172,7 +196,7 @@ impl OrderedReplica {
         };
         let mut replies = probing.replies.iter();
         let ahead = replies.any(|(node, reply)| advanced(reply.extent.last) > own && is_listed(*node));
-        ahead && !self.confirmed && !planted!(self, TrustOldCopy)
+        ahead && !self.confirmed
     }
 
     /// Whether this `sync` candidate is known to hold every committed entry. The only member of an in-sync set has no

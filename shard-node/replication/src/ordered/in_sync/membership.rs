@@ -164,7 +164,7 @@ impl OrderedReplica {
     /// Whether a member should stay in the in-sync set.
     fn stays(&self, now: Mono, peer: &PeerProgress, member: Member, tolerance: Tolerance) -> bool {
         let options = &self.options;
-        let same_data = peer.data.is_none_or(|data| data == member.data) || planted!(self, IgnoreDataId);
+        let same_data = peer.data.is_none_or(|data| data == member.data);
         let silent = now.since(peer.heard) > tolerance.silence;
         let stuck = now.since(peer.moved) > options.lag_after.max(tolerance.silence);
         let lags = self.is_async() && peer.lagging.is_some_and(|since| now.since(since) > options.lag_after);
@@ -190,9 +190,8 @@ impl OrderedReplica {
         let kept = peer.persisted >= self.log.compacted().index;
         let (last, current) = (self.log.last().index, self.hard.configuration.version);
         let near = peer.is_near(now, last, current, &self.options);
-        let early = planted!(self, AdmitEarly) && peer.heartbeat_ack.is_some() && peer.version == current;
         let welcome = !peer.leaving && (!peer.pace.is_held(now) || self.needs_slow_replicas(now));
-        (near && kept && peer.persisted >= holds && welcome) || early
+        near && kept && peer.persisted >= holds && welcome
     }
 
     /// Whether fewer than `min_in_sync` members are responsive. Writes then need the replicas that were removed for

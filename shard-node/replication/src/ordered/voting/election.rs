@@ -72,7 +72,7 @@ impl OrderedReplica {
             // probe must not start another election.
             return;
         }
-        if self.is_frozen() && !planted!(self, VoteWhileFrozen) {
+        if self.is_frozen() {
             return self.cancel_change_to_sync(now, effects);
         }
         let waits = now.mono < self.backup.election_timeout_until;
@@ -146,10 +146,7 @@ impl OrderedReplica {
     /// Requests a vote from each voter that has not voted yet, at most once per heartbeat interval. The request is sent
     /// only when this replica's own vote and its log are durable, because the other votes depend on both.
     fn request_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let envelope = match planted!(self, RequestBeforeDurable) {
-            true => self.envelope_after(now, None),
-            false => self.envelope_after_appends(now),
-        };
+        let envelope = self.envelope_after_appends(now);
         let last = self.log.last();
         let Some(election) = &mut self.backup.campaign.election else {
             return;
@@ -197,7 +194,7 @@ impl OrderedReplica {
         };
         let voted = |m: &&Member| **m == self.me || election.votes.iter().any(|(voter, _)| voter == *m);
         let wins = c.in_sync.iter().filter(voted).count() * 2 > c.in_sync.len();
-        let is_durable = self.disk.after_appends().is_none() || planted!(self, RequestBeforeDurable);
+        let is_durable = self.disk.after_appends().is_none();
         if !wins || !is_durable || !self.is_member() || self.primary.is_some() {
             return;
         }
@@ -265,7 +262,7 @@ impl OrderedReplica {
         let vote = Some((header.epoch, from));
         if self.hard.voted != vote {
             let has_voted = self.hard.voted.is_some_and(|(epoch, _)| epoch >= header.epoch);
-            if (has_voted && !planted!(self, VoteTwice)) || !self.may_vote(now, header, last, given_up_at) {
+            if has_voted || !self.may_vote(now, header, last, given_up_at) {
                 return;
             }
             self.skip_forgotten_epochs(now, header.epoch.prev(), last, effects);
@@ -296,9 +293,9 @@ impl OrderedReplica {
         let behind = advanced(last) < advanced(self.log.last()) && !self.can_supply(now.mono, last);
         self.is_member()
             && self.is_healthy(now.mono)
-            && (!self.is_frozen() || planted!(self, VoteWhileFrozen))
-            && (is_free || planted!(self, VoteDuringLease))
-            && (!behind || planted!(self, VoteForBehind))
+            && !self.is_frozen()
+            && is_free
+            && !behind
             && !self.may_have_reverted(now.mono, last)
     }
 
@@ -332,9 +329,7 @@ impl OrderedReplica {
     /// Steps down, because this primary cannot commit anything (voting rule 4).
     pub(in crate::ordered) fn give_up_epoch(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.step_down("the primary lost the majority", effects);
-        if !planted!(self, LeadAgain) {
-            self.marked = Epoch::ZERO;
-        }
+        self.marked = Epoch::ZERO;
         // Store what this primary has acknowledged, so that its last entries cause no loss certificate after a crash.
         self.persist_hard_state(effects);
         self.backup.election_timeout_until = now.mono + self.options.retry_after;

@@ -77,7 +77,7 @@ impl OrderedReplica {
         let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, advanced(*last))) else {
             return false;
         };
-        if self.mode() != Mode::Paxos || planted!(self, LeadWithLess) {
+        if self.mode() != Mode::Paxos {
             return false;
         }
         let body = Body::Fetch { last: own, epoch_starts: self.log.starts().to_vec() };

@@ -82,9 +82,8 @@ impl OrderedReplica {
     pub(super) fn continue_change_to_sync(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let Some(primary) = &self.primary else { return };
         let Some(attempt) = primary.to_sync.attempt else { return };
-        let is_cancelled = !self.is_frozen() && !planted!(self, LeaveVotesAfterCancel);
-        let may_withdraw = !attempt.is_proposed || planted!(self, WithdrawProposedChange);
-        if is_cancelled || (may_withdraw && self.should_withdraw(now.mono, attempt)) {
+        let is_cancelled = !self.is_frozen();
+        if is_cancelled || (!attempt.is_proposed && self.should_withdraw(now.mono, attempt)) {
             return self.end_attempt(now, effects);
         }
         if self.commit < primary.barrier || (attempt.is_proposed && !self.changes.may_try(now.mono)) {

@@ -22,7 +22,7 @@ impl OrderedReplica {
             return self.continue_change_to_sync(now, effects);
         }
         let Some(primary) = &self.primary else { return };
-        let is_settled = self.commit >= primary.barrier || planted!(self, ChangeTooSoon);
+        let is_settled = self.commit >= primary.barrier;
         if !primary.ready || !is_settled || primary.hand_over.is_some() || !self.is_healthy(now.mono) {
             return;
         }
@@ -88,14 +88,7 @@ impl OrderedReplica {
             |m: &Member| *m == self.me || peers().any(|p| p.is(*m) && now.since(p.heard) <= self.options.heartbeat * 4);
         // Remove silent voters first, because the responsive voters are needed for a majority.
         let removed = voters.iter().filter(leaves).min_by_key(|m| answers(m))?;
-        let mut fewer: Vec<Member> = voters.iter().copied().filter(|m| m != removed).collect();
-        if planted!(self, ReplaceInOneStep)
-            && has_other_data(removed)
-            && let Some(returned) = peers().find(|p| p.node == removed.node).and_then(PeerProgress::member)
-        {
-            fewer.push(returned);
-            fewer.sort_unstable();
-        }
+        let fewer: Vec<Member> = voters.iter().copied().filter(|m| m != removed).collect();
         // Remove the voter only if a majority of the remaining voters is responsive. That majority must commit the
         // no-op that follows the change.
         let able = fewer.iter().filter(|m| answers(m)).count() * 2 > fewer.len();

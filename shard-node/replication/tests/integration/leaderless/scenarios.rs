@@ -416,11 +416,10 @@ fn replacement_loses_a_write(world: World) -> bool {
 fn quorums_intersect_across_a_replacement() {
     let world = || World::new(1, options(Conflicts::Siblings, MAJORITIES));
     assert!(!replacement_loses_a_write(world()));
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(planted)]
     {
-        let mut planted = world();
-        planted.bug = Some(fulcrum_replication::leaderless::planted::Bug::SmallQuorumInChange);
-        assert!(replacement_loses_a_write(planted));
+        let _active = fulcrum_types::planted::activate("SmallQuorumInChange");
+        assert!(replacement_loses_a_write(world()));
     }
 }
 

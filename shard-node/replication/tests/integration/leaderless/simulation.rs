@@ -434,20 +434,17 @@ fn random_faults_keep_all_guarantees() {
     assert!(acknowledged >= 20 * (seeds.end - seeds.start - 1), "the clients have done too little");
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn simulation_finds_the_planted_bugs() {
-    use fulcrum_replication::leaderless::planted::Bug;
+    use fulcrum_types::planted;
     let mut missed: Vec<&str> = Vec::new();
     // Scenarios find the remaining bugs at once. This simulation needs hundreds of seeds for one, and repeats no write.
-    for bug in Bug::ALL.iter().filter(|bug| ![Bug::SmallQuorumInChange, Bug::ForgetRequests].contains(bug)) {
-        let found = (0..3000).find_map(|seed| {
-            let mut run = Run::new(seed);
-            run.world.bug = Some(*bug);
-            run.run().err().map(|error| format!("seed {seed}: {error}"))
-        });
-        println!("{}: {found:?}", bug.name());
-        missed.extend(found.is_none().then_some(bug.name()));
+    for bug in planted::of("leaderless").filter(|bug| !["SmallQuorumInChange", "ForgetRequests"].contains(bug)) {
+        let _active = planted::activate(bug);
+        let found = (0..3000).find_map(|seed| Run::new(seed).run().err().map(|error| format!("seed {seed}: {error}")));
+        println!("{bug}: {found:?}");
+        missed.extend(found.is_none().then_some(bug));
     }
     assert!(missed.is_empty(), "not found: {missed:?}");
 }

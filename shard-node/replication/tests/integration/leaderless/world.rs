@@ -73,8 +73,6 @@ pub struct World {
     pub disk_writes: u64,
     /// The lines that describe each node, if the world prints their changes.
     pub traced: Option<BTreeMap<NodeId, BTreeSet<String>>>,
-    #[cfg(feature = "planted-bugs")]
-    pub bug: Option<fulcrum_replication::leaderless::planted::Bug>,
     events: BTreeMap<(u64, u64), Event>,
     sequence: u64,
 }
@@ -99,8 +97,6 @@ impl World {
             largest_message: 0,
             disk_writes: 0,
             traced: None,
-            #[cfg(feature = "planted-bugs")]
-            bug: None,
             events: BTreeMap::new(),
             sequence: 0,
         }
@@ -145,10 +141,7 @@ impl World {
         let start = Start { data: node.data, entropy, dropped_tail: 0 };
         let (now, mut options) = (self.now(id), self.options.clone());
         options.node = id;
-        #[allow(unused_mut, reason = "only builds with planted bugs change the core")]
-        let mut core = Core::open(options, start, now, &mut self.node(id).store).expect("the disk is readable");
-        #[cfg(feature = "planted-bugs")]
-        self.bug.into_iter().for_each(|bug| core.plant(bug));
+        let core = Core::open(options, start, now, &mut self.node(id).store).expect("the disk is readable");
         self.node(id).core = Some(core);
         if !self.cuts.contains(&(NodeId(0), id)) {
             self.input(id, Input::Configuration(self.configuration.clone()));

@@ -4,7 +4,6 @@
 //! the order in which the source read them. Imports make no changes for watches.
 
 use super::ownership::Task;
-use crate::bugs::Bug;
 use crate::kv::state_machine::retry::MovedClient;
 use crate::kv::state_machine::transactions::Marker;
 use crate::kv::state_machine::value::{Content, Summary, ValueRecord};
@@ -93,9 +92,7 @@ impl StateMachine {
         incoming.copy_start = copy_start.and(page.next.as_deref()).map(Bytes::copy_from_slice);
         let moving = incoming.moving;
         // `Adopt` raises the base exactly. Raise it now too, because a forced start can end a move without `Adopt`.
-        if !self.bugs.has(Bug::VersionsStartAgain) {
-            self.ownership.bases.raise_above(moment.index, page.settled, moment.time);
-        }
+        self.ownership.bases.raise_above(moment.index, page.settled, moment.time);
         let mut decoder = Decoder::new(page.records.clone());
         while !decoder.is_empty() {
             match MovedRecord::get(&mut decoder).map_err(|e| damaged("imported page", e))? {

@@ -8,7 +8,6 @@ use super::import::MovedRecord;
 use super::listed::{LIST_BUDGET_MIN, Listed, list_start};
 use super::ownership::Task;
 use super::{STEP_BYTES_MAX, TOUCHED_PREFIX, skip_cost, touched_end, touched_key};
-use crate::bugs::Bug;
 use crate::kv::state_machine::retry::MovedClient;
 use crate::kv::state_machine::transactions::id_from_key;
 use crate::kv::state_machine::value::Summary;
@@ -213,11 +212,11 @@ impl StateMachine {
         let slot_bits = MovedClient::slot_bits(moving);
         let client = |id, sequence| -> Result<_, StorageError> {
             let client = self.export_client(store, id, sequence, moving, slot_bits)?;
-            Ok(client.filter(|_| !self.bugs.has(Bug::OutcomesStay)).map(MovedRecord::Client))
+            Ok(client.map(MovedRecord::Client))
         };
         let marker = |id, is_own| -> Result<_, StorageError> {
             let marker = self.export_marker(store, id, is_own)?;
-            Ok(marker.filter(|_| !self.bugs.has(Bug::MarkersStay)).map(MovedRecord::Marker))
+            Ok(marker.map(MovedRecord::Marker))
         };
         for record in store.records(Space::State, &first, &end) {
             let Record { key, value, .. } = record?;

@@ -2,7 +2,6 @@
 //! no record of its own.
 
 use super::ownership::{Incoming, Outgoing, PurgeCursor, Task};
-use crate::bugs::Bug;
 use crate::kv::state_machine::{ApplyOutcome, Moment, StateMachine};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
@@ -36,8 +35,7 @@ impl StateMachine {
                         copy_start: Some(Bytes::new()),
                         ..Incoming::default()
                     };
-                    let owned = if self.bugs.has(Bug::AdoptBeforeMap) { *owned | *moving } else { *owned };
-                    self.begin(id, owned, Task::Destination(Box::new(incoming)));
+                    self.begin(id, *owned, Task::Destination(Box::new(incoming)));
                 }
                 MoveStep::End { owned } if !self.has_ended(id) => self.end(id, *owned),
                 MoveStep::Purge { budget } => self.purge(store, *budget as usize)?,
@@ -133,7 +131,7 @@ impl StateMachine {
 
     fn seal(&mut self, moment: Moment, round: u64, slots: SlotSet) {
         self.enter_round(round);
-        let is_locked = self.has_locks_in(&slots) && !self.bugs.has(Bug::SealWithLocks);
+        let is_locked = self.has_locks_in(&slots);
         let time = self.id_time(moment.time);
         let Task::Source(outgoing) = &mut self.ownership.task else {
             return;
@@ -163,9 +161,7 @@ impl StateMachine {
         incoming.adoption = Some(Adoption { position, first });
         incoming.moving = incoming.moving - slots;
         ownership.owned = ownership.owned.map(|owned| owned | slots);
-        if !self.bugs.has(Bug::VersionsStartAgain) {
-            ownership.bases.raise_above(moment.index, seal.version, moment.time);
-        }
+        ownership.bases.raise_above(moment.index, seal.version, moment.time);
         ownership.adopted_time = ownership.adopted_time.max(seal.time);
         let sealed_at = seal.position;
         self.annotation.ownership = Some(Box::new(OwnershipChange::Adopted { slots, from, sealed_at }));

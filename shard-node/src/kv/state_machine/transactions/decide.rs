@@ -7,7 +7,6 @@
 use super::record::{Committed, TransactionRecord};
 use super::table::TransactionEvent;
 use super::{Age, Moment};
-use crate::bugs::Bug;
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection, StateMachine};
 use crate::storage::{StorageError, Store};
 use fulcrum_types::{AbortCause, Decide, Decision, Fingerprint, Participant, TransactionAnswer, TransactionId};
@@ -82,9 +81,6 @@ impl StateMachine {
     pub(super) fn record_commit(&mut self, store: &mut Store, id: TransactionId, committed: Committed) {
         self.put_transaction(store, id, TransactionRecord::Committed(committed.clone()).encode());
         self.transactions.events.push(TransactionEvent::Committed(id));
-        if committed.unresolved && self.bugs.has(Bug::DropUnresolvedCommits) {
-            return self.drop_transaction(store, id);
-        }
         if committed.unresolved {
             self.index_open(store, id, true);
             self.transactions.unresolved.insert(id, committed);

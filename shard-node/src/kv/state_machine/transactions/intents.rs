@@ -4,7 +4,6 @@
 use super::Moment;
 use super::codec::{ID_BYTES, id_from_key, id_key};
 use super::record::Prepared;
-use crate::bugs::Bug;
 use crate::kv::state_machine::annotation::Became;
 use crate::kv::state_machine::value::{Content, ValueRecord};
 use crate::kv::state_machine::{StateMachine, damaged};
@@ -53,10 +52,7 @@ impl StateMachine {
         let (key, intent) = (self.intent_key(&write.key), buffer.freeze());
         // `put_new` is safe, because the exclusive lock guarantees that the key has no other intent. With `put_new`,
         // an intent that is resolved before its batch is written never reaches the disk.
-        match self.bugs.has(Bug::ForgetLocksOnFailover) {
-            false => store.put_new(Space::State, key, intent),
-            true => store.put(Space::State, key, intent),
-        }
+        store.put_new(Space::State, key, intent);
     }
 
     /// Turns the intents of a prepared transaction into values, or deletes them.
@@ -72,17 +68,13 @@ impl StateMachine {
             let intent_key = self.intent_key(key);
             let intent = store.get(Space::State, &intent_key)?;
             let own = intent.map(decode).transpose()?.filter(|(owner, _)| *owner == id);
-            let mut record = match own {
-                Some((_, record)) => record,
-                None if self.bugs.has(Bug::ForgetLocksOnFailover) => continue,
-                None => return Err(damaged("intent", "the record is missing")),
+            let Some((_, record)) = own else {
+                return Err(damaged("intent", "the record is missing"));
             };
             store.delete(Space::State, intent_key);
-            if !commit {
-                continue;
+            if commit {
+                self.become_value(store, key, record, moment.time)?;
             }
-            self.plant_in_value(moment, id, key, &mut record);
-            self.become_value(store, key, record, moment.time)?;
         }
         Ok(())
     }

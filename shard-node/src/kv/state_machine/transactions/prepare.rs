@@ -8,7 +8,6 @@ use super::locks::Mode;
 use super::record::{Committed, Prepared, TransactionRecord};
 use super::table::TransactionEvent;
 use super::{Age, Moment, decided, vote};
-use crate::bugs::Bug;
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection, StateMachine};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
@@ -92,7 +91,7 @@ impl StateMachine {
             return Ok(ApplyOutcome::Rejected(error));
         }
         let keys = LockKeys::of(&request.part);
-        if !self.may_apply(keys.iter()) {
+        if !self.serves_keys(keys.iter()) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
         if let Judged::Blocked(by) | Judged::Dies(by) = self.judge(&keys, None) {
@@ -133,7 +132,7 @@ impl StateMachine {
             true => self.as_home(store, id)?,
             false => self.as_participant(store, id)?,
         };
-        if let Some(known) = known.filter(|known| !self.ignores(known, request)) {
+        if let Some(known) = known {
             return Ok(repeated(id, known, request, self.has_moved()));
         }
         if self.is_paused(moment) {
@@ -146,13 +145,10 @@ impl StateMachine {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::TooManyPrepared));
         }
         let keys = LockKeys::of(&request.part);
-        if !self.may_apply(keys.iter()) || (!request.decides() && self.awaits_seal(moment.time, keys.iter())) {
+        if !self.serves_keys(keys.iter()) || (!request.decides() && self.awaits_seal(moment.time, keys.iter())) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
         let cause = match self.judge(&keys, Some((request.priority, id))) {
-            _ if request.decides() && self.bugs.has(Bug::CommitPastLocks) => {
-                self.objection(store, moment, &request.part)?
-            }
             Judged::Blocked(by) if give_way.is_none() => return Ok(ApplyOutcome::Blocked { by }),
             Judged::Dies(with) | Judged::Blocked(with) => Some(AbortCause::Conflict { with }),
             Judged::Free => match give_way {
@@ -239,9 +235,6 @@ impl StateMachine {
         {
             self.index_open(store, request.id, true);
             self.transactions.hold(request.id, Arc::new(prepared));
-        }
-        if self.bugs.has(Bug::ReleaseReadLocksEarly) {
-            self.transactions.release_shared(request.id);
         }
         self.transactions.events.push(TransactionEvent::Prepared(request.id));
         Ok(())

@@ -4,7 +4,6 @@
 use super::record::{Committed, TransactionRecord};
 use super::table::TransactionEvent;
 use super::{Age, Moment};
-use crate::bugs::Bug;
 use crate::kv::state_machine::{ApplyOutcome, StateMachine};
 use crate::storage::{StorageError, Store};
 use fulcrum_types::{AbortCause, Resolution, Resolved, TransactionAnswer, TransactionId, Verdict};
@@ -64,9 +63,6 @@ impl StateMachine {
             ) if of.is_none_or(|of| of == fingerprint) => {
                 self.transactions.events.push(TransactionEvent::InvalidAbort(id));
                 Ok(Resolved::Before)
-            }
-            (Some(TransactionRecord::Resolved { .. }), Verdict::Commit(_)) if self.bugs.has(Bug::ApplyIntentsTwice) => {
-                self.apply_again(store, moment, id)
             }
             (Some(_), _) => Ok(Resolved::Before),
             (None, Verdict::Commit(_)) => Ok(Resolved::Nothing),

@@ -6,9 +6,7 @@ use super::record::{Committed, Prepared, TransactionRecord};
 use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::first_due;
 use crate::kv::state_machine::retry::Place;
-use crate::kv::state_machine::value::ValueRecord;
 use crate::storage::{Reader, Space, StateKind, StorageError, state_range};
-use bytes::Bytes;
 use fulcrum_cluster::record::Decoder;
 use fulcrum_types::{AbortCause, TransactionId};
 use std::collections::BTreeMap;
@@ -48,8 +46,6 @@ pub(in crate::kv::state_machine) struct Table {
     /// No transaction record is due for removal before this replicated time.
     pub(super) next_due_ms: u64,
     pub(super) events: Vec<TransactionEvent>,
-    /// The values that each commit wrote, kept for a planted bug that writes them again.
-    pub(super) written: BTreeMap<TransactionId, Vec<(Bytes, ValueRecord)>>,
 }
 
 impl Table {

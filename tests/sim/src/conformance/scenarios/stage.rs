@@ -7,7 +7,6 @@ use super::cluster::plan;
 use super::words::{error_in_words, in_words, value_in_words, write_in_words};
 use super::{Anomaly, Outcome, Scenario};
 use crate::conformance::matrix::{WIDTH, wrap};
-use crate::planted::PlantedBug;
 use crate::sim::network::Endpoint;
 use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use crate::sim::transactions::workload::CoordinatorRequest;
@@ -41,7 +40,7 @@ pub(super) struct Stage {
 impl Stage {
     /// Creates a cluster whose machines are about to start.
     pub(super) fn new(mode: Mode, seed: u64, scenario: &Scenario) -> Self {
-        let mut world = World::new(plan(mode, seed, scenario), PlantedBug::default(), false);
+        let mut world = World::new(plan(mode, seed, scenario), false);
         world.load = false;
         world.transactions.group_calls.ignorance = 0;
         world.begin();

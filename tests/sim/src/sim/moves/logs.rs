@@ -162,7 +162,6 @@ impl World {
         let (backend, _) = MemoryDisk::new().open(Arc::new(|_| {}));
         let mut store = Store::new(Box::new(backend));
         let mut machine = StateMachine::open(&store, group, Generation::default(), self.plan.limits(), 0)?;
-        self.planted.plant_in_machine(&mut machine);
         let mut replay = Replay { group, keyspace, log, ..Replay::default() };
         for index in (1..=replay.log.last.0).map(Index) {
             let entry = self.moves.entries.get(group, &replay.log, index);

@@ -176,7 +176,6 @@ impl World {
         let id = CutId(backups.last_cut);
         self.rival_of(id, pause, &groups);
         let (cutting, asks) = Cutting::new(id, pause, groups);
-        let cutting = self.planted.plant_in_cut(cutting);
         self.record.event(self.now, &[70, id.0], || format!("{id} starts with a pause of {pause:?}"));
         let (began, phase) = (self.now, Phase::Cutting(cutting));
         self.transactions.backups.in_flight = Some(InProgressBackup { began, phase });

@@ -115,13 +115,12 @@ impl Coordinator {
 
 impl World {
     pub(super) fn start_coordinator(&mut self, number: usize) {
-        let planted = self.planted;
         let coordinator = &mut self.transactions.coordinators[number];
         if coordinator.core.is_some() {
             return;
         }
         coordinator.incarnation += 1;
-        coordinator.core = Some(planted.plant_in_coordinator(TwoPhase::new(coordinator.options)));
+        coordinator.core = Some(TwoPhase::new(coordinator.options));
         let incarnation = coordinator.incarnation;
         self.record.event(self.now, &[60, number as u64, incarnation], || {
             format!("coordinator {number} starts as incarnation {incarnation}")

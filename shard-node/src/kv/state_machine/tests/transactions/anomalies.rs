@@ -93,11 +93,11 @@ fn write_skew() {
 }
 
 /// Without read locks, write skew would be possible.
-#[cfg(feature = "planted-bugs")]
+#[cfg(planted)]
 #[test]
 fn without_read_locks_write_skew_is_possible() {
     let mut bench = Bench::new(Limits::default());
-    bench.machine.bugs.plant(crate::bugs::Bug::ReleaseReadLocksEarly);
+    let _bug = fulcrum_types::planted::activate("ReleaseReadLocksEarly");
     assert_eq!(bench.prepare(id(1), part().read("y", 0)), prepared(1));
     assert_eq!(
         bench.prepare(id(2), part().put("y", "off")),

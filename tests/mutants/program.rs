@@ -1,13 +1,13 @@
-//! Plants each bug in turn and runs seeds until one finds it. Exits with 1 if a bug is not found. `cargo xtask mutants`
-//! calls this program.
+//! Activates each bug in turn and runs seeds until one finds it. Exits with 1 if a bug is not found. The copy of the
+//! workspace has this file as the program `mutants`, which `cargo xtask mutants` calls.
 
 use clap::Parser;
-use fulcrum_sim::planted::PlantedBug;
 use fulcrum_sim::sim::judge::UNDECIDED;
 use fulcrum_sim::sim::plan::PlanOptions;
 use fulcrum_sim::sim::pool::each;
 use fulcrum_sim::sim::run::{SeedReport, quiet_panics, run};
 use fulcrum_sim::sim::transactions;
+use fulcrum_types::planted::{self, Bug};
 use std::process::ExitCode;
 
 /// Plants bugs and counts the seeds that the simulation needs to find each.
@@ -31,37 +31,33 @@ struct Arguments {
     threads: Option<usize>,
 }
 
-/// Seeds that are known to find a bug, with the name of the bug.
-const KNOWN: &str = include_str!("../../mutants.txt");
-
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     quiet_panics();
     let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
-    let bugs: Vec<PlantedBug> = PlantedBug::all();
-    let bugs = bugs.into_iter().filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name().contains(part)));
+    let bugs = planted::ALL.iter().filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
     let (mut killed, mut survived, mut hidden) = (0, 0, 0);
     println!("{:<36} {:<38} {:>6} {:>8}", "planted bug", "found by", "seeds", "seed");
     for bug in bugs {
-        if let (true, Some(why)) = (arguments.quick, bug.hidden_by()) {
+        if let (true, Some(why)) = (arguments.quick, bug.missed) {
             hidden += 1;
-            println!("{:<36} found only by other tests: {why}", bug.name());
+            println!("{:<36} found only by other tests: {why}", bug.name);
             continue;
         }
         match hunt(bug, &arguments, threads.unwrap_or(2)) {
             (Some(report), tried) => {
                 killed += 1;
                 let by = report.failure.map_or("", |f| f.property);
-                println!("{:<36} {by:<38} {tried:>6} {:>8}", bug.name(), report.seed);
+                println!("{:<36} {by:<38} {tried:>6} {:>8}", bug.name, report.seed);
             }
-            (None, tried) if bug.hidden_by().is_some() => {
+            (None, tried) if bug.missed.is_some() => {
                 hidden += 1;
-                let why = bug.hidden_by().unwrap_or_default();
-                println!("{:<36} found only by other tests ({tried} seeds): {why}", bug.name());
+                let why = bug.missed.unwrap_or_default();
+                println!("{:<36} found only by other tests ({tried} seeds): {why}", bug.name);
             }
             (None, tried) => {
                 survived += 1;
-                println!("{:<36} {:<38} {tried:>6} {:>8}", bug.name(), "NOT FOUND", "-");
+                println!("{:<36} {:<38} {tried:>6} {:>8}", bug.name, "NOT FOUND", "-");
             }
         }
     }
@@ -71,19 +67,22 @@ fn main() -> ExitCode {
 }
 
 /// Runs seeds until one finds the bug. Returns the report of that seed and the number of seeds that were run.
-fn hunt(bug: PlantedBug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>, u64) {
-    let known = KNOWN.lines().filter_map(|line| line.split_once(' ')).find(|(_, name)| *name == bug.name());
-    let first = known.and_then(|(seed, _)| seed.parse().ok()).filter(|_| arguments.quick);
+fn hunt(bug: &Bug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>, u64) {
+    let first = bug.seed.filter(|_| arguments.quick);
     let fresh = arguments.start..arguments.start + arguments.seeds;
     let seeds: Vec<u64> = first.into_iter().chain(fresh).collect();
     let (mut found, mut tried) = (None, 0);
+    let mode = if bug.part.starts_with("leaderless") { Some("leaderless") } else { bug.mode };
     let choice = PlanOptions {
-        mode: bug.mode(),
-        transactions: bug.is_of_transactions(),
-        moves: bug.is_of_moves(),
+        mode: mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),
+        transactions: ["participant", "coordinator"].contains(&bug.part),
+        moves: bug.part == "moves",
         ..PlanOptions::default()
     };
-    let one = |seed| run(seed, choice, bug, false);
+    let one = |seed| {
+        let _active = planted::activate(bug.name);
+        run(seed, choice, false)
+    };
     each(&seeds, threads, one, |report| {
         tried += 1;
         if report
