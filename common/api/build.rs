@@ -4,14 +4,12 @@ use prost::Message;
 use std::path::PathBuf;
 use std::{env, error::Error, fs};
 
-const FILES: [&str; 9] = [
+const FILES: [&str; 7] = [
     "../proto/fulcrum/v1/types.proto",
     "../proto/fulcrum/v1/kv.proto",
     "../proto/fulcrum/v1/admin.proto",
     "../proto/fulcrum/v1/transactions.proto",
     "../proto/fulcrum/v1/backup.proto",
-    "../proto/fulcrum/internal/v1/transactions.proto",
-    "../proto/fulcrum/internal/v1/cut.proto",
     "../proto/fulcrum/internal/v1/shard.proto",
     "../proto/fulcrum/internal/v1/peer.proto",
 ];
@@ -28,17 +26,10 @@ const BATCHES: [&str; 6] = [
 
 /// Rare and large fields of very frequent messages. They are boxed, so that they do not increase the size of every
 /// message.
-const BOXED: [&str; 10] = [
+const BOXED: [&str; 3] = [
     ".fulcrum.v1.Receipt.quorum",
     ".fulcrum.v1.PipelineAnswer.answer.error",
     ".fulcrum.v1.TransactionAnswer.answer.error",
-    ".fulcrum.internal.v1.Request.operation.transaction",
-    ".fulcrum.internal.v1.Request.operation.cut",
-    ".fulcrum.internal.v1.Response.result.error",
-    ".fulcrum.internal.v1.Response.result.changes",
-    ".fulcrum.internal.v1.Response.result.transaction",
-    ".fulcrum.internal.v1.Response.result.cut",
-    ".fulcrum.internal.v1.Response.receipt",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -45,7 +45,6 @@ mod batch;
 mod certificates;
 mod changes;
 mod checkpoint;
-mod codec;
 mod directory;
 mod disk;
 mod disk_version;
@@ -70,7 +69,7 @@ mod watermark;
 mod writer;
 
 pub use annotations::{annotations, put_annotation};
-pub(crate) use applied::read_applied;
+pub use applied::Applied;
 pub use backend::{
     BYTES_PER_WORK, Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, Reader, Record, RecordIter, Space,
 };

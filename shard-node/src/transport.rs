@@ -15,7 +15,6 @@
 mod accept;
 mod late_votes;
 mod link;
-mod message;
 mod network;
 mod queue;
 
@@ -28,9 +27,8 @@ use fulcrum_api::wire::internal::{PeerMessage, TracedEntry};
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_replication::Message;
 use fulcrum_server::tls::Dialer;
-use fulcrum_types::{BootId, GroupId, NodeId};
+use fulcrum_types::{BootId, GroupId, NodeId, codec};
 use late_votes::LateVotes;
-use message::message_to_wire;
 use queue::Outgoing;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -95,7 +93,7 @@ impl Transport {
             let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queue.clone());
             Link { queue, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
         });
-        link.queue.push(PeerMessage { traced, ..message_to_wire(group, &message) });
+        link.queue.push(PeerMessage { group: group.0, body: codec::encode_versioned(&message), traced });
     }
 
     /// Returns the state of the queue to each peer.

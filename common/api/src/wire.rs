@@ -11,12 +11,10 @@
 //! - [`kv`] - requests and responses of the public key-value API.
 //! - [`map`] - cluster map and keyspaces, for operators and for clients that route requests themselves.
 //! - [`shard`] - requests and responses between routers and shard-nodes.
-//! - [`command`] - requests that become log entries.
 //! - [`watch`] - watches.
 //! - [`transactions`] - transaction types that all services share.
 //! - [`transacting`] - the public transaction API.
-//! - [`steps`] - transaction requests to a group.
-//! - [`cut`] and [`backup`]: consistent cuts, for groups and for clients of the backup API.
+//! - [`backup`] - consistent cuts.
 //! - [`claims`] - receipts of encoded responses.
 //! - [`timeout`] - client deadlines.
 //! - [`status`] - conversion of errors to gRPC statuses with typed details, and back.
@@ -25,15 +23,12 @@ pub mod backup;
 pub mod batch;
 pub mod batch_get;
 pub mod claims;
-pub mod command;
-pub mod cut;
 pub mod decoded_size;
 pub mod kv;
 pub mod leaderless;
 pub mod map;
 pub mod shard;
 pub mod status;
-pub mod steps;
 pub mod timeout;
 pub mod trace;
 mod traffic;
@@ -75,6 +70,12 @@ impl Malformed {
     #[must_use]
     pub fn missing(field: &str) -> Self {
         Self(format!("{field} is missing"))
+    }
+}
+
+impl From<fulcrum_types::codec::Malformed> for Malformed {
+    fn from(malformed: fulcrum_types::codec::Malformed) -> Self {
+        Self(malformed.to_string())
     }
 }
 

@@ -12,7 +12,6 @@ pub mod keyspace;
 pub mod limits;
 pub mod map;
 pub mod placement;
-pub mod record;
 pub mod rights;
 pub mod ring;
 

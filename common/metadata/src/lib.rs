@@ -58,6 +58,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_TXN_OPS;
 use futures::stream::BoxStream;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
@@ -69,7 +70,7 @@ pub const MAX_TXN_COMPARISONS: usize = 16;
 const MAX_TXN_BYTES: usize = 1_572_864;
 
 /// Revision of the store. Every transaction that changes something increments it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Revision(pub u64);
 
 impl Revision {
@@ -90,11 +91,11 @@ impl fmt::Display for Revision {
 }
 
 /// Id of a lease.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LeaseId(pub u64);
 
 /// A key with its value.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
     /// The key.
     pub key: String,
@@ -107,7 +108,7 @@ pub struct KeyValue {
 }
 
 /// All keys with a prefix, as of one revision.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     /// The store's revision. A watch that starts at the next revision sees every later change.
     pub revision: Revision,
@@ -116,7 +117,7 @@ pub struct Listing {
 }
 
 /// A condition of a transaction: the key still has this revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The key.
     pub key: String,
@@ -133,7 +134,7 @@ impl Compare {
 }
 
 /// One change in a transaction.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
     /// Sets a key.
     Put {
@@ -159,7 +160,7 @@ impl Op {
 }
 
 /// Result of a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnOutcome {
     /// All comparisons held, and all changes are durable.
     Succeeded {
@@ -206,7 +207,7 @@ pub fn check_txn(compare: &[Compare], ops: &[Op]) -> Result<(), MetadataError> {
 }
 
 /// A change that a watch reports.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WatchEvent {
     /// A key was set.
     Put(KeyValue),
@@ -240,7 +241,7 @@ impl WatchEvent {
 }
 
 /// Reason why a request to the metadata store failed.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum MetadataError {
     /// The store cannot be reached or cannot write. The request was not applied.
     #[error("the request to the metadata store was not applied: {0}")]

@@ -6,7 +6,7 @@
 //! - [`time`] - the clock readings that a protocol core receives.
 //! - [`mode`] - replication modes, durability and consistency levels.
 //! - [`configuration`] - membership of a group, as the metadata store holds it.
-//! - [`entry`] - entries of a group's log.
+//! - [`entry`] - entries of a group's log, and the [`command`]s in them.
 //! - [`certificate`] - which former primary must report the losses of a failover.
 //! - [`causal`] - causality and siblings in `leaderless` keyspaces.
 //! - [`data_size`] - amount of data in a replica.
@@ -24,6 +24,7 @@ pub mod time;
 pub mod causal;
 pub mod certificate;
 pub mod codec;
+pub mod command;
 pub mod configuration;
 pub mod cut;
 pub mod data_size;
@@ -45,6 +46,7 @@ pub mod watch;
 
 pub use causal::{Dot, MAX_SIBLINGS, Sibling, Siblings, VersionVector};
 pub use certificate::LossReports;
+pub use command::Command;
 pub use configuration::{GroupConfiguration, Member, ModeChange};
 pub use cut::{Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, PAUSE_FOREVER};
 pub use data_size::DataSize;

@@ -1,4 +1,4 @@
-//! Estimates of the memory that requests and responses need. Memory budgets use them.
+//! Estimates of the memory that requests and responses need, and access to the data in a response.
 
 use crate::causal::Siblings;
 use crate::cut::CutAnswer;
@@ -90,4 +90,41 @@ impl Answer {
             _ => 0,
         }
     }
+
+    /// Visits the keys and values that [`Self::read_bytes`] counts, and the values of intents, always in the same order.
+    pub fn for_each_string(&mut self, mut visit: impl FnMut(&mut Bytes)) {
+        let visit = &mut visit;
+        match self {
+            Answer::Values(values) => values.iter_mut().flatten().for_each(|found| visit(&mut found.value)),
+            Answer::Rows { rows, .. } => rows.iter_mut().flat_map(row_strings).for_each(visit),
+            Answer::Objects(objects) => objects.iter_mut().flat_map(sibling_strings).for_each(visit),
+            Answer::ObjectRows { rows, .. } => {
+                rows.iter_mut().flat_map(|(key, siblings)| sibling_strings(siblings).chain([key])).for_each(visit);
+            }
+            Answer::Changes { changes, .. } => {
+                for change in changes {
+                    visit(&mut change.key);
+                    if let ChangeKind::Put(put) = &mut change.kind {
+                        visit(&mut put.value);
+                    }
+                }
+            }
+            Answer::Transaction(TransactionAnswer::Observations(found)) => {
+                found.observed.iter_mut().flat_map(|one| &mut one.value).for_each(|found| visit(&mut found.value));
+            }
+            Answer::Cut(CutAnswer::Page(page)) => {
+                let intents = page.intents.iter_mut().flat_map(|intent| &mut intent.becomes);
+                page.rows.iter_mut().flat_map(row_strings).chain(intents.map(|put| &mut put.value)).for_each(visit);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn row_strings((key, found): &mut (Bytes, Versioned)) -> [&mut Bytes; 2] {
+    [key, &mut found.value]
+}
+
+fn sibling_strings(siblings: &mut Siblings) -> impl Iterator<Item = &mut Bytes> {
+    siblings.values.iter_mut().map(|sibling| &mut sibling.value).chain([&mut siblings.context])
 }

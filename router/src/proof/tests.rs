@@ -397,7 +397,7 @@ impl FixedReceiptShard {
         match request_from_wire(request.clone()).unwrap().operation {
             Operation::Write(requests) if requests.len() > 1 => {
                 let outcomes = vec![Some(v1::WriteOutcome::default()); requests.len()];
-                answers.push_passthrough_many(id, &outcomes, receipt, &about, Vec::new());
+                answers.push_passthrough_many(id, &outcomes, receipt, &about, Default::default());
             }
             // Also serves gets: a `GetResponse` without a value has the same encoding as this `WriteResponse`.
             _ => {

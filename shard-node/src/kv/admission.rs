@@ -43,8 +43,6 @@ impl KeyValueService {
                     Ok(()) => {
                         node.requests.insert(id, self.id, deadline);
                         self.count_writes(now.mono, &requests);
-                        // Encode the writes into a new buffer. The received buffer holds a whole batch of requests, and
-                        // a log entry that shared it would keep the whole batch in memory.
                         self.queue(id, now.mono, encode_writes(&requests), false);
                     }
                     Err(error) => node.reply(id, Err(error)),

@@ -178,7 +178,7 @@ impl KeyValueService {
         let Payload::Command(command) = &entry.payload else {
             return;
         };
-        let Ok(Command::Cut(step)) = Command::decode(command.clone()) else {
+        let Ok(Command::Cut(step)) = Command::decode(command) else {
             return;
         };
         let until = now + SNAPSHOT_LEASE;

@@ -51,7 +51,7 @@ impl KeyValueService {
         if self.transactions.lock_queue.len() >= node.settings.lock_waiters_max {
             return node.reply(id, Err(RequestError::Overloaded));
         }
-        let claim = match Command::decode(command.clone()) {
+        let claim = match Command::decode(command) {
             Ok(Command::Prepare { request, .. }) => Some(Claim::of(&request)),
             _ => None,
         };
@@ -75,7 +75,7 @@ impl KeyValueService {
     /// Queues a plain write or one-group transaction behind the oldest transaction that blocks it. Returns the waiter
     /// instead if its keys are not locked.
     fn wait_without_locks(&mut self, now: Now, id: RequestId, mut waiter: LockWaiter) -> Option<LockWaiter> {
-        let Ok(command) = Command::decode(waiter.command.clone()) else {
+        let Ok(command) = Command::decode(&waiter.command) else {
             return Some(waiter);
         };
         let keys = keys_of_writer(command);
@@ -122,7 +122,7 @@ impl KeyValueService {
         if !self.transactions.lock_queue.has_woken() {
             return;
         }
-        let Ok(Command::Prepare { request, .. }) = Command::decode(command.clone()) else {
+        let Ok(Command::Prepare { request, .. }) = Command::decode(command) else {
             return;
         };
         let was_woken = self.transactions.lock_queue.woken_applied(request.id);

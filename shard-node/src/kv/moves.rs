@@ -13,7 +13,6 @@ use crate::kv::state_machine::{ApplyOutcome, Command, StateMachine, check_record
 use crate::log::{ReplicaFault, ReplicatedLog};
 use crate::node::NodeContext;
 use crate::storage::Durability;
-use fulcrum_cluster::record::command::encode_move;
 use fulcrum_types::{
     Answer, ChangesQuery, Mono, MoveAnswer, MoveOperation, MoveRequest, MoveState, MoveStep, Now, Query, RequestError,
     Selection, Slot, SlotSet,
@@ -66,7 +65,7 @@ impl KeyValueService {
         match checked {
             Ok(()) => {
                 node.requests.insert(arrival.id, self.id, arrival.deadline);
-                self.queue(arrival.id, arrival.now.mono, encode_move(&operation), false);
+                self.queue(arrival.id, arrival.now.mono, Command::Move(Box::new(operation)).encode(), false);
             }
             Err(error) => node.reply(arrival.id, Err(error)),
         }

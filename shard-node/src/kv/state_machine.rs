@@ -23,7 +23,6 @@
 //! checked before a command is proposed.
 
 mod annotation;
-mod applied;
 mod cache;
 mod changes;
 mod coalesced;
@@ -39,11 +38,11 @@ mod value;
 mod versions;
 mod writes;
 
-pub use applied::Applied;
+pub use crate::storage::Applied;
 pub(crate) use cache::Cache;
 pub use changes::{changes_of, ownership_change_of, resets_slots};
 pub(crate) use cut::page;
-pub use fulcrum_cluster::record::command::{Command, CommandError, encode_writes};
+pub use fulcrum_types::command::{Command, encode_writes};
 pub(super) use moves::check_records;
 pub(crate) use moves::{TOUCHED_PREFIX, added_cost, touched_end, touched_key};
 pub use read::Rows;
@@ -56,12 +55,14 @@ use annotation::EntryAnnotation;
 use bytes::Bytes;
 use fulcrum_cluster::key::Partitioning;
 use fulcrum_cluster::limits::{MAX_GROUP_TIME_SPREAD, MAX_TRANSACTION_AGE};
+use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{
     Condition, CutAnswer, Entry, GroupId, Index, MoveState, Participant, Payload, ReplicatedTime, RequestError,
     TransactionAnswer, TransactionId, WriteOutcome,
 };
 use moves::Ownership;
 use retry::{Place, RetryTable};
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 use transactions::{Moment, Table};
 use value::{Summary, ValueRecord};
@@ -247,7 +248,7 @@ pub enum ApplyError {
         /// The index of the entry.
         index: Index,
         /// The cause.
-        error: CommandError,
+        error: Malformed,
     },
     /// The entry is not the next one.
     #[error("cannot apply log entry {found}: expected entry {due}")]
@@ -352,7 +353,7 @@ impl StateMachine {
         let outcome = match &entry.payload {
             Payload::Noop => ApplyOutcome::Noop,
             Payload::Command(bytes) => {
-                let command = Command::decode(bytes.clone()).map_err(|error| ApplyError::Command { index, error })?;
+                let command = Command::decode(bytes).map_err(|error| ApplyError::Command { index, error })?;
                 self.execute(store, moment, &command)?
             }
         };
@@ -363,7 +364,7 @@ impl StateMachine {
         self.sweep_retries(store, entry.time, 2 * sweep)?;
         if !self.annotation.is_empty() {
             let annotation = std::mem::take(&mut self.annotation);
-            put_annotation(store, self.group, index, &annotation.encode());
+            put_annotation(store, self.group, index, &codec::encode(&annotation));
         }
         self.applied = Applied { position: entry.position, time: entry.time, ..self.applied };
         Ok(outcome)
@@ -474,6 +475,19 @@ impl StateMachine {
             Condition::UnchangedSince(version) => found.version.is_none_or(|changed| changed <= *version),
         })
     }
+}
+
+/// Decodes the part of a key that consists of `N` big-endian numbers.
+fn key_numbers<const N: usize>(own: &[u8]) -> Result<[u64; N], Malformed> {
+    let (numbers, []) = own.as_chunks::<8>() else { return Err(Malformed::Invalid) };
+    let numbers: [[u8; 8]; N] = numbers.try_into().map_err(|_| Malformed::Invalid)?;
+    Ok(numbers.map(u64::from_be_bytes))
+}
+
+/// Reads and decodes a record of the state. An error calls the record `what`.
+fn read_decoded<T: DeserializeOwned>(reader: &impl Reader, key: &[u8], what: &str) -> Result<Option<T>, StorageError> {
+    let record = reader.get(Space::State, key)?;
+    record.map(|record| codec::decode(&record)).transpose().map_err(|e| damaged(what, e))
 }
 
 fn damaged(what: &str, reason: impl ToString) -> StorageError {

@@ -93,7 +93,7 @@ fn member_to_wire(member: Member) -> internal::GroupMember {
 fn lost_to_wire(acknowledged: bool, entry: Entry) -> report::LostEntry {
     let lost = match entry.payload {
         Payload::Noop => Vec::new(),
-        Payload::Command(command) => match Command::decode(command) {
+        Payload::Command(command) => match Command::decode(&command) {
             Ok(command) => command.into_keyed_writes(),
             // A newer release wrote the command. Report the position of the entry without its writes.
             Err(_) => Vec::new(),

@@ -252,7 +252,7 @@ impl Outbox<internal::Response> {
             Answer::Values(values) if values.len() != 1 => {
                 let values: Vec<Option<v1::Value>> = values.into_iter().map(|value| value.map(Into::into)).collect();
                 let receipt = answered.receipt.into();
-                self.fill(id, |batch| batch.push_passthrough_many(id, &values, receipt, &about, Vec::new()));
+                self.fill(id, |batch| batch.push_passthrough_many(id, &values, receipt, &about, Default::default()));
             }
             Answer::Written(results) if results.len() != 1 => {
                 let only = |mut outcomes: Vec<WriteOutcome>| outcomes.pop().map(WriteOutcome::into_result).transpose();

@@ -7,17 +7,16 @@
 use super::backend::{Reader, Space};
 use super::error::StorageError;
 use super::keys::annotation_key;
-use super::record::{seal, unseal};
+use super::record::{seal_bytes, unseal_bytes};
 use super::store::Store;
-use bytes::{Buf, BufMut, Bytes};
-use fulcrum_cluster::record::Malformed;
+use bytes::{Buf, Bytes};
+use fulcrum_types::codec::Malformed;
 use fulcrum_types::{GroupId, Index};
 use std::collections::BTreeMap;
 
 /// Stages the annotation of an entry.
 pub fn put_annotation(store: &mut Store, group: GroupId, index: Index, content: &[u8]) {
-    let record = seal(content.len(), |buffer| buffer.put_slice(content));
-    store.put(Space::Meta, annotation_key(group, index), record);
+    store.put(Space::Meta, annotation_key(group, index), seal_bytes(content));
 }
 
 /// Returns the annotations of the entries from `first` through `last`.
@@ -32,7 +31,7 @@ pub fn annotations(
     for record in reader.range(Space::Meta, &start, &end) {
         let (key, value) = record?;
         let index = index_of(&key, start.len()).map_err(|e| corrupt(group, first, e))?;
-        let content = unseal(&value).map_err(|e| corrupt(group, index, e))?;
+        let content = unseal_bytes(&value).map_err(|e| corrupt(group, index, e))?;
         found.insert(index, content);
     }
     Ok(found)

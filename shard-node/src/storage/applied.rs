@@ -1,52 +1,36 @@
-//! The record of the last log entry applied to a group's state.
+//! Position and size of a group's applied state.
 //!
-//! The storage layer compares this record's log position with the positions of logs and snapshots. The state machine
-//! writes the record and appends the data size to it.
+//! The state machine writes the record in the same batch as the effects of the applied entry. The storage layer compares
+//! its position with the positions of logs and snapshots.
 
 use super::backend::{Reader, Space};
 use super::error::StorageError;
 use super::keys::{Generation, StateKind, state_key};
-use fulcrum_cluster::record::log::get_position;
-use fulcrum_cluster::record::{Decoder, Malformed};
-use fulcrum_types::{GroupId, LogPosition, ReplicatedTime};
+use super::store::Store;
+use fulcrum_types::{DataSize, GroupId, LogPosition, ReplicatedTime, codec};
+use serde::{Deserialize, Serialize};
 
-/// The last entry that a state has applied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LastApplied {
-    pub(crate) position: LogPosition,
-    pub(crate) time: ReplicatedTime,
+/// The last applied entry, and the size of the state after it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    /// Position of the entry. All zero before the first one.
+    pub position: LogPosition,
+    /// Replicated time of the entry.
+    pub time: ReplicatedTime,
+    /// Size of the data. It is exact, because each write knows the record that it replaces. Expired values count until
+    /// they are removed.
+    pub size: DataSize,
 }
 
-impl LastApplied {
-    /// Reads the record from a state. Returns zeros if no entry was applied.
-    pub(super) fn read(reader: &impl Reader, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
-        let record = read_applied(reader, group, generation)?;
-        Ok(record.map(|(last, _)| last).unwrap_or_default())
+impl Applied {
+    /// Reads the record of a state generation. Returns zeros for an empty state.
+    pub fn read(reader: &impl Reader, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
+        let record = reader.get(Space::State, &state_key(group, generation, StateKind::Applied, &[]))?;
+        let damaged = |e| StorageError::Damaged { space: Space::State, reason: format!("applied position: {e}") };
+        record.map_or(Ok(Self::default()), |record| codec::decode(&record)).map_err(damaged)
     }
 
-    fn decode(decoder: &mut Decoder) -> Result<Self, Malformed> {
-        let position = get_position(decoder)?;
-        let time = ReplicatedTime(decoder.varint()?);
-        Ok(Self { position, time })
-    }
-}
-
-/// Reads a state's `LastApplied` record. The returned decoder holds the remaining bytes, which the state machine
-/// appended.
-pub(crate) fn read_applied(
-    reader: &impl Reader,
-    group: GroupId,
-    generation: Generation,
-) -> Result<Option<(LastApplied, Decoder)>, StorageError> {
-    let key = state_key(group, generation, StateKind::Applied, &[]);
-    let Some(record) = reader.get(Space::State, &key)? else {
-        return Ok(None);
-    };
-    let mut decoder = Decoder::new(record);
-    match LastApplied::decode(&mut decoder) {
-        Ok(last) => Ok(Some((last, decoder))),
-        Err(malformed) => {
-            Err(StorageError::Damaged { space: Space::State, reason: format!("applied position: {malformed}") })
-        }
+    pub(crate) fn stage(self, store: &mut Store, group: GroupId, generation: Generation) {
+        store.put(Space::State, state_key(group, generation, StateKind::Applied, &[]), codec::encode(&self));
     }
 }

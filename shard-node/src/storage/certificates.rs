@@ -11,13 +11,14 @@
 //! Compactions and snapshots do not touch these records. They are deleted only with the group.
 
 use super::backend::{Reader, Space};
-use super::codec;
 use super::error::StorageError;
 use super::keys::{certificate_key, group_range};
+use super::record::{seal, unseal};
 use super::store::Store;
 use bytes::{Buf, Bytes};
 use fulcrum_replication::contract::Divergence;
 use fulcrum_types::{Epoch, GroupId, LogPosition, Member};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Record number of the certificate's `Opening`. The records of diverged entries follow it.
@@ -45,7 +46,7 @@ pub struct Certificate {
 }
 
 /// The first record of a certificate. It describes the promotion that started the new epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opening {
     /// The epoch that ended.
     pub old_epoch: Epoch,
@@ -56,7 +57,7 @@ pub struct Opening {
 }
 
 /// A range of epochs that a replica never led.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochNeverLed {
     /// The replica, with its data id.
     pub member: Member,
@@ -68,22 +69,22 @@ pub struct EpochNeverLed {
 
 pub(super) fn open(store: &mut Store, group: GroupId, new_epoch: Epoch, opening: &Opening) {
     let key = certificate_key(group, new_epoch, OPENING);
-    store.put_certificate(key, codec::encode_opening(opening));
+    store.put_certificate(key, seal(opening));
 }
 
 pub(super) fn note_empty(store: &mut Store, group: GroupId, epoch: Epoch) {
     let key = certificate_key(group, epoch, EMPTY);
-    store.put_certificate(key, codec::encode_number(epoch.0));
+    store.put_certificate(key, seal(&epoch));
 }
 
 pub(super) fn note_never_led(store: &mut Store, group: GroupId, last: Epoch, never_led: &EpochNeverLed) {
     let key = certificate_key(group, last, NEVER_LED);
-    store.put_certificate(key, codec::encode_never_led(never_led));
+    store.put_certificate(key, seal(never_led));
 }
 
 /// Stores diverged entries, unless the same record exists already.
 pub(super) fn record(store: &mut Store, group: GroupId, divergence: &Divergence) -> Result<(), StorageError> {
-    let record = codec::encode_divergence(divergence);
+    let record = seal(divergence);
     let first = certificate_key(group, divergence.new_epoch, OPENING + 1);
     let end = certificate_key(group, divergence.new_epoch, NEVER_LED);
     let mut count = 0;
@@ -114,10 +115,10 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
             never_led: None,
         });
         match number {
-            OPENING => certificate.opening = Some(codec::decode_opening(&value).map_err(damaged)?),
-            NEVER_LED => certificate.never_led = Some(codec::decode_never_led(&value).map_err(damaged)?),
-            EMPTY => certificate.empty = codec::decode_number(&value).map_err(damaged)? == epoch.0,
-            _ => certificate.diverged.push(codec::decode_divergence(&value).map_err(damaged)?),
+            OPENING => certificate.opening = Some(unseal(&value).map_err(damaged)?),
+            NEVER_LED => certificate.never_led = Some(unseal(&value).map_err(damaged)?),
+            EMPTY => certificate.empty = unseal::<Epoch>(&value).map_err(damaged)? == epoch,
+            _ => certificate.diverged.push(unseal(&value).map_err(damaged)?),
         }
     }
     Ok(found.into_values().collect())

@@ -7,8 +7,7 @@ use super::backend::Space;
 use super::directory::Directory;
 use super::error::StorageError;
 use super::record::{seal, unseal};
-use bytes::Bytes;
-use fulcrum_cluster::record::{Decoder, Malformed, get_list, put_list, put_varint};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -17,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 const NAME: &str = "checkpoint";
 
 /// The last finished checkpoint.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     /// Number of the last batch whose changes are all in the tables.
     pub(super) through: u64,
@@ -30,7 +29,7 @@ impl Checkpoint {
     pub(super) fn open(directory: &Directory) -> Result<Self, StorageError> {
         let path = directory.file(NAME);
         match fs::read(&path) {
-            Ok(record) => Self::decode(&record.into()).map_err(|error| directory.corrupt(&path, error.to_string())),
+            Ok(record) => unseal(&record.into()).map_err(|error| directory.corrupt(&path, error.to_string())),
             Err(error) if error.kind() != ErrorKind::NotFound => Err(directory.io_error(error)),
             Err(_) if directory.engine().exists() => Err(directory.corrupt(&path, "the file is missing".into())),
             Err(_) => Self::default().store(directory).map(|()| Self::default()),
@@ -39,20 +38,7 @@ impl Checkpoint {
 
     /// Replaces the file durably.
     pub(super) fn store(&self, directory: &Directory) -> Result<(), StorageError> {
-        let record = seal(64, |buffer| {
-            put_varint(buffer, self.through);
-            put_list(buffer, &self.versions, |buffer, version| put_varint(buffer, *version));
-        });
-        let written = directory.write_file(NAME, &record);
-        written.map_err(|error| directory.io_error(error))
-    }
-
-    fn decode(record: &Bytes) -> Result<Self, Malformed> {
-        let mut decoder = Decoder::new(unseal(record)?);
-        let through = decoder.varint()?;
-        let versions = get_list(&mut decoder, Decoder::varint)?;
-        decoder.finish()?;
-        Ok(Checkpoint { through, versions })
+        directory.write_file(NAME, &seal(self)).map_err(|error| directory.io_error(error))
     }
 
     /// Checks that the table list of every tree is whole and at least as new as this checkpoint.

@@ -12,7 +12,6 @@ use super::error::StorageError;
 use super::record::{seal, unseal};
 use super::store::Store;
 use bytes::Bytes;
-use fulcrum_cluster::record::{Decoder, put_varint};
 
 /// Key of the disk version record. It is shorter than the 8-byte group id that starts every group's keys, so the node
 /// never deletes it as a leftover of a removed group. It sorts after all group records, because group ids begin with
@@ -39,16 +38,14 @@ pub fn dropped_tail(store: &Store) -> Result<u64, StorageError> {
 
 /// Adds the record of a dropped tail to `changes`. `id` must differ from the ids of earlier recoveries.
 pub(super) fn note_dropped_tail(changes: &mut Batch, id: u64) {
-    let record = seal(10, |buffer| put_varint(buffer, id.max(1)));
-    changes.set(Space::Meta, Bytes::from_static(TAIL_KEY), Some(record));
+    changes.set(Space::Meta, Bytes::from_static(TAIL_KEY), Some(seal(&id.max(1))));
 }
 
 fn read_number(store: &Store, key: &[u8], name: &str) -> Result<u64, StorageError> {
     let Some(record) = store.get(Space::Meta, key)? else {
         return Ok(0);
     };
-    let decoded = unseal(&record).and_then(|content| Decoder::new(content).varint());
-    decoded.map_err(|malformed| StorageError::Io {
+    unseal(&record).map_err(|malformed| StorageError::Io {
         path: name.to_owned(),
         reason: format!("{name} is damaged: {malformed}"),
     })
@@ -56,6 +53,5 @@ fn read_number(store: &Store, key: &[u8], name: &str) -> Result<u64, StorageErro
 
 /// Stages a new version.
 pub fn put_disk_version(store: &mut Store, version: u64) {
-    let record = seal(10, |buffer| put_varint(buffer, version));
-    store.put(Space::Meta, Bytes::from_static(KEY), record);
+    store.put(Space::Meta, Bytes::from_static(KEY), seal(&version));
 }

@@ -9,22 +9,24 @@
 //! are not an unacknowledged tail.
 
 use super::annotations;
-use super::applied::LastApplied;
+use super::applied::Applied;
 use super::backend::{Reader, Space};
 use super::certificates::{self, EpochNeverLed, Opening};
-use super::codec;
 use super::error::StorageError;
 use super::keys::{self, Generation, MetaField, generation_range, group_range, meta_key};
 use super::log::Log;
+use super::record::{seal, unseal};
 use super::snapshot::Staging;
 use super::store::Store;
 use super::watch_backlog::WatchBacklog;
 use bytes::{Buf, Bytes};
 use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, TransferId};
 use fulcrum_types::{Entry, GroupId, Index, LogPosition, ReplicatedTime};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 /// The base of a log: the position just before its first retained entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogBase {
     /// The last entry that a compaction or a snapshot removed.
     pub position: LogPosition,
@@ -84,15 +86,12 @@ impl GroupStore {
     /// [`StorageError::Corrupt`] concerns only this replica. Call [`GroupStore::reset`] and rebuild the replica with a
     /// new data id.
     pub fn open(store: &Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
-        let corrupt = |reason: fulcrum_cluster::record::Malformed| corrupt(group, Index::ZERO, reason);
-        let meta = |field| store.get(Space::Meta, &meta_key(group, field));
-        let mut hard_state = read_hard_state(store, group)?;
-        let (position, time) =
-            meta(MetaField::LogBase)?.map(|r| codec::decode_base(&r)).transpose().map_err(corrupt)?.unwrap_or_default();
+        let mut hard_state: Option<HardState> = read_meta(store, group, MetaField::HardState)?;
+        let LogBase { position, time } = read_meta(store, group, MetaField::LogBase)?.unwrap_or_default();
         let generation = read_generation(store, group)?;
-        let noted = meta(MetaField::AppliedThrough)?.map(|r| codec::decode_number(&r)).transpose().map_err(corrupt)?;
+        let noted: Option<Index> = read_meta(store, group, MetaField::AppliedThrough)?;
         if let Some(state) = &mut hard_state {
-            state.commit = state.commit.max(Index(noted.unwrap_or(0)));
+            state.commit = state.commit.max(noted.unwrap_or_default());
         }
         let base = LogBase { position, time };
         let (log, entries) = Log::read(store, group, base)?;
@@ -102,7 +101,7 @@ impl GroupStore {
         {
             return Err(self::corrupt(group, last.next(), "committed entries are missing"));
         }
-        let applied = LastApplied::read(store, group, generation)?.position.index;
+        let applied = Applied::read(store, group, generation)?.position.index;
         if applied > last || applied < base.position.index {
             return Err(self::corrupt(group, applied, "the applied state does not match the log"));
         }
@@ -130,7 +129,7 @@ impl GroupStore {
     /// # Errors
     /// The disk cannot be read.
     pub fn hard_state(store: &Store, group: GroupId) -> Result<Option<HardState>, StorageError> {
-        match read_hard_state(store, group) {
+        match read_meta(store, group, MetaField::HardState) {
             Err(StorageError::Corrupt { .. }) => Ok(None),
             other => other,
         }
@@ -219,7 +218,7 @@ impl GroupStore {
     /// Records the last applied index. The index is written with the next batch. The applied state itself may be
     /// written much later.
     pub fn note_applied(&self, store: &mut Store, through: Index) {
-        let record = codec::encode_number(through.0);
+        let record = seal(&through);
         store.put(Space::Meta, meta_key(self.group, MetaField::AppliedThrough), record);
     }
 
@@ -263,7 +262,7 @@ impl GroupStore {
     }
 
     fn put_hard_state(&self, store: &mut Store, state: &HardState) {
-        store.put(Space::Meta, meta_key(self.group, MetaField::HardState), codec::encode_hard_state(state));
+        store.put(Space::Meta, meta_key(self.group, MetaField::HardState), seal(state));
     }
 
     fn append(&mut self, store: &mut Store, entries: &[Entry]) {
@@ -316,13 +315,13 @@ impl GroupStore {
         // The effects of entries before the base exist only in the applied state. The state and the new base must
         // therefore be written together.
         store.anchor(self.group);
-        store.put(Space::Meta, meta_key(self.group, MetaField::LogBase), codec::encode_base(base.position, base.time));
+        store.put(Space::Meta, meta_key(self.group, MetaField::LogBase), seal(&base));
     }
 
     fn put_generation(&mut self, store: &mut Store, generation: Generation) {
         self.generation = generation;
         store.anchor(self.group);
-        let record = codec::encode_number(u64::from(generation.0));
+        let record = seal(&generation.0);
         store.put(Space::Meta, meta_key(self.group, MetaField::Generation), record);
     }
 
@@ -382,15 +381,11 @@ impl GroupStore {
 }
 
 fn read_generation(store: &Store, group: GroupId) -> Result<Generation, StorageError> {
-    let record = store.get(Space::Meta, &meta_key(group, MetaField::Generation))?;
-    let number = record.map(|r| codec::decode_number(&r)).transpose();
-    let number = number.map_err(|reason| corrupt(group, Index::ZERO, reason))?.unwrap_or(0);
-    Ok(Generation(u32::try_from(number).unwrap_or(u32::MAX)))
+    Ok(Generation(read_meta(store, group, MetaField::Generation)?.unwrap_or(0)))
 }
 
-fn read_hard_state(store: &Store, group: GroupId) -> Result<Option<HardState>, StorageError> {
-    let record = store.get(Space::Meta, &meta_key(group, MetaField::HardState))?;
-    let decoded = record.map(|r| codec::decode_hard_state(&r)).transpose();
+fn read_meta<T: DeserializeOwned>(store: &Store, group: GroupId, field: MetaField) -> Result<Option<T>, StorageError> {
+    let decoded = store.get(Space::Meta, &meta_key(group, field))?.as_ref().map(unseal).transpose();
     decoded.map_err(|reason| corrupt(group, Index::ZERO, reason))
 }
 

@@ -29,7 +29,7 @@ use super::directory::Directory;
 use super::error::StorageError;
 use super::watermark::Watermark;
 use bytes::{Buf, BufMut, Bytes};
-use fulcrum_cluster::record::{Decoder, Malformed, put_bytes};
+use fulcrum_types::codec::{self, Malformed};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
@@ -249,20 +249,19 @@ fn headers_in(bytes: &[u8], tag: u64) -> impl Iterator<Item = Header> {
 fn encode(batch: &Batch, frame: &mut Vec<u8>) {
     for (space, key, value) in batch.changes() {
         frame.put_u8(2 * space as u8 + u8::from(value.is_some()));
-        put_bytes(frame, &key);
+        codec::put_bytes(frame, &key);
         if let Some(value) = value {
-            put_bytes(frame, value);
+            codec::put_bytes(frame, value);
         }
     }
 }
 
-fn decode(payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
-    let mut decoder = Decoder::new(payload);
-    while !decoder.is_empty() {
-        let tag = decoder.u8()?;
-        let space = *Space::ALL.get(usize::from(tag / 2)).ok_or(Malformed::Tag(tag))?;
-        let key = decoder.bytes()?;
-        let value = (tag % 2 == 1).then(|| decoder.bytes()).transpose()?;
+fn decode(mut payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
+    while !payload.is_empty() {
+        let tag: u8 = codec::take(&mut payload)?;
+        let space = *Space::ALL.get(usize::from(tag / 2)).ok_or(Malformed::Invalid)?;
+        let key = codec::take_bytes(&mut payload)?;
+        let value = (tag % 2 == 1).then(|| codec::take_bytes(&mut payload)).transpose()?;
         changes.set(space, key, value);
     }
     Ok(())

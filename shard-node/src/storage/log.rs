@@ -7,10 +7,10 @@
 //! until all its entries are compacted. Readers skip the entries at or before the log's base.
 
 use super::backend::{Reader, Space};
-use super::codec;
 use super::error::StorageError;
 use super::group::LogBase;
 use super::keys::{group_range, log_key};
+use super::record::{seal, unseal};
 use super::store::Store;
 use bytes::{Buf, Bytes};
 use fulcrum_types::{Entry, GroupId, Index, LogPosition, ReplicatedTime};
@@ -84,7 +84,7 @@ impl Log {
             let index = first.position.index;
             debug_assert_eq!(index, self.last.next(), "a log must not have gaps");
             let (run, after) = rest.split_at(run_length(rest));
-            store.put(Space::Log, log_key(self.group, index), codec::encode_run(run));
+            store.put(Space::Log, log_key(self.group, index), seal(run));
             self.runs.push_back(index);
             self.last = Index(index.0 + run.len() as u64 - 1);
             rest = after;
@@ -103,7 +103,7 @@ impl Log {
         if let Some(first) = self.runs.back().copied().filter(|_| self.last >= from) {
             let mut run = self.run(store, first)?;
             run.retain(|entry| entry.position.index < from);
-            store.put(Space::Log, log_key(self.group, first), codec::encode_run(&run));
+            store.put(Space::Log, log_key(self.group, first), seal(&run));
         }
         self.last = from.prev();
         Ok(())
@@ -144,7 +144,7 @@ impl Log {
         let mut due = first;
         let runs = store.range(Space::Log, &start, &end).map(move |record| {
             let (_, record) = record?;
-            let mut run = codec::decode_run(&record).map_err(|e| corrupt(due, e.to_string()))?;
+            let mut run = unseal::<Vec<Entry>>(&record).map_err(|e| corrupt(due, e.to_string()))?;
             run.retain(|entry| entry.position.index >= first && entry.position.index <= last);
             for entry in &run {
                 if entry.position.index != due {
@@ -170,7 +170,7 @@ impl Log {
     fn run(&self, store: &Store, first: Index) -> Result<Vec<Entry>, StorageError> {
         let record = store.get(Space::Log, &log_key(self.group, first))?;
         let record = record.ok_or_else(|| self.corrupt(first, "the entry is missing"))?;
-        codec::decode_run(&record).map_err(|e| self.corrupt(first, e))
+        unseal::<Vec<Entry>>(&record).map_err(|e| self.corrupt(first, e))
     }
 
     fn corrupt(&self, index: Index, reason: impl ToString) -> StorageError {
@@ -195,7 +195,7 @@ impl LogLoader {
         if first > due || (first < due && !self.entries.is_empty()) {
             return Err(self.log.corrupt(due, "the entry is missing"));
         }
-        let run = codec::decode_run(record).map_err(|e| self.log.corrupt(due, e))?;
+        let run = unseal::<Vec<Entry>>(record).map_err(|e| self.log.corrupt(due, e))?;
         if run.first().map(|entry| entry.position.index) != Some(first) {
             return Err(self.log.corrupt(due, "an entry is missing or out of order"));
         }

@@ -8,17 +8,17 @@
 //! The receiver stores the parts under a new generation. One small write makes that generation current. Without that
 //! write, the received data has no effect.
 
-use super::applied::LastApplied;
+use super::applied::Applied;
 use super::backend::{Durability, Reader, Space};
 use super::error::StorageError;
 use super::group::LogBase;
 use super::keys::{self, Generation, STATE_PREFIX, StateKind, generation_range, state_key};
-use super::record::{seal, unseal};
+use super::record::{seal_bytes, unseal_bytes};
 use super::store::{Store, StoreSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_cluster::record::{Decoder, Malformed, put_bytes};
 use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::GroupId;
+use fulcrum_types::codec::{self, Malformed};
 
 /// Approximate size of a part, in bytes.
 pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
@@ -40,7 +40,7 @@ pub struct SnapshotSource {
 impl SnapshotSource {
     /// Creates a snapshot of the current state.
     pub fn new(store: &Store, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
-        let applied = LastApplied::read(store, group, generation)?;
+        let applied = Applied::read(store, group, generation)?;
         let (start, end) = generation_range(group, generation);
         Ok(SnapshotSource {
             snapshot: store.snapshot_of(group),
@@ -86,12 +86,12 @@ impl SnapshotSource {
                 break;
             }
             content.put_u8(key[STATE_PREFIX - 1]);
-            put_bytes(&mut content, &key[STATE_PREFIX..]);
-            put_bytes(&mut content, &value);
+            codec::put_bytes(&mut content, &key[STATE_PREFIX..]);
+            codec::put_bytes(&mut content, &value);
         }
         let number = self.number;
         self.number += 1;
-        let data = seal(content.len(), |buffer| buffer.put_slice(&content));
+        let data = seal_bytes(&content);
         let last = self.next.is_none().then(|| self.meta.clone());
         Ok(Some(SnapshotChunk { number, data, last }))
     }
@@ -151,7 +151,7 @@ impl Staging {
         let Some(staging) = staging.filter(|s| s.transfer == transfer && s.complete) else {
             return Err(bad(group, "parts are missing".into()));
         };
-        let applied = LastApplied::read(store, group, staging.generation)?;
+        let applied = Applied::read(store, group, staging.generation)?;
         if (applied.position, applied.time) != (base.position, base.time) {
             return Err(bad(group, format!("it ends at entry {} instead of {}", applied.position, base.position)));
         }
@@ -160,12 +160,11 @@ impl Staging {
 }
 
 fn parse(part: &Bytes) -> Result<Vec<(StateKind, Bytes, Bytes)>, Malformed> {
-    let mut decoder = Decoder::new(unseal(part)?);
+    let mut rest = unseal_bytes(part)?;
     let mut records = Vec::new();
-    while decoder.remaining() > 0 {
-        let tag = decoder.u8()?;
-        let kind = keys::StateKind::from_tag(tag).ok_or(Malformed::Tag(tag))?;
-        records.push((kind, decoder.bytes()?, decoder.bytes()?));
+    while !rest.is_empty() {
+        let kind = keys::StateKind::from_tag(codec::take(&mut rest)?).ok_or(Malformed::Invalid)?;
+        records.push((kind, codec::take_bytes(&mut rest)?, codec::take_bytes(&mut rest)?));
     }
     Ok(records)
 }

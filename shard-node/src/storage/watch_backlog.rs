@@ -7,7 +7,7 @@
 //! The backlog can therefore choose which records to drop without reading them. Each compaction drops a bounded number
 //! of entries.
 
-use fulcrum_cluster::record::command::Command;
+use fulcrum_types::Command;
 use fulcrum_types::{Entry, Index, Payload};
 use std::collections::VecDeque;
 

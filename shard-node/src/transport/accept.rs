@@ -4,14 +4,14 @@
 //! links are obsolete. Replicas would reject these messages because of their old boot id. The receiver therefore closes
 //! an old link when the next batch arrives on that link.
 
-use super::message::message_from_wire;
 use super::{LocalPeer, Network};
 use crate::inbox::{FromPeer, Inbox};
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_server::Peer;
 use fulcrum_api::wire::internal::{LinkClosed, PeerBatch};
 use fulcrum_api::wire::trace;
-use fulcrum_types::{BootId, Index, NodeId};
+use fulcrum_types::codec::{self, Malformed};
+use fulcrum_types::{BootId, GroupId, Index, NodeId};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;
@@ -106,18 +106,17 @@ impl PeerService {
     }
 
     fn take_in(&self, from: NodeId, batch: PeerBatch) -> Result<(), Status> {
-        let decoded = batch.messages.into_iter().map(|mut wire| {
-            let traced = std::mem::take(&mut wire.traced).into_iter().filter_map(|entry| {
+        let decoded = batch.messages.into_iter().map(|wire| {
+            let traced = wire.traced.into_iter().filter_map(|entry| {
                 let context = trace::from_wire(&entry.trace)?;
                 Some((Index(entry.index), context))
             });
-            let traced = traced.collect();
-            let (group, message) = message_from_wire(wire)?;
-            Ok(FromPeer { from, group, message, traced })
+            let message = codec::decode_versioned(&wire.body)?;
+            Ok(FromPeer { from, group: GroupId(wire.group), message, traced: traced.collect() })
         });
         let messages = decoded
-            .collect::<Result<Vec<_>, fulcrum_api::wire::Malformed>>()
-            .map_err(|malformed| Status::invalid_argument(malformed.to_string()))?;
+            .collect::<Result<Vec<_>, Malformed>>()
+            .map_err(|error| Status::invalid_argument(format!("cannot decode a peer's message: {error}")))?;
         if self.network.connects(from, self.local.node) {
             self.inbox.receive(messages.into_iter());
         }

@@ -10,6 +10,7 @@ use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_test_support::eventually;
+use fulcrum_types::codec;
 use fulcrum_types::{
     Answer, GroupId, GroupRequest, KeyspaceId, Level, MapVersion, Mode, Operation, Query, ReadRequest, RequestError,
 };
@@ -124,14 +125,8 @@ async fn a_router_exchanges_batches() {
     request(6, 1, true, coalesced(["first", ""]));
     let malformed = internal::Request { id: 3, ..Default::default() };
     batch.push(&malformed);
-    let unknown_command = internal::Command { encoded: Bytes::from_static(&[1, 99]), seen: Vec::new() };
-    batch.push(&internal::Request {
-        id: 7,
-        keyspace: 1,
-        group: 1,
-        operation: Some(internal::request::Operation::Command(unknown_command)),
-        ..Default::default()
-    });
+    let unknown_operation = codec::encode_versioned(&(1_u64, 1_u64, 1_u64, Duration::from_secs(5), 99_u8));
+    batch.push(&internal::Request { id: 7, encoded: unknown_operation, ..Default::default() });
     let mut shard = ShardClient::new(channel(cluster.nodes[&1].local_addr()).await);
     let mut answers = shard.exchange(futures::stream::iter([batch.take()])).await.unwrap().into_inner();
     let mut seen = std::collections::BTreeMap::new();
@@ -161,7 +156,7 @@ async fn a_router_exchanges_batches() {
     assert!(matches!(seen[&6], Err(RequestError::Invalid { .. })), "{:?}", seen[&6]);
     assert!(matches!(seen[&2], Err(RequestError::WrongGroup { .. })));
     assert!(matches!(seen[&3], Err(RequestError::Invalid { .. })));
-    assert!(matches!(&seen[&7], Err(RequestError::Invalid { reason }) if reason.contains("kind 99")));
+    assert!(matches!(&seen[&7], Err(RequestError::Invalid { reason }) if reason.contains("newer release")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

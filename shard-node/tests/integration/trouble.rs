@@ -9,6 +9,7 @@ use fulcrum_api::{Clock, SystemClock};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_metadata::StartError;
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
+use fulcrum_types::codec::FORMAT;
 use fulcrum_types::{Mode, Now};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -104,13 +105,14 @@ async fn invalid_links_and_links_for_other_nodes_are_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
     let hello = Hello { cluster_id: "test".into(), from: 2, to: 1, boot: 5 };
-    let malformed = PeerMessage { group: 1, body: vec![1, 1, 255].into(), ..Default::default() };
+    let in_format = |format| PeerMessage { group: 1, body: vec![format, 255].into(), ..Default::default() };
     let cases = [
         (None, Vec::new(), "must contain `hello`"),
         (Some(Hello { cluster_id: "other".into(), ..hello.clone() }), Vec::new(), "to cluster 'test'"),
         (Some(Hello { to: 3, ..hello.clone() }), Vec::new(), "not n3"),
         (Some(Hello { from: 1, ..hello.clone() }), Vec::new(), "two processes"),
-        (Some(hello), vec![malformed], "malformed"),
+        (Some(hello.clone()), vec![in_format(1)], "format 1 is unknown"),
+        (Some(hello), vec![in_format(FORMAT)], "cannot decode a peer's message"),
     ];
     for (hello, messages, why) in cases {
         let mut peer = PeerClient::new(channel(cluster.nodes[&1].local_addr()).await);

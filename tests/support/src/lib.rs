@@ -1,11 +1,13 @@
 //! Code that tests and tools share: processes of a cluster, waits, HTTP requests, golden scripts and random numbers.
 //!
-//! `xtask` and the tests of the pure crates use this crate. It must therefore compile quickly, and cannot depend on
-//! another crate of the workspace.
+//! `xtask` and the tests of the pure crates use this crate. It must therefore compile quickly, and depends on
+//! another crate of the workspace only for the feature `encodings`.
 
 #[cfg(feature = "certificates")]
 pub mod certificates;
 pub mod cluster;
+#[cfg(feature = "encodings")]
+pub mod encodings;
 pub mod etcd;
 pub mod golden;
 pub mod http;

@@ -9,6 +9,7 @@ use super::{Malformed, internal, v1};
 use crate::budget::{Account, Awaits, Charge, Pool};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_MESSAGE_BYTES};
+use fulcrum_types::{GroupRequest, Operation, codec};
 use prost::encoding::{
     self, DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
 };
@@ -188,42 +189,15 @@ impl BatchBuilder<v1::PipelineAnswer> {
 }
 
 impl BatchBuilder<internal::Request> {
-    /// Adds a request to read one key. Encodes `read` and `key` directly into the batch, without building the nested
-    /// protobuf messages first.
-    pub fn push_read_of_one(&mut self, request: &internal::Request, read: &internal::Read, key: &Bytes) {
-        const KEY: u32 = 7;
-        self.begin_read(request, read, encoding::bytes::encoded_len(KEY, key));
-        encoding::bytes::encode(KEY, key, &mut self.encoded);
-    }
-
-    /// Adds a request to read several keys. Encodes them directly into the batch, without building the nested protobuf
-    /// messages first.
-    pub fn push_read_of_many(
-        &mut self,
-        request: &internal::Request,
-        read: &internal::Read,
-        keys: &[Bytes],
-        coalesced: bool,
-    ) {
-        const GET: u32 = 4;
-        const KEYS: u32 = 1;
-        let flag = internal::read::Keys { keys: Vec::new(), coalesced };
-        let get = encoding::bytes::encoded_len_repeated(KEYS, keys) + flag.encoded_len();
-        self.begin_read(request, read, framed(GET, get));
-        self.begin_field(GET, get);
-        encoding::bytes::encode_repeated(KEYS, keys, &mut self.encoded);
-        flag.encode_raw(&mut self.encoded);
-    }
-
-    /// Encodes all fields of a read request except the query, which the caller writes next. `query` is the encoded
-    /// length of that query.
-    fn begin_read(&mut self, request: &internal::Request, read: &internal::Read, query: usize) {
-        const READ: u32 = 6;
-        let inner = read.encoded_len() + query;
-        self.begin(request.encoded_len() + framed(READ, inner));
-        request.encode_raw(&mut self.encoded);
-        self.begin_field(READ, inner);
-        read.encode_raw(&mut self.encoded);
+    /// Adds `envelope`, and encodes `request` as its field `encoded`, directly into the batch.
+    pub(super) fn push_in_envelope(&mut self, envelope: &internal::Request, request: &GroupRequest<&Operation>) {
+        const ENCODED: u32 = 2;
+        let versioned = (codec::FORMAT, request);
+        let length = codec::size(&versioned);
+        self.begin(envelope.encoded_len() + framed(ENCODED, length));
+        envelope.encode_raw(&mut self.encoded);
+        self.begin_field(ENCODED, length);
+        codec::put(&mut self.encoded, &versioned);
     }
 }
 
@@ -240,7 +214,7 @@ impl BatchBuilder<internal::Response> {
     /// Adds a response that the receiver passes on undecoded. `message` is encoded directly into the batch, without a
     /// buffer of its own.
     pub fn push_passthrough(&mut self, id: u64, message: &impl Message, about: &About) {
-        const PASSTHROUGH: u32 = 8;
+        const PASSTHROUGH: u32 = 3;
         const MESSAGE: u32 = 1;
         let about = internal::Passthrough {
             message: Bytes::new(),
@@ -266,7 +240,7 @@ impl BatchBuilder<internal::Response> {
         values: &[Option<M>],
         receipt: v1::Receipt,
         about: &About,
-        errors: Vec<internal::OperationError>,
+        errors: Bytes,
     ) {
         const VALUE: u32 = 1;
         let length = |value: &Option<M>| value.as_ref().map_or(0, |value| framed(VALUE, value.encoded_len()));
@@ -287,7 +261,7 @@ impl BatchBuilder<internal::Response> {
         about: &About,
     ) {
         let encode = |response: &v1::GetResponse, buffer: &mut BytesMut| response.encode_raw(buffer);
-        self.push_many(id, responses, (Message::encoded_len, encode), receipt, about, Vec::new());
+        self.push_many(id, responses, (Message::encoded_len, encode), receipt, about, Bytes::new());
     }
 
     /// `length` and `encode` cover all fields of one message except the receipt.
@@ -298,9 +272,9 @@ impl BatchBuilder<internal::Response> {
         (length, encode): (impl Fn(&T) -> usize, impl Fn(&T, &mut BytesMut)),
         receipt: v1::Receipt,
         about: &About,
-        errors: Vec<internal::OperationError>,
+        errors: Bytes,
     ) {
-        const PASSTHROUGH_MANY: u32 = 11;
+        const PASSTHROUGH_MANY: u32 = 4;
         const MESSAGES: u32 = 1;
         let about = internal::PassthroughMany {
             messages: Vec::new(),

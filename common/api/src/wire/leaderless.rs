@@ -1,6 +1,6 @@
 //! Conversions of siblings, clocks and the other types that only `leaderless` keyspaces use.
 
-use super::{Malformed, internal, v1};
+use super::{Malformed, v1};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, DataId, Dot, QuorumReceipt, Sibling, Siblings, VersionVector};
 
@@ -75,23 +75,4 @@ impl From<v1::Value> for Sibling {
 pub fn siblings_from_wire(value: Option<v1::Value>, siblings: Vec<v1::Value>, context: Bytes) -> Siblings {
     let values = value.into_iter().chain(siblings).map(Into::into).collect();
     Siblings { values, context }
-}
-
-/// Converts the objects of a group's response. The keys of a get are empty.
-pub(super) fn objects_to_wire(
-    objects: impl Iterator<Item = (Bytes, Siblings)>,
-    next: Option<Bytes>,
-) -> internal::Objects {
-    let object = |(key, Siblings { values, context })| internal::Object {
-        key,
-        values: values.into_iter().map(Into::into).collect(),
-        context,
-    };
-    let objects = objects.map(object).collect();
-    internal::Objects { objects, next }
-}
-
-pub(super) fn objects_from_wire(wire: internal::Objects) -> impl Iterator<Item = (Bytes, Siblings)> {
-    let object = |wire: internal::Object| (wire.key, siblings_from_wire(None, wire.values, wire.context));
-    wire.objects.into_iter().map(object)
 }

@@ -1,9 +1,9 @@
 //! Conversions of transaction types that all services share: ids, abort causes, observations and pending transactions.
 
-use super::steps::{fingerprint_from_wire, fingerprint_to_wire};
 use super::{Malformed, types, v1};
 use fulcrum_types::{
-    AbortCause, ClientId, GroupId, Observed, Participant, Pending, Sequence, TransactionId, TransactionInfo, Version,
+    AbortCause, ClientId, Fingerprint, GroupId, Observed, Participant, Pending, Sequence, TransactionId,
+    TransactionInfo, Version,
 };
 use std::time::Duration;
 
@@ -122,7 +122,7 @@ pub fn pending_to_wire(group: GroupId, info: TransactionInfo) -> v1::PendingTran
         age_ms: types::millis(info.age),
         silent_ms: info.silent.map(types::millis),
         locked_keys: info.keys,
-        fingerprint: fingerprint_to_wire(info.fingerprint),
+        fingerprint: info.fingerprint.0.to_be_bytes().to_vec().into(),
     }
 }
 
@@ -139,10 +139,12 @@ pub fn pending_from_wire(wire: v1::PendingTransaction) -> Result<(GroupId, Trans
             return Err(Malformed(format!("unknown pending_transaction.pending {}", wire.pending)));
         }
     };
+    let wrong_length = |_| Malformed(format!("fingerprint has {} bytes, not 16", wire.fingerprint.len()));
+    let fingerprint = wire.fingerprint[..].try_into().map_err(wrong_length)?;
     let info = TransactionInfo {
         id: wire.id.ok_or_else(|| Malformed::missing("pending_transaction.id"))?.into(),
         pending,
-        fingerprint: fingerprint_from_wire(&wire.fingerprint)?,
+        fingerprint: Fingerprint(u128::from_be_bytes(fingerprint)),
         home: participant_from_wire(wire.home.ok_or_else(|| Malformed::missing("pending_transaction.home"))?),
         participants: wire.participants.into_iter().map(participant_from_wire).collect(),
         age: Duration::from_millis(wire.age_ms),
@@ -177,5 +179,20 @@ mod tests {
             assert_eq!(v1::AbortCause::from(cause).try_into(), Ok(cause));
         }
         assert!(AbortCause::try_from(v1::AbortCause::default()).is_err());
+    }
+
+    #[test]
+    fn a_pending_transaction_survives_a_round_trip() {
+        let info = TransactionInfo {
+            id: TransactionId::new(1, 2, 3),
+            pending: Pending::Unresolved,
+            fingerprint: Fingerprint(u128::MAX - 5),
+            home: Participant::new(1, 2),
+            participants: vec![Participant::new(1, 2), Participant::new(1, 5)],
+            age: Duration::from_millis(40),
+            silent: Some(Duration::ZERO),
+            keys: 2,
+        };
+        assert_eq!(pending_from_wire(pending_to_wire(GroupId(2), info.clone())), Ok((GroupId(2), info)));
     }
 }

@@ -1,14 +1,9 @@
-//! Conversions of watch requests and responses: between clients and routers, and between routers and shard-nodes.
+//! Conversions of watch requests and responses.
 
-use super::types::millis;
-use super::{Malformed, internal, v1};
-use fulcrum_cluster::record::slot_move::{get_ownership_change, put_ownership_change};
-use fulcrum_cluster::record::{decode_with, encode_with};
+use super::{Malformed, v1};
 use fulcrum_types::{
-    Answer, Change, ChangeKind, ChangesQuery, Cursor, GroupId, MapVersion, ReplicatedTime, Selection, Slot, SlotSet,
-    Version, WatchPosition, WatchToken,
+    Change, ChangeKind, Cursor, GroupId, MapVersion, ReplicatedTime, Slot, SlotSet, Version, WatchPosition, WatchToken,
 };
-use std::time::Duration;
 
 impl From<WatchPosition> for v1::WatchPosition {
     fn from(position: WatchPosition) -> Self {
@@ -39,14 +34,6 @@ impl From<v1::WatchPosition> for WatchPosition {
         }
         position
     }
-}
-
-fn cursor_to_wire(cursor: Cursor) -> v1::WatchPosition {
-    WatchPosition::at(cursor).into()
-}
-
-fn cursor_from_wire(wire: v1::WatchPosition) -> Cursor {
-    WatchPosition::from(wire).cursor
 }
 
 impl From<WatchToken> for v1::WatchToken {
@@ -109,71 +96,11 @@ impl TryFrom<v1::Change> for Change {
     }
 }
 
-pub(super) fn query_to_wire(query: ChangesQuery) -> internal::read::Changes {
-    use internal::read::changes::Keys;
-    let keys = match query.selection {
-        Selection::All => None,
-        Selection::Prefix(prefix) => Some(Keys::Prefix(prefix)),
-        Selection::Key(key) => Some(Keys::Key(key)),
-    };
-    internal::read::Changes {
-        after: query.after.map(cursor_to_wire),
-        keys,
-        max_bytes: query.max_bytes,
-        wait_ms: u32::try_from(millis(query.wait)).unwrap_or(u32::MAX),
-    }
-}
-
-pub(super) fn query_from_wire(wire: internal::read::Changes) -> ChangesQuery {
-    use internal::read::changes::Keys;
-    let selection = match wire.keys {
-        None => Selection::All,
-        Some(Keys::Prefix(prefix)) => Selection::Prefix(prefix),
-        Some(Keys::Key(key)) => Selection::Key(key),
-    };
-    ChangesQuery {
-        after: wire.after.map(cursor_from_wire),
-        selection,
-        max_bytes: wire.max_bytes,
-        wait: Duration::from_millis(wire.wait_ms.into()),
-    }
-}
-
-pub(super) fn changes_to_wire(
-    changes: Vec<Change>,
-    reached: Cursor,
-    time: ReplicatedTime,
-    ownership: Option<&fulcrum_types::OwnershipChange>,
-) -> internal::Changes {
-    internal::Changes {
-        changes: changes.into_iter().map(Into::into).collect(),
-        reached: Some(cursor_to_wire(reached)),
-        time_ms: time.0,
-        ownership: ownership.map(|change| encode_with(|buffer| put_ownership_change(buffer, change))),
-    }
-}
-
-pub(super) fn changes_from_wire(wire: internal::Changes) -> Result<Answer, Malformed> {
-    let reached = wire.reached.ok_or_else(|| Malformed::missing("changes.reached"))?;
-    let ownership = wire.ownership.map(|encoded| decode_with(encoded, get_ownership_change));
-    let ownership = ownership.transpose().map_err(|error| Malformed(format!("changes.ownership: {error}")))?;
-    Ok(Answer::Changes {
-        ownership: ownership.map(Box::new),
-        changes: wire.changes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-        reached: cursor_from_wire(reached),
-        time: ReplicatedTime(wire.time_ms),
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::shard;
     use super::*;
     use bytes::Bytes;
-    use fulcrum_types::{
-        Answered, Epoch, GroupRequest, Index, KeyspaceId, Level, LogPosition, Mode, NodeId, Operation, Query,
-        ReadRequest, Receipt, Role, StalenessBasis, Versioned,
-    };
+    use fulcrum_types::{LogPosition, Versioned};
 
     fn position(index: u64) -> LogPosition {
         LogPosition::new(3, index)
@@ -217,51 +144,10 @@ mod tests {
     }
 
     #[test]
-    fn requests_and_responses_survive_a_round_trip() {
-        for selection in [Selection::All, Selection::Key(Bytes::from_static(b"k")), Selection::Prefix(Bytes::new())] {
-            let query = ChangesQuery {
-                after: Some(Cursor { position: position(6), part: Some(1) }),
-                selection,
-                max_bytes: 1000,
-                wait: Duration::from_millis(500),
-            };
-            let request = GroupRequest {
-                keyspace: KeyspaceId(1),
-                group: GroupId(2),
-                map_version: MapVersion(3),
-                deadline: Duration::from_secs(1),
-                operation: Operation::Read(ReadRequest::new(Level::Eventual, Query::Changes(query))),
-            };
-            assert_eq!(shard::tests::over_the_wire(&request), Ok(request));
+    fn changes_survive_a_round_trip() {
+        for change in changes() {
+            assert_eq!(v1::Change::from(change.clone()).try_into(), Ok(change));
         }
-        let answered = Answered {
-            answer: Answer::Changes {
-                changes: changes(),
-                reached: Cursor::behind(position(8)),
-                time: ReplicatedTime(100),
-                ownership: None,
-            },
-            receipt: Receipt {
-                mode: Mode::Sync,
-                asked: Level::Eventual,
-                achieved: Level::Eventual,
-                group: GroupId(2),
-                replica: NodeId(1),
-                role: Role::Backup,
-                epoch: Epoch(3),
-                index: Index(8),
-                acknowledged_by: vec![],
-                durable: false,
-                staleness: None,
-                basis: StalenessBasis::None,
-                map_version: MapVersion(3),
-                rounds: 0,
-                elapsed: Duration::ZERO,
-                quorum: None,
-            },
-        };
-        let wire = shard::response_to_wire(4, Ok(answered.clone()));
-        assert_eq!(shard::response_from_wire(wire), Ok(Ok(shard::Reply::Answered(Box::new(answered)))));
     }
 
     #[test]

@@ -4,16 +4,15 @@
 
 use super::Peer;
 use crate::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
-    WatchStream,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchStream,
 };
 use async_trait::async_trait;
 use fulcrum_api::entropy::random_u64;
-use fulcrum_api::wire::internal::relay_request::{Call, Txn};
-use fulcrum_api::wire::internal::relay_response::Error;
-use fulcrum_api::wire::internal::{MetadataEntry, RelayRequest, RelayResponse, RelayWatchRequest};
-use fulcrum_api::wire::types::millis;
+use fulcrum_api::wire::internal::{RelayWatchRequest, Relayed};
+use fulcrum_types::codec;
 use futures::{StreamExt, stream};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -134,9 +133,24 @@ impl Relay {
     }
 }
 
+/// A call of [`Metadata`] that a shard-node passes to the store.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Call {
+    Get(String),
+    List(String),
+    Txn(Vec<Compare>, Vec<Op>),
+    GrantLease(Duration),
+    KeepAlive(LeaseId),
+    RevokeLease(LeaseId),
+}
+
+pub(super) fn relayed(value: &impl Serialize) -> Relayed {
+    Relayed { encoded: codec::encode_versioned(value) }
+}
+
 impl Peer {
     /// Relays one call. If the response is lost, a write has an unknown outcome.
-    async fn call(mut self, call: Call) -> Result<RelayResponse, MetadataError> {
+    async fn call<T: DeserializeOwned>(mut self, call: Call) -> Result<T, MetadataError> {
         let is_read = matches!(call, Call::Get(_) | Call::List(_));
         let lost = |reason: &str| {
             let reason = format!("no response from the relay {}: {reason}", self.address);
@@ -145,19 +159,12 @@ impl Peer {
                 false => MetadataError::Unknown(reason),
             }
         };
-        let request = RelayRequest { call: Some(call) };
-        let mut response = match timeout(CALL_TIMEOUT, self.client.relay(request)).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(lost(status.message())),
-            Err(elapsed) => return Err(lost(&elapsed.to_string())),
-        };
-        Err(match response.error.take() {
-            None => return Ok(response),
-            Some(Error::Unavailable(reason)) => MetadataError::Unavailable(reason),
-            Some(Error::Unknown(reason)) => MetadataError::Unknown(reason),
-            Some(Error::Invalid(reason)) => MetadataError::Invalid(reason),
-            Some(Error::NoSuchLease(lease)) => MetadataError::NoSuchLease { lease: LeaseId(lease) },
-        })
+        match timeout(CALL_TIMEOUT, self.client.relay(relayed(&call))).await {
+            Ok(Ok(response)) => codec::decode_versioned(&response.get_ref().encoded)
+                .unwrap_or_else(|error| Err(lost(&error.to_string()))),
+            Ok(Err(status)) => Err(lost(status.message())),
+            Err(elapsed) => Err(lost(&elapsed.to_string())),
+        }
     }
 
     async fn watch(mut self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
@@ -167,39 +174,11 @@ impl Peer {
             return Err(MetadataError::Unavailable(reason));
         };
         let events = changes.into_inner().map(|change| match change {
-            Ok(MetadataEntry { key, value: None, revision, .. }) => {
-                Ok(WatchEvent::Delete { key, revision: Revision(revision) })
-            }
-            Ok(entry) => Ok(WatchEvent::Put(key_value(entry))),
+            Ok(event) => codec::decode_versioned(&event.encoded).map_err(|e| WatchError::Unavailable(e.to_string())),
             Err(status) => Err(WatchError::Unavailable(status.message().to_owned())),
         });
         Ok(events.boxed())
     }
-}
-
-fn key_value(entry: MetadataEntry) -> KeyValue {
-    KeyValue {
-        key: entry.key,
-        // Copy the value, because a slice would keep the whole response in memory.
-        value: entry.value.unwrap_or_default().to_vec().into(),
-        mod_revision: Revision(entry.revision),
-        lease: entry.lease.map(LeaseId),
-    }
-}
-
-fn txn_to_wire(compare: Vec<Compare>, ops: Vec<Op>) -> Txn {
-    let entry = |key, value, revision: Revision, lease: Option<LeaseId>| MetadataEntry {
-        key,
-        value,
-        revision: revision.0,
-        lease: lease.map(|lease| lease.0),
-    };
-    let compare = compare.into_iter().map(|one| entry(one.key, None, one.mod_revision, None));
-    let ops = ops.into_iter().map(|op| match op {
-        Op::Put { key, value, lease } => entry(key, Some(value), Revision::ABSENT, lease),
-        Op::Delete { key } => entry(key, None, Revision::ABSENT, None),
-    });
-    Txn { compare: compare.collect(), ops: ops.collect() }
 }
 
 #[async_trait]
@@ -208,30 +187,21 @@ impl Metadata for Relay {
         let Route::Through(peer) = self.route() else {
             return self.direct.get(key).await;
         };
-        Ok(peer.call(Call::Get(key.to_owned())).await?.entries.pop().map(key_value))
+        peer.call(Call::Get(key.to_owned())).await
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
         let Route::Through(peer) = self.route() else {
             return self.direct.list(prefix).await;
         };
-        let response = peer.call(Call::List(prefix.to_owned())).await?;
-        Ok(Listing {
-            revision: Revision(response.revision),
-            entries: response.entries.into_iter().map(key_value).collect(),
-        })
+        peer.call(Call::List(prefix.to_owned())).await
     }
 
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         let Route::Through(peer) = self.route() else {
             return self.direct.txn(compare, ops).await;
         };
-        let response = peer.call(Call::Txn(txn_to_wire(compare, ops))).await?;
-        let revision = Revision(response.revision);
-        Ok(match response.succeeded {
-            true => TxnOutcome::Succeeded { revision },
-            false => TxnOutcome::Failed { revision },
-        })
+        peer.call(Call::Txn(compare, ops)).await
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
@@ -249,20 +219,20 @@ impl Metadata for Relay {
         let Route::Through(peer) = self.route() else {
             return self.direct.grant_lease(ttl).await;
         };
-        Ok(LeaseId(peer.call(Call::GrantLeaseMs(millis(ttl))).await?.lease))
+        peer.call(Call::GrantLease(ttl)).await
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         let Route::Through(peer) = self.route() else {
             return self.direct.keep_alive(lease).await;
         };
-        peer.call(Call::KeepAlive(lease.0)).await.map(drop)
+        peer.call(Call::KeepAlive(lease)).await
     }
 
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
         let Route::Through(peer) = self.route() else {
             return self.direct.revoke_lease(lease).await;
         };
-        peer.call(Call::RevokeLease(lease.0)).await.map(drop)
+        peer.call(Call::RevokeLease(lease)).await
     }
 }

@@ -6,19 +6,17 @@
 //! A caller borrows the node's credentials for the store, which other applications may share. It can therefore renew
 //! and revoke only leases that it got from this relay, and it cannot change the tokens or repair the store.
 
-use crate::{
-    Compare, GuardedMetadata, KeyValue, LeaseId, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchEvent,
-};
+use super::relay::{Call, relayed};
+use crate::{GuardedMetadata, LeaseId, Metadata, MetadataError, Op, Revision};
 use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeer;
-use fulcrum_api::wire::internal::relay_request::{Call, Txn};
-use fulcrum_api::wire::internal::relay_response::Error;
 use fulcrum_api::wire::internal::{
-    DescribeRequest, DescribeResponse, MetadataCopy, MetadataEntry, OfferCopyResponse, ReadCopyRequest, RelayRequest,
-    RelayResponse, RelayWatchRequest,
+    DescribeRequest, DescribeResponse, MetadataCopy, OfferCopyResponse, ReadCopyRequest, RelayWatchRequest, Relayed,
 };
 use fulcrum_cluster::limits::MAX_NODES;
+use fulcrum_types::codec;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use serde::Serialize;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -61,8 +59,7 @@ impl MetadataPeerService {
         Ok(lease)
     }
 
-    fn granted(&self, lease: u64) -> Result<LeaseId, MetadataError> {
-        let lease = LeaseId(lease);
+    fn granted(&self, lease: LeaseId) -> Result<LeaseId, MetadataError> {
         let is_granted = self.leases().contains(&lease);
         is_granted.then_some(lease).ok_or(MetadataError::NoSuchLease { lease })
     }
@@ -87,51 +84,30 @@ impl MetadataPeerService {
         }
     }
 
-    async fn call(&self, call: Call) -> Result<RelayResponse, MetadataError> {
-        let mut response = RelayResponse::default();
+    async fn call(&self, call: Call) -> Result<Relayed, MetadataError> {
         let direct = &*self.metadata.relay().direct;
-        match call {
-            Call::Get(key) => {
-                let found = self.store_for([&key])?.get(&key).await?;
-                response.entries.extend(found.map(entry));
+        Ok(match call {
+            Call::Get(key) => success(self.store_for([&key])?.get(&key).await?),
+            Call::List(prefix) => success(self.store_for([&prefix])?.list(&prefix).await?),
+            Call::Txn(compare, ops) => {
+                let store = self.store_for(compare.iter().map(|one| &one.key).chain(ops.iter().map(key_of)))?;
+                ops.iter().try_for_each(|op| self.check_writable(key_of(op)))?;
+                success(store.txn(compare, ops).await?)
             }
-            Call::List(prefix) => {
-                let listing = self.store_for([&prefix])?.list(&prefix).await?;
-                response.revision = listing.revision.0;
-                response.entries.extend(listing.entries.into_iter().map(entry));
-            }
-            Call::Txn(Txn { compare, ops }) => {
-                let store = self.store_for(compare.iter().chain(&ops).map(|one| &one.key))?;
-                ops.iter().try_for_each(|op| self.check_writable(&op.key))?;
-                let compare = compare.into_iter().map(|one| Compare::new(one.key, Revision(one.revision)));
-                let outcome = store.txn(compare.collect(), ops.into_iter().map(op).collect()).await?;
-                let (TxnOutcome::Succeeded { revision } | TxnOutcome::Failed { revision }) = outcome;
-                response.revision = revision.0;
-                response.succeeded = matches!(outcome, TxnOutcome::Succeeded { .. });
-            }
-            Call::GrantLeaseMs(ttl) => response.lease = self.grant_lease(Duration::from_millis(ttl)).await?.0,
-            Call::KeepAlive(lease) => direct.keep_alive(self.granted(lease)?).await?,
-            Call::RevokeLease(lease) => direct.revoke_lease(self.granted(lease)?).await?,
-        }
-        Ok(response)
+            Call::GrantLease(ttl) => success(self.grant_lease(ttl).await?),
+            Call::KeepAlive(lease) => direct.keep_alive(self.granted(lease)?).await.map(success)?,
+            Call::RevokeLease(lease) => direct.revoke_lease(self.granted(lease)?).await.map(success)?,
+        })
     }
 }
 
-fn entry(found: KeyValue) -> MetadataEntry {
-    MetadataEntry {
-        key: found.key,
-        value: Some(found.value),
-        revision: found.mod_revision.0,
-        lease: found.lease.map(|lease| lease.0),
-    }
+fn key_of(op: &Op) -> &String {
+    let (Op::Put { key, .. } | Op::Delete { key }) = op;
+    key
 }
 
-fn op(entry: MetadataEntry) -> Op {
-    let (key, lease) = (entry.key, entry.lease.map(LeaseId));
-    match entry.value {
-        Some(value) => Op::Put { key, value, lease },
-        None => Op::Delete { key },
-    }
+fn success(value: impl Serialize) -> Relayed {
+    relayed(&Ok::<_, MetadataError>(value))
 }
 
 fn unavailable(error: impl ToString) -> Status {
@@ -140,7 +116,7 @@ fn unavailable(error: impl ToString) -> Status {
 
 #[tonic::async_trait]
 impl MetadataPeer for MetadataPeerService {
-    type RelayWatchStream = BoxStream<'static, Result<MetadataEntry, Status>>;
+    type RelayWatchStream = BoxStream<'static, Result<Relayed, Status>>;
 
     async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         self.store_for([&request.get_ref().root]).map_err(unavailable)?;
@@ -168,17 +144,11 @@ impl MetadataPeer for MetadataPeerService {
         Ok(Response::new(OfferCopyResponse {}))
     }
 
-    async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
-        let call = request.into_inner().call;
-        let call = call.ok_or_else(|| Status::invalid_argument("the request to the relay contains no call"))?;
-        let error = match self.call(call).await {
-            Ok(response) => return Ok(Response::new(response)),
-            Err(MetadataError::Unavailable(reason) | MetadataError::RolledBack(reason)) => Error::Unavailable(reason),
-            Err(MetadataError::Unknown(reason)) => Error::Unknown(reason),
-            Err(MetadataError::Invalid(reason)) => Error::Invalid(reason),
-            Err(MetadataError::NoSuchLease { lease }) => Error::NoSuchLease(lease.0),
-        };
-        Ok(Response::new(RelayResponse { error: Some(error), ..RelayResponse::default() }))
+    async fn relay(&self, request: Request<Relayed>) -> Result<Response<Relayed>, Status> {
+        let call = codec::decode_versioned(&request.get_ref().encoded);
+        let call =
+            call.map_err(|error| Status::invalid_argument(format!("cannot decode the relayed call: {error}")))?;
+        Ok(Response::new(self.call(call).await.unwrap_or_else(|error| relayed(&Err::<(), _>(error)))))
     }
 
     async fn relay_watch(
@@ -189,13 +159,6 @@ impl MetadataPeer for MetadataPeerService {
         let store = self.store_for([&prefix]).map_err(unavailable)?;
         let changes = store.watch(&prefix, Revision(from)).await.map_err(unavailable)?;
         let changes = changes.take_until(self.closing.clone().cancelled_owned());
-        let entries = changes.map(|change| match change {
-            Ok(WatchEvent::Put(found)) => Ok(entry(found)),
-            Ok(WatchEvent::Delete { key, revision }) => {
-                Ok(MetadataEntry { key, revision: revision.0, ..MetadataEntry::default() })
-            }
-            Err(error) => Err(unavailable(error)),
-        });
-        Ok(Response::new(entries.boxed()))
+        Ok(Response::new(changes.map(|change| change.map(|event| relayed(&event)).map_err(unavailable)).boxed()))
     }
 }

@@ -383,3 +383,14 @@ async fn a_node_rejects_a_copy_from_a_restored_store_or_from_another_cluster() {
         assert!(!router.passes_copy_to(&new_node).await);
     }
 }
+
+#[test]
+fn encodings_match_the_golden_file() {
+    fulcrum_test_support::encodings::Encodings::default()
+        .with::<crate::snapshot::MetadataSnapshot>("MetadataSnapshot")
+        .with::<super::relay::Call>("Call")
+        .with::<Result<crate::Listing, crate::MetadataError>>("Listing")
+        .with::<crate::TxnOutcome>("TxnOutcome")
+        .with::<crate::WatchEvent>("WatchEvent")
+        .assert_golden(env!("CARGO_MANIFEST_DIR"));
+}

@@ -7,9 +7,10 @@ use fulcrum_types::{
     ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, Mono, NodeId, Payload, ReplicatedTime,
     StalenessBasis, WriteId,
 };
+use serde::{Deserialize, Serialize};
 
 /// Position, time and history of a snapshot.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMeta {
     /// Position of the last entry in the snapshot.
     pub position: LogPosition,
@@ -21,7 +22,7 @@ pub struct SnapshotMeta {
 }
 
 /// Entries that one replica held and that the surviving history lacks. Part of a loss certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergence {
     /// The epoch that lost the entries. If `complete` is set, this is the last epoch that this replica led. Otherwise
     /// it is the epoch of the last lost entry.

@@ -8,6 +8,7 @@ use fulcrum_types::{
     BootId, ConfigVersion, DataId, Entry, GroupConfiguration, Index, LogPosition, ModeChange, NodeId, ReplicatedTime,
     WriteId,
 };
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Identifies a proposal. The runner chooses it, and the effects refer to it.
@@ -49,7 +50,7 @@ pub struct ReadId(pub u64);
 pub struct CasId(pub u64);
 
 /// Identifies a snapshot transfer. The core chooses it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TransferId(pub u64);
 
 /// Everything that the runner found on disk when the replica started.
@@ -106,7 +107,7 @@ pub enum CasOutcome {
 }
 
 /// A chunk of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotChunk {
     /// Position in the transfer, starting at 0.
     pub number: u64,

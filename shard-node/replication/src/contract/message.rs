@@ -1,10 +1,11 @@
 //! Messages between the replicas of a group.
 
 use fulcrum_types::{BootId, ConfigVersion, DataId, Epoch};
+use serde::{Deserialize, Serialize};
 
 /// Header of every message. Identifies the sender's epoch, configuration, incarnation and data, so that outdated
 /// messages can be recognised (rule 4 in [`crate::ordered`]).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The sender's epoch.
     pub epoch: Epoch,
@@ -22,7 +23,7 @@ pub struct Header {
 }
 
 /// A message between two replicas of one group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// Identifies the sender.
     pub header: Header,

@@ -6,10 +6,11 @@
 //! promises that the runner made for it.
 
 use fulcrum_types::{BootId, ConfigVersion, Epoch, GroupId, Index, Mono, NodeId};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The state on which all replicas of an idle group agree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleState {
     /// The current epoch.
     pub epoch: Epoch,
@@ -47,7 +48,7 @@ impl Idle {
 ///
 /// For each listed group, a heartbeat states that the primary has a lease and has committed nothing beyond the listed
 /// index. An acknowledgement promises that the backup does not take over for one `grace`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
     /// Whether this message acknowledges a heartbeat.
     pub is_acknowledgement: bool,

@@ -1,10 +1,11 @@
 //! The state that a core keeps on disk, and the status that it reports.
 
 use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, Index, LogPosition, Member, NodeId, Role};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Durable state besides the log. It is persisted before any message that depends on it leaves the replica.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// Identity of the data.
     pub data: DataId,

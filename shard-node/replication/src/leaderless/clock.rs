@@ -1,21 +1,23 @@
 //! The clock of a replica: the exact set of writes that it has seen.
 
-use super::codec::{Decoder, Encode};
-use bytes::Bytes;
-use fulcrum_types::{DataId, Dot, VersionVector};
+use fulcrum_types::{DataId, Dot, VersionVector, codec};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
 /// Consecutive counters of one actor: the first and the last.
 pub(super) type Range = (u64, u64);
 
 /// The writes that a replica has seen. For each of them, the replica stores its value or what has replaced it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clock {
     /// The ranges of an actor are sorted, and neither overlap nor touch.
+    #[serde(deserialize_with = "sorted_ranges")]
     actors: BTreeMap<DataId, Vec<Range>>,
     /// The replica has every write that the group will ever have of the actors below this id.
+    #[serde(with = "super::codec::era")]
     pub(super) retired: DataId,
     /// The clock no longer lists the actors below this id. It is at most `retired`.
+    #[serde(with = "super::codec::era")]
     pub(super) forgotten: DataId,
 }
 
@@ -42,20 +44,6 @@ impl Clock {
         let mut base: VersionVector = first_ranges.collect();
         base.retire_below(self.retired);
         base
-    }
-
-    /// Encodes the clock.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
-        self.write(&mut out);
-        out.into()
-    }
-
-    /// Decodes the output of [`Clock::encode`].
-    #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        Decoder::whole(&Bytes::copy_from_slice(bytes), Self::read)
     }
 
     pub(super) fn lists(&self, dot: Dot) -> bool {
@@ -128,36 +116,14 @@ impl Clock {
     fn ranges_of(&self, actor: DataId) -> &[Range] {
         self.actors.get(&actor).map_or(&[], Vec::as_slice)
     }
+}
 
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.era(self.retired);
-        out.era(self.forgotten);
-        out.count(self.actors.len());
-        for (actor, ranges) in &self.actors {
-            out.fixed(actor.0);
-            let mut next = 1;
-            out.list(ranges, |out, (first, last)| {
-                out.number(first - next);
-                out.number(last - first);
-                next = last.saturating_add(2);
-            });
-        }
-    }
-
-    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
-        let (retired, forgotten) = (from.era()?, from.era()?);
-        let actors = from.list(|from| {
-            let (actor, mut next) = (DataId(from.fixed()?), 1_u64);
-            let ranges = from.list(|from| {
-                let first = next.checked_add(from.number()?)?;
-                let last = first.checked_add(from.number()?)?;
-                next = last.saturating_add(2);
-                Some((first, last))
-            })?;
-            Some((actor, ranges))
-        })?;
-        Some(Self { actors: actors.into_iter().collect(), retired, forgotten })
-    }
+fn sorted_ranges<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<DataId, Vec<Range>>, D::Error> {
+    let are_valid = |ranges: &Vec<Range>| {
+        ranges.iter().all(|(first, last)| (1..=*last).contains(first))
+            && ranges.is_sorted_by(|earlier, later| earlier.1.saturating_add(1) < later.0)
+    };
+    codec::checked(from, |actors: &BTreeMap<_, _>| actors.values().all(are_valid))
 }
 
 /// The parts of a range that none of `others` contains.

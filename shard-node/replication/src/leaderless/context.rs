@@ -1,20 +1,19 @@
 //! The causal context that clients carry from a read or write to their next write.
 
-use super::codec::{Decoder, Encode, mix_bytes};
+use super::codec::mix_bytes;
 use super::marks::Request;
 use super::object::{Object, Version};
 use bytes::Bytes;
-use fulcrum_types::{DataId, Dot, GroupId, MAX_SIBLINGS, VersionVector};
+use fulcrum_types::{DataId, Dot, GroupId, MAX_SIBLINGS, VersionVector, codec};
+use serde::{Deserialize, Serialize};
 
-/// The first byte of a context.
-const FORMAT: u64 = 1;
 const CHECKSUM_BYTES: usize = 4;
 /// A context names at most this many requests. A write is rejected if its context would leave the object with more
 /// actors or more unseen siblings. The limit keeps forged contexts from growing an object without end.
 pub(super) const MAX_CONTEXT_ENTRIES: usize = 8 * MAX_SIBLINGS;
 
 /// The writes of one key that a client has seen.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Context {
     pub group: GroupId,
     /// The highest timestamp among the writes. Under `last_writer_wins`, the next write takes a higher one.
@@ -24,7 +23,8 @@ pub(super) struct Context {
     pub except: Vec<Dot>,
     /// The requests that wrote the values. A retry can have stored a second copy of a value under another dot.
     pub requests: Vec<Request>,
-    /// The timeline of the group. The encoding omits the first one.
+    /// The timeline of the group.
+    #[serde(with = "super::codec::era")]
     pub timeline: DataId,
 }
 
@@ -69,42 +69,23 @@ impl Context {
 
     /// Encodes the context. The checksum includes the key, so that the context is invalid for other keys.
     pub(super) fn encode(&self, key: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(48 + 12 * self.seen.len());
-        out.number(FORMAT);
-        out.number(self.group.0);
-        out.number(self.newest_ms);
-        out.vector(&self.seen);
-        out.dots(&self.except);
-        out.list(&self.requests, |out, request| request.write(out));
-        if self.timeline > DataId::ZERO {
-            out.era(self.timeline);
-        }
-        out.extend(checksum(key, &out));
-        out.into()
+        let content = codec::encode_versioned(self);
+        [&content[..], &checksum(key, &content)].concat().into()
     }
 
-    pub(super) fn decode(key: &[u8], bytes: &Bytes) -> Option<Self> {
+    pub(super) fn decode(key: &[u8], bytes: &[u8]) -> Option<Self> {
         let (content, stated) = bytes.split_last_chunk()?;
         if checksum(key, content) != *stated {
             return None;
         }
-        Self::read(&bytes.slice_ref(content))
+        Self::read(content)
     }
 
-    fn read(content: &Bytes) -> Option<Self> {
-        let context = Decoder::whole(content, |from| {
-            from.number().filter(|format| *format == FORMAT)?;
-            Some(Self {
-                group: GroupId(from.number()?),
-                newest_ms: from.number()?,
-                seen: from.vector()?,
-                except: from.dots()?,
-                requests: from.list(Request::read).filter(|all| all.len() <= MAX_CONTEXT_ENTRIES)?,
-                timeline: if from.is_done() { DataId::ZERO } else { from.era()? },
-            })
-        })?;
-        let is_covered = |dot: &Dot| context.seen.covers(*dot);
-        (context.except.is_sorted_by(|a, b| a < b) && context.except.iter().all(is_covered)).then_some(context)
+    fn read(content: &[u8]) -> Option<Self> {
+        let context: Self = codec::decode_versioned(content).ok()?;
+        let is_covered = |dot: &Dot| dot.counter > 0 && context.seen.covers(*dot);
+        let has_valid_exceptions = context.except.is_sorted_by(|a, b| a < b) && context.except.iter().all(is_covered);
+        (has_valid_exceptions && context.requests.len() <= MAX_CONTEXT_ENTRIES).then_some(context)
     }
 }
 
@@ -118,10 +99,6 @@ pub fn context_entries(context: &[u8]) -> Option<usize> {
     if context.is_empty() {
         return Some(0);
     }
-    Some(read_unchecked(context)?.seen.actors().count())
-}
-
-fn read_unchecked(context: &[u8]) -> Option<Context> {
     let (content, _) = context.split_last_chunk::<CHECKSUM_BYTES>()?;
-    Context::read(&Bytes::copy_from_slice(content))
+    Some(Context::read(content)?.seen.actors().count())
 }

@@ -5,6 +5,7 @@ use fulcrum_types::{
     Answer, ConfigVersion, Conflicts, DataId, Epoch, GroupConfiguration, GroupId, Level, Member, Mono, NodeId,
     QuorumReceipt, ReadRequest, RequestError, Slot, StalenessBasis, WriteId, WriteRequest,
 };
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
@@ -285,7 +286,7 @@ pub struct Counts {
 }
 
 /// What a replica stores.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// Keys with a value. An expired value counts until it is removed.
     pub keys: u64,

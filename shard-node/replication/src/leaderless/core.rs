@@ -2,7 +2,7 @@
 
 use super::attempts::Attempt;
 use super::clock::Clock;
-use super::codec::{Decoder, mix};
+use super::codec::mix;
 use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Table, Totals};
 use super::copy::Transfer;
 use super::counter::Increment;
@@ -16,7 +16,7 @@ use super::scrub::Scrub;
 use super::timeline::timeline_of;
 use super::writes::Writes;
 use bytes::Bytes;
-use fulcrum_types::{Dot, Mono, NodeId, Now, VersionVector, WriteId};
+use fulcrum_types::{Dot, Mono, NodeId, Now, VersionVector, WriteId, codec};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The time, the store and the effects of one step.
@@ -106,7 +106,7 @@ impl Core {
     /// The stored clock cannot be read.
     pub fn open(options: Options, start: Start, now: Now, store: &mut dyn Store) -> Result<Self, Fault> {
         let mut state = match store.get(Table::Clock, STATE_KEY)? {
-            Some(record) => Decoder::whole(&record, State::read).ok_or(Fault::Damaged(Table::Clock))?,
+            Some(record) => State::resume(&record)?,
             None => State::new(now.wall_ms),
         };
         // With W = 1, no peer needs to have the writes of a dropped tail.
@@ -278,7 +278,7 @@ impl Core {
         self.close_batch(step.now.mono);
         if self.disk.dirty {
             self.store_index(step);
-            step.store.set(Table::Clock, STATE_KEY, Some(self.state.encode()));
+            step.store.set(Table::Clock, STATE_KEY, Some(codec::encode(&self.state)));
             self.disk.written = self.disk.written.next();
             self.disk.dirty = false;
             self.disk.bases.push_back((self.disk.written, self.state.clock.base()));
@@ -303,8 +303,8 @@ impl Core {
     }
 
     fn receive(&mut self, step: &mut Step<'_>, from: NodeId, message: &Message) -> Result<(), Fault> {
-        let mut decoder = Decoder::new(&message.0);
-        let Some(mut header) = Header::read(&mut decoder).filter(|_| from != self.options.node) else {
+        let mut rest = message.0.clone();
+        let Some(mut header) = codec::take::<Header>(&mut rest).ok().filter(|_| from != self.options.node) else {
             return Ok(());
         };
         if let Some(membership) = header.membership.take() {
@@ -330,12 +330,12 @@ impl Core {
         if is_trusted {
             self.follow_eras(step, &header);
         }
-        while !decoder.is_done() && !self.state.discarding {
-            match Body::read(&mut decoder) {
-                Some(body) if is_trusted => self.receive_body(step, from, &header, body)?,
-                Some(Body::Probe(probe)) => self.on_probe(step, from, probe),
-                Some(_) => {}
-                None => break,
+        while !rest.is_empty() && !self.state.discarding {
+            match codec::take(&mut rest) {
+                Ok(body) if is_trusted => self.receive_body(step, from, &header, body)?,
+                Ok(Body::Probe(probe)) => self.on_probe(step, from, probe),
+                Ok(_) => {}
+                Err(_) => break,
             }
         }
         Ok(())

@@ -9,7 +9,7 @@
 //! - A replica drops a copy of a replaced request, and cancels all copies of an increment but one.
 //! - Some reads and writes must not rely on one replica's marks. They first send an [`Inquiry`] to the peers.
 
-use super::codec::{Decoder, Encode, mix, mix_bytes};
+use super::codec::{mix, mix_bytes};
 use super::contract::{Fault, Store, Table};
 use super::core::{Core, Step};
 use super::counter::{self, Increment};
@@ -17,7 +17,8 @@ use super::message::{Body, Entry, Header, Known};
 use super::object::{Content, Object, Tombstone, Version};
 use super::records::Loaded;
 use bytes::Bytes;
-use fulcrum_types::{Conflicts, Dot, IdempotencyKey, Mono, NodeId, Now, SLOTS, Slot, VersionVector};
+use fulcrum_types::{Conflicts, Dot, IdempotencyKey, Mono, NodeId, Now, SLOTS, Slot, VersionVector, codec};
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -29,9 +30,10 @@ const KNOWN_BYTES: usize = 4 * 1024 * 1024;
 const IMPORTS_PER_DOT: usize = 64;
 
 /// Names the write of one key in one client request. It is the same in all attempts, however a batch is split.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Request {
     /// The slot of the key, followed by a hash of the client and the key.
+    #[serde(with = "codec::fixed")]
     pub hash: u64,
     /// The sequence number of the idempotency key.
     pub sequence: u64,
@@ -63,20 +65,10 @@ impl Request {
     fn key(self) -> [u8; 16] {
         (u128::from(self.hash) << 64 | u128::from(self.sequence)).to_be_bytes()
     }
-
-    pub(super) fn write(self, out: &mut Vec<u8>) {
-        out.fixed(self.hash);
-        out.number(self.sequence);
-    }
-
-    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
-        let (hash, sequence) = (from.fixed()?, from.number()?);
-        Some(Self { hash, sequence })
-    }
 }
 
 /// States that a request was applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Mark {
     pub request: Request,
     /// Whether another write has replaced it.
@@ -92,28 +84,6 @@ impl Mark {
 
     pub(super) fn replaced(request: Request) -> Self {
         Self { is_replaced: true, ..Self::applied(request) }
-    }
-
-    pub(super) fn write_all(out: &mut Vec<u8>, marks: &[Self]) {
-        out.list(marks, |out, mark| mark.write(out));
-    }
-
-    pub(super) fn write(self, out: &mut Vec<u8>) {
-        self.request.write(out);
-        self.write_state(out);
-    }
-
-    fn write_state(self, out: &mut Vec<u8>) {
-        out.flag(self.is_replaced);
-        out.optional(self.added, |out, added| out.number(added.cast_unsigned()));
-    }
-
-    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
-        Self::read_state(Request::read(from)?, from)
-    }
-
-    fn read_state(request: Request, from: &mut Decoder<'_>) -> Option<Self> {
-        Some(Self { request, is_replaced: from.flag()?, added: from.optional(Decoder::number)?.map(u64::cast_signed) })
     }
 }
 
@@ -135,22 +105,14 @@ impl Stored {
         (self.mark.is_replaced, self.increment().map(Reverse), self.dot.is_some())
     }
 
+    /// Omits the request, which is the key of the record.
     fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(24);
-        self.mark.write_state(&mut out);
-        out.number(self.stored_at_ms);
-        out.optional(self.dot, Encode::dot);
-        out.into()
+        codec::encode(&(self.mark.is_replaced, self.mark.added, self.stored_at_ms, self.dot))
     }
 
-    fn decode(request: Request, record: &Bytes) -> Option<Self> {
-        Decoder::whole(record, |from| {
-            Some(Self {
-                mark: Mark::read_state(request, from)?,
-                stored_at_ms: from.number()?,
-                dot: from.optional(Decoder::dot)?,
-            })
-        })
+    fn decode(request: Request, record: &[u8]) -> Option<Self> {
+        let (is_replaced, added, stored_at_ms, dot) = codec::decode(record).ok()?;
+        Some(Self { mark: Mark { request, is_replaced, added }, stored_at_ms, dot })
     }
 }
 
@@ -183,7 +145,7 @@ pub(super) enum MarkSweep {
 impl Step<'_> {
     fn stored_mark(&mut self, request: Request) -> Result<Option<Stored>, Fault> {
         let record = self.store.get(Table::Marks, &request.key())?;
-        let decode = |record| Stored::decode(request, &record).ok_or(Fault::Damaged(Table::Marks));
+        let decode = |record: Bytes| Stored::decode(request, &record).ok_or(Fault::Damaged(Table::Marks));
         record.map(decode).transpose()
     }
 

@@ -4,16 +4,19 @@
 //! the versions has been replaced. A stored context omits what the replica's *floor* covers: the floor is a part of
 //! every context. A key without a record therefore still rejects the writes that were deleted long ago.
 
-use super::codec::{Decoder, Encode, mix, mix_bytes};
+use super::codec::{mix, mix_bytes};
 use super::counter;
 use super::marks::{Mark, Request};
 use bytes::Bytes;
-use fulcrum_types::{Conflicts, DataId, Dot, GroupId, Sibling, VersionVector};
+use fulcrum_types::{Conflicts, DataId, Dot, GroupId, Sibling, VersionVector, codec};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// A value that a client has put.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Value {
+    /// [`Object::encode`] appends the bytes, so that decoding need not copy them.
+    #[serde(skip)]
     pub bytes: Bytes,
     /// 0 means never.
     pub expires_at_ms: u64,
@@ -29,18 +32,19 @@ impl Value {
 }
 
 /// What a write has removed from a counter. All fields are empty for other keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tombstone {
     /// The deleted total of each actor, with the dot of that total.
     pub totals: Vec<(Dot, i128)>,
     /// The delete has seen all increments of the actors below this id.
+    #[serde(with = "super::codec::era")]
     pub below: DataId,
     /// Second copies of increments, which their totals include but reads subtract.
     pub cancelled: Vec<counter::Increment>,
 }
 
 /// What a write has left in an object.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Content {
     /// The write has not arrived, and nothing has replaced it. It is an exception from the context.
     Unseen,
@@ -53,6 +57,7 @@ pub(super) enum Content {
     /// The sum of the totals of all actors below an id.
     RetiredTotal {
         total: i128,
+        #[serde(with = "super::codec::era")]
         below: DataId,
     },
     /// A delete, or an expired value. It stays until every replica has seen it.
@@ -60,7 +65,7 @@ pub(super) enum Content {
 }
 
 impl Content {
-    /// The tag in the encoding. Of two contents with the same dot, the higher tag is the later state.
+    /// Of two contents with the same dot, the higher tag is the later state.
     fn tag(&self) -> u64 {
         match self {
             Content::Unseen => 0,
@@ -73,7 +78,7 @@ impl Content {
 }
 
 /// One write that nothing has replaced yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Version {
     pub dot: Dot,
     pub written_at_ms: u64,
@@ -110,7 +115,7 @@ impl Version {
 }
 
 /// A value that moves between groups.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Imported {
     /// The value.
     pub sibling: Sibling,
@@ -179,11 +184,7 @@ impl Object {
 
     /// Drops the bytes of all values, which can be large.
     pub(super) fn without_bytes(mut self) -> Self {
-        for version in &mut self.versions {
-            if let Content::Value(value) = &mut version.content {
-                value.bytes = Bytes::new();
-            }
-        }
+        self.stored_values_mut().for_each(|value| value.bytes = Bytes::new());
         self
     }
 
@@ -219,6 +220,13 @@ impl Object {
 
     pub(super) fn stored_values(&self) -> impl Iterator<Item = &Value> {
         self.versions.iter().filter_map(Version::value)
+    }
+
+    fn stored_values_mut(&mut self) -> impl Iterator<Item = &mut Value> {
+        self.versions.iter_mut().filter_map(|version| match &mut version.content {
+            Content::Value(value) => Some(value),
+            _ => None,
+        })
     }
 
     pub(super) fn newest_ms(&self) -> u64 {
@@ -292,89 +300,33 @@ impl Object {
 
     /// Mixes the key and the data of its versions into a checksum. Tombstones do not count.
     pub(super) fn checksum(&self, hash: u64, key: &[u8]) -> u64 {
-        let mut encoded = Vec::new();
         let with_data = self.versions.iter().filter(|version| version.has_data());
-        with_data.for_each(|version| write_version(&mut encoded, version));
-        match encoded.is_empty() {
-            true => hash,
-            false => mix_bytes(mix_bytes(hash, key), &encoded),
-        }
+        with_data.fold(hash, |hash, version| {
+            let hash = mix_bytes(mix_bytes(hash, key), &codec::encode(version));
+            version.value().map_or(hash, |value| mix_bytes(hash, &value.bytes))
+        })
     }
 
-    /// Encodes the object. The context omits the entries that equal the dot of a version.
+    /// Encodes the versions, the context and then the values. The context omits the dots of the versions.
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.value_bytes() + 80 * self.versions.len() + 12 * self.context.len() + 2);
-        out.list(&self.versions, write_version);
-        let entries = || self.context.iter().filter(|dot| self.version(*dot).is_none());
-        out.count(entries().count());
-        entries().for_each(|dot| out.dot(dot));
+        let context: Vec<Dot> = self.context.iter().filter(|dot| self.version(*dot).is_none()).collect();
+        codec::put(&mut out, &(&self.versions, context));
+        self.stored_values().for_each(|value| codec::put_bytes(&mut out, &value.bytes));
         out.into()
     }
 
-    /// Decodes a record of [`super::Table::Objects`].
+    /// Decodes a record of [`super::Table::Objects`]. The values share the memory of `bytes`.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let (versions, mut context) = Decoder::whole(bytes, |from| Some((from.list(read_version)?, from.vector()?)))?;
+        let mut rest = bytes.clone();
+        let (versions, mut context): (Vec<Version>, VersionVector) = codec::take(&mut rest).ok()?;
         let is_valid = versions.is_sorted_by(|a, b| a.dot < b.dot) && versions.iter().all(|v| v.dot.counter > 0);
         versions.iter().for_each(|version| context.observe(version.dot));
-        is_valid.then_some(Self { versions, context })
+        let mut object = Self { versions, context };
+        for value in object.stored_values_mut() {
+            value.bytes = codec::take_bytes(&mut rest).ok()?;
+        }
+        (is_valid && rest.is_empty()).then_some(object)
     }
-}
-
-fn write_version(out: &mut Vec<u8>, version: &Version) {
-    out.dot(version.dot);
-    out.number(version.written_at_ms);
-    out.optional(version.request, |out, request| request.write(out));
-    Mark::write_all(out, &version.marks);
-    out.number(version.content.tag());
-    match &version.content {
-        Content::Unseen => {}
-        Content::Value(value) => {
-            out.bytes(&value.bytes);
-            out.number(value.expires_at_ms);
-            out.optional(value.origin, |out, (group, dot)| {
-                out.number(group.0);
-                out.dot(dot);
-            });
-        }
-        Content::Total { total, since } => {
-            out.signed(*total);
-            out.number(*since);
-        }
-        Content::RetiredTotal { total, below } => {
-            out.signed(*total);
-            out.era(*below);
-        }
-        Content::Deleted(tombstone) => {
-            for amounts in [&tombstone.totals, &tombstone.cancelled] {
-                out.list(amounts, |out, (dot, amount)| {
-                    out.dot(*dot);
-                    out.signed(*amount);
-                });
-            }
-            out.era(tombstone.below);
-        }
-    }
-}
-
-fn read_version(from: &mut Decoder<'_>) -> Option<Version> {
-    let (dot, written_at_ms) = (from.dot()?, from.number()?);
-    let (request, marks) = (from.optional(Request::read)?, from.list(Mark::read)?);
-    let content = match from.number()? {
-        0 => Content::Unseen,
-        1 => Content::Value(Value {
-            bytes: from.bytes()?,
-            expires_at_ms: from.number()?,
-            origin: from.optional(|from| Some((GroupId(from.number()?), from.dot()?)))?,
-        }),
-        2 => Content::Total { total: from.signed()?, since: from.number()? },
-        3 => Content::RetiredTotal { total: from.signed()?, below: from.era()? },
-        4 => Content::Deleted(Tombstone {
-            totals: from.list(|from| Some((from.dot()?, from.signed()?)))?,
-            cancelled: from.list(|from| Some((from.dot()?, from.signed()?)))?,
-            below: from.era()?,
-        }),
-        _ => return None,
-    };
-    Some(Version { dot, written_at_ms, content, request, marks })
 }

@@ -5,7 +5,7 @@ use super::core::{Core, Step};
 use super::message::{Body, Entry, Header, Objects, Report, Responder};
 use super::time::Reading;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, Mono, NodeId};
+use fulcrum_types::{ConfigVersion, Mono, NodeId, codec};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -148,7 +148,7 @@ impl Core {
             };
             for bodies in split_by_size(std::mem::take(&mut peer.mail), Bytes::len) {
                 let mut out = Vec::with_capacity(32 + bodies.iter().map(Bytes::len).sum::<usize>());
-                header.write(&mut out);
+                codec::put(&mut out, &header);
                 bodies.iter().for_each(|body| out.extend_from_slice(body));
                 let message = Message(out.into());
                 step.effects.push(Effect::Send { to: *node, message });

@@ -1,7 +1,6 @@
 //! The stored state of a replica: objects, the dot index, tasks, and one record for everything else.
 
 use super::clock::Clock;
-use super::codec::{Decoder, Encode};
 use super::collect::Garbage;
 use super::contract::{Fault, Table, Totals};
 use super::core::{Core, Step};
@@ -10,7 +9,8 @@ use super::message::{Entry, Listed, Membership};
 use super::object::{Object, Version};
 use super::timeline::Timelines;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, Conflicts, DataId, Dot, NodeId, VersionVector};
+use fulcrum_types::{ConfigVersion, Conflicts, DataId, Dot, NodeId, VersionVector, codec};
+use serde::{Deserialize, Serialize};
 
 /// The key of the only record in [`Table::Clock`].
 pub(super) const STATE_KEY: &[u8] = b"s";
@@ -26,12 +26,12 @@ pub(super) const TIMED: u8 = 0;
 pub(super) const UNLISTED: u8 = 1;
 
 /// The record in [`Table::Clock`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
     pub data: DataId,
     /// The replica has taken over the data of its peers.
     pub ready: bool,
-    /// The replica was ready before its start, and now waits for its peers. The stored record calls it ready.
+    /// The replica was ready before its start, and now waits for its peers.
     pub is_resuming: bool,
     /// See [`super::Start::dropped_tail`].
     pub dropped_tail: u64,
@@ -41,15 +41,19 @@ pub(super) struct State {
     /// The part of the floor whose records in [`Table::Dots`] are removed.
     pub swept: VersionVector,
     /// The first actor id of the era in which the replica writes.
+    #[serde(with = "super::codec::era")]
     pub era: DataId,
     pub timelines: Timelines,
     /// Garbage or a session waits until the actors of this era are retired.
+    #[serde(with = "super::codec::era")]
     pub awaited: DataId,
     /// The floors of unfinished full copies. The store can hold writes below them that the clock does not list.
     pub copying: VersionVector,
     /// The replica accepts unknown writes of actors below this id only from replicas that have sealed them too.
+    #[serde(with = "super::codec::era")]
     pub sealed: DataId,
     /// The replica has discarded its data, because the group retired the actors below this id without it.
+    #[serde(with = "super::codec::era")]
     pub discarded: DataId,
     /// Some of that data is still in the store.
     pub discarding: bool,
@@ -74,55 +78,10 @@ impl State {
         self.clock.retired.max(self.discarded)
     }
 
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(320);
-        out.fixed(self.data.0);
-        out.flag(self.ready || self.is_resuming);
-        out.number(self.dropped_tail);
-        self.clock.write(&mut out);
-        out.vector(&self.floor);
-        out.vector(&self.swept);
-        out.era(self.era);
-        self.timelines.write(&mut out);
-        out.era(self.awaited);
-        out.vector(&self.copying);
-        out.era(self.sealed);
-        out.era(self.discarded);
-        out.flag(self.discarding);
-        out.flag(self.has_unlisted);
-        self.membership.write(&mut out);
-        out.list(&self.departed, |out, node| out.number(node.0));
-        out.number(self.removal.0);
-        out.number(self.scrubbed_at_ms);
-        out.number(self.totals.keys);
-        out.number(self.totals.keys_with_siblings);
-        out.number(self.totals.bytes);
-        out.into()
-    }
-
-    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
-        Some(Self {
-            data: DataId(from.fixed()?),
-            ready: false,
-            is_resuming: from.flag()?,
-            dropped_tail: from.number()?,
-            clock: Clock::read(from)?,
-            floor: from.vector()?,
-            swept: from.vector()?,
-            era: from.era()?,
-            timelines: Timelines::read(from)?,
-            awaited: from.era()?,
-            copying: from.vector()?,
-            sealed: from.era()?,
-            discarded: from.era()?,
-            discarding: from.flag()?,
-            has_unlisted: from.flag()?,
-            membership: Membership::read(from)?,
-            departed: from.list(|from| from.number().map(NodeId))?,
-            removal: ConfigVersion(from.number()?),
-            scrubbed_at_ms: from.number()?,
-            totals: Totals { keys: from.number()?, keys_with_siblings: from.number()?, bytes: from.number()? },
-        })
+    /// Decodes the record of an earlier incarnation. A replica that was ready then is resuming now.
+    pub(super) fn resume(record: &[u8]) -> Result<Self, Fault> {
+        let state: Self = codec::decode(record).map_err(|_| Fault::Damaged(Table::Clock))?;
+        Ok(Self { ready: false, is_resuming: state.ready || state.is_resuming, ..state })
     }
 }
 
@@ -142,15 +101,8 @@ pub(super) fn after_dot(dot: Dot) -> Vec<u8> {
     [&dot_key(dot)[..], &[1]].concat()
 }
 
-/// Encodes what the dot index knows about a write.
-fn write_indexed(out: &mut Vec<u8>, key: &[u8], marks: &[Mark]) {
-    out.bytes(key);
-    Mark::write_all(out, marks);
-}
-
-pub(super) fn read_indexed(from: &mut Decoder<'_>) -> Option<(Bytes, Vec<Mark>)> {
-    Some((from.bytes()?, from.list(Mark::read)?))
-}
+/// What the dot index knows about a write: its key and its marks.
+pub(super) type Indexed = (Bytes, Vec<Mark>);
 
 pub(super) fn timed_key(at_ms: u64, key: &[u8]) -> Vec<u8> {
     [&[TIMED][..], &at_ms.to_be_bytes(), key].concat()
@@ -320,9 +272,8 @@ impl Core {
             if self.state.swept.covers(last) {
                 continue;
             }
-            let mut keys = Vec::with_capacity(run.iter().map(|(_, key)| key.len() + 16).sum::<usize>() + 2);
-            keys.list(run, |out, ((_, marks), key)| write_indexed(out, key, marks));
-            step.store.set(Table::Dots, &dot_key(last), Some(keys.into()));
+            let indexed: Vec<_> = run.iter().map(|((_, marks), key)| (key, marks)).collect();
+            step.store.set(Table::Dots, &dot_key(last), Some(codec::encode(&indexed)));
         }
         self.unindexed.clear();
     }
@@ -390,9 +341,8 @@ impl Core {
         if clock.is_next(*dot) || clock.ranges() < self.options.page_bytes / 1024 {
             return self.list_dot(step, *dot, marks, key);
         }
-        let (task, mut record) = ([&[UNLISTED][..], &dot_key(*dot)].concat(), Vec::new());
-        write_indexed(&mut record, key, marks);
-        step.store.set(Table::Tasks, &task, Some(record.into()));
+        let task = [&[UNLISTED][..], &dot_key(*dot)].concat();
+        step.store.set(Table::Tasks, &task, Some(codec::encode(&(key, marks))));
         self.state.has_unlisted = true;
         self.remember(step, None, marks).map(drop)
     }
@@ -401,7 +351,7 @@ impl Core {
     pub(super) fn list_postponed(&mut self, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
         let (tasks, next) = step.records(Table::Tasks, (&[UNLISTED], &[]), limit, usize::MAX)?;
         for (task, record) in tasks {
-            let (key, marks) = Decoder::whole(&record, read_indexed).ok_or(Fault::Damaged(Table::Tasks))?;
+            let (key, marks): Indexed = codec::decode(&record).map_err(|_| Fault::Damaged(Table::Tasks))?;
             let dot = task.get(1..).and_then(dot_of).ok_or(Fault::Damaged(Table::Tasks))?;
             step.store.set(Table::Tasks, &task, None);
             self.list_dot(step, dot, &marks, &key)?;

@@ -5,15 +5,14 @@
 //! report are already on their way, so the replica waits briefly before it pulls, and it pulls from one peer at a time.
 
 use super::clock::Clock;
-use super::codec::Decoder;
 use super::contract::{Fault, Table};
 use super::copy::Transfer;
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Header, Listed, Objects, Probe, Report, listed_size};
-use super::records::{DOT_BYTES, RUN_LENGTH, after_dot, dot_key, dot_of, read_indexed};
+use super::records::{DOT_BYTES, Indexed, RUN_LENGTH, after_dot, dot_key, dot_of};
 use super::time::Reading;
 use bytes::Bytes;
-use fulcrum_types::{DataId, Dot, Mono, NodeId};
+use fulcrum_types::{DataId, Dot, Mono, NodeId, codec};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -298,7 +297,7 @@ fn look_up(
         let Some(record) = record.filter(|_| name.len() == DOT_BYTES) else {
             return true;
         };
-        let keys = Decoder::whole(&record, |from| from.list(read_indexed));
+        let keys = codec::decode::<Vec<Indexed>>(&record).ok();
         let Some((run_end, keys)) = dot_of(name).zip(keys) else {
             is_damaged = true;
             return false;

@@ -4,14 +4,16 @@ use super::clock::Clock;
 use super::context::Context;
 use super::contract::{Fault, Visitor};
 use super::core::Core;
-use super::message::Entry;
-use super::object::Object;
-use super::records::{Sender, decode};
+use super::message::{Body, Entry, Header};
+use super::object::{Imported, Object, Version};
+use super::records::{Indexed, Sender, State, decode};
 use super::{Input, MemoryStore, Options, RequestId, Start, Store, Table};
 use bytes::Bytes;
 use fulcrum_test_support::Rng;
+use fulcrum_test_support::encodings::Encodings;
 use fulcrum_types::{
     Conflicts, DataId, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, Slot, VersionVector, WriteOp, WriteRequest,
+    codec,
 };
 use std::collections::BTreeSet;
 
@@ -128,7 +130,7 @@ fn clock_behaves_like_a_set_of_dots() {
         assert!(dots((DataId(1), (1, 30))).all(|dot| a.contains(dot) == in_a.contains(&dot)));
         let gap = dots((DataId(1), (1, 30))).find(|dot| !in_a.contains(dot)).unwrap();
         assert_eq!(a.base().get(DataId(1)), gap.counter - 1);
-        assert_eq!(Clock::decode(&a.encode()), Some(a));
+        assert_eq!(codec::decode(&codec::encode(&a)), Ok(a));
     }
 }
 
@@ -159,6 +161,31 @@ fn the_context_of_an_object_that_merges_have_made_large_is_accepted() {
         let input = Input::Write { id, requests, deadline };
         core.step(Now::default(), input, &mut store, &mut Vec::new()).unwrap();
         assert_eq!(decode(&record(&mut store)).unwrap().value_bytes() > 0, is_stored, "{actors}");
+    }
+}
+
+#[test]
+fn encodings_match_the_golden_file() {
+    Encodings::default()
+        .with::<Header>("Header")
+        .with::<Body>("Body")
+        .with::<Context>("Context")
+        .with::<State>("State")
+        .with::<Version>("Version")
+        .with::<Indexed>("Indexed")
+        .with::<Imported>("Imported")
+        .assert_golden(env!("CARGO_MANIFEST_DIR"));
+}
+
+#[test]
+fn a_clock_with_invalid_ranges_is_rejected() {
+    let is_accepted = |ranges: &[(u64, u64)]| {
+        let (retired, forgotten, actors) = (0_u64, 0_u64, vec![(DataId(1), ranges)]);
+        codec::decode::<Clock>(&codec::encode(&(actors, retired, forgotten))).is_ok()
+    };
+    assert!(is_accepted(&[(1, 1), (3, 4)]));
+    for ranges in [&[(0, 1)][..], &[(2, 1)], &[(1, 2), (3, 4)], &[(5, 6), (1, 2)]] {
+        assert!(!is_accepted(ranges), "{ranges:?}");
     }
 }
 

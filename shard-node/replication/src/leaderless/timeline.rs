@@ -11,35 +11,28 @@
 //!    configuration alone is not enough, because an operator may have restored older disks to all members.
 //! 4. A context of an earlier timeline covers no write of a later one.
 
-use super::codec::{Decoder, Encode, RANDOM_BITS};
+use super::codec::RANDOM_BITS;
 use super::contract::Effect;
 use super::core::{Core, Step};
 use super::message::Report;
 use super::peers::Peer;
 use fulcrum_types::{DataId, Epoch, Member, NodeId};
+use serde::{Deserialize, Serialize};
 
 /// The timelines that a replica knows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Timelines {
     /// The replica's data belongs to this timeline.
+    #[serde(with = "super::codec::era")]
     pub admitted: DataId,
     /// The last timeline that is known to have had a ready member. It is at most `admitted`.
+    #[serde(with = "super::codec::era")]
     pub active: DataId,
 }
 
 impl Timelines {
     pub(super) fn is_active(self) -> bool {
         self.active == self.admitted
-    }
-
-    pub(super) fn write(self, out: &mut Vec<u8>) {
-        out.era(self.admitted);
-        out.era(self.active);
-    }
-
-    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
-        let (admitted, active) = (from.era()?, from.era()?);
-        Some(Self { admitted, active })
     }
 }
 

@@ -2,10 +2,11 @@
 
 use crate::contract::{NodeHeartbeat, SnapshotChunk, TransferId};
 use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, ReplicatedTime};
+use serde::{Deserialize, Serialize};
 
 /// Clock readings and other heartbeat data. Every [`Body::Append`] carries it, with or without entries. Leases and
 /// staleness bounds depend on it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatClocks {
     /// The primary's monotonic clock when it sent the message.
     pub primary_clock: Mono,
@@ -37,7 +38,7 @@ pub struct HeartbeatClocks {
 }
 
 /// Extent of a replica's log. Replicas compare their extents before one of them campaigns.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogExtent {
     /// Position of the last log entry.
     pub last: LogPosition,
@@ -58,7 +59,7 @@ pub struct LogExtent {
 }
 
 /// Contents of the messages between replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
     /// Primary to all replicas: new entries and the commit index. Without entries, the message is a heartbeat.
     Append {

@@ -6,23 +6,24 @@
 
 use super::annotation::{Became, EntryAnnotation};
 use super::value::{Content, ValueRecord};
-use super::{Command, CommandError, VersionBases};
+use super::{Command, VersionBases};
 use crate::storage::Noted;
 use bytes::Bytes;
+use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{Change, ChangeKind, Entry, OwnershipChange, Payload, Version, Versioned, WriteOp};
 
 /// Returns the changes of an applied entry, in order.
 ///
 /// # Errors
 /// The entry or its annotation is damaged.
-pub fn changes_of(noted: &Noted, bases: &VersionBases) -> Result<Vec<Change>, CommandError> {
+pub fn changes_of(noted: &Noted, bases: &VersionBases) -> Result<Vec<Change>, Malformed> {
     let entry = &noted.entry;
-    let annotation = noted.annotation.clone().map(EntryAnnotation::decode).transpose()?;
-    let annotation = annotation.unwrap_or_default();
+    let annotation = noted.annotation.as_deref().map(codec::decode).transpose()?;
+    let annotation: EntryAnnotation = annotation.unwrap_or_default();
     let mut made = Made { entry, changes: Vec::new() };
     if let (Payload::Command(bytes), false) = (&entry.payload, annotation.nothing) {
         let version = bases.version_at(entry.position.index);
-        made.writes(Command::decode(bytes.clone())?.into_writes(), version, &annotation);
+        made.writes(Command::decode(bytes)?.into_writes(), version, &annotation);
     }
     for became in annotation.became {
         made.became(became);
@@ -37,7 +38,7 @@ pub fn changes_of(noted: &Noted, bases: &VersionBases) -> Result<Vec<Change>, Co
 ///
 /// # Errors
 /// The entry's annotation is damaged.
-pub fn ownership_change_of(noted: &Noted) -> Result<Option<OwnershipChange>, CommandError> {
+pub fn ownership_change_of(noted: &Noted) -> Result<Option<OwnershipChange>, Malformed> {
     let ownership = move_annotation(noted)?.and_then(|annotation| annotation.ownership);
     Ok(ownership.map(|change| *change))
 }
@@ -47,14 +48,14 @@ pub fn ownership_change_of(noted: &Noted) -> Result<Option<OwnershipChange>, Com
 ///
 /// # Errors
 /// The annotation is damaged.
-pub fn resets_slots(noted: &Noted) -> Result<bool, CommandError> {
+pub fn resets_slots(noted: &Noted) -> Result<bool, Malformed> {
     Ok(move_annotation(noted)?.is_some_and(|annotation| annotation.slots_reset))
 }
 
-fn move_annotation(noted: &Noted) -> Result<Option<EntryAnnotation>, CommandError> {
+fn move_annotation(noted: &Noted) -> Result<Option<EntryAnnotation>, Malformed> {
     let is_move = matches!(&noted.entry.payload, Payload::Command(bytes) if Command::is_move(bytes));
-    let annotation = noted.annotation.clone().filter(|_| is_move);
-    Ok(annotation.map(EntryAnnotation::decode).transpose()?)
+    let annotation = noted.annotation.as_deref().filter(|_| is_move);
+    annotation.map(codec::decode).transpose()
 }
 
 struct Made<'a> {

@@ -16,22 +16,22 @@ use super::moves::Ownership;
 use super::retry::Place;
 use super::transactions::Moment;
 use super::value::Summary;
-use super::{ApplyOutcome, ApplyRejection, StateMachine, damaged};
+use super::{ApplyOutcome, ApplyRejection, StateMachine, read_decoded};
 use crate::storage::{
     Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use fulcrum_cluster::key::{Partitioning, slot_of};
-use fulcrum_cluster::record::log::{get_position, put_position};
-use fulcrum_cluster::record::{Decoder, Malformed, put_varint};
+use fulcrum_types::codec;
 use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, ReplicatedTime};
+use serde::{Deserialize, Serialize};
 use std::iter::Peekable;
 
 /// Maximum work for one page. A small record counts 1. This limits the duration of an event loop iteration.
 const WORK_PER_PAGE: usize = 8_192;
 
 /// The last cut of a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Pause {
     id: CutId,
     point: CutPoint,
@@ -48,34 +48,11 @@ impl Pause {
         group: GroupId,
         generation: Generation,
     ) -> Result<Option<Self>, StorageError> {
-        let found = reader.get(Space::State, &key(group, generation))?;
-        found.map(Self::decode).transpose().map_err(|e| damaged("cut", e))
+        read_decoded(reader, &key(group, generation), "cut")
     }
 
     fn is_active(&self, now: ReplicatedTime) -> bool {
         !self.resumed && now.0 <= self.until_ms
-    }
-
-    fn encode(self) -> Bytes {
-        let mut buffer = BytesMut::with_capacity(48);
-        put_varint(&mut buffer, self.id.0);
-        put_position(&mut buffer, self.point.position);
-        put_varint(&mut buffer, self.point.time.0);
-        put_varint(&mut buffer, self.until_ms);
-        buffer.put_u8(self.resumed.into());
-        buffer.freeze()
-    }
-
-    fn decode(record: Bytes) -> Result<Self, Malformed> {
-        let mut decoder = Decoder::new(record);
-        let pause = Pause {
-            id: CutId(decoder.varint()?),
-            point: CutPoint { position: get_position(&mut decoder)?, time: ReplicatedTime(decoder.varint()?) },
-            until_ms: decoder.varint()?,
-            resumed: decoder.flag()?,
-        };
-        decoder.finish()?;
-        Ok(pause)
     }
 }
 
@@ -124,7 +101,7 @@ impl StateMachine {
     }
 
     fn store_pause(&mut self, store: &mut Store, pause: Pause) {
-        store.put(Space::State, key(self.group, self.generation), pause.encode());
+        store.put(Space::State, key(self.group, self.generation), codec::encode(&pause));
         self.pause = Some(pause);
     }
 }

@@ -18,6 +18,8 @@ mod pull;
 mod purge;
 mod steps;
 
+#[cfg(test)]
+pub(super) use import::MovedRecord;
 pub(in crate::kv) use import::check_records;
 pub(super) use listed::Listed;
 pub(super) use ownership::Ownership;

@@ -21,16 +21,16 @@ mod record;
 mod sweep;
 
 pub(super) use moved::MovedClient;
-pub(super) use record::Recorded;
+pub(super) use record::{Client, Recorded};
 
 use super::due::NEVER;
 use super::moves::Listed;
-use super::{ApplyRejection, StateMachine, damaged};
+use super::{ApplyRejection, StateMachine, read_decoded};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
-use bytes::{Bytes, BytesMut};
-use fulcrum_cluster::record::{Decoder, decode_with, encode_with, put_varint};
+use bytes::Bytes;
+use fulcrum_types::codec;
 use fulcrum_types::{ClientId, GroupId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome};
-use record::{Client, get_outcomes, put_outcomes, slot_bit};
+use record::slot_bit;
 use std::collections::BTreeMap;
 
 /// After this many writes of a client, the table deletes up to twice as many outcomes below the client's mark. Most
@@ -87,24 +87,18 @@ impl Place {
 
 impl RetryTable {
     pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
-        let decode = |record| decode_with(record, |decoder| Ok((decoder.varint()?, decoder.varint()?)));
-        let staged = reader.get(Space::State, &place.times())?.map(decode).transpose();
-        let staged = staged.map_err(|e| damaged("retry table", e))?.unwrap_or((0, NEVER));
+        let staged = read_decoded(reader, &place.times(), "retry table")?.unwrap_or((0, NEVER));
         Ok(Self { skipped_ms: staged.0, next_due_ms: staged.1, staged, changed: BTreeMap::new() })
     }
 
     /// Stages the changed client records and times.
     pub(super) fn stage(&mut self, store: &mut Store, place: Place) {
         while let Some((id, client)) = self.changed.pop_first() {
-            store.put(Space::State, place.client(id), client.encode());
+            store.put(Space::State, place.client(id), codec::encode(&client));
         }
         let times = (self.skipped_ms, self.next_due_ms);
         if std::mem::replace(&mut self.staged, times) != times {
-            let record = encode_with(|buffer| {
-                put_varint(buffer, times.0);
-                put_varint(buffer, times.1);
-            });
-            store.put(Space::State, place.times(), record);
+            store.put(Space::State, place.times(), codec::encode(&times));
         }
     }
 
@@ -186,9 +180,7 @@ impl StateMachine {
         if let Some(client) = self.retries.changed.get(&id) {
             return Ok(Some(client.clone()));
         }
-        let record = store.get(Space::State, &self.place().client(id))?;
-        let client = record.map(|record| decode_with(record, Client::get)).transpose();
-        client.map_err(|e| damaged("client", e))
+        read_decoded(store, &self.place().client(id), "client")
     }
 
     /// Reads the outcomes of a request.
@@ -202,10 +194,8 @@ impl StateMachine {
         if !client.stored.contains(&sequence) {
             return Ok(None);
         }
-        let record = store.get(Space::State, &self.place().outcome(id, sequence))?;
-        let outcomes = |decoder: &mut Decoder| decoder.varint().and_then(|_index| get_outcomes(decoder));
-        let recorded = record.map(|record| decode_with(record, outcomes)).transpose();
-        recorded.map_err(|e| damaged("outcome", e))
+        let record: Option<(Index, Recorded)> = read_decoded(store, &self.place().outcome(id, sequence), "outcome")?;
+        Ok(record.map(|(_, outcomes)| outcomes))
     }
 
     /// Stores the outcomes of a request, after the index of the current entry.
@@ -219,13 +209,11 @@ impl StateMachine {
         is_new: bool,
     ) {
         let (index, mut is_moving) = (self.next_index(), false);
-        let mut record = BytesMut::with_capacity(8 + outcomes.size_hint().0 * 8);
-        put_varint(&mut record, index.0);
         let outcomes = outcomes.inspect(|(slot, _)| {
             client.slots |= slot_bit(*slot);
             is_moving |= self.is_leaving(*slot);
         });
-        put_outcomes(&mut record, outcomes);
+        let record = codec::encode(&(index, outcomes.collect::<Recorded>()));
         let end = sequence.saturating_add(1);
         client.stored = match client.stored.is_empty() {
             true => sequence..end,
@@ -233,7 +221,7 @@ impl StateMachine {
         };
         // With `put_new`, a record that is deleted before its batch is written never reaches the disk.
         let put = if is_new { Store::put_new } else { Store::put };
-        put(store, Space::State, self.place().outcome(id, sequence), record.freeze());
+        put(store, Space::State, self.place().outcome(id, sequence), record);
         if is_moving && let Some(listed) = self.listed_key(index, Listed::Outcome(id, sequence)) {
             put(store, Space::State, listed, Bytes::new());
         }

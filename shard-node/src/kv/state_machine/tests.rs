@@ -2,6 +2,7 @@
 
 mod changes;
 mod coalesced;
+mod encodings;
 mod increments;
 mod large_values;
 mod moves;
@@ -223,8 +224,8 @@ fn a_retry_returns_the_first_outcome() {
 #[test]
 fn an_unknown_command_fails_with_its_index() {
     let mut bench = Bench::new(Limits::default());
-    let error = bench.apply(1, Payload::Command(Bytes::from_static(&[1, 99]))).unwrap_err();
-    assert_eq!(error, ApplyError::Command { index: Index(1), error: CommandError::UnknownKind(99) });
+    let error = bench.apply(1, Payload::Command(Bytes::from_static(&[codec::FORMAT, 99]))).unwrap_err();
+    assert_eq!(error, ApplyError::Command { index: Index(1), error: Malformed::Invalid });
     assert_eq!(bench.machine.applied(), Applied::default());
 }
 

@@ -21,9 +21,9 @@
 //! **Out of scope.** The primary handles lock waits, timeouts and requests to the home group (`kv`). The state of these
 //! tasks is not replicated.
 
-mod codec;
 mod decide;
 mod intents;
+mod keys;
 mod locks;
 mod markers;
 pub(super) mod pinned;
@@ -38,19 +38,19 @@ pub use prepare::LockKeys;
 pub use record::{Committed, Prepared};
 pub use table::TransactionEvent;
 
-pub(super) use codec::id_from_key;
+pub(super) use keys::id_from_key;
 pub(super) use markers::Marker;
+pub(super) use record::TransactionRecord;
 pub(super) use table::Table;
 
 use super::moves::Listed;
-use super::{ApplyOutcome, StateMachine, damaged};
+use super::{ApplyOutcome, StateMachine, read_decoded};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
 use fulcrum_types::{
     Decision, Epoch, GroupId, Index, LogPosition, ReplicatedTime, TransactionAnswer, TransactionId, TransactionState,
     Verdict, Version, Vote,
 };
-use record::TransactionRecord;
 use std::sync::Arc;
 
 /// Position and time of the entry that is being applied.
@@ -81,7 +81,7 @@ enum Age {
 }
 
 fn key(group: GroupId, generation: Generation, id: TransactionId) -> Bytes {
-    state_key(group, generation, StateKind::Transaction, &codec::id_key(id))
+    state_key(group, generation, StateKind::Transaction, &keys::id_key(id))
 }
 
 /// Reads the record of a transaction, from the current state or from a pinned snapshot.
@@ -91,8 +91,7 @@ fn find(
     generation: Generation,
     id: TransactionId,
 ) -> Result<Option<TransactionRecord>, StorageError> {
-    let found = state.get(Space::State, &key(group, generation, id))?;
-    found.map(TransactionRecord::decode).transpose().map_err(|e| damaged("transaction", e))
+    read_decoded(state, &key(group, generation, id), "transaction")
 }
 
 impl StateMachine {
@@ -138,7 +137,7 @@ impl StateMachine {
         if self.transactions.prepared.contains_key(&id) || self.transactions.unresolved.contains_key(&id) {
             return;
         }
-        let key = state_key(self.group, self.generation, StateKind::OpenTransaction, &codec::id_key(id));
+        let key = state_key(self.group, self.generation, StateKind::OpenTransaction, &keys::id_key(id));
         match opens {
             true => store.put_new(Space::State, key, Bytes::new()),
             false => store.delete(Space::State, key),

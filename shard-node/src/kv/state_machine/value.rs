@@ -7,9 +7,10 @@
 use super::damaged;
 use super::retry::Place;
 use crate::storage::{Reader, Space, StateKind, StorageError};
-use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_cluster::record::{Decoder, Malformed, decode_with, encode_with, put_varint};
+use bytes::Bytes;
+use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{DataSize, ReplicatedTime, Version, Versioned};
+use serde::{Deserialize, Serialize};
 
 const VALUE: u8 = 1;
 const EXPIRING: u8 = 2;
@@ -19,14 +20,14 @@ const LARGE: u8 = 4;
 /// A value of at least this size is large. All replicas must use the same number.
 pub(super) const LARGE_VALUE_BYTES: usize = 16 * 1024;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ValueRecord {
     /// Version of the last write.
     pub(super) version: Version,
     pub(super) content: Content,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Content {
     /// A value. An `expires_at_ms` of 0 means that it never expires.
     Value { value: Bytes, expires_at_ms: u64 },
@@ -45,42 +46,30 @@ impl ValueRecord {
         }
     }
 
+    /// Encodes the stored record. It ends with the value, so that reads need not copy the value.
     pub(super) fn encode(&self) -> Bytes {
-        match &self.content {
-            Content::Value { value, expires_at_ms } => {
-                let mut buffer = BytesMut::with_capacity(value.len() + 21);
-                buffer.put_u8(if *expires_at_ms == 0 { VALUE } else { EXPIRING });
-                put_varint(&mut buffer, self.version.0);
-                if *expires_at_ms != 0 {
-                    put_varint(&mut buffer, *expires_at_ms);
-                }
-                buffer.put_slice(value);
-                buffer.freeze()
-            }
-            Content::Tombstone { until_ms } => {
-                let mut buffer = BytesMut::with_capacity(21);
-                buffer.put_u8(TOMBSTONE);
-                put_varint(&mut buffer, self.version.0);
-                put_varint(&mut buffer, *until_ms);
-                buffer.freeze()
-            }
+        let (tag, due_ms, value) = match &self.content {
+            Content::Value { value, expires_at_ms: 0 } => (VALUE, None, &value[..]),
+            Content::Value { value, expires_at_ms } => (EXPIRING, Some(expires_at_ms), &value[..]),
+            Content::Tombstone { until_ms } => (TOMBSTONE, Some(until_ms), &[][..]),
+        };
+        let mut buffer = Vec::with_capacity(value.len() + 21);
+        codec::put(&mut buffer, &(tag, self.version));
+        if let Some(due_ms) = due_ms {
+            codec::put(&mut buffer, due_ms);
         }
+        buffer.extend_from_slice(value);
+        buffer.into()
     }
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
-        let mut decoder = Decoder::new(bytes);
-        let tag = decoder.u8()?;
-        let version = Version(decoder.varint()?);
+    pub(super) fn decode(mut rest: Bytes) -> Result<Self, Malformed> {
+        let (tag, version): (u8, Version) = codec::take(&mut rest)?;
         let content = match tag {
-            VALUE => Content::Value { value: decoder.rest(), expires_at_ms: 0 },
-            EXPIRING => {
-                let expires_at_ms = decoder.varint()?;
-                Content::Value { value: decoder.rest(), expires_at_ms }
-            }
-            TOMBSTONE => Content::Tombstone { until_ms: decoder.varint()? },
-            other => return Err(Malformed::Tag(other)),
+            VALUE => Content::Value { expires_at_ms: 0, value: rest },
+            EXPIRING => Content::Value { expires_at_ms: codec::take(&mut rest)?, value: rest },
+            TOMBSTONE => Content::Tombstone { until_ms: codec::decode(&rest)? },
+            _ => return Err(Malformed::Invalid),
         };
-        decoder.finish()?;
         Ok(ValueRecord { version, content })
     }
 }
@@ -121,16 +110,14 @@ impl Summary {
 
     /// Decodes a record of the kind `Value`.
     pub(super) fn decode(stored: Bytes) -> Result<Self, StorageError> {
-        let large = |decoder: &mut Decoder| {
-            Ok(Self {
-                version: Some(Version(decoder.varint()?)),
-                length: Some(decoder.varint()? as usize),
-                due_ms: decoder.varint()?,
-                small_value: None,
-            })
+        let large = |(version, length, due_ms)| Self {
+            version: Some(version),
+            length: Some(length),
+            due_ms,
+            small_value: None,
         };
         let summary = match stored.first() {
-            Some(&LARGE) => decode_with(stored.slice(1..), large),
+            Some(&LARGE) => codec::decode(&stored[1..]).map(large),
             _ => ValueRecord::decode(stored).map(Self::from),
         };
         summary.map_err(|e| damaged("value", e))
@@ -138,12 +125,7 @@ impl Summary {
 
     /// Encodes the summary of a large value.
     pub(super) fn encode(&self) -> Bytes {
-        encode_with(|buffer| {
-            buffer.put_u8(LARGE);
-            put_varint(buffer, self.version.unwrap_or_default().0);
-            put_varint(buffer, self.length.unwrap_or(0) as u64);
-            put_varint(buffer, self.due_ms);
-        })
+        codec::encode(&(LARGE, self.version.unwrap_or_default(), self.length.unwrap_or(0), self.due_ms))
     }
 
     pub(super) fn is_large(&self) -> bool {

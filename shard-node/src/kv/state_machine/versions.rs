@@ -5,9 +5,8 @@
 //!
 //! Versions must stay below [`Version::bound_at`] of the current time, because a restore starts there.
 
-use bytes::BytesMut;
-use fulcrum_cluster::record::{Decoder, Malformed, get_list, put_list, put_varint};
 use fulcrum_types::{Index, ReplicatedTime, Version};
+use serde::{Deserialize, Serialize};
 
 /// Least and most by which the base rises more than it must. The later batches of the same move then rarely need
 /// another row. Within this range, the margin ends at the bound of the current time.
@@ -16,7 +15,7 @@ const MARGIN: (u64, u64) = (1_000, 1_000_000);
 const HIGHEST_FLOOR: Version = Version(1 << 62);
 
 /// The version bases of a group, each with the first index at which it applies.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionBases(Vec<(Index, u64)>);
 
 impl VersionBases {
@@ -59,16 +58,5 @@ impl VersionBases {
     /// Like [`Self::raise_above`], for a floor that a client has chosen.
     pub(super) fn raise_for_restore(&mut self, index: Index, floor: Version, now: ReplicatedTime) -> bool {
         self.raise_above(index, floor.min(HIGHEST_FLOOR), now)
-    }
-
-    pub(super) fn put(&self, buffer: &mut BytesMut) {
-        put_list(buffer, &self.0, |buffer, (first, base)| {
-            put_varint(buffer, first.0);
-            put_varint(buffer, *base);
-        });
-    }
-
-    pub(super) fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
-        get_list(decoder, |decoder| Ok((Index(decoder.varint()?), decoder.varint()?))).map(Self)
     }
 }

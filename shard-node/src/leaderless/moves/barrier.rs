@@ -11,12 +11,13 @@ use super::super::LeaderlessService;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use crate::storage::{BatchId, Durability, Reader, Space, StateKind, state_key};
-use bytes::{BufMut, Bytes};
-use fulcrum_cluster::record::{Decoder, Malformed, decode_with, encode_with, put_bytes, put_varint};
+use bytes::Bytes;
 use fulcrum_replication::Header;
 use fulcrum_replication::leaderless::Clock;
 use fulcrum_replication::ordered::Body;
+use fulcrum_types::codec;
 use fulcrum_types::{GroupId, MapVersion, Member, Mono, NodeId, RequestError};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,34 +27,13 @@ const RESEND_AFTER: Duration = Duration::from_millis(100);
 const REPLY_MARGIN: Duration = Duration::from_millis(200);
 
 /// A probe, or the reply to it.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Probe {
     is_reply: bool,
     /// The sender's incarnation and a number that it uses once. A reply repeats the id of its probe.
     id: (u64, u64),
     map_version: MapVersion,
     clock: Clock,
-}
-
-impl Probe {
-    fn encode(&self) -> Body {
-        Body::MoveProbe(encode_with(|buffer| {
-            buffer.put_u8(self.is_reply.into());
-            for number in [self.id.0, self.id.1, self.map_version.0] {
-                put_varint(buffer, number);
-            }
-            put_bytes(buffer, &self.clock.encode());
-        }))
-    }
-
-    fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
-        Ok(Self {
-            is_reply: decoder.flag()?,
-            id: (decoder.varint()?, decoder.varint()?),
-            map_version: MapVersion(decoder.varint()?),
-            clock: Clock::decode(&decoder.bytes()?).ok_or(Malformed::Number)?,
-        })
-    }
 }
 
 /// A probe that a replica has not answered yet.
@@ -110,9 +90,9 @@ impl LeaderlessService {
     /// Reads the version of the oldest map with which the replica may serve.
     pub(in crate::leaderless) fn load_oldest_map(&mut self, node: &NodeContext) -> Result<(), ReplicaFault> {
         if let Some(record) = node.io.store.get(Space::State, &self.oldest_map_key())? {
-            let version = decode_with(record, Decoder::varint);
+            let version = codec::decode(&record);
             let damaged = |error| ReplicaFault::Damaged(format!("{}: oldest cluster map: {error}", self.id));
-            self.moves.oldest_map = MapVersion(version.map_err(damaged)?);
+            self.moves.oldest_map = version.map_err(damaged)?;
         }
         Ok(())
     }
@@ -120,8 +100,7 @@ impl LeaderlessService {
     /// Stages the promise never to serve with a map that is older than `version`.
     pub(super) fn raise_oldest_map(&mut self, node: &mut NodeContext, version: MapVersion) {
         self.moves.oldest_map = self.moves.oldest_map.max(version);
-        let record = encode_with(|buffer| put_varint(buffer, self.moves.oldest_map.0));
-        node.io.store.put(Space::State, self.oldest_map_key(), record);
+        node.io.store.put(Space::State, self.oldest_map_key(), codec::encode(&self.moves.oldest_map));
     }
 
     /// Whether the node has started with a map that may lack a seal which this replica has confirmed.
@@ -164,13 +143,13 @@ impl LeaderlessService {
     fn send_probe(&mut self, node: &mut NodeContext, to: NodeId, probe: Probe) {
         match to == node.io.node {
             true => self.on_probe(to, probe),
-            false => self.send(node, to, probe.encode()),
+            false => self.send(node, to, Body::MoveProbe(codec::encode(&probe))),
         }
     }
 
     /// Handles an encoded probe or reply. Ignores one that it cannot decode.
     pub(in crate::leaderless) fn receive_probe(&mut self, from: NodeId, encoded: Bytes) {
-        if let Ok(probe) = decode_with(encoded, Probe::get) {
+        if let Ok(probe) = codec::decode(&encoded) {
             self.on_probe(from, probe);
         }
     }

@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_cluster::record::{Decoder, Malformed, get_list, get_option, put_bytes, put_list, put_option, put_varint};
 use fulcrum_replication::leaderless::{Imported, Request, Table};
-use fulcrum_types::{DataId, Dot, Sibling, Slot};
+use fulcrum_types::Slot;
+use fulcrum_types::codec::{self, Malformed};
 
 /// The most that one step copies or deletes, whatever its budget. With one more object, a page still fits in a message.
 const TAKEN_MAX: usize = 1 << 20;
@@ -67,54 +67,22 @@ pub(super) fn slot_of(keyspace: &Keyspace, table: Table, key: &[u8]) -> Slot {
 
 /// Adds a mark to the records of a page. It has the empty key.
 pub(super) fn put_mark(records: &mut BytesMut, request: Request) {
-    put_bytes(records, &[]);
-    put_request(records, request);
-}
-
-fn put_request(buffer: &mut BytesMut, request: Request) {
-    put_varint(buffer, request.hash);
-    put_varint(buffer, request.sequence);
-}
-
-fn get_request(decoder: &mut Decoder) -> Result<Request, Malformed> {
-    let (hash, sequence) = (decoder.varint()?, decoder.varint()?);
-    Ok(Request { hash, sequence })
+    codec::put(records, &(Bytes::new(), request));
 }
 
 /// Adds a key with all its values to the records of a page.
-pub(super) fn put_object(records: &mut BytesMut, key: &[u8], values: &[Imported]) {
-    put_bytes(records, key);
-    put_list(records, values, |buffer, Imported { sibling, origin, request }| {
-        put_option(buffer, *request, put_request);
-        put_bytes(buffer, &sibling.value);
-        put_varint(buffer, sibling.written_at_ms);
-        put_varint(buffer, sibling.expires_at_ms);
-        put_option(buffer, *origin, |buffer, dot| {
-            put_varint(buffer, dot.actor.0);
-            put_varint(buffer, dot.counter);
-        });
-    });
+pub(super) fn put_object(records: &mut BytesMut, key: &Bytes, values: &[Imported]) {
+    codec::put(records, &(key, values));
 }
 
 /// Reads the records that [`put_object`] and [`put_mark`] have written.
-pub(super) fn content(records: Bytes) -> Result<Content, Malformed> {
-    let (mut decoder, mut content) = (Decoder::new(records), Content::default());
-    while !decoder.is_empty() {
-        match decoder.bytes()? {
-            key if key.is_empty() => content.marks.push(get_request(&mut decoder)?),
-            key => content.objects.push((key, get_list(&mut decoder, get_value)?)),
+pub(super) fn content(mut records: Bytes) -> Result<Content, Malformed> {
+    let mut content = Content::default();
+    while !records.is_empty() {
+        match codec::take_bytes(&mut records)? {
+            key if key.is_empty() => content.marks.push(codec::take(&mut records)?),
+            key => content.objects.push((key, codec::take(&mut records)?)),
         }
     }
     Ok(content)
-}
-
-fn get_value(decoder: &mut Decoder) -> Result<Imported, Malformed> {
-    let request = get_option(decoder, get_request)?;
-    let sibling =
-        Sibling { value: decoder.bytes()?, written_at_ms: decoder.varint()?, expires_at_ms: decoder.varint()? };
-    let origin = get_option(decoder, |decoder| {
-        let (actor, counter) = (DataId(decoder.varint()?), decoder.varint()?);
-        Ok(Dot { actor, counter })
-    })?;
-    Ok(Imported { sibling, origin, request })
 }

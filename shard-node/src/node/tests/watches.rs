@@ -2,8 +2,8 @@
 
 use super::fake::*;
 use crate::event::{Event, RequestId};
-use fulcrum_cluster::record::command::encode_move;
 use fulcrum_replication::{Answered as Permitted, Effect, Input, LogChange, ReadId, ReadPermit};
+use fulcrum_types::Command;
 use fulcrum_types::*;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -182,7 +182,7 @@ fn move_step(bench: &mut Bench, index: u64, step: MoveStep) {
     let change = LogChange::Append(vec![Entry {
         position: position(1, index),
         time: ReplicatedTime(1000 + index),
-        payload: Payload::Command(encode_move(&MoveOperation { id, request })),
+        payload: Payload::Command(Command::Move(Box::new(MoveOperation { id, request })).encode()),
     }]);
     let id = WriteId(index);
     commit(bench, Effect::Write { id, change }, Index(index));

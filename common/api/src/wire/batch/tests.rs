@@ -65,7 +65,6 @@ fn a_passthrough_response_is_encoded_like_an_ordinary_message() {
     let expected = expected.map(|(id, message, staleness_us, weaker)| internal::Response {
         id,
         result: Some(internal::response::Result::Passthrough(internal::Passthrough { message, staleness_us, weaker })),
-        receipt: None,
     });
     assert_eq!(builder.take().items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
 }
@@ -80,8 +79,8 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
     ];
     let mut builder = BatchBuilder::<internal::Response>::default();
     let about = About { staleness: Some(Duration::from_micros(5)), weaker: true };
-    builder.push_passthrough_many(300, &values, receipt.clone(), &about, Vec::new());
-    builder.push_passthrough_many::<v1::Value>(1, &[], receipt.clone(), &About::default(), Vec::new());
+    builder.push_passthrough_many(300, &values, receipt.clone(), &about, Bytes::new());
+    builder.push_passthrough_many::<v1::Value>(1, &[], receipt.clone(), &About::default(), Bytes::new());
     let message = |value| v1::GetResponse {
         value,
         receipt: Some(receipt.clone()),
@@ -96,9 +95,8 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
             messages,
             staleness_us,
             weaker,
-            errors: Vec::new(),
+            errors: Bytes::new(),
         })),
-        receipt: None,
     });
     let answers: ResponseBatch = expected.iter().cloned().collect();
     let built = builder.take();
@@ -111,7 +109,7 @@ fn coalesced_writes_return_one_response_each_and_the_positions_of_failed_ones() 
     let receipt = v1::Receipt { index: 7, ..Default::default() };
     let applied = v1::write_outcome::Outcome::Applied(v1::write_outcome::Applied { version: 7, existed: true });
     let outcome = v1::WriteOutcome { outcome: Some(applied) };
-    let errors = vec![internal::OperationError { number: 1, error: Some(v1::Error::default()) }];
+    let errors = Bytes::from("encoded errors");
     let mut builder = BatchBuilder::<internal::Response>::default();
     let outcomes = [Some(outcome.clone()), None];
     builder.push_passthrough_many(300, &outcomes, receipt.clone(), &About::default(), errors.clone());

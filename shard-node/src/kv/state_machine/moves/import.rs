@@ -9,60 +9,25 @@ use crate::kv::state_machine::transactions::Marker;
 use crate::kv::state_machine::value::{Content, Summary, ValueRecord};
 use crate::kv::state_machine::{Moment, StateMachine, damaged};
 use crate::storage::{StorageError, Store};
-use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_cluster::record::slot_move::put_optional_bytes;
-use fulcrum_cluster::record::{Decoder, Malformed, get_option, put_bytes};
+use bytes::Bytes;
+use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{Index, MovePage};
+use serde::{Deserialize, Serialize};
 
 /// A record in a page.
-pub(super) enum MovedRecord {
+#[derive(Serialize, Deserialize)]
+pub(in crate::kv::state_machine) enum MovedRecord {
     /// A key with its encoded value or tombstone. `None` if the source no longer has a record of the key.
     Key(Bytes, Option<Bytes>),
     Client(MovedClient),
     Marker(Marker),
 }
 
-/// Tags of [`MovedRecord`].
-mod tag {
-    pub(super) const KEY: u8 = 1;
-    pub(super) const CLIENT: u8 = 2;
-    pub(super) const MARKER: u8 = 3;
-}
-
-impl MovedRecord {
-    pub(super) fn put(&self, buffer: &mut BytesMut) {
-        match self {
-            MovedRecord::Key(key, record) => {
-                buffer.put_u8(tag::KEY);
-                put_bytes(buffer, key);
-                put_optional_bytes(buffer, record.as_ref());
-            }
-            MovedRecord::Client(client) => {
-                buffer.put_u8(tag::CLIENT);
-                client.put(buffer);
-            }
-            MovedRecord::Marker(marker) => {
-                buffer.put_u8(tag::MARKER);
-                marker.put(buffer);
-            }
-        }
-    }
-
-    fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
-        Ok(match decoder.u8()? {
-            tag::KEY => MovedRecord::Key(decoder.bytes()?, get_option(decoder, Decoder::bytes)?),
-            tag::CLIENT => MovedRecord::Client(MovedClient::get(decoder)?),
-            tag::MARKER => MovedRecord::Marker(Marker::get(decoder)?),
-            other => return Err(Malformed::Tag(other)),
-        })
-    }
-}
-
 /// Checks the records of a page before it enters the log. A malformed page would stop every replica.
 pub(in crate::kv) fn check_records(page: &MovePage) -> Result<(), Malformed> {
-    let mut decoder = Decoder::new(page.records.clone());
-    while !decoder.is_empty() {
-        if let MovedRecord::Key(_, Some(record)) = MovedRecord::get(&mut decoder)? {
+    let mut rest = page.records.clone();
+    while !rest.is_empty() {
+        if let MovedRecord::Key(_, Some(record)) = codec::take(&mut rest)? {
             ValueRecord::decode(record)?;
         }
     }
@@ -88,14 +53,13 @@ impl StateMachine {
         }
         incoming.imported = page.read_at.index;
         incoming.shift_ms = incoming.shift_ms.max(page.shift_ms.try_into().unwrap_or(0));
-        // Copy the key, because it shares the memory of the whole page.
-        incoming.copy_start = copy_start.and(page.next.as_deref()).map(Bytes::copy_from_slice);
+        incoming.copy_start = copy_start.and(page.next.clone());
         let moving = incoming.moving;
         // `Adopt` raises the base exactly. Raise it now too, because a forced start can end a move without `Adopt`.
         self.ownership.bases.raise_above(moment.index, page.settled, moment.time);
-        let mut decoder = Decoder::new(page.records.clone());
-        while !decoder.is_empty() {
-            match MovedRecord::get(&mut decoder).map_err(|e| damaged("imported page", e))? {
+        let mut rest = page.records.clone();
+        while !rest.is_empty() {
+            match codec::take(&mut rest).map_err(|e| damaged("imported page", e))? {
                 // A late duplicate of a page must not overwrite a key that this group has adopted meanwhile.
                 MovedRecord::Key(key, _) if !moving.contains(self.slot_of(&key)) => {}
                 MovedRecord::Key(key, record) => {

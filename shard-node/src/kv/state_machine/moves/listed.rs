@@ -7,9 +7,9 @@ use super::ownership::Task;
 use crate::kv::state_machine::StateMachine;
 use crate::storage::{Space, StateKind, Store, state_key};
 use bytes::Bytes;
-use fulcrum_cluster::record::transaction::{get_id, put_id};
-use fulcrum_cluster::record::{Decoder, Malformed, encode_with, put_varint};
+use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{ClientId, Index, Slot, TransactionId};
+use serde::{Deserialize, Serialize};
 
 /// The first bytes of the list's keys. No slot has this number.
 const LIST: [u8; 2] = [u8::MAX; 2];
@@ -19,7 +19,7 @@ const LIST: [u8; 2] = [u8::MAX; 2];
 pub(super) const LIST_BUDGET_MIN: usize = 8 * 1024;
 
 /// A record that a move must copy.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(in crate::kv::state_machine) enum Listed {
     /// The outcomes of the request with this sequence number.
     Outcome(ClientId, u64),
@@ -37,29 +37,9 @@ pub(super) fn list_start(index: Index) -> Vec<u8> {
 }
 
 impl Listed {
-    fn encode(self) -> Bytes {
-        encode_with(|buffer| match self {
-            Listed::Outcome(client, sequence) => {
-                [0, client.0, sequence].into_iter().for_each(|n| put_varint(buffer, n))
-            }
-            Listed::Mark(client) => [1, client.0].into_iter().for_each(|n| put_varint(buffer, n)),
-            Listed::Transaction(id) | Listed::ImportedMarker(id) => {
-                put_varint(buffer, 2 + u64::from(matches!(self, Listed::ImportedMarker(_))));
-                put_id(buffer, id);
-            }
-        })
-    }
-
     /// Decodes a key of the list, without the prefix of state keys.
-    pub(super) fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
-        let _list_and_index = (decoder.u8()?, decoder.u8()?, decoder.u64()?);
-        Ok(match decoder.u8()? {
-            0 => Listed::Outcome(ClientId(decoder.varint()?), decoder.varint()?),
-            1 => Listed::Mark(ClientId(decoder.varint()?)),
-            2 => Listed::Transaction(get_id(decoder)?),
-            3 => Listed::ImportedMarker(get_id(decoder)?),
-            other => return Err(Malformed::Tag(other)),
-        })
+    pub(super) fn from_key(own: &[u8]) -> Result<Self, Malformed> {
+        codec::decode(own.get(LIST.len() + size_of::<Index>()..).ok_or(Malformed::TooShort)?)
     }
 }
 
@@ -73,7 +53,7 @@ impl StateMachine {
     pub(in crate::kv::state_machine) fn listed_key(&self, index: Index, listed: Listed) -> Option<Bytes> {
         let is_listed = matches!(&self.ownership.task, Task::Source(outgoing) if index > outgoing.begun.index);
         is_listed.then(|| {
-            let own = [&list_start(index)[..], &listed.encode()].concat();
+            let own = [&list_start(index)[..], &codec::encode(&listed)].concat();
             state_key(self.group, self.generation, StateKind::Touched, &own)
         })
     }

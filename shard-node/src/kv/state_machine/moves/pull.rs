@@ -11,12 +11,12 @@ use super::{STEP_BYTES_MAX, TOUCHED_PREFIX, skip_cost, touched_end, touched_key}
 use crate::kv::state_machine::retry::MovedClient;
 use crate::kv::state_machine::transactions::id_from_key;
 use crate::kv::state_machine::value::Summary;
-use crate::kv::state_machine::{StateMachine, damaged};
+use crate::kv::state_machine::{StateMachine, damaged, key_numbers};
 use crate::storage::{
     BYTES_PER_WORK, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
 use bytes::{Bytes, BytesMut};
-use fulcrum_cluster::record::{Decoder, Malformed, decode_with};
+use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
 use std::ops::ControlFlow;
 
@@ -57,7 +57,7 @@ impl PageBuilder {
     }
 
     fn push(&mut self, record: &MovedRecord) {
-        record.put(&mut self.records);
+        codec::put(&mut self.records, record);
         self.keys += u32::from(matches!(record, MovedRecord::Key(..)));
         self.overhead += RECORD_COST;
     }
@@ -191,21 +191,23 @@ impl StateMachine {
         after: Index,
         start: &[u8],
     ) -> Section {
-        type Decode = fn(&mut Decoder) -> Result<Listed, Malformed>;
+        type Decode = fn(&[u8]) -> Result<Listed, Malformed>;
         if section == section::LISTED {
             page.budget = page.budget.max(LIST_BUDGET_MIN);
         }
         let (kind, first, decode): (_, _, Decode) = match section {
-            section::OUTCOMES => {
-                (StateKind::Outcome, vec![], |key| Ok(Listed::Outcome(ClientId(key.u64()?), key.u64()?)))
-            }
+            section::OUTCOMES => (StateKind::Outcome, vec![], |key| {
+                key_numbers(key).map(|[id, sequence]| Listed::Outcome(ClientId(id), sequence))
+            }),
             // The record with the empty key is not a client.
-            section::MARKS => (StateKind::Client, vec![0], |key| Ok(Listed::Mark(ClientId(key.u64()?)))),
+            section::MARKS => {
+                (StateKind::Client, vec![0], |key| key_numbers(key).map(|[id]| Listed::Mark(ClientId(id))))
+            }
             section::OWN_MARKERS => (StateKind::Transaction, vec![], |key| id_from_key(key).map(Listed::Transaction)),
             section::IMPORTED_MARKERS => {
                 (StateKind::ImportedMarker, vec![], |key| id_from_key(key).map(Listed::ImportedMarker))
             }
-            _ => (StateKind::Touched, list_start(after.next()), Listed::get),
+            _ => (StateKind::Touched, list_start(after.next()), Listed::from_key),
         };
         let first = state_key(self.group, self.generation, kind, first.as_slice().max(start));
         let (_, end) = state_range(self.group, self.generation, kind);
@@ -228,7 +230,7 @@ impl StateMachine {
                 page.overhead += skip_cost(&key, &[]);
                 continue;
             };
-            let moved = match decode_with(own, decode).map_err(|e| damaged("key of a moving record", e))? {
+            let moved = match decode(&own).map_err(|e| damaged("key of a moving record", e))? {
                 Listed::Outcome(id, sequence) => client(id, Some(sequence))?,
                 Listed::Mark(id) => client(id, None)?,
                 Listed::Transaction(id) => marker(id, true)?,

@@ -3,16 +3,14 @@
 //! A slot takes its outcomes along. The low-water marks of its clients move too, because the destination must reject a
 //! late duplicate whose outcome the source has deleted. A mark is valid in all groups, so marks merge by their maximum.
 
-use super::record::{Recorded, get_outcomes, put_outcomes, slot_bit};
+use super::record::{Recorded, slot_bit};
 use crate::kv::state_machine::StateMachine;
 use crate::storage::{StorageError, Store};
-use bytes::BytesMut;
-use fulcrum_cluster::record::{
-    Decoder, Malformed, decode_with, encode_with, get_option, put_bytes, put_option, put_varint,
-};
 use fulcrum_types::{ClientId, ReplicatedTime, SlotSet};
+use serde::{Deserialize, Serialize};
 
 /// A client's low-water mark, and optionally the outcomes of one of its requests in the moving slots.
+#[derive(Serialize, Deserialize)]
 pub(in crate::kv::state_machine) struct MovedClient {
     id: ClientId,
     low_water: u64,
@@ -27,28 +25,6 @@ impl MovedClient {
     /// Returns the slot bits that [`StateMachine::export_client`] needs for a set of moving slots.
     pub(in crate::kv::state_machine) fn slot_bits(moving: &SlotSet) -> u64 {
         moving.iter().map(slot_bit).fold(0, |bits, bit| bits | bit)
-    }
-
-    pub(in crate::kv::state_machine) fn put(&self, buffer: &mut BytesMut) {
-        for number in [self.id.0, self.low_water, self.life_ms, self.slots] {
-            put_varint(buffer, number);
-        }
-        put_option(buffer, self.request.as_ref(), |buffer, (sequence, outcomes)| {
-            put_varint(buffer, *sequence);
-            put_bytes(buffer, &encode_with(|buffer| put_outcomes(buffer, outcomes.iter().cloned())));
-        });
-    }
-
-    pub(in crate::kv::state_machine) fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
-        Ok(Self {
-            id: ClientId(decoder.varint()?),
-            low_water: decoder.varint()?,
-            life_ms: decoder.varint()?,
-            slots: decoder.varint()?,
-            request: get_option(decoder, |decoder| {
-                Ok((decoder.varint()?, decode_with(decoder.bytes()?, get_outcomes)?))
-            })?,
-        })
     }
 }
 

@@ -7,10 +7,10 @@
 use super::record::Client;
 use crate::kv::state_machine::due::{Due, NEVER, due};
 use crate::kv::state_machine::moves::Listed;
-use crate::kv::state_machine::{StateMachine, damaged, millis};
+use crate::kv::state_machine::{StateMachine, damaged, key_numbers, millis};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store};
 use bytes::Bytes;
-use fulcrum_cluster::record::{Decoder, decode_with};
+use fulcrum_types::codec;
 use fulcrum_types::{ClientId, Index, ReplicatedTime};
 
 impl StateMachine {
@@ -58,7 +58,7 @@ impl StateMachine {
         self.retries.next_due_ms = next_ms;
         let mut left = most;
         for entry in entries {
-            let id = decode_with(entry.own, Decoder::u64).map_err(|e| damaged("client expiry index", e))?;
+            let [id] = key_numbers(&entry.own).map_err(|e| damaged("client expiry index", e))?;
             if left == 0 || !self.visit(store, ClientId(id), entry.at_ms, now_ms, &mut left)? {
                 self.retries.next_due_ms = self.retries.next_due_ms.min(entry.at_ms);
                 break;
@@ -116,10 +116,10 @@ impl StateMachine {
         let records = store.range(Space::State, &first, &last).take(most);
         let records = records.collect::<Result<Vec<_>, _>>()?;
         let deleted = records.len();
-        for (key, value) in records {
+        for (key, mut value) in records {
             let wrong = |e| damaged("outcome", e);
-            let sequence = decode_with(key.slice(STATE_PREFIX + 8..), Decoder::u64).map_err(wrong)?;
-            let index = Index(Decoder::new(value).varint().map_err(wrong)?);
+            let [_, sequence] = key_numbers(&key[STATE_PREFIX..]).map_err(wrong)?;
+            let index: Index = codec::take(&mut value).map_err(wrong)?;
             self.unlist(store, index, Listed::Outcome(id, sequence));
             store.delete(Space::State, key);
             client.stored.start = sequence + 1;

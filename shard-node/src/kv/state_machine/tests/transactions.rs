@@ -103,7 +103,7 @@ fn yes(participant: Participant, version: u64) -> CommittedPart {
 
 impl Bench {
     fn command(&mut self, time: u64, command: Command) -> ApplyOutcome {
-        assert_eq!(Command::decode(command.encode()).as_ref(), Ok(&command));
+        assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
         self.apply(time, Payload::Command(command.encode())).unwrap()
     }
 

@@ -2,14 +2,13 @@
 //! decision is known.
 
 use super::Moment;
-use super::codec::{ID_BYTES, id_from_key, id_key};
+use super::keys::{ID_BYTES, id_from_key, id_key};
 use super::record::Prepared;
 use crate::kv::state_machine::annotation::Became;
 use crate::kv::state_machine::value::{Content, ValueRecord};
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_cluster::record::Decoder;
 use fulcrum_types::{
     Fingerprint, KeyWrite, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId, Version, Versioned,
 };
@@ -165,8 +164,7 @@ fn observed(record: Option<ValueRecord>, at: ReplicatedTime) -> Observed {
 }
 
 pub(super) fn decode(intent: Bytes) -> Result<(TransactionId, ValueRecord), StorageError> {
-    let mut decoder = Decoder::new(intent);
     let wrong = |e| damaged("intent", e);
-    let id = id_from_key(&mut decoder).map_err(wrong)?;
-    Ok((id, ValueRecord::decode(decoder.rest()).map_err(wrong)?))
+    let id = id_from_key(intent.get(..ID_BYTES).unwrap_or_default()).map_err(wrong)?;
+    Ok((id, ValueRecord::decode(intent.slice(ID_BYTES..)).map_err(wrong)?))
 }

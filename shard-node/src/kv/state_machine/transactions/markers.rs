@@ -6,18 +6,20 @@
 //! it can be a participant of the same transaction.
 
 use super::Moment;
-use super::codec::id_key;
+use super::keys::id_key;
 use super::record::{Committed, TransactionRecord};
-use crate::kv::state_machine::{StateMachine, damaged};
-use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
-use bytes::{Bytes, BytesMut};
-use fulcrum_cluster::record::transaction::{get_id, put_id};
-use fulcrum_cluster::record::{Decoder, Malformed, put_bytes};
+use crate::kv::state_machine::{StateMachine, read_decoded};
+use crate::storage::{Space, StateKind, StorageError, Store, state_key};
+use bytes::Bytes;
+use fulcrum_types::codec;
 use fulcrum_types::{SlotSet, TransactionId};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// How a transaction ended in a group. The record is never `Prepared`.
+#[derive(Serialize, Deserialize)]
 pub(in crate::kv::state_machine) struct Marker {
     id: TransactionId,
+    #[serde(deserialize_with = "ended")]
     record: TransactionRecord,
 }
 
@@ -25,16 +27,10 @@ impl Marker {
     fn of(id: TransactionId, record: TransactionRecord) -> Option<Self> {
         (!matches!(record, TransactionRecord::Prepared(_))).then_some(Self { id, record })
     }
+}
 
-    pub(in crate::kv::state_machine) fn put(&self, buffer: &mut BytesMut) {
-        put_id(buffer, self.id);
-        put_bytes(buffer, &self.record.encode());
-    }
-
-    pub(in crate::kv::state_machine) fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
-        let (id, record) = (get_id(decoder)?, TransactionRecord::decode(decoder.bytes()?)?);
-        Self::of(id, record).ok_or(Malformed::Number)
-    }
+fn ended<'de, D: Deserializer<'de>>(from: D) -> Result<TransactionRecord, D::Error> {
+    codec::checked(from, |record| !matches!(record, TransactionRecord::Prepared(_)))
 }
 
 /// Of two imported markers of one transaction, the group keeps the one with the higher rank.
@@ -55,8 +51,7 @@ impl StateMachine {
         if !self.has_moved() {
             return Ok(None);
         }
-        let found = store.get(Space::State, &self.imported_key(id))?;
-        found.map(TransactionRecord::decode).transpose().map_err(|e| damaged("imported marker", e))
+        read_decoded(store, &self.imported_key(id), "imported marker")
     }
 
     /// The record that applies to this group as a participant: its own, or else an imported one.

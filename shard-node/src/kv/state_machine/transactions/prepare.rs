@@ -11,7 +11,7 @@ use super::{Age, Moment, decided, vote};
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection, StateMachine};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
-use fulcrum_cluster::record::command::writes_of;
+use fulcrum_types::command::writes_of;
 use fulcrum_types::{
     AbortCause, CommittedPart, Decision, Part, Participant, PrepareRequest, Priority, Transact, TransactionId, Vote,
     WriteOp,
@@ -165,7 +165,7 @@ impl StateMachine {
             return self.commit_at_home(store, moment, request);
         }
         let version = moment.version;
-        self.promise(store, moment, request, keys)?;
+        self.promise(store, moment, request, keys);
         Ok(vote(Vote::Prepared { version }))
     }
 
@@ -203,18 +203,12 @@ impl StateMachine {
         Ok(())
     }
 
-    fn promise(
-        &mut self,
-        store: &mut Store,
-        moment: Moment,
-        request: &PrepareRequest,
-        keys: LockKeys,
-    ) -> Result<(), StorageError> {
+    fn promise(&mut self, store: &mut Store, moment: Moment, request: &PrepareRequest, keys: LockKeys) {
         let version = moment.version;
         for write in &request.part.writes {
             self.store_intent(store, request.id, version, moment.time, write);
         }
-        let record = TransactionRecord::Prepared(Prepared {
+        let prepared = Prepared {
             version,
             priority: request.priority,
             fingerprint: request.fingerprint,
@@ -224,20 +218,11 @@ impl StateMachine {
             bytes: bytes_of(&request.part),
             exclusive: keys.exclusive,
             shared: keys.shared,
-        });
-        let encoded = record.encode();
-        self.put_transaction(store, request.id, encoded.clone());
-        // Decode the record that was just encoded, so that the lock keys point into the record's small buffer. The
-        // command's keys may be slices of a large message. Using them as lock keys would keep that whole message in
-        // memory.
-        if let TransactionRecord::Prepared(prepared) =
-            TransactionRecord::decode(encoded).map_err(|e| crate::kv::state_machine::damaged("transaction", e))?
-        {
-            self.index_open(store, request.id, true);
-            self.transactions.hold(request.id, Arc::new(prepared));
-        }
+        };
+        self.put_transaction(store, request.id, TransactionRecord::Prepared(prepared.clone()).encode());
+        self.index_open(store, request.id, true);
+        self.transactions.hold(request.id, Arc::new(prepared));
         self.transactions.events.push(TransactionEvent::Prepared(request.id));
-        Ok(())
     }
 
     /// Checks `keys` for lock conflicts. Without a `rank`, the request waits for any holder. With a `rank`, wait-die

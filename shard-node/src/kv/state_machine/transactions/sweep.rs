@@ -2,13 +2,12 @@
 //! bounded number of records.
 
 use super::Moment;
-use super::codec::{ID_BYTES, id_from_key, id_key};
+use super::keys::{ID_BYTES, id_from_key, id_key};
 use super::record::{Committed, TransactionRecord};
 use crate::kv::state_machine::due::{Due, due};
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
-use fulcrum_cluster::record::Decoder;
 use fulcrum_types::{ReplicatedTime, TransactionId};
 
 impl StateMachine {
@@ -71,7 +70,8 @@ impl StateMachine {
         self.transactions.next_due_ms = next_ms;
         for entry in entries {
             let is_imported = entry.own.len() > ID_BYTES;
-            let id = id_from_key(&mut Decoder::new(entry.own)).map_err(|e| damaged("transaction expiry index", e))?;
+            let id = id_from_key(entry.own.get(..ID_BYTES).unwrap_or_default());
+            let id = id.map_err(|e| damaged("transaction expiry index", e))?;
             store.delete(Space::State, entry.index_key);
             match is_imported {
                 true => self.outlive_marker(store, id, entry.at_ms)?,

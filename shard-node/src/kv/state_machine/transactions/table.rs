@@ -1,13 +1,12 @@
 //! The open transactions of a group, in memory. Opening a state reads their records, and no others.
 
-use super::codec::id_from_key;
+use super::keys::id_from_key;
 use super::locks::{Locks, Mode};
 use super::record::{Committed, Prepared, TransactionRecord};
 use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::first_due;
 use crate::kv::state_machine::retry::Place;
 use crate::storage::{Reader, Space, StateKind, StorageError, state_range};
-use fulcrum_cluster::record::Decoder;
 use fulcrum_types::{AbortCause, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,8 +52,7 @@ impl Table {
         let mut table = Table { next_due_ms: first_due(reader, place, StateKind::TransactionDue)?, ..Table::default() };
         let (start, end) = state_range(place.group, place.generation, StateKind::OpenTransaction);
         for record in reader.range(Space::State, &start, &end) {
-            let mut key = Decoder::new(record?.0.slice(start.len()..));
-            let id = id_from_key(&mut key).map_err(|e| damaged("open transaction", e))?;
+            let id = id_from_key(&record?.0[start.len()..]).map_err(|e| damaged("open transaction", e))?;
             match super::find(reader, place.group, place.generation, id)? {
                 Some(TransactionRecord::Prepared(prepared)) => table.hold(id, Arc::new(prepared)),
                 Some(TransactionRecord::Committed(committed)) if committed.unresolved => {

@@ -1,7 +1,8 @@
 //! Transaction ids in keys of the state.
 
-use fulcrum_cluster::record::{Decoder, Malformed};
+use crate::kv::state_machine::key_numbers;
 use fulcrum_types::TransactionId;
+use fulcrum_types::codec::Malformed;
 
 /// Length of a transaction id in a key, in bytes.
 pub(super) const ID_BYTES: usize = 24;
@@ -16,6 +17,6 @@ pub(super) fn id_key(id: TransactionId) -> [u8; ID_BYTES] {
 }
 
 /// Decodes the output of [`id_key`].
-pub(in crate::kv::state_machine) fn id_from_key(decoder: &mut Decoder) -> Result<TransactionId, Malformed> {
-    Ok(TransactionId::new(decoder.u64()?, decoder.u64()?, decoder.u64()?))
+pub(in crate::kv::state_machine) fn id_from_key(own: &[u8]) -> Result<TransactionId, Malformed> {
+    key_numbers(own).map(|[begun_at_ms, client, sequence]| TransactionId::new(begun_at_ms, client, sequence))
 }

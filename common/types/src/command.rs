@@ -1,0 +1,135 @@
+//! Commands of the state machine. Log entries contain them.
+//!
+//! A replica that finds an unknown command in its log stops with an error, because skipping the command would make the
+//! replica differ from its peers. The primary checks the field `seen` of a request before it proposes the command. The
+//! state machine ignores that field.
+
+use crate::codec::{self, FORMAT, Malformed};
+use crate::{
+    CutStep, Decide, IdempotencyKey, KeyWrite, MoveOperation, Part, Participant, PrepareRequest, Resolution, Transact,
+    TransactionId, WriteOp, WriteRequest,
+};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// Positions of [`Command::Write`] and [`Command::Move`] among the variants.
+const WRITE: u8 = 0;
+const MOVE: u8 = 7;
+
+/// A command of the state machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// One or more write requests. Multiple requests form a coalesced request: they write different keys, and each is
+    /// evaluated independently.
+    Write(#[serde(deserialize_with = "codec::non_empty")] Vec<WriteRequest>),
+    /// A transaction that touches only this group.
+    Transact {
+        /// The group that runs the transaction.
+        at: Participant,
+        /// The transaction.
+        request: Box<Transact>,
+    },
+    /// Prepares a transaction.
+    Prepare {
+        /// The transaction's part in this group.
+        request: Box<PrepareRequest>,
+        /// An older transaction that is waiting for a lock that this prepare needs. If this field is set, the group
+        /// rejects the prepare, so that the prepare does not take the lock ahead of the older transaction.
+        give_way: Option<TransactionId>,
+    },
+    /// Records the decision to abort a transaction, unless the transaction is already decided.
+    Decide(Decide),
+    /// Applies decisions to prepared transactions.
+    Resolve(Vec<Resolution>),
+    /// Records that all participants have resolved these committed transactions.
+    Forget(Vec<TransactionId>),
+    /// A step of a backup cut.
+    Cut(CutStep),
+    /// A step of a slot move.
+    Move(Box<MoveOperation>),
+}
+
+impl Command {
+    /// Whether an encoded command is a step of a transaction or of a backup cut.
+    #[must_use]
+    pub fn is_transactional(encoded: &[u8]) -> bool {
+        !encoded.starts_with(&[FORMAT, WRITE])
+    }
+
+    /// Whether an encoded command is a step of a slot move.
+    #[must_use]
+    pub fn is_move(encoded: &[u8]) -> bool {
+        encoded.starts_with(&[FORMAT, MOVE])
+    }
+
+    /// Encodes the command for a log entry.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        codec::encode_versioned(self)
+    }
+
+    /// Decodes the output of [`Command::encode`].
+    ///
+    /// # Errors
+    /// The command is damaged, or a newer release encoded it.
+    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        codec::decode_versioned(bytes)
+    }
+
+    /// Returns the writes that take effect when this command is applied. A prepare returns its writes only in the
+    /// transaction's home group, where the prepare is also the commit.
+    #[must_use]
+    pub fn into_writes(self) -> Vec<WriteOp> {
+        self.into_keyed_writes().into_iter().map(|(_, op)| op).collect()
+    }
+
+    /// Like [`Command::into_writes`], with the idempotency key of each write.
+    #[must_use]
+    pub fn into_keyed_writes(self) -> Vec<(Option<IdempotencyKey>, WriteOp)> {
+        match self {
+            Command::Write(requests) => {
+                let keyed = |WriteRequest { idempotency, ops, .. }| ops.into_iter().map(move |op| (idempotency, op));
+                requests.into_iter().flat_map(keyed).collect()
+            }
+            Command::Transact { request, .. } => writes_of(&request.part).into_iter().map(|op| (None, op)).collect(),
+            Command::Prepare { request, .. } if request.decides() => {
+                writes_of(&request.part).into_iter().map(|op| (None, op)).collect()
+            }
+            Command::Prepare { .. }
+            | Command::Decide(_)
+            | Command::Resolve(_)
+            | Command::Forget(_)
+            | Command::Cut(_)
+            | Command::Move(_) => Vec::new(),
+        }
+    }
+}
+
+/// Converts the writes of one participant's part of a transaction to unconditional write operations.
+#[must_use]
+pub fn writes_of(part: &Part) -> Vec<WriteOp> {
+    let op = |write: &KeyWrite| WriteOp::new(write.key.clone(), write.mutation.clone());
+    part.writes.iter().map(op).collect()
+}
+
+/// Encodes write requests as a [`Command::Write`].
+#[must_use]
+pub fn encode_writes(requests: &[WriteRequest]) -> Bytes {
+    codec::encode_versioned(&(WRITE, requests))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MoveId, MoveRequest, MoveStep};
+
+    #[test]
+    fn the_kind_of_a_command_is_known_without_decoding() {
+        let requests = vec![WriteRequest::new(None, Vec::new())];
+        let write = encode_writes(&requests);
+        assert_eq!(Command::decode(&write), Ok(Command::Write(requests)));
+        let request = MoveRequest::Step(MoveStep::Unseal { round: 1 });
+        let step = Command::Move(Box::new(MoveOperation { id: MoveId(1), request })).encode();
+        assert!(Command::is_move(&step) && !Command::is_move(&write) && !Command::is_transactional(&write));
+    }
+}
