@@ -11,15 +11,14 @@
 //! `contents` builds the response. `in_doubt` lists unfinished transactions: it asks all groups directly, without the
 //! core.
 //!
-//! A router runs a coordinator in its own process. `server` runs one as a separate process. `docs/reference/transactions.md`
-//! lists the commands, the states and every crash point.
+//! A router runs a coordinator in its own process. `server` runs one as a separate process.
+//! `docs/reference/transactions.md` lists the commands, the states and every crash point.
 //!
 //! **A coordinator has no durable state.** The groups' logs hold everything that must survive a crash, and a restarted
 //! coordinator starts empty. If a coordinator stops sending heartbeats, its participants ask the home group to record
 //! an abort. If a commit stays unresolved, the home group notifies the participants. A client can retry a request with
 //! the same transaction id at any coordinator. The retry returns the outcome or completes the transaction.
 
-mod config;
 mod contents;
 mod coordinator;
 mod effects;
@@ -38,11 +37,10 @@ mod slot_history;
 mod tests;
 mod traces;
 
-pub use config::CoordinatorConfig;
 pub use coordinator::{Bounds, Coordinator};
 pub use metrics::Metrics;
 pub use plan::plan;
-pub use server::RunningCoordinator;
+pub use server::start;
 pub use service::TransactionsService;
 
 /// The contents of a transaction, as input of [`plan()`].

@@ -2,14 +2,11 @@
 
 mod settings;
 
-use crate::settings::CoordinatorArguments;
-use crate::settings::CoordinatorSettings;
+use crate::settings::{CoordinatorArguments, CoordinatorSettings};
 use clap::Parser;
 use fulcrum_api::SystemClock;
-use fulcrum_coordinator::RunningCoordinator;
-use fulcrum_metadata::StartError;
-use fulcrum_server::process::waiting;
-use fulcrum_server::process::{ExitReason, Signals, announce, run};
+use fulcrum_server::config::load;
+use fulcrum_server::process::{ExitReason, Signals, announce, run, waiting};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -18,30 +15,19 @@ use std::sync::Arc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let settings = CoordinatorSettings::load(&CoordinatorArguments::parse());
-    let settings = settings.map_err(|error| StartError::from(error).into());
+    let arguments = CoordinatorArguments::parse();
+    let settings = load::<CoordinatorSettings>(arguments.common.config.as_deref(), &arguments.overrides());
     run("fulcrum-coordinator", settings, |settings| settings.telemetry.clone(), serve)
 }
 
 /// Serves until a signal stops the process or the coordinator fails.
 async fn serve(settings: CoordinatorSettings, mut signals: Signals) -> Result<(), ExitReason> {
-    let cluster = settings.cluster().map_err(StartError::from)?;
     let coordinator = settings.coordinator();
-    let sources =
-        waiting::Sources { etcd: settings.etcd, nodes: settings.nodes, tls: settings.tls, auth: settings.auth };
     let store = tokio::select! {
-        store = waiting::for_metadata(sources, cluster, coordinator.metrics_listen) => store?,
+        store = waiting::for_metadata(settings.sources()) => store?,
         () = signals.next() => return Ok(()),
     };
-    let coordinator = RunningCoordinator::start(coordinator, store, Arc::new(SystemClock)).await?;
+    let coordinator = fulcrum_coordinator::start(coordinator, store, Arc::new(SystemClock)).await?;
     announce("coordinator", coordinator.address(), coordinator.metrics_address(), None)?;
-    tokio::select! {
-        ended = coordinator.ended() => return Err(ExitReason::of_end(ended)),
-        () = signals.next() => {}
-    }
-    // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
-    // requests to etcd.
-    let stopping = tokio::task::spawn_blocking(move || coordinator.shutdown());
-    let stopped = signals.while_stopping(stopping).await?;
-    stopped.map_err(|error| ExitReason::Service(format!("the coordinator did not shut down cleanly: {error}")))
+    signals.supervise(coordinator, ()).await
 }

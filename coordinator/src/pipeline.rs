@@ -34,7 +34,7 @@ pub(crate) async fn serve(
     let mut in_flight = FuturesUnordered::new();
     let mut ready = BatchBuilder::for_responses();
     let mut open = true;
-    let lifecycle = service.lifecycle().clone();
+    let lifecycle = service.lifecycle.clone();
     let mut stopped = pin!(lifecycle.stopped());
     while open || !in_flight.is_empty() {
         tokio::select! {

@@ -1,6 +1,7 @@
 //! The public transactions API: decodes requests, computes deadlines, calls the coordinator and encodes responses.
 
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Bounds, Coordinator};
+use crate::metrics::Metrics;
 use crate::pipeline;
 use fulcrum_api::budget::Account;
 use fulcrum_api::trace::{self, Span, SpanSide};
@@ -13,6 +14,7 @@ use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
+use fulcrum_server::server::ServerContext;
 use fulcrum_types::{CommitRequest, OutcomeRequest, RequestError, ResolveRequest, TraceContext, TransactionRead};
 use futures::stream::BoxStream;
 use prost::Message;
@@ -34,20 +36,19 @@ pub struct TransactionsService {
     coordinator: Coordinator,
     audit: Audit,
     default_deadline: Duration,
-    lifecycle: Lifecycle,
+    pub(crate) lifecycle: Lifecycle,
 }
 
 impl TransactionsService {
-    /// Creates the service. Its streams end when `lifecycle` stops.
-    /// Serve it behind an [`AuthenticationCheck`](fulcrum_server::auth::AuthenticationCheck), which authenticates the
-    /// callers.
+    /// Starts a coordinator on the current Tokio runtime, and creates its service. The streams end when the server
+    /// stops. Serve it behind an [`AuthenticationCheck`](fulcrum_server::auth::AuthenticationCheck), which
+    /// authenticates the callers.
     #[must_use]
-    pub fn new(coordinator: Coordinator, audit: Audit, default_deadline: Duration, lifecycle: Lifecycle) -> Self {
-        Self { coordinator, audit, default_deadline, lifecycle }
-    }
-
-    pub(crate) fn lifecycle(&self) -> &Lifecycle {
-        &self.lifecycle
+    pub fn start(context: &ServerContext, transactions_max: u32, default_deadline: Duration) -> Self {
+        let (groups, table, clock) = (context.groups.clone(), context.table.clone(), context.cluster_clock.clone());
+        let bounds = Bounds { transactions_max: transactions_max as usize };
+        let coordinator = Coordinator::start(groups, table, clock, bounds, Metrics::new(&context.metrics));
+        Self { coordinator, audit: context.audit.clone(), default_deadline, lifecycle: context.lifecycle.clone() }
     }
 
     /// Wraps the service for a tonic server.

@@ -3,9 +3,10 @@
 use fulcrum_api::config::{ConfigError, Validate, duration};
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_server::auth::AuthConfig;
-use fulcrum_server::config::{check_deadline, check_listen, check_most, check_ports};
+use fulcrum_server::config::{check_listen, check_most};
 use fulcrum_server::listener::ConnectionsConfig;
-use fulcrum_server::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
+use fulcrum_server::memory::ByteSize;
+use fulcrum_server::server::ServerConfig;
 use fulcrum_server::tls::TlsConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -37,8 +38,8 @@ pub struct RouterConfig {
     pub watched_groups_max: u32,
     /// Maximum number of transactions in flight. Further transactions are rejected as overload.
     pub transactions_max: u32,
-    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory of
-    /// the machine or container, from 64 MiB to 256 MiB.
+    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory
+    /// of the machine or container, from 64 MiB to 256 MiB.
     pub memory: Option<ByteSize>,
     /// Maximum number of client connections, and the timeouts after which dead ones are closed.
     pub connections: ConnectionsConfig,
@@ -75,16 +76,30 @@ impl Default for RouterConfig {
     }
 }
 
+impl RouterConfig {
+    /// Returns the settings that a router shares with a coordinator.
+    pub(crate) fn server(&self) -> ServerConfig {
+        ServerConfig {
+            listen: self.listen,
+            metrics_listen: self.metrics_listen,
+            insecure_listen: self.insecure_listen,
+            default_deadline: self.default_deadline,
+            transactions_max: self.transactions_max,
+            memory: self.memory,
+            connections: self.connections.clone(),
+            auth: self.auth.clone(),
+            audit: self.audit.clone(),
+            tls: self.tls.clone(),
+        }
+    }
+}
+
 impl Validate for RouterConfig {
     fn validate(&self) -> Result<(), ConfigError> {
-        check_ports(self.listen, self.metrics_listen, self.insecure_listen, &self.tls)?;
+        self.server().validate()?;
         if let Some(console) = self.console_listen {
             check_listen("console_listen", console, self.insecure_listen || self.tls.is_on())?;
         }
-        self.connections.validate()?;
-        memory::check_setting(self.memory, REQUEST_MEMORY_MIN)?;
-        check_deadline("default_deadline", self.default_deadline)?;
-        check_most("transactions_max", self.transactions_max, "transaction")?;
         check_most("requests_max", self.requests_max, "request")
     }
 }

@@ -7,7 +7,7 @@
 //! - `view` removes from a snapshot what a token may not see. `problems` derives the problems from the rest.
 //! - `events` sends a page its view, and then the differences.
 //!
-//! `server` accepts connections, and `routes` checks and dispatches requests. `browse` reads keys and lost entries.
+//! `server` starts the console, and `routes` checks and dispatches requests. `browse` reads keys and lost entries.
 //!
 //! The console reaches the cluster only through a [`crate::Inspector`], which cannot change anything. Controls
 //! exist only if the program adds an [`Extension`].

@@ -2,15 +2,13 @@
 
 mod settings;
 
-use crate::settings::RouterArguments;
-use crate::settings::RouterSettings;
+use crate::settings::{RouterArguments, RouterSettings};
 use clap::Parser;
 use fulcrum_api::SystemClock;
-use fulcrum_metadata::StartError;
 use fulcrum_router::Router;
 use fulcrum_router::console::{Console, ConsoleOptions, RunningConsole};
-use fulcrum_server::process::waiting;
-use fulcrum_server::process::{ExitReason, Signals, announce, run};
+use fulcrum_server::config::load;
+use fulcrum_server::process::{ExitReason, Signals, announce, run, waiting};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -19,19 +17,16 @@ use std::sync::Arc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let settings = RouterSettings::load(&RouterArguments::parse());
-    let settings = settings.map_err(|error| StartError::from(error).into());
+    let arguments = RouterArguments::parse();
+    let settings = load::<RouterSettings>(arguments.common.config.as_deref(), &arguments.overrides());
     run("fulcrum-router", settings, |settings| settings.telemetry.clone(), serve)
 }
 
 /// Serves until a signal stops the process or the router fails.
 async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), ExitReason> {
-    let cluster = settings.cluster().map_err(StartError::from)?;
     let router = settings.router();
-    let sources =
-        waiting::Sources { etcd: settings.etcd, nodes: settings.nodes, tls: settings.tls, auth: settings.auth };
     let store = tokio::select! {
-        store = waiting::for_metadata(sources, cluster, router.metrics_listen) => store?,
+        store = waiting::for_metadata(settings.sources()) => store?,
         () = signals.next() => return Ok(()),
     };
     let console = ConsoleOptions::of(&router);
@@ -42,16 +37,5 @@ async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), Exi
     };
     let console_address = console.as_ref().map(RunningConsole::address);
     announce("router", router.address(), router.metrics_address(), console_address)?;
-    tokio::select! {
-        ended = router.ended() => return Err(ExitReason::of_end(ended)),
-        () = signals.next() => {}
-    }
-    // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
-    // requests to etcd.
-    let stopping = tokio::task::spawn_blocking(move || {
-        drop(console);
-        router.shutdown();
-    });
-    let stopped = signals.while_stopping(stopping).await?;
-    stopped.map_err(|error| ExitReason::Service(format!("the router did not shut down cleanly: {error}")))
+    signals.supervise(router, console).await
 }

@@ -1,17 +1,9 @@
 //! The arguments and settings of `fulcrum-router`. A flag overrides every other source of the same setting.
 
 use clap::Parser;
-use fulcrum_api::config::{ConfigError, Validate, list};
-use fulcrum_cluster::ClusterId;
-use fulcrum_metadata::etcd::EtcdConfig;
 use fulcrum_router::RouterConfig;
-use fulcrum_server::audit::AuditConfig;
-use fulcrum_server::auth::AuthConfig;
-use fulcrum_server::config::{Overrides, load};
-use fulcrum_server::process::arguments::{CommonArgs, after_help, cluster, in_section};
-use fulcrum_server::telemetry::TelemetryConfig;
-use fulcrum_server::tls::TlsConfig;
-use serde::{Deserialize, Serialize};
+use fulcrum_server::config::Overrides;
+use fulcrum_server::process::arguments::{CommonArgs, after_help};
 use std::net::SocketAddr;
 
 /// A router of a cluster: the stateless server that clients connect to.
@@ -45,83 +37,7 @@ impl RouterArguments {
     }
 }
 
-/// All settings of `fulcrum-router`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RouterSettings {
-    /// The name of the cluster.
-    pub cluster_id: String,
-    /// Addresses of shard-nodes, for a start without etcd. If empty, the process uses those of its last run.
-    #[serde(deserialize_with = "list")]
-    pub nodes: Vec<String>,
-    /// The router.
-    pub router: RouterConfig,
-    /// Authentication and authorization.
-    pub auth: AuthConfig,
-    /// Audit log of operator commands.
-    pub audit: AuditConfig,
-    /// Encryption of all connections except those to the metadata store.
-    pub tls: TlsConfig,
-    /// The metadata store.
-    pub etcd: EtcdConfig,
-    /// Logs and traces.
-    pub telemetry: TelemetryConfig,
-}
-
-impl Default for RouterSettings {
-    fn default() -> Self {
-        Self {
-            cluster_id: "fulcrum".to_owned(),
-            nodes: Vec::new(),
-            router: RouterConfig::default(),
-            auth: AuthConfig::default(),
-            audit: AuditConfig::default(),
-            tls: TlsConfig::default(),
-            etcd: EtcdConfig::default(),
-            telemetry: TelemetryConfig::default(),
-        }
-    }
-}
-
-impl Validate for RouterSettings {
-    fn validate(&self) -> Result<(), ConfigError> {
-        self.cluster()?;
-        self.auth.validate()?;
-        self.tls.validate()?;
-        in_section("router", self.router().validate())?;
-        self.etcd.validate()?;
-        self.telemetry.validate()
-    }
-}
-
-impl RouterSettings {
-    /// Returns the `router` section, with the shared sections `tls`, `auth` and `audit` copied into it.
-    #[must_use]
-    pub fn router(&self) -> RouterConfig {
-        RouterConfig {
-            tls: self.tls.clone(),
-            auth: self.auth.clone(),
-            audit: self.audit.clone(),
-            ..self.router.clone()
-        }
-    }
-
-    /// Returns the cluster's name.
-    ///
-    /// # Errors
-    /// The name is invalid.
-    pub fn cluster(&self) -> Result<ClusterId, ConfigError> {
-        cluster(&self.cluster_id)
-    }
-
-    /// Loads the settings from all sources.
-    ///
-    /// # Errors
-    /// A setting is invalid. The error names its key and its source.
-    pub fn load(arguments: &RouterArguments) -> Result<Self, ConfigError> {
-        load(arguments.common.config.as_deref(), &arguments.overrides())
-    }
-}
+fulcrum_server::declare_settings!(RouterSettings { router: RouterConfig });
 
 #[cfg(test)]
 mod tests {

@@ -9,10 +9,9 @@ use fulcrum_api::wire::v1::kv_server::KvServer;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_metadata::MetadataPeerService;
 use fulcrum_server::auth::{AuthenticationCheck, Guard};
-use fulcrum_server::listener::{self, ConnectionLimits, ConnectionsConfig, DeadlineLayer, Health, MemoryLayer};
-use fulcrum_server::tls::{Acceptor, OnlyServices, connections};
+use fulcrum_server::listener::GrpcPort;
+use fulcrum_server::tls::OnlyServices;
 use std::sync::Arc;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::server::NamedService;
@@ -20,7 +19,7 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
 /// HTTP/2 window of a stream. It is large, because one stream carries all traffic of a router or a peer.
-const WINDOW_BYTES: u32 = 1024 * 1024;
+pub(crate) const WINDOW_BYTES: u32 = 1024 * 1024;
 const SERVICES: &[&str] =
     &[KvServer::<KvService>::NAME, ShardServer::<ShardService>::NAME, PeerServer::<PeerService>::NAME];
 
@@ -30,9 +29,7 @@ const SERVICES: &[&str] =
 /// The client API shares the port with the internal services. The internal services have their own authentication
 /// check, because only routers, coordinators and peers may call them.
 pub(crate) async fn serve(
-    listener: TcpListener,
-    acceptor: Option<Acceptor>,
-    (config, limits): (ConnectionsConfig, ConnectionLimits),
+    port: GrpcPort,
     guard: Arc<Guard>,
     context: ServiceContext,
     peers: PeerService,
@@ -40,34 +37,21 @@ pub(crate) async fn serve(
 ) -> Result<(), String> {
     // Internal services first check the caller's certificate (only if connections are encrypted) and then the internal
     // secret.
-    let role = OnlyServices::new(acceptor.is_some());
+    let role = OnlyServices::new(port.acceptor.is_some());
     let kv = KvServer::new(KvService { context: context.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let peers = PeerServer::new(peers).max_decoding_message_size(MAX_PEER_MESSAGE_BYTES);
-    let (health, health_service) = Health::serving(SERVICES).await;
-    let server = config.server(WINDOW_BYTES);
     let mut services = Routes::new(AuthenticationCheck::for_clients(&guard, kv))
         .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, shard), role.clone()))
-        .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, peers), role.clone()))
-        .add_service(health_service);
+        .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, peers), role.clone()));
     if let Some(metadata) = metadata {
         let shared = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
         let shared = AuthenticationCheck::for_services(&guard, shared.max_decoding_message_size(MAX_MESSAGE_BYTES));
         services = services.add_service(InterceptedService::new(shared, role));
     }
-    match listener::reflection(SERVICES) {
-        Ok((reflection, older)) => services = services.add_service(reflection).add_service(older),
-        Err(error) => tracing::warn!(%error, "cannot start gRPC reflection; serving without it"),
-    }
-    let stop = async move {
-        closing.cancelled().await;
-        health.stops().await;
-    };
-    let services = DeadlineLayer::new(MemoryLayer::new(services.prepare(), WINDOW_BYTES));
-    let incoming = connections(listener, acceptor, limits);
-    let serving = server.serve_with_incoming_shutdown(services, incoming, stop);
-    serving.await.map_err(|error| format!("the gRPC server failed: {error}; restart the node"))
+    let served = port.serve(services, SERVICES, closing.cancelled()).await;
+    served.map_err(|error| format!("the gRPC server failed: {error}; restart the node"))
 }
 
 /// Waits until the server fails, and returns the reason. Never returns if the server stopped cleanly.

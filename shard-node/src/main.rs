@@ -4,13 +4,13 @@ mod own_cluster;
 mod settings;
 
 use crate::own_cluster::OwnCluster;
-use crate::settings::ShardNodeArguments;
-use crate::settings::ShardNodeSettings;
+use crate::settings::{ShardNodeArguments, ShardNodeSettings};
 use clap::Parser;
 use fulcrum_api::SystemClock;
 use fulcrum_metadata::GuardedMetadata;
+use fulcrum_metadata::Metadata;
 use fulcrum_metadata::etcd::EtcdMetadata;
-use fulcrum_metadata::{Metadata, StartError};
+use fulcrum_server::config::load;
 use fulcrum_server::process::{ExitReason, Signals, announce, run};
 use fulcrum_server::telemetry::TelemetryConfig;
 use fulcrum_shard_node::ShardNode;
@@ -22,8 +22,8 @@ use std::sync::Arc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let settings = ShardNodeSettings::load(&ShardNodeArguments::parse());
-    let settings = settings.map_err(|error| StartError::from(error).into());
+    let arguments = ShardNodeArguments::parse();
+    let settings = load::<ShardNodeSettings>(arguments.common.config.as_deref(), &arguments.overrides());
     run("fulcrum-shard-node", settings, telemetry, serve)
 }
 
@@ -40,8 +40,8 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
     let shard_node = settings.shard_node();
     let etcd = settings.etcd;
     tracing::info!(cluster = %shard_node.cluster_id, etcd = %etcd.shown(), "using etcd as the metadata store");
-    let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd).map_err(StartError::from)?);
-    let cluster = shard_node.cluster().map_err(StartError::from)?;
+    let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);
+    let cluster = shard_node.cluster()?;
     let (node, data_dir) = (shard_node.node(), &shard_node.data_dir);
     let guarded = Arc::new(GuardedMetadata::of_node(etcd, &cluster, node, data_dir));
     let lease = shard_node.times.node_lease;

@@ -8,7 +8,7 @@ use crate::event::Event;
 use crate::event_loop::{End, EventLoop, Inquiry};
 use crate::failpoints::{FailpointWatcher, Failpoints};
 use crate::inbox::{Inbox, Notice};
-use crate::listen::{failure, serve};
+use crate::listen::{WINDOW_BYTES, failure, serve};
 use crate::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::node::{Boot, GroupStatus, Node, NodeSettings};
 use crate::server::{Orders, Started};
@@ -26,7 +26,7 @@ use fulcrum_metadata::{Metadata, StartError};
 use fulcrum_replication::Replica;
 use fulcrum_replication::ordered::OrderedReplica;
 use fulcrum_server::auth::Guard;
-use fulcrum_server::listener::ConnectionLimits;
+use fulcrum_server::listener::{ConnectionLimits, GrpcPort};
 use fulcrum_server::metrics::Metrics;
 use fulcrum_server::metrics::register_metadata;
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
@@ -65,17 +65,6 @@ impl Others {
     }
 }
 
-/// Everything needed to run a node on its thread.
-pub(crate) struct NodeRuntime {
-    pub(crate) config: ShardNodeConfig,
-    pub(crate) metadata: Arc<dyn Metadata>,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) network: Network,
-    pub(crate) others: Others,
-    pub(crate) orders: Orders,
-    pub(crate) started: oneshot::Sender<Result<Started, StartError>>,
-}
-
 /// Everything that the node runs except the event loop.
 struct NodeTasks {
     inbox: Arc<Inbox>,
@@ -87,42 +76,6 @@ struct NodeTasks {
     _slot_moves: Option<AbortOnDropHandle<()>>,
     _metrics: Option<MetricsServer>,
     _failpoints: Option<FailpointWatcher>,
-}
-
-impl NodeRuntime {
-    /// Runs the node until it stops. Returns an error if it stopped because of a failure.
-    pub(crate) fn run(self) -> Result<(), String> {
-        let NodeRuntime { config, metadata, clock, network, others, orders, started } = self;
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(source) => {
-                let target = config.node().to_string();
-                // If the caller of `ShardNode::start` has stopped waiting, the send fails and the start error is
-                // dropped.
-                let _ = started.send(Err(StartError::Io { action: "create a runtime for", target, source }));
-                return Ok(());
-            }
-        };
-        let (node, hand_over) = (config.node(), config.times.hand_over);
-        let result = runtime.block_on(async {
-            let (tasks, event_loop, at) =
-                match start(config, metadata, clock, network.clone(), others, orders.shutdown.clone()).await {
-                    Ok(all) => all,
-                    Err(error) => {
-                        let _ = started.send(Err(error));
-                        return Ok(());
-                    }
-                };
-            let _ = started.send(Ok(at));
-            tokio::select! {
-                () = orders.crash.cancelled() => Ok(()),
-                end = work(tasks, event_loop, &orders, &network, node, hand_over) => end,
-            }
-        });
-        // Shut down without waiting for blocking tasks, because a disk probe may hang.
-        runtime.shutdown_background();
-        result
-    }
 }
 
 /// Runs the node until it stops. Shuts it down cleanly if a shutdown is requested.
@@ -253,14 +206,15 @@ async fn answer_all(inbox: &Inbox) {
     tokio::time::sleep(DRAIN_CHECK_EVERY).await;
 }
 
-async fn start(
+/// Starts a node. Also returns the future that runs the node until it stops, and that returns its failure, if any.
+pub(crate) async fn start(
     config: ShardNodeConfig,
     metadata: Arc<dyn Metadata>,
     clock: Arc<dyn Clock>,
     network: Network,
     others: Others,
-    stopping: CancellationToken,
-) -> Result<(NodeTasks, EventLoop, Started), StartError> {
+    orders: Orders,
+) -> Result<(Started, impl Future<Output = Result<(), String>>), StartError> {
     let cluster_id = config.cluster()?;
     let bind = |error| StartError::bind("the shard-node", config.listen, error);
     let port = ReservedPort::at(config.listen).map_err(bind)?;
@@ -288,7 +242,7 @@ async fn start(
     let table = Arc::new(RoutingTable::new(unknown.clone()));
     let (publish, map) = watch::channel(unknown);
     let (ready_sender, ready) = watch::channel(Err("the node is starting".to_owned()));
-    let ready = readiness(ready, stopping);
+    let ready = readiness(ready, orders.shutdown.clone());
     let metrics_server = MetricsServer::start_if(config.metrics_listen, tls.as_ref(), registry.clone(), ready).await?;
     let membership = Membership {
         node: config.node(),
@@ -350,32 +304,44 @@ async fn start(
         outstanding_per_stream: config.limits.outstanding_per_stream,
         budgets: RequestBudgets::new(memory.large_requests),
     };
-    let peers = PeerService { local, network, inbox: inbox.clone(), incarnations: PeerIncarnations::default() };
+    let peers = PeerService {
+        local,
+        network: network.clone(),
+        inbox: inbox.clone(),
+        incarnations: PeerIncarnations::default(),
+    };
     let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
     let at = Started { address, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };
     let closing = CancellationToken::new();
-    let listener = port.listen().map_err(bind)?;
-    let acceptor = tls.map(|tls| tls.acceptor(Port::Services));
-    let bounds = (config.connections.clone(), limits);
-    let serving = serve(listener, acceptor, bounds, guard.clone(), context, peers, closing.clone());
+    let port = GrpcPort {
+        listener: port.listen().map_err(bind)?,
+        acceptor: tls.map(|tls| tls.acceptor(Port::Services)),
+        config: config.connections.clone(),
+        limits,
+        window_bytes: WINDOW_BYTES,
+    };
+    let serving = serve(port, guard.clone(), context, peers, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
     let tasks = [tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map, config.times.tick))];
     let tasks = tasks.map(AbortOnDropHandle::new);
     tracing::info!(node = %config.node(), %address, %boot, data_dir = %config.data_dir.display(), "shard-node started");
-    Ok((
-        NodeTasks {
-            inbox,
-            cluster,
-            closing,
-            server,
-            _tasks: tasks,
-            _slot_moves: slot_moves,
-            _metrics: metrics_server,
-            _failpoints: watcher,
-        },
-        event_loop,
-        at,
-    ))
+    let tasks = NodeTasks {
+        inbox,
+        cluster,
+        closing,
+        server,
+        _tasks: tasks,
+        _slot_moves: slot_moves,
+        _metrics: metrics_server,
+        _failpoints: watcher,
+    };
+    let running = async move {
+        tokio::select! {
+            () = orders.crash.cancelled() => Ok(()),
+            end = work(tasks, event_loop, &orders, &network, config.node(), config.times.hand_over) => end,
+        }
+    };
+    Ok((at, running))
 }
 
 fn open_node(

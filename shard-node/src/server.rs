@@ -10,7 +10,7 @@
 //! - A node stops by itself if its storage or gRPC server has failed.
 
 use crate::config::ShardNodeConfig;
-use crate::runtime::{NodeRuntime, Others};
+use crate::runtime::{self, Others};
 use crate::transport::Network;
 use fulcrum_api::Clock;
 use fulcrum_api::config::Validate;
@@ -21,7 +21,7 @@ use fulcrum_types::NodeId;
 use prometheus::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Starts shard-nodes.
@@ -81,11 +81,11 @@ impl ShardNode {
         config.validate()?;
         let node = config.node();
         let orders = Orders::default();
-        let (started, start) = oneshot::channel();
-        let runtime = NodeRuntime { config, metadata, clock, network, others, orders: orders.clone(), started };
-        let thread = ServiceThread::start(format!("shard-node-{}", node.0), move || runtime.run())?;
-        let died = || StartError::Config(format!("{node} failed during startup; see its log"));
-        let Started { address, metrics, registry } = start.await.map_err(|_| died())??;
+        let received = orders.clone();
+        let open = move || runtime::start(config, metadata, clock, network, others, received);
+        // The thread does not wait for blocking tasks, because a disk probe may hang.
+        let (started, thread) = ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
+        let Started { address, metrics, registry } = started;
         Ok(RunningShardNode { node, address, metrics, registry, orders, thread })
     }
 }

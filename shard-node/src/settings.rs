@@ -4,7 +4,7 @@ use clap::Parser;
 use fulcrum_api::config::{ConfigError, Validate, invalid};
 use fulcrum_metadata::etcd::EtcdConfig;
 use fulcrum_server::auth::AuthConfig;
-use fulcrum_server::config::{Overrides, load};
+use fulcrum_server::config::Overrides;
 use fulcrum_server::process::arguments::{CommonArgs, after_help, in_section};
 use fulcrum_server::telemetry::TelemetryConfig;
 use fulcrum_server::tls::TlsConfig;
@@ -102,14 +102,6 @@ impl ShardNodeSettings {
     pub fn shard_node(&self) -> ShardNodeConfig {
         ShardNodeConfig { tls: self.tls.clone(), auth: self.auth.clone(), ..self.shard_node.clone() }
     }
-
-    /// Loads the settings from all sources.
-    ///
-    /// # Errors
-    /// A setting is invalid. The error names its key and its source.
-    pub fn load(arguments: &ShardNodeArguments) -> Result<Self, ConfigError> {
-        load(arguments.common.config.as_deref(), &arguments.overrides())
-    }
 }
 
 #[cfg(test)]
@@ -180,7 +172,7 @@ mod tests {
         refused("node = 1", &[], &["node.toml", "node"]);
         let missing = ShardNodeArguments::parse_from(["x", "--config", "/no/such.toml"]);
         assert_eq!(missing.common.config.as_deref(), Some(Path::new("/no/such.toml")));
-        assert!(ShardNodeSettings::load(&missing).is_err());
+        assert!(load_from::<ShardNodeSettings>(missing.common.config.as_deref(), [], &missing.overrides()).is_err());
     }
 
     #[test]

@@ -118,14 +118,6 @@ pub fn check_ports(
     }
 }
 
-/// Rejects a deadline of 0.
-pub fn check_deadline(key: &str, deadline: Duration) -> Result<(), ConfigError> {
-    if deadline.is_zero() {
-        return Err(invalid(key, "with 0, every request expires at once; use 1s or more"));
-    }
-    Ok(())
-}
-
 /// Rejects a limit of 0. `what` names the thing that is limited, for the error message.
 pub fn check_most(key: &str, most: u32, what: &str) -> Result<(), ConfigError> {
     if most == 0 {

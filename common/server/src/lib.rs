@@ -1,9 +1,10 @@
 //! What the three services share: start and stop, listeners, security, settings and telemetry.
 //!
-//! - `process` runs a program. It needs the feature `etcd`. [`config`] loads its settings, and [`lifecycle`] starts and
-//!   stops its threads.
-//! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces. [`open_files`] and
-//!   [`memory`] say how much of the machine a process may use.
+//! - `process` runs a program. It needs the feature `etcd`. [`config`] loads its settings. [`server`] starts and stops
+//!   a router or coordinator, and [`lifecycle`] runs the thread of any service.
+//! - [`http_server`] accepts the connections of the metrics port and of the console.
+//! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces. [`open_files`]
+//!   and [`memory`] say how much of the machine a process may use.
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
 //! - [`routing`] sends requests to shard groups.
 //! - [`telemetry`], [`log_rate_limiter`], [`metrics`] and [`metrics_server`] report what a process does.
@@ -12,6 +13,7 @@ pub mod audit;
 pub mod auth;
 pub mod config;
 pub mod fair_queue;
+pub mod http_server;
 pub mod lifecycle;
 pub mod listener;
 pub mod log_rate_limiter;
@@ -22,5 +24,6 @@ pub mod open_files;
 #[cfg(feature = "etcd")]
 pub mod process;
 pub mod routing;
+pub mod server;
 pub mod telemetry;
 pub mod tls;

@@ -10,7 +10,8 @@ use crate::metrics_server::Readiness;
 use fulcrum_metadata::error::StartError;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use tokio::sync::watch;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -78,17 +79,55 @@ pub struct ServiceThread {
 }
 
 impl ServiceThread {
-    /// Starts the thread. `run` returns the failure that ended the service, if any.
+    /// Starts a thread with a single-threaded runtime, and waits until `open` has completed on it. `open` returns a
+    /// value for the caller, and the future that runs the service. That future returns the failure that ended the
+    /// service, if any. The thread then waits up to `blocking_wait` for the runtime's blocking tasks.
     ///
     /// # Errors
-    /// The operating system cannot start a thread.
-    pub fn start(name: String, run: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<Self, StartError> {
+    /// The error of `open`, or the operating system cannot provide the thread or the runtime.
+    pub async fn start<T, O, S>(
+        name: String,
+        blocking_wait: Duration,
+        open: impl FnOnce() -> O + Send + 'static,
+    ) -> Result<(T, Self), StartError>
+    where
+        T: Send + 'static,
+        O: Future<Output = Result<(T, S), StartError>>,
+        S: Future<Output = Result<(), String>>,
+    {
+        let (opened, opening) = oneshot::channel();
         let (ended, end) = watch::channel(None);
-        let thread = std::thread::Builder::new().name(name.clone()).spawn(move || {
-            ended.send_replace(Some(run()));
-        });
-        let thread = Some(thread.map_err(|source| StartError::Io { action: "start thread", target: name, source })?);
-        Ok(Self { thread, end })
+        let target = name.clone();
+        // A send fails only if the caller has stopped waiting. The service then does not run.
+        let run = move || {
+            let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime,
+                Err(source) => {
+                    let _ = opened.send(Err(StartError::Io { action: "create a runtime for", target, source }));
+                    return;
+                }
+            };
+            let result = runtime.block_on(async {
+                match open().await {
+                    Ok((value, service)) => {
+                        opened.send(Ok(value)).ok()?;
+                        Some(service.await)
+                    }
+                    Err(error) => {
+                        let _ = opened.send(Err(error));
+                        None
+                    }
+                }
+            });
+            runtime.shutdown_timeout(blocking_wait);
+            ended.send_replace(result);
+        };
+        let thread = std::thread::Builder::new().name(name.clone()).spawn(run);
+        let thread =
+            thread.map_err(|source| StartError::Io { action: "start thread", target: name.clone(), source })?;
+        let value =
+            opening.await.map_err(|_| StartError::Config(format!("{name} failed during startup; see its log")))??;
+        Ok((value, Self { thread: Some(thread), end }))
     }
 
     /// Waits until the service has ended.
@@ -119,11 +158,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_service_thread_reports_how_it_ended() {
-        let start = |run: fn() -> Result<(), String>| ServiceThread::start("test".to_owned(), run).unwrap();
-        assert_eq!(start(|| Ok(())).ended().await, Ok(()));
+        let end_of = async |run: fn() -> Result<(), String>| {
+            let open = move || async move { Ok(((), async move { run() })) };
+            let ((), thread) = ServiceThread::start("test".to_owned(), Duration::ZERO, open).await.unwrap();
+            thread.ended().await
+        };
+        assert_eq!(end_of(|| Ok(())).await, Ok(()));
         let failed = || Err("the port was closed".to_owned());
-        assert_eq!(start(failed).ended().await, failed());
-        let panicked = start(|| panic!("a bug")).ended().await;
+        assert_eq!(end_of(failed).await, failed());
+        let panicked = end_of(|| panic!("a bug")).await;
         assert!(panicked.is_err_and(|reason| reason.contains("panicked")));
     }
 

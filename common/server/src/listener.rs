@@ -20,26 +20,68 @@ pub use memory_layer::MemoryLayer;
 pub use preface::PrefaceTimeout;
 pub use stream_messages::{Batches, StreamMessages};
 
+use crate::tls::{Acceptor, connections};
 use fulcrum_api::wire::DESCRIPTORS;
+use tokio::net::TcpListener;
+use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
 use tonic_health::server::HealthReporter;
-use tonic_reflection::server::{Builder, Error, v1, v1alpha};
+use tonic_reflection::server::{Builder, Error};
 
 /// The empty service name. In the gRPC health protocol, it stands for the whole process.
 const WHOLE: &str = "";
 const HEALTH: &str = "grpc.health.v1.Health";
 
+/// A port that serves gRPC.
+pub struct GrpcPort {
+    /// The listening socket.
+    pub listener: TcpListener,
+    /// Encrypts the connections, if it is set.
+    pub acceptor: Option<Acceptor>,
+    /// Timeouts of the connections.
+    pub config: ConnectionsConfig,
+    /// The connection limit and the memory budget.
+    pub limits: ConnectionLimits,
+    /// HTTP/2 window of one stream.
+    pub window_bytes: u32,
+}
+
+impl GrpcPort {
+    /// Serves `routes` with the standard features. Health checks and reflection list the services in `names`. When
+    /// `stop` completes, the port rejects new calls, and this function returns after the last call in flight.
+    ///
+    /// # Errors
+    /// The server has failed.
+    pub async fn serve(
+        self,
+        routes: Routes,
+        names: &'static [&'static str],
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), String> {
+        let (health, health_service) = Health::serving(names).await;
+        let routes = with_reflection(routes.add_service(health_service), names).map_err(|error| error.to_string())?;
+        let services = DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes));
+        let incoming = connections(self.listener, self.acceptor, self.limits);
+        let stop = async {
+            stop.await;
+            health.stops().await;
+        };
+        let serving = self.config.server(self.window_bytes).serve_with_incoming_shutdown(services, incoming, stop);
+        serving.await.map_err(|error| error.to_string())
+    }
+}
+
 /// Health status of the services on one port.
 #[derive(Debug)]
-pub struct Health {
+pub(crate) struct Health {
     reporter: HealthReporter,
     services: &'static [&'static str],
 }
 
 impl Health {
     /// Reports all services as serving. Also returns the gRPC service that answers health checks.
-    pub async fn serving(services: &'static [&'static str]) -> (Self, HealthServer<impl HealthApi>) {
+    pub(crate) async fn serving(services: &'static [&'static str]) -> (Self, HealthServer<impl HealthApi>) {
         let (reporter, server) = tonic_health::server::health_reporter();
         for name in services {
             reporter.set_service_status(name, ServingStatus::Serving).await;
@@ -48,7 +90,7 @@ impl Health {
     }
 
     /// Reports all services as not serving, and ends the health watches.
-    pub async fn stops(mut self) {
+    async fn stops(mut self) {
         for name in self.services.iter().chain([&WHOLE]) {
             self.reporter.set_service_status(name, ServingStatus::NotServing).await;
             // Clearing the status ends the watches after they have delivered `NOT_SERVING`. The status is then set
@@ -59,19 +101,9 @@ impl Health {
     }
 }
 
-/// Creates the reflection services in both versions. They list these `services`.
-///
-/// # Errors
-/// If the compiled descriptors are invalid.
-pub fn reflection(
-    services: &[&str],
-) -> Result<
-    (
-        v1::ServerReflectionServer<impl v1::ServerReflection + use<>>,
-        v1alpha::ServerReflectionServer<impl v1alpha::ServerReflection + use<>>,
-    ),
-    Error,
-> {
+/// Adds the reflection services in both versions. They list these `services`. Fails if the compiled descriptors are
+/// invalid.
+fn with_reflection(routes: Routes, services: &[&str]) -> Result<Routes, Error> {
     let of = |own: &str| {
         let described = Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -79,10 +111,9 @@ pub fn reflection(
         let listed = services.iter().copied().chain([HEALTH, own]);
         listed.fold(described, Builder::with_service_name)
     };
-    Ok((
-        of("grpc.reflection.v1.ServerReflection").build_v1()?,
-        of("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?,
-    ))
+    Ok(routes
+        .add_service(of("grpc.reflection.v1.ServerReflection").build_v1()?)
+        .add_service(of("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?))
 }
 
 #[cfg(test)]
@@ -97,7 +128,7 @@ mod tests {
     async fn health_watches_report_a_stopping_service_and_end() {
         // Start a real server, because the health service can be called only over a connection.
         let (health, server) = Health::serving(&["fulcrum.v1.Kv"]).await;
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let serving = tonic::transport::Server::builder().add_service(server);
@@ -126,6 +157,6 @@ mod tests {
 
     #[test]
     fn reflection_accepts_the_descriptors_in_both_versions() {
-        assert!(reflection(&["fulcrum.v1.Kv"]).is_ok());
+        assert!(with_reflection(Routes::default(), &["fulcrum.v1.Kv"]).is_ok());
     }
 }

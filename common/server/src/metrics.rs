@@ -27,8 +27,8 @@ const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_events", "_operatio
 
 /// Declares a struct of metrics, with a function `new` that registers them.
 ///
-/// The name of a metric is the prefix followed by the name of its field. Labels are in square brackets. A histogram uses
-/// [`LATENCY_BUCKETS`] unless other buckets follow in parentheses. The optional block `with` adds other fields.
+/// The name of a metric is the prefix followed by the name of its field. Labels are in square brackets. A histogram
+/// uses [`LATENCY_BUCKETS`] unless other buckets follow in parentheses. The optional block `with` adds other fields.
 ///
 /// ```
 /// fulcrum_server::declare_metrics! {

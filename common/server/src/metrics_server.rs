@@ -4,28 +4,25 @@
 //! queue. The server is unencrypted by default, because many probes and scrapers support nothing else. It reveals no
 //! stored data.
 
-use crate::tls::{Acceptor, Connection, Tls};
-use bytes::Bytes;
-use fulcrum_metadata::error::StartError;
+use crate::http_server::{self, Body, HttpLimits, WhenFull};
+use crate::tls::Tls;
+use fulcrum_metadata::StartError;
 use http::{Method, Request, Response, StatusCode, header};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use prometheus::{Registry, TextEncoder};
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
-const CONNECTIONS: usize = 16;
-const HEADER_DEADLINE: Duration = Duration::from_secs(5);
-const CONNECTION_DEADLINE: Duration = Duration::from_secs(60);
-const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
+/// Requests report no progress, so the stall timeout limits the lifetime of a connection.
+const LIMITS: HttpLimits = HttpLimits {
+    connections: 16,
+    when_full: WhenFull::Wait,
+    header_deadline: Duration::from_secs(5),
+    stall_timeout: Duration::from_secs(60),
+};
 
 /// Returns whether the service is ready, or the reason why it is not.
 pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
@@ -34,7 +31,7 @@ pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 #[derive(Debug)]
 pub struct MetricsServer {
     address: SocketAddr,
-    task: JoinHandle<()>,
+    task: AbortOnDropHandle<()>,
 }
 
 impl MetricsServer {
@@ -47,22 +44,10 @@ impl MetricsServer {
         ready: Readiness,
     ) -> Result<Option<Self>, StartError> {
         let Some(address) = address else { return Ok(None) };
-        let acceptor = tls.and_then(Tls::of_metrics);
-        Self::start(acceptor, address, registry, ready).await.map(Some)
-    }
-
-    async fn start(
-        acceptor: Option<Acceptor>,
-        address: SocketAddr,
-        registry: Registry,
-        ready: Readiness,
-    ) -> Result<Self, StartError> {
-        let bind = |error| StartError::bind("metrics", address, error);
-        let listener = TcpListener::bind(address).await.map_err(bind)?;
-        let address = listener.local_addr().map_err(bind)?;
-        let endpoint = Endpoint { registry, ready, acceptor };
-        let task = tokio::spawn(accept(listener, Arc::new(endpoint)));
-        Ok(Self { address, task })
+        let (listener, address) = http_server::bind("metrics", address).await?;
+        let handler = move |request: Request<Incoming>, _| std::future::ready(answer(&request, &registry, &ready));
+        let task = tokio::spawn(http_server::serve(listener, tls.and_then(Tls::of_metrics), LIMITS, handler));
+        Ok(Some(Self { address, task: AbortOnDropHandle::new(task) }))
     }
 
     /// Returns the address on which the server listens.
@@ -72,89 +57,33 @@ impl MetricsServer {
     }
 
     /// Stops the server. Returns once the port is free.
-    pub async fn stop(mut self) {
+    pub async fn stop(self) {
         self.task.abort();
         // The task was aborted, so its result contains nothing useful.
-        let _ = (&mut self.task).await;
+        let _ = self.task.await;
     }
 }
 
-impl Drop for MetricsServer {
-    fn drop(&mut self) {
-        self.task.abort();
+fn answer(request: &Request<Incoming>, registry: &Registry, ready: &Readiness) -> Response<Body> {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n");
+    }
+    match request.uri().path() {
+        "/metrics" => match TextEncoder::new().encode_to_string(&registry.gather()) {
+            Ok(metrics) => text(StatusCode::OK, metrics),
+            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+        },
+        "/healthz" => text(StatusCode::OK, "ok\n"),
+        "/readyz" => match ready() {
+            Ok(()) => text(StatusCode::OK, "ready\n"),
+            Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+        },
+        _ => text(StatusCode::NOT_FOUND, "use /metrics, /healthz or /readyz\n"),
     }
 }
 
-struct Endpoint {
-    registry: Registry,
-    ready: Readiness,
-    acceptor: Option<Acceptor>,
-}
-
-async fn accept(listener: TcpListener, endpoint: Arc<Endpoint>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS));
-    loop {
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
-            return;
-        };
-        let (stream, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::debug!(%error, "cannot accept a connection to the metrics port");
-                tokio::time::sleep(PAUSE_AFTER_ERROR).await;
-                continue;
-            }
-        };
-        let endpoint = Arc::clone(&endpoint);
-        tokio::spawn(async move {
-            let connection = match &endpoint.acceptor {
-                Some(acceptor) => acceptor.accept(stream, peer).await,
-                None => Some(Connection::Plain(stream, None)),
-            };
-            if let Some(connection) = connection {
-                serve(connection, endpoint).await;
-            }
-            drop(slot);
-        });
-    }
-}
-
-async fn serve(stream: Connection, endpoint: Arc<Endpoint>) {
-    let service = service_fn(move |request: Request<Incoming>| {
-        let response = endpoint.answer(request.method(), request.uri().path());
-        async move { Ok::<_, Infallible>(response) }
-    });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_DEADLINE)
-        .serve_connection(TokioIo::new(stream), service);
-    if let Ok(Err(error)) = tokio::time::timeout(CONNECTION_DEADLINE, connection).await {
-        tracing::debug!(%error, "a connection to the metrics port failed");
-    }
-}
-
-impl Endpoint {
-    fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
-        if !matches!(*method, Method::GET | Method::HEAD) {
-            return text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n");
-        }
-        match path {
-            "/metrics" => match TextEncoder::new().encode_to_string(&self.registry.gather()) {
-                Ok(metrics) => text(StatusCode::OK, metrics),
-                Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-            },
-            "/healthz" => text(StatusCode::OK, "ok\n"),
-            "/readyz" => match (self.ready)() {
-                Ok(()) => text(StatusCode::OK, "ready\n"),
-                Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-            },
-            _ => text(StatusCode::NOT_FOUND, "use /metrics, /healthz or /readyz\n"),
-        }
-    }
-}
-
-fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(body.into()));
+fn text(status: StatusCode, body: impl Into<bytes::Bytes>) -> Response<Body> {
+    let mut response = Response::new(Full::new(body.into()).boxed_unsync());
     *response.status_mut() = status;
     let kind = header::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
@@ -181,7 +110,8 @@ mod tests {
     async fn server(ready: Readiness) -> (MetricsServer, Metrics) {
         let metrics = Metrics::new();
         let local = SocketAddr::from(([127, 0, 0, 1], 0));
-        let server = MetricsServer::start(None, local, metrics.registry().clone(), ready).await.unwrap();
+        let server =
+            MetricsServer::start_if(Some(local), None, metrics.registry().clone(), ready).await.unwrap().unwrap();
         (server, metrics)
     }
 
@@ -225,7 +155,7 @@ mod tests {
     async fn a_connection_above_the_limit_waits_until_another_closes() {
         let (server, _) = server(Arc::new(|| Ok(()))).await;
         let mut idle = Vec::new();
-        for _ in 0..CONNECTIONS {
+        for _ in 0..LIMITS.connections {
             idle.push(TcpStream::connect(server.address()).await.unwrap());
         }
         let waiting = tokio::spawn(ask(server.address(), "GET /healthz"));
@@ -240,15 +170,16 @@ mod tests {
         let at = first.address();
         assert!(ask(at, "GET /readyz").await.contains("waiting"));
         first.stop().await;
-        let second = MetricsServer::start(None, at, metrics.registry().clone(), Arc::new(|| Ok(()))).await;
-        let second = second.unwrap();
+        let second = MetricsServer::start_if(Some(at), None, metrics.registry().clone(), Arc::new(|| Ok(()))).await;
+        let second = second.unwrap().unwrap();
         assert!(ask(second.address(), "GET /readyz").await.starts_with("HTTP/1.1 200"));
     }
 
     #[tokio::test]
     async fn a_port_in_use_is_reported() {
         let (first, metrics) = server(Arc::new(|| Ok(()))).await;
-        let second = MetricsServer::start(None, first.address(), metrics.registry().clone(), Arc::new(|| Ok(()))).await;
+        let second =
+            MetricsServer::start_if(Some(first.address()), None, metrics.registry().clone(), Arc::new(|| Ok(()))).await;
         assert!(matches!(second, Err(StartError::PortInUse { .. })));
     }
 }

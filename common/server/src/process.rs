@@ -4,11 +4,13 @@
 //! cluster creates an empty cluster map.
 
 pub mod arguments;
+mod settings;
 pub mod waiting;
 
+use crate::server::Server;
 use crate::telemetry::{self, TelemetryConfig};
+use fulcrum_api::config::ConfigError;
 use fulcrum_metadata::StartError;
-use std::fmt;
 use std::future::Future;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -16,11 +18,13 @@ use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Why a process stopped unexpectedly.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ExitReason {
     /// Invalid arguments or settings. Exit code 2.
+    #[error("{0}")]
     Settings(String),
     /// The service cannot start or continue. Exit code 1.
+    #[error("{0}")]
     Service(String),
 }
 
@@ -33,11 +37,9 @@ impl From<StartError> for ExitReason {
     }
 }
 
-impl fmt::Display for ExitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ExitReason::Settings(reason) | ExitReason::Service(reason) => f.write_str(reason),
-        }
+impl From<ConfigError> for ExitReason {
+    fn from(error: ConfigError) -> Self {
+        StartError::from(error).into()
     }
 }
 
@@ -62,14 +64,14 @@ impl ExitReason {
 /// A single-threaded runtime suffices, because services have their own threads. Only the etcd client uses this runtime.
 pub fn run<S, F>(
     name: &'static str,
-    settings: Result<S, ExitReason>,
+    settings: Result<S, ConfigError>,
     telemetry: fn(&S) -> TelemetryConfig,
     serve: fn(S, Signals) -> F,
 ) -> ExitCode
 where
     F: Future<Output = Result<(), ExitReason>>,
 {
-    let ended = settings.and_then(|settings| {
+    let ended = settings.map_err(ExitReason::from).and_then(|settings| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime =
             runtime.map_err(|error| ExitReason::Service(format!("cannot start the async runtime: {error}")))?;
@@ -116,6 +118,29 @@ impl Signals {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }
+    }
+
+    /// Waits for a signal, then drops `console` and shuts the server down.
+    ///
+    /// # Errors
+    /// The server failed, or did not shut down cleanly.
+    pub async fn supervise<T: Send + 'static>(
+        mut self,
+        server: Server<T>,
+        console: impl Send + 'static,
+    ) -> Result<(), ExitReason> {
+        tokio::select! {
+            ended = server.ended() => return Err(ExitReason::of_end(ended)),
+            () = self.next() => {}
+        }
+        // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
+        // requests to etcd.
+        let stopping = tokio::task::spawn_blocking(move || {
+            drop(console);
+            server.shutdown();
+        });
+        let stopped = self.while_stopping(stopping).await?;
+        stopped.map_err(|error| ExitReason::Service(format!("the service did not shut down cleanly: {error}")))
     }
 
     /// Waits for an orderly shutdown.

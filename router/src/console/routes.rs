@@ -11,19 +11,18 @@ use crate::console::poll::Feed;
 use crate::console::{events, reply, runbooks};
 use bytes::Bytes;
 use fulcrum_server::auth::Caller;
+use fulcrum_server::http_server::{Body, Client};
 use fulcrum_types::RequestError;
 use futures::StreamExt;
 use http::header::{self, HeaderName, HeaderValue};
 use http::uri::Authority;
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
-use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::{Notify, Semaphore};
+use std::sync::atomic::Ordering;
+use tokio::sync::Semaphore;
 
 /// Maximum number of open pages.
 const PAGES: usize = 32;
@@ -43,18 +42,6 @@ const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-type Body = UnsyncBoxBody<Bytes, Infallible>;
-
-/// The other end of a connection.
-#[derive(Clone)]
-pub(crate) struct Client {
-    pub(crate) peer: SocketAddr,
-    /// Notified whenever the client starts a request or takes an event.
-    pub(crate) progress: Arc<Notify>,
-    /// Set once a request on this connection has passed the authentication check.
-    pub(crate) authenticated: Arc<AtomicBool>,
-}
-
 /// Everything that the handlers need.
 pub(crate) struct Routes {
     inspector: Inspector,
@@ -70,7 +57,7 @@ impl Routes {
     }
 
     /// Answers a request. Every response has the security headers.
-    pub(crate) async fn answer(&self, request: Request<Incoming>, client: &Client) -> Response<Body> {
+    pub(crate) async fn answer(&self, request: Request<Incoming>, client: &Arc<Client>) -> Response<Body> {
         let mut response = self.route(request, client).await;
         for (name, value) in SECURITY_HEADERS {
             response.headers_mut().insert(name, HeaderValue::from_static(value));
@@ -78,7 +65,7 @@ impl Routes {
         response
     }
 
-    async fn route(&self, request: Request<Incoming>, client: &Client) -> Response<Body> {
+    async fn route(&self, request: Request<Incoming>, client: &Arc<Client>) -> Response<Body> {
         let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
         if !host.is_some_and(|host| is_known_host(host, &self.options.hosts)) {
             let message = "the console does not know this host name; add it to router.console_hosts";
@@ -114,23 +101,23 @@ impl Routes {
         }
     }
 
-    fn authenticate(&self, request: &Request<Incoming>, client: &Client) -> Result<Caller, RequestError> {
+    fn authenticate(&self, request: &Request<Incoming>, client: &Arc<Client>) -> Result<Caller, RequestError> {
         let caller = self.inspector.guard().http_client(request, client.peer)?;
         caller.may_look()?;
         client.authenticated.store(true, Ordering::Relaxed);
         Ok(caller)
     }
 
-    fn events(&self, caller: Caller, client: &Client) -> Response<Body> {
+    fn events(&self, caller: Caller, client: &Arc<Client>) -> Response<Body> {
         let Ok(page) = self.pages.clone().try_acquire_owned() else {
             let message = format!("{PAGES} pages are already open at this router; close one, or use another router");
             return whole(reply::error(StatusCode::SERVICE_UNAVAILABLE, "TOO_MANY_PAGES", &message));
         };
-        let progress = client.progress.clone();
+        let client = client.clone();
         let frames = events::stream(self.feed.subscribe(), caller).map(move |events| {
             // The stream owns the permit, so the page counts as open until its connection ends.
             let _page = &page;
-            progress.notify_one();
+            client.progress.notify_one();
             Ok(Frame::data(events))
         });
         let body = StreamBody::new(frames).boxed_unsync();

@@ -4,22 +4,21 @@
 //! port's connections forever.
 
 use std::future::Future;
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Sleep;
-use tonic::transport::server::Connected;
 
 /// Time limit for the complete preface. It starts when the connection is accepted or, with TLS, after the handshake.
 pub(crate) const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of `PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n` (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 
-/// A connection that fails with `TimedOut` if the HTTP/2 preface is not complete in time.
+/// Reads from a connection, and fails with `TimedOut` if the HTTP/2 preface is not complete in time.
 pub struct PrefaceTimeout<C> {
-    connection: C,
+    pub(crate) connection: C,
     /// The number of preface bytes still missing, and the timer. `None` once the preface is complete.
     awaited: Option<Awaited>,
 }
@@ -34,14 +33,6 @@ impl<C> PrefaceTimeout<C> {
     pub(crate) fn new(connection: C) -> Self {
         let awaited = Awaited { bytes: PREFACE_BYTES, timeout: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)) };
         Self { connection, awaited: Some(awaited) }
-    }
-}
-
-impl<C: Connected> Connected for PrefaceTimeout<C> {
-    type ConnectInfo = C::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.connection.connect_info()
     }
 }
 
@@ -63,32 +54,6 @@ impl<C: AsyncRead + Unpin> AsyncRead for PrefaceTimeout<C> {
             this.awaited = None;
         }
         read
-    }
-}
-
-impl<C: AsyncWrite + Unpin> AsyncWrite for PrefaceTimeout<C> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().connection).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().connection).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.connection.is_write_vectored()
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().connection).poll_flush(cx)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().connection).poll_shutdown(cx)
     }
 }
 

@@ -8,13 +8,13 @@
 use crate::auth::{AuthConfig, Guard};
 use crate::metrics::Metrics;
 use crate::metrics_server::{MetricsServer, Readiness};
-use crate::process::ExitReason;
+use crate::process::{ExitReason, arguments};
 use crate::tls::{Dialer, Tls, TlsConfig};
 use fulcrum_api::SystemClock;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::durable_file;
 use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
-use fulcrum_metadata::{ClusterStore, Metadata, StartError, StoreError};
+use fulcrum_metadata::{ClusterStore, Metadata, StoreError};
 use fulcrum_metadata::{GuardedMetadata, Peers};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,6 +26,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The settings with which a process reaches the cluster's metadata.
 pub struct Sources {
+    /// The name of the cluster.
+    pub cluster_id: String,
     /// The metadata store.
     pub etcd: EtcdConfig,
     /// Addresses of shard-nodes. If empty, the process uses those of its last run.
@@ -34,22 +36,20 @@ pub struct Sources {
     pub tls: TlsConfig,
     /// Names the secret for calls to the shard-nodes.
     pub auth: AuthConfig,
+    /// The address at which health probes learn the reason for a wait.
+    pub probed: Option<SocketAddr>,
 }
 
-/// Waits for the cluster's metadata. Meanwhile, logs the reason for the wait and serves that reason to health probes on
-/// the address `probed`.
+/// Waits for the cluster's metadata. Meanwhile, logs the reason for the wait and serves that reason to health probes.
 ///
 /// # Errors
 /// The metadata is invalid, the port is not available, or the certificates cannot be used.
-pub async fn for_metadata(
-    sources: Sources,
-    cluster: ClusterId,
-    probed: Option<SocketAddr>,
-) -> Result<ClusterStore, ExitReason> {
-    let Sources { etcd, nodes, tls, auth } = sources;
+pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> {
+    let Sources { cluster_id, etcd, nodes, tls, auth, probed } = sources;
+    let cluster = arguments::cluster(&cluster_id)?;
     // Load the certificates before the wait, so that an invalid certificate is reported immediately.
     let metrics = Metrics::new();
-    let tls = Tls::open(&tls, &metrics).map_err(StartError::from)?;
+    let tls = Tls::open(&tls, &metrics)?;
     let file = NodesFile::of(&cluster, &etcd).filter(|_| nodes.is_empty());
     let peers = Peers {
         dial: Dialer::of(tls.as_ref()).to_function(),
@@ -58,7 +58,7 @@ pub async fn for_metadata(
     };
     let shown = etcd.shown();
     tracing::info!(%cluster, etcd = %shown, "using etcd as the metadata store");
-    let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd).map_err(StartError::from)?);
+    let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);
     let guarded = GuardedMetadata::new(etcd, &cluster);
     let remember = move |addresses: &[String]| file.iter().for_each(|file| file.write(addresses));
     tokio::spawn(guarded.clone().follow_peers(peers, remember));

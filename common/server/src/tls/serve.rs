@@ -23,6 +23,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 use tonic::transport::server::Connected;
 
 /// Time limit for a TLS handshake. It needs two round trips, which can take seconds on a bad link or a busy machine.
@@ -61,20 +62,11 @@ impl Acceptor {
         Self { tls, port }
     }
 
-    /// Performs a handshake on a port that limits its connections itself. If the handshake fails, counts and logs the
-    /// reason and returns `None`.
-    pub async fn accept(&self, stream: TcpStream, peer: SocketAddr) -> Option<Connection> {
-        self.handshake(stream, peer, None).await
-    }
-
     /// Performs a handshake. If it fails, counts and logs the reason and returns `None`.
-    async fn handshake(&self, stream: TcpStream, peer: SocketAddr, place: Option<Place>) -> Option<Connection> {
+    pub(crate) async fn handshake(&self, stream: TcpStream, peer: SocketAddr) -> Option<Box<TlsStream<TcpStream>>> {
         let acceptor = TlsAcceptor::from(self.tls.server(self.port));
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await {
-            Ok(Ok(stream)) => {
-                let caller = self.tls.role().caller(stream.get_ref().1.peer_certificates());
-                Some(Connection::Encrypted(Box::new(stream), caller, place))
-            }
+            Ok(Ok(stream)) => Some(Box::new(stream)),
             Ok(Err((error, stream))) => {
                 self.tls.handshake_failures.record(peer, explain::handshake_failure(&error), &error);
                 let _ = tokio::time::timeout(ALERT_READ_TIMEOUT, await_alert_read(stream)).await;
@@ -102,13 +94,13 @@ async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// A connection to a service.
-pub enum Connection {
-    /// An unencrypted connection, with its permit from the port's connection limit.
-    Plain(TcpStream, Option<Place>),
-    /// An encrypted connection after its handshake, with the peer's role and its permit from the port's connection
-    /// limit.
-    Encrypted(Box<TlsStream<TcpStream>>, PeerRole, Option<Place>),
+type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// A connection to a gRPC port, after its handshake if it is encrypted.
+pub struct Connection {
+    socket: PrefaceTimeout<Socket>,
+    role: PeerRole,
+    place: Place,
 }
 
 /// A handshake in flight.
@@ -135,13 +127,13 @@ pub fn connections(
     listener: TcpListener,
     acceptor: Option<Acceptor>,
     limits: ConnectionLimits,
-) -> impl Stream<Item = io::Result<PrefaceTimeout<Connection>>> {
+) -> impl Stream<Item = io::Result<Connection>> {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let accepting = Accepting { listener, acceptor, limits, ticks, handshakes: JoinSet::new(), order: VecDeque::new() };
     futures::stream::unfold(accepting, |mut accepting| async {
         let connection = accepting.next().await;
-        Some((Ok(PrefaceTimeout::new(connection)), accepting))
+        Some((Ok(connection), accepting))
     })
 }
 
@@ -154,7 +146,7 @@ impl Accepting {
                         let Some(place) = self.limits.place(&stream, peer) else { continue };
                         sockets::without_delay(&stream);
                         match self.acceptor.clone() {
-                            None => return Connection::Plain(stream, Some(place)),
+                            None => return Connection::new(Either::Left(stream), PeerRole::Unencrypted, place),
                             Some(acceptor) => self.handshake(acceptor, stream, peer, place),
                         }
                     }
@@ -173,7 +165,11 @@ impl Accepting {
 
     fn handshake(&mut self, acceptor: Acceptor, stream: TcpStream, peer: SocketAddr, place: Place) {
         self.make_room(&acceptor);
-        let handshake = async move { acceptor.handshake(stream, peer, Some(place)).await };
+        let handshake = async move {
+            let stream = acceptor.handshake(stream, peer).await?;
+            let role = acceptor.tls.role().caller(stream.get_ref().1.peer_certificates());
+            Some(Connection::new(Either::Right(stream), role, place))
+        };
         let task = self.handshakes.spawn(handshake);
         self.order.push_back(Handshake { peer, task });
     }
@@ -211,17 +207,18 @@ pub struct ConnectionInfo {
 }
 
 impl Connection {
-    fn client(&self) -> Option<&Arc<ClientConnection>> {
-        let (Connection::Plain(_, place) | Connection::Encrypted(_, _, place)) = self;
-        Some(&place.as_ref()?.client)
+    fn new(socket: Socket, role: PeerRole, place: Place) -> Self {
+        Self { socket: PrefaceTimeout::new(socket), role, place }
     }
 
     /// Fails if the memory budget has evicted the connection.
     fn check_eviction(&self, cx: &Context<'_>) -> io::Result<()> {
-        match self.client().is_some_and(|client| client.must_close(cx.waker())) {
-            true => Err(io::ErrorKind::OutOfMemory.into()),
-            false => Ok(()),
-        }
+        if self.place.client.must_close(cx.waker()) { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
+    }
+
+    fn writer(self: Pin<&mut Self>, cx: &Context<'_>) -> io::Result<Pin<&mut Socket>> {
+        self.check_eviction(cx)?;
+        Ok(Pin::new(&mut self.get_mut().socket.connection))
     }
 }
 
@@ -229,31 +226,24 @@ impl Connected for Connection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
-        let (stream, role) = match self {
-            Connection::Plain(stream, _) => (stream, PeerRole::Unencrypted),
-            Connection::Encrypted(stream, role, _) => (stream.get_ref().0, *role),
+        let stream = match &self.socket.connection {
+            Either::Left(stream) => stream,
+            Either::Right(stream) => stream.get_ref().0,
         };
-        ConnectionInfo { peer: stream.peer_addr().ok(), role, client: self.client().cloned() }
+        ConnectionInfo { peer: stream.peer_addr().ok(), role: self.role, client: Some(self.place.client.clone()) }
     }
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check_eviction(cx)?;
-        match self.get_mut() {
-            Connection::Plain(stream, _) => Pin::new(stream).poll_read(cx, buffer),
-            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_read(cx, buffer),
-        }
+        Pin::new(&mut self.socket).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.check_eviction(cx)?;
-        match self.get_mut() {
-            Connection::Plain(stream, _) => Pin::new(stream).poll_write(cx, bytes),
-            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_write(cx, bytes),
-        }
+        self.writer(cx)?.poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -261,33 +251,18 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_eviction(cx)?;
-        match self.get_mut() {
-            Connection::Plain(stream, _) => Pin::new(stream).poll_write_vectored(cx, slices),
-            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_write_vectored(cx, slices),
-        }
+        self.writer(cx)?.poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
-        match self {
-            Connection::Plain(stream, _) => stream.is_write_vectored(),
-            Connection::Encrypted(stream, ..) => stream.is_write_vectored(),
-        }
+        self.socket.connection.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_eviction(cx)?;
-        match self.get_mut() {
-            Connection::Plain(stream, _) => Pin::new(stream).poll_flush(cx),
-            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_flush(cx),
-        }
+        self.writer(cx)?.poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_eviction(cx)?;
-        match self.get_mut() {
-            Connection::Plain(stream, _) => Pin::new(stream).poll_shutdown(cx),
-            Connection::Encrypted(stream, ..) => Pin::new(stream).poll_shutdown(cx),
-        }
+        self.writer(cx)?.poll_shutdown(cx)
     }
 }

@@ -1,21 +1,21 @@
-//! Settings of a stand-alone coordinator.
+//! The settings that routers and coordinators share.
 
-use fulcrum_api::config::{ConfigError, Validate, duration};
-use fulcrum_server::audit::AuditConfig;
-use fulcrum_server::auth::AuthConfig;
-use fulcrum_server::config::{check_deadline, check_most, check_ports};
-use fulcrum_server::listener::ConnectionsConfig;
-use fulcrum_server::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
-use fulcrum_server::tls::TlsConfig;
+use crate::audit::AuditConfig;
+use crate::auth::AuthConfig;
+use crate::config::{check_most, check_ports};
+use crate::listener::ConnectionsConfig;
+use crate::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
+use crate::tls::TlsConfig;
+use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Configuration of a stand-alone coordinator. TOML keys and `FULCRUM__...` environment variables use the names of
-/// these fields.
+/// Configuration of a server, and all of the section `[coordinator]`. TOML keys and `FULCRUM__...` environment
+/// variables use the names of these fields.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct CoordinatorConfig {
+pub struct ServerConfig {
     /// Listen address for clients. Port 0 selects a free port.
     pub listen: SocketAddr,
     /// Listen address for Prometheus. `None` disables the endpoint.
@@ -27,8 +27,8 @@ pub struct CoordinatorConfig {
     pub default_deadline: Duration,
     /// Maximum number of transactions in flight. Further requests fail as overloaded. Default: 4,000.
     pub transactions_max: u32,
-    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory of
-    /// the machine or container, from 64 MiB to 256 MiB.
+    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory
+    /// of the machine or container, from 64 MiB to 256 MiB.
     pub memory: Option<ByteSize>,
     /// Limits and timeouts of client connections.
     pub connections: ConnectionsConfig,
@@ -43,7 +43,7 @@ pub struct CoordinatorConfig {
     pub tls: TlsConfig,
 }
 
-impl Default for CoordinatorConfig {
+impl Default for ServerConfig {
     fn default() -> Self {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 7450)),
@@ -60,12 +60,14 @@ impl Default for CoordinatorConfig {
     }
 }
 
-impl Validate for CoordinatorConfig {
+impl Validate for ServerConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         check_ports(self.listen, self.metrics_listen, self.insecure_listen, &self.tls)?;
         self.connections.validate()?;
         memory::check_setting(self.memory, REQUEST_MEMORY_MIN)?;
-        check_deadline("default_deadline", self.default_deadline)?;
+        if self.default_deadline.is_zero() {
+            return Err(invalid("default_deadline", "with 0, every request expires at once; use 1s or more"));
+        }
         check_most("transactions_max", self.transactions_max, "transaction")
     }
 }

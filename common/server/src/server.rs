@@ -1,0 +1,228 @@
+//! Starts and stops a service that stores no data: a router or a coordinator.
+//!
+//! The service runs on its own thread, with a `current_thread` runtime. Keeping each request on one thread halves its
+//! CPU time. The metrics server stays on the caller's runtime, so it answers probes while the service is busy.
+
+mod config;
+
+pub use config::ServerConfig;
+
+use crate::audit::Audit;
+use crate::auth::Guard;
+use crate::lifecycle::{Lifecycle, ServiceThread};
+use crate::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
+use crate::memory;
+use crate::metrics::{Metrics, register_metadata};
+use crate::metrics_server::MetricsServer;
+use crate::routing::{Backends, ClusterClock, StreamedGroupClient, follow};
+use crate::tls::{Dialer, Port, Tls};
+use fulcrum_api::Clock;
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_api::sockets::ReservedPort;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::{ClusterStore, StartError};
+use prometheus::Registry;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+
+/// How long calls in flight may continue during a shutdown. Pipelines and watches do not wait for this timeout: they
+/// end themselves when the shutdown begins.
+const DRAIN: Duration = Duration::from_secs(5);
+
+/// What a server provides to its services.
+pub struct ServerContext {
+    /// The metrics that the server exports.
+    pub metrics: Metrics,
+    /// The metadata store.
+    pub store: ClusterStore,
+    /// The clock of this machine.
+    pub clock: Arc<dyn Clock>,
+    /// A clock that follows the groups' replicated time.
+    pub cluster_clock: Arc<ClusterClock>,
+    /// The cluster map and the known primaries. See [`Self::follow_metadata`].
+    pub table: Arc<RoutingTable>,
+    /// The streams to the shard-nodes.
+    pub backends: Backends,
+    /// Calls groups over the streams of `backends`.
+    pub groups: Arc<StreamedGroupClient>,
+    /// Authenticates clients.
+    pub guard: Arc<Guard>,
+    /// The audit log.
+    pub audit: Audit,
+    /// Tells long-lived streams when the server stops.
+    pub lifecycle: Lifecycle,
+    /// Encryption, if it is configured.
+    pub tls: Option<Arc<Tls>>,
+}
+
+impl ServerContext {
+    /// Starts to apply changes of the metadata to the routing table and the guard. Every service calls this once.
+    /// `newer` receives each map before the map is used for routing.
+    pub fn follow_metadata(&self, newer: impl Fn(&ClusterMap) + Send + 'static) {
+        tokio::spawn(follow(self.store.clone(), self.table.clone(), Some(self.guard.clone()), newer));
+    }
+}
+
+/// A running server. It stops on request or when dropped. `T` gives the owner access to the services.
+pub struct Server<T> {
+    address: SocketAddr,
+    metrics_server: Option<MetricsServer>,
+    registry: Registry,
+    services: T,
+    lifecycle: Lifecycle,
+    crash: CancellationToken,
+    thread: ServiceThread,
+}
+
+impl<T: Send + 'static> Server<T> {
+    /// Starts a server. Returns when it listens and has the cluster map.
+    ///
+    /// `name` appears in messages, for example `router`. `create` runs on the server's thread and returns the gRPC
+    /// services, which `service_names` lists for health checks and reflection.
+    ///
+    /// # Errors
+    /// The configuration is invalid, a port is in use, or the metadata store cannot be read.
+    pub async fn start(
+        name: &'static str,
+        port: Port,
+        service_names: &'static [&'static str],
+        config: ServerConfig,
+        store: ClusterStore,
+        clock: Arc<dyn Clock>,
+        create: impl FnOnce(ServerContext) -> (Routes, T) + Send + 'static,
+    ) -> Result<Self, StartError> {
+        let context = ServerContext::open(name, &config, store, clock).await?;
+        let cannot_bind = move |error| StartError::bind(&format!("the {name}"), config.listen, error);
+        let reserved = ReservedPort::at(config.listen).map_err(cannot_bind)?;
+        let address = reserved.address().map_err(cannot_bind)?;
+        let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &context.metrics);
+        let (registry, lifecycle) = (context.metrics.registry().clone(), context.lifecycle.clone());
+        let tls = context.tls.as_ref();
+        let metrics_server =
+            MetricsServer::start_if(config.metrics_listen, tls, registry.clone(), lifecycle.readiness()).await?;
+        let acceptor = tls.map(|tls| tls.acceptor(port));
+        let crash = CancellationToken::new();
+        let crashed = crash.clone();
+        let open = move || async move {
+            let listener = reserved.listen().map_err(cannot_bind)?;
+            let port =
+                GrpcPort { listener, acceptor, config: config.connections, limits, window_bytes: CLIENT_WINDOW_BYTES };
+            let (cluster_clock, lifecycle) = (context.cluster_clock.clone(), context.lifecycle.clone());
+            tokio::spawn(context.guard.clone().end_expired());
+            tokio::spawn(cluster_clock.clone().follow(context.table.clone(), context.backends.clone()));
+            let (routes, services) = create(context);
+            let serving = async move {
+                cluster_clock.refreshed().await;
+                lifecycle.serves();
+                let served = tokio::select! {
+                    served = port.serve(routes, service_names, lifecycle.stopped()) => served,
+                    () = drain_timeout(&lifecycle) => Ok(()),
+                    () = crashed.cancelled() => Ok(()),
+                };
+                lifecycle.stops();
+                served.map_err(|error| {
+                    tracing::error!(%error, "the {name} stopped after an error");
+                    format!("the {name}'s gRPC server failed: {error}; restart the {name}")
+                })
+            };
+            Ok((services, serving))
+        };
+        let (services, thread) = ServiceThread::start(format!("fulcrum-{name}"), DRAIN, open).await?;
+        Ok(Self { address, metrics_server, registry, services, lifecycle, crash, thread })
+    }
+
+    /// Returns the address for client connections.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Returns the address of the `/metrics` endpoint, if it is enabled.
+    #[must_use]
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.metrics_server.as_ref().map(MetricsServer::address)
+    }
+
+    /// Returns the metrics registry.
+    #[must_use]
+    pub fn registry(&self) -> &Registry {
+        &self.registry
+    }
+
+    /// Returns the access to the services.
+    #[must_use]
+    pub fn services(&self) -> &T {
+        &self.services
+    }
+
+    /// Waits until the server has ended.
+    ///
+    /// # Errors
+    /// The failure that stopped the server. The caller should restart the server.
+    pub async fn ended(&self) -> Result<(), String> {
+        self.thread.ended().await
+    }
+
+    /// Shuts down gracefully: reports not ready, accepts no new requests, answers those in flight for up to 5 s, and
+    /// blocks until the thread has ended.
+    pub fn shutdown(self) {
+        drop(self);
+    }
+
+    /// Stops immediately, like a killed process. Calls in flight break. The groups recover the open transactions.
+    pub fn crash(mut self) {
+        self.crash.cancel();
+        self.thread.join();
+    }
+}
+
+impl<T> Drop for Server<T> {
+    fn drop(&mut self) {
+        self.lifecycle.stops();
+        self.thread.join();
+    }
+}
+
+impl ServerContext {
+    async fn open(
+        name: &'static str,
+        config: &ServerConfig,
+        store: ClusterStore,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, StartError> {
+        let metrics = Metrics::new();
+        let tls = Tls::open(&config.tls, &metrics)?;
+        let (map, tokens) = store.load_at_start().await.map_err(|error| {
+            StartError::Config(format!("cannot read the cluster map from the metadata store: {error}"))
+        })?;
+        register_metadata(store.untyped(), &metrics);
+        let guard = Guard::open(&config.auth, clock.clone(), &metrics)?;
+        guard.learn(&tokens);
+        guard.warn_if_open(config.listen);
+        let table = Arc::new(RoutingTable::new(map));
+        let backends = Backends::new(Dialer::of(tls.as_ref()), guard.to_show());
+        Ok(Self {
+            audit: Audit::open(&config.audit, clock.clone())?,
+            cluster_clock: ClusterClock::new(clock.clone()),
+            groups: Arc::new(StreamedGroupClient::new(table.clone(), backends.clone())),
+            lifecycle: Lifecycle::of(name),
+            metrics,
+            store,
+            clock,
+            table,
+            backends,
+            guard,
+            tls,
+        })
+    }
+}
+
+/// Completes when the calls in flight have had their time to finish after the start of a shutdown.
+async fn drain_timeout(lifecycle: &Lifecycle) {
+    lifecycle.stopped().await;
+    tokio::time::sleep(DRAIN).await;
+    tracing::warn!("shutdown timeout expired; aborting the calls that are still in flight");
+}
