@@ -34,9 +34,8 @@ use crate::args::DemoArgs;
 use crate::commands::dev::{StopSignals, serve};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
-use crate::progress::ProgressDisplay;
 use crate::records::KeyValueRecord;
-use crate::render::{count, rate, span};
+use crate::render::{ProgressDisplay, count, rate, span};
 use fulcrum_checker::{ClientLog, History};
 use fulcrum_client::{Client, Config};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
@@ -214,7 +213,7 @@ async fn prepare(
         let log = setup::import(client, Arc::clone(&map), mode, records, &progress).await?;
         logs.entry(mode).or_default().push(log);
     }
-    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
+    let took = progress.finish();
     let text = format!("{} records in {} ({}/s)", count(total), span(took), rate(total, took));
     story.detail(None, &text)?;
     Ok(logs)

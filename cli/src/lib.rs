@@ -13,7 +13,7 @@
 //! - [`replay`] - reconstructs writes that a failover lost
 //! - [`evidence`] - prepares cluster state for the checkers
 //! - [`workload`] - generates synthetic load
-//! - [`render`], [`progress`] and [`value`]: output for users
+//! - [`render`] and [`value`]: output for users
 //!
 //! Results go to standard output, everything else to standard error. With `-o json`, both results and errors are JSON.
 //! Exit codes keep their meaning between releases.
@@ -35,7 +35,6 @@ pub mod replay;
 pub mod script;
 pub mod workload;
 
-pub mod progress;
 pub mod render;
 pub mod value;
 

@@ -14,9 +14,8 @@ use crate::args::BenchArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
-use crate::progress::ProgressDisplay;
 use crate::records::KeyValueRecord;
-use crate::render::{number_of, rate, span};
+use crate::render::{ProgressDisplay, number_of, rate, span};
 use crate::workload::{KeyChooser, Rng, key_name};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, RequestError, Session};
@@ -80,7 +79,7 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
     let options = LoadOptions { batch: 256, parallel: 8, values: LoadedValues::Single };
     let loaded = load(keyspace, source, options, observe, |_| true).await;
     feeding.abort();
-    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
+    let took = progress.finish();
     if let Some(refused) = loaded.refused.first() {
         return Err(CliError::client("cannot load the records", &refused.error));
     }

@@ -8,9 +8,8 @@ use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
 use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
-use crate::progress::ProgressDisplay;
 use crate::records::{Format, LineError, ReadError, RecordReader};
-use crate::render::{count, number_of, rate, span, visible};
+use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
 use fulcrum_client::{Client, Keyspace};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -60,7 +59,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     };
     let loaded = load(&keyspace, source, options, observe, |_| !keep_going).await;
     let found = reading.await.map_err(|error| CliError::file("cannot read the input", error))?;
-    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
+    let took = progress.finish();
     session.save()?;
 
     let mut named: Vec<(u64, String)> = found.malformed.into_iter().map(|bad| (bad.line, bad.reason)).collect();

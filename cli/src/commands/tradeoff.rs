@@ -5,8 +5,7 @@ use crate::commands::dev::StopSignals;
 use crate::commands::lab::cannot_start;
 use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
-use crate::progress::ProgressDisplay;
-use crate::render::{Align, Paint, Table};
+use crate::render::{Align, Paint, ProgressDisplay, Table};
 use fulcrum_lab::tradeoff::{self, Condition, Matrix, ModeFigures};
 use serde_json::json;
 

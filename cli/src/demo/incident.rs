@@ -4,8 +4,7 @@
 use super::load::{LoadContext, now};
 use super::story::Story;
 use crate::exit::{CliError, Exit};
-use crate::progress::ProgressDisplay;
-use crate::render::span;
+use crate::render::{ProgressDisplay, span};
 use fulcrum_client::{Admin, ClusterStatus, Error, FailoverReport};
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_types::{GroupId, NodeId};

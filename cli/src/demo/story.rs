@@ -3,8 +3,7 @@
 
 use crate::context::note;
 use crate::exit::CliError;
-use crate::progress::ProgressDisplay;
-use crate::render::{Paint, wrap};
+use crate::render::{Paint, ProgressDisplay, wrap};
 
 /// Maximum width of a line. Longer lines are wrapped between words.
 pub(super) const COLUMNS: usize = 80;

@@ -1,7 +1,6 @@
 //! JSON output, and receipts as one line of text.
 
-use super::text::is_harmful;
-use super::units::latency;
+use super::{is_harmful, latency};
 use crate::value::Encoding;
 use fulcrum_types::{NodeId, Receipt, StalenessBasis};
 use serde_json::{Map, Value};

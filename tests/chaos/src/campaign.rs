@@ -13,7 +13,7 @@ use crate::run::{RunResult, run};
 use crate::scenario::{ALL, PlanParameters, Requirements, Scenario};
 use crate::site::Site;
 use anyhow::{Context, Result, bail};
-use fulcrum_cli::render::{Paint, span};
+use fulcrum_terminal::{Paint, span};
 use fulcrum_types::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 

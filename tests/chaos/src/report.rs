@@ -9,7 +9,7 @@ use crate::measure::{Availability, Share};
 use crate::run::{Evidence, RunResult};
 use crate::scenario::{ALL, Scenario};
 use anyhow::{Context, Result};
-use fulcrum_cli::render::{Align, Paint, Table, percent, span};
+use fulcrum_terminal::{Align, Paint, Table, percent, span};
 use serde::{Deserialize, Serialize};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

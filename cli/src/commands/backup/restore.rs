@@ -15,8 +15,7 @@ use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::loader::{BatchAttempt, LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
-use crate::progress::ProgressDisplay;
-use crate::render::{count, number_of, rate, span};
+use crate::render::{ProgressDisplay, count, number_of, rate, span};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Admin, Client, Keyspace, Range, Session};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
@@ -293,9 +292,7 @@ async fn write(
     };
     let options = LoadOptions { batch: BATCH, parallel: usize::try_from(args.parallel).unwrap_or(1), values };
     let loaded = load(keyspace, source, options, observe, |_| true).await;
-    if let Some(progress) = Arc::into_inner(progress) {
-        progress.finish();
-    }
+    progress.finish();
     let read = reading.await.map_err(|error| CliError::file("cannot read the backup", error))?;
     match read {
         Ok(over) => Ok((loaded, over)),

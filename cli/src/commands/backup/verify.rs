@@ -5,8 +5,7 @@ use crate::args::BackupVerifyArgs;
 use crate::backup::{Manifest, check, check::manifest};
 use crate::context::{CommandResult, Context};
 use crate::exit::CliError;
-use crate::progress::ProgressDisplay;
-use crate::render::{number_of, span};
+use crate::render::{ProgressDisplay, number_of, span};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +32,7 @@ pub(super) async fn whole(folder: &Path) -> Result<(Manifest, Duration), CliErro
     let (shown, of) = (Arc::clone(&progress), folder.to_owned());
     let checked = tokio::task::spawn_blocking(move || check(&of, manifest, |keys| shown.add(keys))).await;
     let checked = checked.map_err(|error| CliError::file("cannot check the backup", error))?;
-    let took = Arc::into_inner(progress).map(ProgressDisplay::finish).unwrap_or_default();
+    let took = progress.finish();
     match checked {
         Ok(manifest) => Ok((manifest, took)),
         Err(problems) => Err(damaged(folder, &problems)),

@@ -7,7 +7,7 @@ use crate::demo::incident::{choose_victim, nanos};
 use crate::demo::load::now;
 use crate::demo::story::Story;
 use crate::exit::{CliError, Exit};
-use crate::progress::ProgressDisplay;
+use crate::render::ProgressDisplay;
 use fulcrum_client::{Client, InDoubt, ListInDoubt, TransactionId};
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_types::NodeId;

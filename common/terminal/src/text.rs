@@ -40,7 +40,8 @@ fn escaped(bytes: &[u8], is_kept: fn(char) -> bool) -> String {
 ///
 /// Control characters below U+0020 are not included. The JSON serializer already escapes them in strings, and its line
 /// breaks between elements must stay.
-pub(super) fn is_harmful(letter: char) -> bool {
+#[must_use]
+pub fn is_harmful(letter: char) -> bool {
     (letter.is_control() && letter >= '\u{7f}')
         || matches!(letter, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -115,7 +116,7 @@ fn pieces(text: &str) -> impl Iterator<Item = (&str, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::Paint;
+    use crate::Paint;
 
     #[test]
     fn control_characters_are_escaped() {

@@ -1,11 +1,9 @@
 //! Progress display for long operations: a bar on a terminal, otherwise a plain line every few seconds.
 
-use crate::render::{count, rate};
-use fulcrum_api::clock::{Clock, SystemClock};
-use fulcrum_types::Mono;
+use crate::{count, rate};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use std::io::{self, IsTerminal, Write};
-use std::sync::Mutex;
+use std::io::{self, Write};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Interval between the progress lines that are printed instead of a bar when standard error is not a terminal.
@@ -13,18 +11,18 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 
 /// A progress display on standard error.
 pub struct ProgressDisplay {
-    label: String,
-    bar: Option<ProgressBar>,
+    /// Hidden if standard error is not a terminal.
+    bar: ProgressBar,
     /// True if the bar counts bytes or parts instead of records. The number of records is then shown next to the bar.
     beside: bool,
-    began: Mono,
     state: Mutex<ProgressState>,
 }
 
+#[derive(Default)]
 struct ProgressState {
     done: u64,
-    total: Option<u64>,
-    last_line: Mono,
+    /// The elapsed time at which the last line was printed.
+    last_line: Duration,
 }
 
 impl ProgressDisplay {
@@ -56,67 +54,49 @@ impl ProgressDisplay {
     }
 
     fn with(label: &str, template: &str, length: Option<u64>, beside: bool) -> Self {
-        let now = SystemClock.now().mono;
-        let bar = io::stderr().is_terminal().then(|| bar(label, template, length));
-        let total = length.filter(|_| !beside);
-        ProgressDisplay {
-            label: label.to_owned(),
-            bar,
-            beside,
-            began: now,
-            state: Mutex::new(ProgressState { done: 0, total, last_line: now }),
+        let bar = ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(10));
+        if let Ok(style) = ProgressStyle::with_template(template) {
+            bar.set_style(style.progress_chars("━╸─"));
         }
+        bar.set_prefix(label.to_owned());
+        ProgressDisplay { bar, beside, state: Mutex::default() }
     }
 
     /// Increases the count of completed items by `items`.
     pub fn add(&self, items: u64) {
-        let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.done += items;
-        match &self.bar {
-            Some(bar) if self.beside => return bar.set_message(format!("{} records", count(state.done))),
-            Some(bar) => return bar.set_position(state.done),
-            None => {}
+        if self.beside {
+            self.bar.set_message(format!("{} records", count(state.done)));
+        } else {
+            self.bar.set_position(state.done);
         }
-        let now = SystemClock.now().mono;
-        if now.since(state.last_line) >= LINE_EVERY {
-            state.last_line = now;
-            let of = state.total.map_or(String::new(), |total| format!(" of {}", count(total)));
-            let speed = rate(state.done, now.since(self.began));
+        let elapsed = self.bar.elapsed();
+        if elapsed >= state.last_line + LINE_EVERY && self.bar.is_hidden() {
+            state.last_line = elapsed;
+            let total = self.bar.length().filter(|_| !self.beside);
+            let of = total.map_or(String::new(), |total| format!(" of {}", count(total)));
+            let speed = rate(state.done, elapsed);
             // Ignore the error: if standard error is closed, there is no way to report it.
-            let _ = writeln!(io::stderr(), "{}: {}{of} ({speed}/s)", self.label, count(state.done));
+            let _ = writeln!(io::stderr(), "{}: {}{of} ({speed}/s)", self.bar.prefix(), count(state.done));
         }
     }
 
     /// Sets the number of bytes read or parts completed.
     pub fn read_so_far(&self, done: u64) {
-        if let Some(bar) = self.bar.as_ref().filter(|_| self.beside) {
-            bar.set_position(done);
+        if self.beside {
+            self.bar.set_position(done);
         }
     }
 
     /// Hides the bar while `work` runs, for example to print a line.
     pub fn hidden<T>(&self, work: impl FnOnce() -> T) -> T {
-        match &self.bar {
-            Some(bar) => bar.suspend(work),
-            None => work(),
-        }
+        self.bar.suspend(work)
     }
 
     /// Removes the display. Returns the elapsed time.
-    pub fn finish(self) -> Duration {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-        SystemClock.now().mono.since(self.began)
+    pub fn finish(&self) -> Duration {
+        self.bar.finish_and_clear();
+        self.bar.elapsed()
     }
-}
-
-fn bar(label: &str, template: &str, length: Option<u64>) -> ProgressBar {
-    let bar = length.map_or_else(ProgressBar::no_length, ProgressBar::new);
-    bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(10));
-    if let Ok(style) = ProgressStyle::with_template(template) {
-        bar.set_style(style.progress_chars("━╸─"));
-    }
-    bar.set_prefix(label.to_owned());
-    bar
 }

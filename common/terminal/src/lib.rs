@@ -1,0 +1,15 @@
+//! Output for terminals: colours, aligned tables, numbers with suitable units, and progress bars.
+//!
+//! The command line, the demo and the chaos tool use it.
+
+mod paint;
+mod progress;
+mod table;
+mod text;
+mod units;
+
+pub use paint::Paint;
+pub use progress::ProgressDisplay;
+pub use table::{Align, Table};
+pub use text::{is_harmful, shorten, visible, visible_lines, width, wrap};
+pub use units::{bytes, count, latency, number_of, percent, rate, span};
