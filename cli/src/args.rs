@@ -300,8 +300,8 @@ pub enum Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Rng;
     use clap::CommandFactory;
+    use fastrand::Rng;
 
     #[test]
     fn the_definition_of_the_command_line_is_valid() {
@@ -432,9 +432,9 @@ mod tests {
             "-e",
             "1-2-3",
         ];
-        let mut rng = Rng::new(5);
+        let mut rng = Rng::with_seed(5);
         for _ in 0..3_000 {
-            let words = (0..rng.below(9)).map(|_| WORDS[rng.below(26) as usize]).collect::<Vec<_>>();
+            let words = (0..rng.u64(..9)).map(|_| WORDS[rng.usize(..26)]).collect::<Vec<_>>();
             let _ = Cli::try_parse_from(std::iter::once("fulcrum").chain(words));
         }
     }

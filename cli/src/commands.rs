@@ -4,6 +4,7 @@ pub mod bench;
 pub mod budget;
 pub mod cert;
 pub mod completions;
+pub mod demo;
 pub mod dev;
 pub mod failover;
 pub mod keyspace;

@@ -1,6 +1,6 @@
 //! `fulcrum`: the command line.
 //!
-//! [`commands`] has one module for each command, except for the larger [`demo`]. The other modules are:
+//! [`commands`] has one module for each command. The other modules are:
 //!
 //! - [`args`] - definition of the command line
 //! - [`context`] - what every command needs
@@ -11,8 +11,6 @@
 //! - [`output_file`] - writes files atomically
 //! - [`script`] - the transaction script language
 //! - [`replay`] - reconstructs writes that a failover lost
-//! - [`evidence`] - prepares cluster state for the checkers
-//! - [`workload`] - generates synthetic load
 //! - [`render`] and [`value`]: output for users
 //!
 //! Results go to standard output, everything else to standard error. With `-o json`, both results and errors are JSON.
@@ -20,12 +18,10 @@
 
 pub mod args;
 pub mod context;
-pub mod evidence;
 pub mod exit;
 mod follow;
 
 pub mod commands;
-pub mod demo;
 
 pub mod backup;
 pub mod loader;
@@ -33,7 +29,6 @@ pub mod output_file;
 pub mod records;
 pub mod replay;
 pub mod script;
-pub mod workload;
 
 pub mod render;
 pub mod value;
@@ -104,7 +99,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
 async fn carry_out(cli: Cli) -> CommandResult {
     let context = Context::new(cli.global);
     match cli.command {
-        Command::Demo(args) => demo::run(&context, &args).await,
+        Command::Demo(args) => commands::demo::run(&context, &args).await,
         Command::Dev(args) => commands::dev::run(&context, &args).await,
         Command::Lab(args) => commands::lab::run(&context, &args).await,
         Command::Tradeoff(args) => commands::tradeoff::run(&context, &args).await,

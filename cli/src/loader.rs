@@ -8,9 +8,8 @@
 
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
-use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
-use fulcrum_types::{Conflicts, ErrorAction, Level, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
+use fulcrum_types::{Conflicts, ErrorAction, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -33,12 +32,8 @@ pub struct NumberedRecord {
     pub record: KeyValueRecord,
 }
 
-/// One attempt to write a batch, for callers that record a history.
+/// One attempt to write a batch, for callers that show progress.
 pub struct BatchAttempt<'a> {
-    /// When the batch was sent.
-    pub began: Mono,
-    /// When the response arrived.
-    pub ended: Mono,
     /// The records sent.
     pub records: &'a [NumberedRecord],
     /// The response.
@@ -372,14 +367,12 @@ async fn write(
         if batch.is_empty() {
             break;
         }
-        let began = SystemClock.now().mono;
         let answer = match kind {
             WriteKind::Replace => keyspace.batch_write(batch.iter().map(put)).await,
             WriteKind::AddSiblings => add_siblings(keyspace, &batch).await,
             WriteKind::SetCounters => set_counters(keyspace, &batch).await,
         };
-        let ended = SystemClock.now().mono;
-        observe(&BatchAttempt { began, ended, records: &batch, answer: &answer });
+        observe(&BatchAttempt { records: &batch, answer: &answer });
         let sent = batch.len() as u64;
         let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind == WriteKind::Replace);
         count += sent - (again.len() + lost.len()) as u64;

@@ -123,7 +123,7 @@ impl FromStr for Format {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Rng;
+    use fastrand::Rng;
 
     #[test]
     fn the_file_name_determines_the_format() {
@@ -138,9 +138,9 @@ mod tests {
 
     #[test]
     fn written_records_read_back_unchanged() {
-        let mut rng = Rng::new(42);
+        let mut rng = Rng::with_seed(42);
         for length in 1..300 {
-            let mut bytes = |length| -> Vec<u8> { (0..length).map(|_| rng.next_u64() as u8).collect() };
+            let mut bytes = |length| -> Vec<u8> { (0..length).map(|_| rng.u8(..)).collect() };
             let expires_at_ms = length as u64 % 3 * 1_766_000_000_123;
             let record = KeyValueRecord::checked(bytes(length), bytes(length * 2), expires_at_ms).unwrap();
             for format in [Format::Tsv, Format::JsonLines] {
@@ -154,13 +154,13 @@ mod tests {
 
     #[test]
     fn random_lines_do_not_panic() {
-        let mut rng = Rng::new(43);
+        let mut rng = Rng::with_seed(43);
         const PIECES: [&[u8]; 12] =
             [b"{", b"}", b"\"key\"", b":", b"\"", b"\\", b"\t", b"value_base64", b",", b"u12", b"\xff", b"1"];
         for _ in 0..5_000 {
             let mut line = Vec::new();
-            for _ in 0..rng.below(12) {
-                line.extend_from_slice(PIECES[rng.below(12) as usize]);
+            for _ in 0..rng.u64(..12) {
+                line.extend_from_slice(PIECES[rng.usize(..12)]);
             }
             for format in [Format::Tsv, Format::JsonLines] {
                 if let Ok(record) = format.parse(&line) {

@@ -223,7 +223,7 @@ impl LineWords {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Rng;
+    use fastrand::Rng;
 
     fn read(source: &str) -> Result<Vec<ScriptCommand>, ScriptError> {
         parse(source.as_bytes(), ScriptEncodings::default())
@@ -311,13 +311,13 @@ mod tests {
             "get", "put", "delete", "if", "k", "a", "=", "version", "exists", "absent", "'", "\"", "\\", "#", " ",
             "\t", "\n", "é", "7", "''",
         ];
-        let mut rng = Rng::new(11);
+        let mut rng = Rng::with_seed(11);
         for round in 0..20_000 {
-            let length = rng.below(40);
+            let length = rng.u64(..40);
             let source: Vec<u8> = if round % 2 == 0 {
-                (0..length).map(|_| rng.next_u64() as u8).collect()
+                (0..length).map(|_| rng.u8(..)).collect()
             } else {
-                let word = |_| format!("{} ", WORDS[rng.below(20) as usize]);
+                let word = |_| format!("{} ", WORDS[rng.usize(..20)]);
                 (0..length).map(word).collect::<String>().into_bytes()
             };
             let lines = source.split(|byte| *byte == b'\n').count();
@@ -332,10 +332,10 @@ mod tests {
     /// Any text in double quotes reads back unchanged.
     #[test]
     fn quoted_words_read_back() {
-        let mut rng = Rng::new(12);
+        let mut rng = Rng::with_seed(12);
         for _ in 0..5_000 {
-            let length = 1 + rng.below(12) as usize;
-            let value: String = (0..length).map(|_| char::from(rng.next_u64() as u8)).collect();
+            let length = 1 + rng.usize(..12);
+            let value: String = (0..length).map(|_| char::from(rng.u8(..))).collect();
             let mut quoted = String::from("put k a \"");
             for letter in value.chars() {
                 match letter {

@@ -98,7 +98,7 @@ pub(crate) fn from_base64(text: &str) -> Result<Vec<u8>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Rng;
+    use fastrand::Rng;
 
     #[test]
     fn encodings_match_the_examples_of_rfc_4648() {
@@ -124,9 +124,9 @@ mod tests {
 
     #[test]
     fn random_bytes_round_trip_and_random_text_does_not_panic() {
-        let mut rng = Rng::new(1);
+        let mut rng = Rng::with_seed(1);
         for length in 0..200 {
-            let bytes: Vec<u8> = (0..length).map(|_| rng.next_u64() as u8).collect();
+            let bytes: Vec<u8> = (0..length).map(|_| rng.u8(..)).collect();
             for encoding in [Encoding::Hex, Encoding::Base64] {
                 assert_eq!(encoding.decode(&encoding.encode(&bytes)).as_ref(), Ok(&bytes));
                 let _ = encoding.decode(&String::from_utf8_lossy(&bytes));

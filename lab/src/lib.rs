@@ -5,6 +5,9 @@
 //!   `direct` sends requests to a chosen node.
 //! - [`scenarios`] are guided sequences of faults with an expected result.
 //! - [`tradeoff`] measures all modes under the same faults.
+//! - [`demo`] runs a load with crashes, and checks every guarantee.
+//! - [`recorded`] has the recording clients and the checks that the demo shares with the chaos tool.
+//! - [`ycsb`] selects the operations and keys of a synthetic load.
 //! - `controls` adds all of this to the console, as the routes below `lab/`.
 //!
 //! Only the command line may depend on this crate, so no production service contains a control. `cargo xtask verify`
@@ -16,9 +19,12 @@ mod faults;
 mod lab;
 mod workload;
 
+pub mod demo;
 pub mod local_cluster;
+pub mod recorded;
 pub mod scenarios;
 pub mod tradeoff;
+pub mod ycsb;
 
 pub use controls::LabPage;
 pub use faults::Link;

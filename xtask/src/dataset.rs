@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::workspace::root;
 
 /// Path of the data set in the workspace.
-const DATA_SET: &str = "cli/data/unicode/characters.tsv.gz";
+const DATA_SET: &str = "lab/data/unicode/characters.tsv.gz";
 
 /// `cargo xtask dataset`
 pub(crate) fn rebuild(table: &Path, output: Option<&Path>) -> Result<u8> {

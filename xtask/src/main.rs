@@ -144,7 +144,7 @@ enum Command {
     /// Test the Helm chart on a Kubernetes cluster on this machine
     #[command(after_help = k8s::HELP)]
     K8s(k8s::K8sArgs),
-    /// Rebuild cli/data/unicode/characters.tsv.gz from UnicodeData.txt
+    /// Rebuild lab/data/unicode/characters.tsv.gz from UnicodeData.txt
     Dataset(DatasetArgs),
 }
 
@@ -167,7 +167,7 @@ struct DatasetArgs {
     /// Input: UnicodeData.txt of the Unicode Character Database
     #[arg(value_name = "UnicodeData.txt")]
     table: PathBuf,
-    /// Output [default: cli/data/unicode/characters.tsv.gz of the workspace]
+    /// Output [default: lab/data/unicode/characters.tsv.gz of the workspace]
     #[arg(long)]
     output: Option<PathBuf>,
 }

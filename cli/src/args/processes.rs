@@ -1,8 +1,8 @@
 //! Arguments of the commands `demo`, `dev` and `bench`.
 
 use super::{ReadArgs, positive};
-use crate::workload::{KeyDistribution, Mix};
 use clap::Args;
+use fulcrum_lab::ycsb::{KeyDistribution, Mix};
 use fulcrum_types::Mode;
 use std::net::SocketAddr;
 use std::path::PathBuf;

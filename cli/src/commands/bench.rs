@@ -16,9 +16,9 @@ use crate::exit::{CliError, Exit};
 use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::records::KeyValueRecord;
 use crate::render::{ProgressDisplay, number_of, rate, span};
-use crate::workload::{KeyChooser, Rng, key_name};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, RequestError, Session};
+use fulcrum_lab::ycsb::{KeyChooser, key_name, random_stream, random_text};
 use report::BenchReport;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -61,9 +61,9 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
     let (sender, source) = mpsc::channel(4096);
     let (records, size, seed) = (args.records, value_size(args), args.seed);
     let feeding = tokio::spawn(async move {
-        let mut rng = Rng::stream(seed, u64::MAX);
+        let mut rng = random_stream(seed, u64::MAX);
         for record in 0..records {
-            let record = KeyValueRecord { key: key_name(record), value: rng.text(size).into(), expires_at_ms: 0 };
+            let record = KeyValueRecord { key: key_name(record), value: random_text(&mut rng, size), expires_at_ms: 0 };
             if sender.send(NumberedRecord { line: 0, record }).await.is_err() {
                 return;
             }
@@ -113,7 +113,7 @@ async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<Benc
                 Level::Session => keyspace.in_session(&Session::new()),
                 _ => keyspace,
             };
-            let rng = Rng::stream(args.seed, number << 16 | lane);
+            let rng = random_stream(args.seed, number << 16 | lane);
             workers.spawn(BenchWorker::new(Arc::clone(&plan), keyspace, pipeline.clone(), rng).run());
         }
     }

@@ -181,7 +181,7 @@ impl Iterator for RecordReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Rng;
+    use fastrand::Rng;
     use flate2::{Compression, write::GzEncoder};
     use std::io::{Cursor, Write};
 
@@ -249,9 +249,9 @@ mod tests {
 
     #[test]
     fn random_bytes_do_not_panic() {
-        let mut rng = Rng::new(77);
+        let mut rng = Rng::with_seed(77);
         for length in 0..300 {
-            let mut bytes: Vec<u8> = (0..length).map(|_| rng.next_u64() as u8).collect();
+            let mut bytes: Vec<u8> = (0..length).map(|_| rng.u8(..)).collect();
             if length % 3 == 0 {
                 bytes.splice(0..0, [0x1f, 0x8b, 8, 0]);
             }

@@ -299,6 +299,12 @@ impl ClientLog {
         ClientLog { client, operations: Vec::new() }
     }
 
+    /// The client that owns this log.
+    #[must_use]
+    pub const fn client(&self) -> ClientId {
+        self.client
+    }
+
     /// Records the start of an operation.
     pub fn begin(&mut self, now: u64, key: Bytes, call: Call) -> Ticket {
         self.operations.push(Operation {

@@ -2,9 +2,9 @@
 
 use crate::backend::process::folder::Folder;
 use crate::backend::{Backend, Condition, Member, Setup};
-use crate::load::{nanos, now};
 use anyhow::{Context, Result, bail};
-use fulcrum_client::{Certificate, Client, ClusterStatus, Config, ListInDoubt, PlacementChange};
+use fulcrum_client::{Client, Config, PlacementChange};
+use fulcrum_lab::recorded::{nanos, now};
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,17 +20,6 @@ pub struct Cluster {
     pub backend: Box<dyn Backend>,
     /// Client for administrative requests. The load has its own clients.
     pub client: Client,
-}
-
-/// The state of a healthy cluster.
-#[derive(Clone, Debug)]
-pub struct HealthyCluster {
-    /// Status of the cluster and of the selected groups.
-    pub status: ClusterStatus,
-    /// Loss certificates of past failovers.
-    pub certificates: Vec<Certificate>,
-    /// How long the cluster took to become healthy.
-    pub took: Duration,
 }
 
 impl Cluster {
@@ -85,58 +74,6 @@ impl Cluster {
         connect(self.backend.routers().get(..1).unwrap_or_default(), deadline).await
     }
 
-    /// Waits until all replicas of these keyspaces are in sync and have applied the same entries. If `extents` is true,
-    /// also waits until every loss certificate states exactly which entries were lost.
-    ///
-    /// # Errors
-    /// The cluster is not healthy after `within`. The error names the first problem.
-    pub async fn until_whole(&self, keyspaces: &[String], extents: bool, within: Duration) -> Result<HealthyCluster> {
-        let began = now();
-        loop {
-            let seen = self.look(keyspaces, extents).await;
-            let took = Duration::from_nanos(now().saturating_sub(began));
-            match seen {
-                Ok((status, certificates)) => {
-                    return Ok(HealthyCluster { status, certificates, took });
-                }
-                Err(missing) if took > within => {
-                    return Err(missing)
-                        .with_context(|| format!("the cluster is not healthy after {} s", within.as_secs()));
-                }
-                Err(_) => tokio::time::sleep(LOOK_EVERY).await,
-            }
-        }
-    }
-
-    async fn look(&self, keyspaces: &[String], extents: bool) -> Result<(ClusterStatus, Vec<Certificate>)> {
-        let admin = self.client.admin();
-        let mut status = admin.status(None).await?;
-        status.groups.retain(|group| keyspaces.contains(&group.keyspace));
-        if let Some(node) = status.nodes.iter().find(|node| node.unreachable.is_some()) {
-            bail!("node {} cannot be reached", node.id);
-        }
-        for group in &status.groups {
-            let name = format!("{} of {}", group.id, group.keyspace);
-            if !group.ready {
-                bail!("{name} has no ready primary");
-            }
-            if group.in_sync.len() < group.replicas.len() {
-                bail!("{name} has replicas that are not in sync");
-            }
-            let end = group.replicas.iter().map(|replica| replica.last_index).max();
-            if group.replicas.iter().any(|replica| Some(replica.applied_index) != end) {
-                bail!("{name} has replicas that have not applied all entries");
-            }
-        }
-        let report = admin.failover_report(None, true).await?;
-        let mut certificates = report.certificates;
-        certificates.retain(|certificate| keyspaces.contains(&certificate.keyspace));
-        if let Some(open) = certificates.iter().find(|one| extents && !one.extent_known) {
-            bail!("a loss certificate of {} has an unknown extent", open.group);
-        }
-        Ok((status, certificates))
-    }
-
     /// Waits until every group has a primary that serves requests.
     ///
     /// # Errors
@@ -152,26 +89,6 @@ impl Cluster {
             match led {
                 Ok(true) => return Ok(()),
                 _ if now() > until => bail!("some groups have no primary after {} s", within.as_secs()),
-                _ => tokio::time::sleep(LOOK_EVERY).await,
-            }
-        }
-    }
-
-    /// Waits until no transaction is in doubt. Returns how long that took. If some are still in doubt after `within`,
-    /// returns their number.
-    ///
-    /// # Errors
-    /// The query for transactions in doubt has failed.
-    pub async fn until_certain(&self, within: Duration) -> Result<Result<Duration, usize>> {
-        let began = now();
-        loop {
-            let listed = self.client.admin().in_doubt(ListInDoubt::default()).await;
-            let listed = listed.context("cannot list transactions in doubt")?;
-            let pending = listed.transactions.len() + listed.silent.len();
-            let took = Duration::from_nanos(now().saturating_sub(began));
-            match pending {
-                0 => return Ok(Ok(took)),
-                pending if took > within => return Ok(Err(pending)),
                 _ => tokio::time::sleep(LOOK_EVERY).await,
             }
         }

@@ -293,9 +293,9 @@ pub fn line(number: u64, runs: u64, outcome: &RunResult, paint: Paint) -> String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::judge::Check;
     use crate::measure::Measurements;
     use clap::Parser;
+    use fulcrum_lab::recorded::judge::Check;
 
     fn run(seed: u64, acks: &[u64]) -> RunResult {
         let mut run = RunResult::invalid(seed, String::new());
@@ -311,13 +311,7 @@ mod tests {
     #[test]
     fn the_summary_does_not_count_invalid_runs_as_passed() {
         let mut broken = run(2, &[900]);
-        broken.checks.push(Check {
-            name: "sync: linearizable".to_owned(),
-            judged: 1,
-            violations: 0,
-            shown: Vec::new(),
-            undecided: 1,
-        });
+        broken.checks.push(Check { undecided: 1, ..Check::default() });
         let runs = vec![run(1, &[1_000, 3_000]), broken, RunResult::invalid(3, "not observed".to_owned())];
         let summary = series(runs).summary();
         assert_eq!((summary.runs, summary.passed, summary.invalid, summary.violations), (3, 1, 1, 1));

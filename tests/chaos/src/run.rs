@@ -1,17 +1,20 @@
 //! Executes one run: creates keyspaces, starts the load, injects and removes faults, and checks the results.
 
-use crate::cluster::{Cluster, HealthyCluster};
+use crate::cluster::Cluster;
 use crate::faults::{Fault, FaultInjector, InjectedFault, heal};
-use crate::judge::{self, Check, HealedKeyspace};
-use crate::load::bank::{self, BankRecords};
+use crate::judge;
 use crate::load::leaderless::{self, LeaderlessClient};
 use crate::load::lists::{self, ListRecords};
 use crate::load::setup::{LoadSetup, prepare};
-use crate::load::{ClientRecords, DEADLINE, LoadContext, OperationKind, changes, client, nanos, now, probe};
+use crate::load::{LoadKeyspace, changes, client, probe};
 use crate::measure::{Measurements, measure};
 use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Scenario};
 use anyhow::{Context, Result};
-use fulcrum_checker::bank::BankLog;
+use fulcrum_checker::History;
+use fulcrum_lab::recorded::bank::{BankRecords, Statement};
+use fulcrum_lab::recorded::health::{ClusterHealth, until_decided, until_healthy};
+use fulcrum_lab::recorded::judge::{self as shared_judge, Check, KeyspaceChecks, final_reads};
+use fulcrum_lab::recorded::{ClientRecords, DEADLINE, LoadContext, between, nanos, now, sleep_until};
 use fulcrum_types::{ClientId, GroupId, Mode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +26,9 @@ use tokio::task::JoinSet;
 /// Number of clients per keyspace.
 const CLIENTS: u64 = 8;
 const TRANSFERS: u64 = 4;
+const TRANSFER_EVERY: Duration = Duration::from_millis(100);
 const STATEMENTS: u64 = 2;
+const STATEMENT_EVERY: Duration = Duration::from_millis(120);
 const APPENDERS: u64 = 3;
 /// Clients that connect only to the first router are numbered from this value up. All other clients have lower numbers.
 const FIRST_ROUTER_CLIENTS: u64 = 100;
@@ -36,12 +41,11 @@ const LED_WITHIN: Duration = Duration::from_secs(30);
 const WHOLE_WITHIN: Duration = Duration::from_secs(60);
 /// How long transactions may stay in doubt after all faults are removed.
 const DOUBT_AT_MOST: Duration = Duration::from_secs(5);
-/// Client ids of the final reads. They are greater than the ids of all clients of the load.
-const LAST_TELLER: ClientId = ClientId(1_000_000);
+/// Client id of the final read of the lists. It is greater than the ids of all clients of the load.
 const LAST_READER: ClientId = ClientId(1_000_001);
 
 /// The result of a run.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RunResult {
     /// Seed of the run.
     pub seed: u64,
@@ -90,26 +94,12 @@ impl RunResult {
     /// Creates the result of a run that ended before it could be checked.
     #[must_use]
     pub fn invalid(seed: u64, why: String) -> Self {
-        Self {
-            seed,
-            invalid: Some(why),
-            checks: Vec::new(),
-            missed: Vec::new(),
-            measured: Measurements::default(),
-            lost_sync: 0,
-            lost_async: 0,
-            certified: 0,
-            failovers: 0,
-            transfers: 0,
-            failed_like: Vec::new(),
-            events: Vec::new(),
-            whole_after_ms: 0,
-            certain_after_ms: 0,
-        }
+        Self { seed, invalid: Some(why), ..Self::default() }
     }
 }
 
 /// Debugging data of a run.
+#[derive(Default)]
 pub struct Evidence {
     /// The histories by keyspace, with one operation per line.
     pub histories: BTreeMap<String, String>,
@@ -141,60 +131,68 @@ pub async fn run(
     let changing: JoinSet<Check> = scenario.change.map(repeat).into_iter().collect();
     let began = now();
     let conducted = conduct(cluster, &plan, &grounds.names, &context, began).await;
-    context.over.store(true, Ordering::SeqCst);
+    context.stop();
     let ended = now();
-    let (mut records, mut bank, mut lists) = load.finish().await?;
+    let (mut records, mut lists) = load.finish().await?;
     let (injected, events) = conducted?;
     records.join(grounds.records);
 
     let mut checks = changing.join_all().await;
     cluster.until_led(&grounds.names, LED_WITHIN).await?;
-    let certain = cluster.until_certain(DOUBT_AT_MOST).await?;
-    let whole = cluster.until_whole(&grounds.names, !scenario.loses_disks, WHOLE_WITHIN).await;
-    let mut last = BankLog::new(LAST_TELLER);
-    let statement = bank::statement(&cluster.client, &grounds.accounts, &mut last).await;
-    statement.context("cannot read all balances at the end")?;
-    bank.logs.push(last);
+    let in_doubt = until_decided(&cluster.client, false, DOUBT_AT_MOST).await?;
+    let health = until_healthy(&cluster.client, &grounds.names, !scenario.loses_disks, WHOLE_WITHIN).await;
+    let health = health.and_then(ClusterHealth::require);
+    let money = grounds.bank.judge(&cluster.client).await?;
     let last = lists::read_all(&cluster.client, &grounds.shelves, &lists, LAST_READER).await;
     lists.logs.push(last.context("cannot read all lists at the end")?);
 
+    let BankRecords { transfers, mut failures, .. } = std::mem::take(&mut *grounds.bank.records());
+    failures.join(lists.failures.clone());
     for mut client in load.leaderless.join_all().await {
         client.read_all().await;
         checks.push(client.check);
-        lists.failures.join(client.failures);
+        failures.join(client.failures);
     }
 
-    checks.extend([certainty(&certain), wholeness(&whole)]);
+    let unhealthy = health.as_ref().err().map(|error| format!("{error:#}"));
+    checks.extend([
+        Check { violations: in_doubt.count, ..Check::new("no transaction in doubt 5 s after the load", 1, "cluster") },
+        Check::new("all replicas in sync", 1, "cluster").with_violations(unhealthy.into_iter()),
+        prefixed("bank", money),
+    ]);
     let mut outcome = RunResult {
+        seed,
+        checks,
         events,
-        transfers: bank.moved,
-        failed_like: records
-            .failed_like
-            .values()
-            .chain(bank.failures.like.values())
-            .chain(lists.failures.like.values())
-            .cloned()
-            .collect(),
-        certain_after_ms: certain.map_or(0, millis),
-        ..RunResult::invalid(seed, String::new())
+        measured: Measurements {
+            operations: records.logs.values().flatten().map(|log| log.len() as u64).sum(),
+            transaction_failures: failures.by_code.iter().map(|(code, number)| ((*code).to_owned(), *number)).collect(),
+            ..measure(&records.samples, &injected, began, ended)
+        },
+        transfers: transfers.len() as u64,
+        failed_like: records.failures.examples.values().chain(failures.examples.values()).cloned().collect(),
+        certain_after_ms: if in_doubt.count == 0 { millis(in_doubt.took) } else { 0 },
+        ..RunResult::default()
     };
-    outcome.invalid = None;
-    let mut evidence = Evidence { histories: BTreeMap::new() };
-    if let Ok(whole) = &whole {
-        outcome.whole_after_ms = millis(whole.took);
-        outcome.certified = whole.certificates.iter().map(|one| one.acknowledged_lost).sum();
-        let after: BTreeMap<GroupId, u64> = whole.status.groups.iter().map(|g| (g.id, g.epoch.0)).collect();
+    let mut evidence = Evidence::default();
+    if let Ok(health) = &health {
+        outcome.whole_after_ms = millis(health.took);
+        outcome.certified = health.certificates.iter().map(|one| one.acknowledged_lost).sum();
+        let after: BTreeMap<GroupId, u64> = health.status.groups.iter().map(|g| (g.id, g.epoch.0)).collect();
         let changes = after.iter().map(|(group, epoch)| epoch - epochs_before.get(group).copied().unwrap_or(*epoch));
         outcome.failovers = changes.sum();
-        let judged = judge_all(cluster, &grounds_of(&grounds.all), &records, &injected, whole).await?;
-        checks.extend(judged.checks);
-        (outcome.lost_sync, outcome.lost_async) = (judged.lost_sync, judged.lost_async);
-        evidence.histories = judged.histories;
+        for ground in &grounds.all {
+            let history = records.take_history(&ground.name);
+            let (judged, history) = judge_keyspace(cluster, ground, history, &injected, health).await?;
+            if !judged.checks.iter().all(Check::holds) {
+                let lines = history.operations().iter().map(|one| format!("{} {one}", one.key.escape_ascii()));
+                evidence.histories.insert(ground.name.clone(), lines.collect::<Vec<_>>().join("\n"));
+            }
+            let lost = if ground.mode.may_lose_writes() { &mut outcome.lost_async } else { &mut outcome.lost_sync };
+            *lost += judged.lost.len();
+            outcome.checks.extend(judged.checks.into_iter().map(|check| prefixed(ground.mode.name(), check)));
+        }
     }
-    let (ledger, records) = (bank.ledger(&grounds.accounts), records);
-    let money = tokio::task::spawn_blocking(move || judge::money(&ledger)).await;
-    checks.push(money.context("the bank checker stopped unexpectedly")?);
-    let failures = std::mem::take(&mut lists.failures);
     let history = lists.history();
     let judging = tokio::task::spawn_blocking(move || (judge::lists(&history), history)).await;
     let (listed, history) = judging.context("the list checker stopped unexpectedly")?;
@@ -202,19 +200,8 @@ pub async fn run(
         let lines: Vec<String> = history.transactions().iter().map(ToString::to_string).collect();
         evidence.histories.insert("lists".to_owned(), lines.join("\n"));
     }
-    checks.push(listed);
-
-    // Exclude the reads that the setup made before the load started. The setup's writes were already removed from the
-    // samples.
-    let samples: Vec<_> =
-        records.samples.iter().filter(|one| one.began >= began || one.kind == OperationKind::Write).copied().collect();
-    outcome.measured = measure(&samples, &injected, began, ended);
-    outcome.measured.operations = records.logs.values().flatten().map(|log| log.len() as u64).sum();
-    bank.failures.join(failures);
-    let failures = bank.failures.by_code.iter();
-    outcome.measured.transaction_failures = failures.map(|(code, number)| ((*code).to_owned(), *number)).collect();
+    outcome.checks.push(listed);
     outcome.missed = missed(scenario, parameters.mode, &outcome);
-    outcome.checks = checks;
     for name in &grounds.names {
         let dropped = cluster.client.admin().drop_keyspace(name).await;
         dropped.with_context(|| format!("cannot drop keyspace {name}"))?;
@@ -226,8 +213,8 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn grounds_of(all: &[Arc<crate::load::LoadKeyspace>]) -> Vec<(String, Mode)> {
-    all.iter().map(|ground| (ground.name.clone(), ground.mode)).collect()
+fn prefixed(prefix: &str, check: Check) -> Check {
+    Check { name: format!("{prefix}: {}", check.name), ..check }
 }
 
 async fn epochs(cluster: &Cluster, keyspaces: &[String]) -> Result<BTreeMap<GroupId, u64>> {
@@ -236,21 +223,17 @@ async fn epochs(cluster: &Cluster, keyspaces: &[String]) -> Result<BTreeMap<Grou
     Ok(ours.map(|group| (group.id, group.epoch.0)).collect())
 }
 
+#[derive(Default)]
 struct LoadClients {
     clients: JoinSet<ClientRecords>,
-    tellers: JoinSet<BankRecords>,
+    tellers: JoinSet<()>,
     appenders: JoinSet<ListRecords>,
     leaderless: JoinSet<LeaderlessClient>,
 }
 
 impl LoadClients {
     async fn start(cluster: &Cluster, context: &Arc<LoadContext>, grounds: &LoadSetup) -> Result<Self> {
-        let mut load = LoadClients {
-            clients: JoinSet::new(),
-            tellers: JoinSet::new(),
-            appenders: JoinSet::new(),
-            leaderless: JoinSet::new(),
-        };
+        let mut load = LoadClients::default();
         // Use two connections. Each prefers a different router.
         let connections = [cluster.connect(1, DEADLINE).await?, cluster.connect(0, DEADLINE).await?];
         for client in leaderless::clients(&connections, &grounds.leaderless) {
@@ -272,11 +255,12 @@ impl LoadClients {
         }
         for teller in 0..TRANSFERS + STATEMENTS {
             let client = cluster.connect(0, DEADLINE).await?;
-            let (context, accounts) = (context.clone(), grounds.accounts.clone());
-            match teller < TRANSFERS {
-                true => load.tellers.spawn(bank::transfers(context, client, accounts, number + teller)),
-                false => load.tellers.spawn(bank::statements(context, client, accounts, number + teller)),
-            };
+            let bank = grounds.bank.clone();
+            if teller < TRANSFERS {
+                load.tellers.spawn(bank.transfers(client, number + teller, TRANSFER_EVERY));
+            } else {
+                load.tellers.spawn(bank.statements(client, number + teller, STATEMENT_EVERY, Statement::Snapshot));
+            }
         }
         number += TRANSFERS + STATEMENTS;
         let began = now();
@@ -305,19 +289,18 @@ impl LoadClients {
         Ok(())
     }
 
-    async fn finish(&mut self) -> Result<(ClientRecords, BankRecords, ListRecords)> {
-        let (mut records, mut bank, mut lists) =
-            (ClientRecords::default(), BankRecords::default(), ListRecords::default());
+    async fn finish(&mut self) -> Result<(ClientRecords, ListRecords)> {
+        let (mut records, mut lists) = (ClientRecords::default(), ListRecords::default());
         while let Some(ended) = self.clients.join_next().await {
             records.join(ended.context("a client of the load stopped unexpectedly")?);
         }
         while let Some(ended) = self.tellers.join_next().await {
-            bank.join(ended.context("a bank client stopped unexpectedly")?);
+            ended.context("a bank client stopped unexpectedly")?;
         }
         while let Some(ended) = self.appenders.join_next().await {
             lists.join(ended.context("a list client stopped unexpectedly")?);
         }
-        Ok((records, bank, lists))
+        Ok((records, lists))
     }
 }
 
@@ -352,7 +335,7 @@ async fn conduct(
     let mut number = plan.events.len();
     while let Some(((at, _), next)) = agenda.pop_first() {
         sleep_until(at).await;
-        let second = |at: u64| Duration::from_nanos(at.saturating_sub(began)).as_secs_f64();
+        let second = |at: u64| between(began, at).as_secs_f64();
         match next {
             PlanStep::Strike(place) => {
                 let event = &plan.events[place];
@@ -377,81 +360,33 @@ async fn conduct(
     Ok((all, records))
 }
 
-async fn sleep_until(at: u64) {
-    tokio::time::sleep(Duration::from_nanos(at.saturating_sub(now()))).await;
-}
-
-struct RunChecks {
-    checks: Vec<Check>,
-    lost_sync: usize,
-    lost_async: usize,
-    histories: BTreeMap<String, String>,
-}
-
-async fn judge_all(
+/// Reads the final values of a keyspace and checks its history. Also returns that history.
+async fn judge_keyspace(
     cluster: &Cluster,
-    grounds: &[(String, Mode)],
-    records: &ClientRecords,
+    ground: &LoadKeyspace,
+    history: History,
     injected: &[InjectedFault],
-    whole: &HealthyCluster,
-) -> Result<RunChecks> {
-    let mut all = RunChecks { checks: Vec::new(), lost_sync: 0, lost_async: 0, histories: BTreeMap::new() };
-    for (name, mode) in grounds {
-        let finals = judge::final_reads(&cluster.client, name, *mode).await?;
-        let (history, whole, judged_name, mode) = (records.history(name), whole.clone(), name.clone(), *mode);
-        let gone = gone(injected, &whole, name);
-        let judging = tokio::task::spawn_blocking(move || {
-            let healed = HealedKeyspace { status: &whole.status, certificates: &whole.certificates, finals };
-            let mut judged = judge::keyspace(&judged_name, mode, &history, &healed);
-            if mode.may_lose_writes() {
-                let check = judge::certified(&judged_name, &history, &whole.certificates, &gone);
-                judged.checks.push(check);
-            }
-            (judged, history)
-        });
-        let (judged, history) = judging.await.context("a checker stopped unexpectedly")?;
-        let holds = judged.checks.iter().all(Check::holds);
-        all.checks.extend(judged.checks);
-        match mode.may_lose_writes() {
-            true => all.lost_async += judged.lost,
-            false => all.lost_sync += judged.lost,
+    health: &ClusterHealth,
+) -> Result<(KeyspaceChecks, History)> {
+    let (name, mode, health) = (ground.name.clone(), ground.mode, health.clone());
+    let finals = final_reads(&cluster.client, &name, mode).await?;
+    let gone = gone(injected, &health, &name);
+    let judging = tokio::task::spawn_blocking(move || {
+        let mut judged = shared_judge::keyspace(&name, mode, &history, &finals, &health);
+        if mode.may_lose_writes() {
+            judged.checks.push(judge::certified(&name, &history, &health.certificates, &gone));
         }
-        if !holds {
-            let lines: Vec<String> =
-                history.operations().iter().map(|one| format!("{} {one}", one.key.escape_ascii())).collect();
-            all.histories.insert(name.clone(), lines.join("\n"));
-        }
-    }
-    Ok(all)
+        (judged, history)
+    });
+    judging.await.context("a checker stopped unexpectedly")
 }
 
 /// Returns the groups of keyspace `name` in which the primary has lost its disk.
-fn gone(injected: &[InjectedFault], whole: &HealthyCluster, name: &str) -> BTreeSet<GroupId> {
-    let ours = whole.status.groups.iter().filter(|group| group.keyspace == name);
+fn gone(injected: &[InjectedFault], health: &ClusterHealth, name: &str) -> BTreeSet<GroupId> {
+    let ours = health.status.groups.iter().filter(|group| group.keyspace == name);
     let ours: BTreeSet<GroupId> = ours.map(|group| group.id).collect();
     let lost = injected.iter().filter(|injected| injected.fault == Fault::LoseDisk);
     lost.flat_map(|injected| injected.led.intersection(&ours).copied()).collect()
-}
-
-fn certainty(certain: &Result<Duration, usize>) -> Check {
-    Check {
-        name: "no transaction in doubt 5 s after the load".to_owned(),
-        judged: 1,
-        violations: certain.err().unwrap_or(0),
-        shown: Vec::new(),
-        undecided: 0,
-    }
-}
-
-fn wholeness(whole: &Result<HealthyCluster>) -> Check {
-    let shown = whole.as_ref().err().map(|error| format!("{error:#}"));
-    Check {
-        name: "all replicas in sync".to_owned(),
-        judged: 1,
-        violations: usize::from(shown.is_some()),
-        shown: shown.into_iter().collect(),
-        undecided: 0,
-    }
 }
 
 fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<String> {

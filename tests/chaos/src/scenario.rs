@@ -10,7 +10,7 @@ pub use plans::PARTIAL_LINKS_LAST;
 use crate::backend::Ability;
 use crate::faults::{Fault, FaultTarget};
 use crate::load::changes::Change;
-use fulcrum_cli::workload::Rng;
+use fastrand::Rng;
 use fulcrum_types::Mode;
 use plans::*;
 use std::time::Duration;
@@ -291,7 +291,7 @@ impl Scenario {
     /// Returns the plan for a seed.
     #[must_use]
     pub fn plan(&self, seed: u64, parameters: &PlanParameters) -> Plan {
-        let mut plan = (self.plan)(&mut Rng::new(seed), parameters);
+        let mut plan = (self.plan)(&mut Rng::with_seed(seed), parameters);
         plan.events.sort_by_key(|event| event.at);
         plan
     }

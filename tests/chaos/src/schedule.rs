@@ -5,7 +5,7 @@
 
 use crate::faults::{Direction, Fault, FaultTarget, PartitionPeers};
 use crate::scenario::{Event, Plan};
-use fulcrum_cli::workload::Rng;
+use fastrand::Rng;
 use std::time::Duration;
 
 const FIRST_AT: u64 = 800;
@@ -20,31 +20,31 @@ pub fn random(rng: &mut Rng, load: Duration) -> Plan {
     let mut events = Vec::new();
     // Create two sequences of faults. Within each, only one fault is present at a time.
     for target in [FaultTarget::Primary, FaultTarget::Backup] {
-        let mut at = FIRST_AT + rng.below(1_500);
+        let mut at = FIRST_AT + rng.u64(..1_500);
         while at < end {
-            let lasts = 300 + rng.below(3_200);
+            let lasts = 300 + rng.u64(..3_200);
             events.push(Event {
                 at: Duration::from_millis(at),
                 fault: fault(rng),
                 target,
                 lasts: Some(Duration::from_millis(lasts.min(end + CALM / 2 - at))),
             });
-            at += lasts + 400 + rng.below(2_500);
+            at += lasts + 400 + rng.u64(..2_500);
         }
     }
-    let target = [FaultTarget::Router, FaultTarget::Etcd][usize::try_from(rng.below(2)).unwrap_or(0)];
+    let target = [FaultTarget::Router, FaultTarget::Etcd][rng.usize(..2)];
     events.push(Event {
-        at: Duration::from_millis(FIRST_AT + rng.below(end.saturating_sub(FIRST_AT).max(1))),
+        at: Duration::from_millis(FIRST_AT + rng.u64(..end.saturating_sub(FIRST_AT).max(1))),
         fault: Fault::Kill,
         target,
-        lasts: Some(Duration::from_millis(500 + rng.below(1_500))),
+        lasts: Some(Duration::from_millis(500 + rng.u64(..1_500))),
     });
     Plan { events, load }
 }
 
 fn fault(rng: &mut Rng) -> Fault {
-    let way = [Direction::Both, Direction::In, Direction::Out][usize::try_from(rng.below(3)).unwrap_or(0)];
-    match rng.below(11) {
+    let way = [Direction::Both, Direction::In, Direction::Out][rng.usize(..3)];
+    match rng.u64(..11) {
         0 | 1 => Fault::Kill,
         2 | 3 => Fault::Pause,
         4 => Fault::Partition(PartitionPeers::All, way),
@@ -65,7 +65,7 @@ mod tests {
     fn at_most_two_nodes_have_a_fault_at_once_and_all_faults_end_before_the_load() {
         let load = Duration::from_secs(14);
         for seed in 0..200 {
-            let plan = random(&mut Rng::new(seed), load);
+            let plan = random(&mut Rng::with_seed(seed), load);
             let end = |event: &Event| event.at + event.lasts.unwrap_or(load);
             assert!(plan.events.iter().all(|event| end(event) < load), "{seed}");
             for event in &plan.events {

@@ -3,9 +3,10 @@
 use fulcrum_chaos::backend::process::{self, Links};
 use fulcrum_chaos::backend::{Link, Member, Setup};
 use fulcrum_chaos::cluster::Cluster;
-use fulcrum_chaos::load::setup::spec;
 use fulcrum_chaos::report::Series;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, NodeId, SiblingsResult};
+use fulcrum_lab::recorded::health::create_keyspaces;
+use fulcrum_lab::recorded::spec;
 use fulcrum_test_support::cluster::built_programs;
 use fulcrum_test_support::{etcd, eventually};
 use std::path::{Path, PathBuf};
@@ -101,8 +102,7 @@ async fn cluster_with_carts(etcd: PathBuf, folder: &Path) -> Cluster {
     };
     let cluster = Cluster::start(Setup::Process(setup), folder).await.unwrap();
     let carts = KeyspaceSpec { write_quorum: Some(1), read_quorum: Some(1), ..spec(Mode::Leaderless, 1, 3) };
-    cluster.client.admin().create_keyspace("carts", carts).await.unwrap();
-    cluster.until_whole(&["carts".to_owned()], false, WITHIN).await.unwrap();
+    create_keyspaces(&cluster.client, &[("carts".to_owned(), carts)]).await.unwrap();
     cluster
 }
 

@@ -24,7 +24,7 @@ pub(super) fn notices(metadata: &Metadata) -> Result<String> {
         list += &entry(&title, folder, &mut texts)?;
     }
     // `fulcrum demo` embeds data from the Unicode Character Database.
-    let unicode = root().join("cli/data/unicode");
+    let unicode = root().join("lab/data/unicode");
     list += &entry("Unicode Character Database 15.0.0 (Unicode-3.0)", &unicode, &mut texts)?;
     for (number, text) in (1..).zip(&texts) {
         list += &format!("\n======== Text {number} ========\n\n{text}\n");

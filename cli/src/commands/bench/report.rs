@@ -3,7 +3,7 @@
 use super::worker::{Latency, Measurements};
 use crate::args::BenchArgs;
 use crate::render::{Align, Paint, Table, count, latency, number_of, rate, span};
-use crate::workload::KeyDistribution;
+use fulcrum_lab::ycsb::KeyDistribution;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -4,10 +4,11 @@
 
 use crate::args::ReadArgs;
 use crate::context::{at_levels, scan_at_levels};
-use crate::workload::{KeyChooser, Mix, Rng, WorkloadOperation, key_name};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Error, Keyspace, Pipeline, Range, Receipt, SiblingsResult, Write, WriteResult};
+use fulcrum_lab::ycsb::{KeyChooser, Mix, WorkloadOperation, key_name, random_text};
 use fulcrum_types::Mono;
 use futures::TryStreamExt;
 use hdrhistogram::Histogram;
@@ -173,7 +174,7 @@ impl BenchWorker {
     }
 
     fn value(&mut self) -> Bytes {
-        self.rng.text(self.plan.value_size).into()
+        random_text(&mut self.rng, self.plan.value_size)
     }
 
     async fn get(&mut self, key: Bytes) -> Result<SiblingsResult, Error> {
@@ -195,7 +196,7 @@ impl BenchWorker {
 
     async fn scan(&mut self) -> Result<(), Error> {
         let start = self.key();
-        let rows = self.rng.below(SCAN_ROWS) + 1;
+        let rows = self.rng.u64(1..=SCAN_ROWS);
         let scan = self.keyspace.scan(Range::from(start)).limit(rows);
         let scan = scan_at_levels(scan, &self.plan.read);
         let mut pages = std::pin::pin!(scan.pages());

@@ -40,11 +40,11 @@ pub use command::Release;
 use super::{
     Ability, Backend, Condition, Link, MachineCondition, MachineFault, Member, ObservedLink, Signal, SupportedFaults,
 };
-use crate::load::{nanos, now};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use command::{inside, output};
 use disks::Volume;
+use fulcrum_lab::recorded::{nanos, now};
 use fulcrum_types::NodeId;
 use futures::future::try_join_all;
 use network::Network;

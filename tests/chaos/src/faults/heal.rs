@@ -6,8 +6,8 @@
 
 use super::LOOK_EVERY;
 use crate::backend::{Ability, Backend, Condition, Link, Member, Signal};
-use crate::load::{nanos, now};
 use anyhow::{Context, Result, bail};
+use fulcrum_lab::recorded::{nanos, now};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 

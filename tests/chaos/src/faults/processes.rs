@@ -3,8 +3,8 @@
 use super::links::{among, around, between};
 use super::{Direction, FaultInjector, InjectedFault, PartitionPeers};
 use crate::backend::{Condition, Member, Signal};
-use crate::load::{nanos, now};
 use anyhow::{Context, Result, bail};
+use fulcrum_lab::recorded::{nanos, now};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 

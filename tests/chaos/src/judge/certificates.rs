@@ -57,11 +57,5 @@ pub fn certified(name: &str, history: &History, all: &[Certificate], gone: &BTre
             ));
         }
     }
-    Check {
-        name: "async: certificates list only writes of clients".to_owned(),
-        judged,
-        violations: shown.len(),
-        shown,
-        undecided: 0,
-    }
+    Check::new("certificates list only writes of clients", judged, "writes").with_violations(shown.into_iter())
 }

@@ -1,8 +1,9 @@
 //! Scales or alters the keyspaces of a run, one change after another, while the faults are present.
 
-use super::LoadContext;
-use crate::judge::Check;
+use crate::judge::note;
 use fulcrum_client::{Admin, KeyspaceInfo, KeyspaceSpec, Mode};
+use fulcrum_lab::recorded::LoadContext;
+use fulcrum_lab::recorded::judge::Check;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub enum Change {
 /// Repeats the change until the load ends, and then waits for the last one. Every change must end, and at least one
 /// must have begun.
 pub async fn repeat(context: Arc<LoadContext>, admin: Admin, names: Vec<String>, change: Change) -> Check {
-    let mut check = Check::passed("every scale and alter ends".to_owned());
+    let mut check = Check::new("every scale and alter ends", 0, "changes");
     while !context.is_over() {
         for keyspace in ours(&admin, &names).await.iter().flatten() {
             // A fault can make the request fail. The next round repeats it.
@@ -43,7 +44,7 @@ pub async fn repeat(context: Arc<LoadContext>, admin: Admin, names: Vec<String>,
     };
     if tokio::time::timeout(END_WITHIN, ended).await.is_err() {
         let moves = admin.list_moves(None).await;
-        check.note(Err(format!("{changing:?} still change {END_WITHIN:?} after the load: {moves:?}")));
+        note(&mut check, Err(format!("{changing:?} still change {END_WITHIN:?} after the load: {moves:?}")));
     }
     check
 }

@@ -1,9 +1,11 @@
 //! Clients that read, put, conditionally put and delete a few hot keys. Each client reads at one of the consistency
 //! levels that the keyspace supports.
 
-use super::{BOUND, ClientRecords, LoadContext, LoadKeyspace, RecordingClient, WriteKind};
-use fulcrum_cli::workload::Rng;
-use fulcrum_client::{Keyspace, Level, Mode, Version};
+use super::LoadKeyspace;
+use fulcrum_checker::{Call, Condition, ValueId};
+use fulcrum_client::{Keyspace, Level, Mode, Version, WriteResult};
+use fulcrum_lab::recorded::{BOUND, ClientRecords, LoadContext, PlacedKey, RecordingClient, sleep_about};
+use fulcrum_types::Index;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,35 +22,48 @@ pub async fn client(
     ground: Arc<LoadKeyspace>,
     number: u64,
 ) -> ClientRecords {
-    let mut rng = Rng::stream(context.seed, number);
+    let mut rng = context.rng(number);
     let levels = levels(ground.mode);
     let level = levels[usize::try_from(number).unwrap_or(0) % levels.len()];
-    let mut recorder = RecordingClient::new(context.clone(), keyspace, format!("client {number}"));
+    let mut recorder = RecordingClient::new(context.clone(), keyspace);
     let mut versions: BTreeMap<usize, Option<Version>> = BTreeMap::new();
     while !context.is_over() {
-        let at = usize::try_from(rng.below(ground.keys.len() as u64)).unwrap_or(0);
+        let at = rng.usize(..ground.keys.len());
         let place = &ground.keys[at];
-        let version = match rng.below(100) {
-            0..50 => {
-                let found = recorder.read(place, level).await;
-                found.map(|found| found.map(|value| value.version))
-            }
-            50..80 => recorder.write(place, WriteKind::Put).await,
+        let version = match rng.u8(..100) {
+            0..50 => recorder.read(place, level).await.map(|got| got.value.map(|value| value.version)),
+            50..80 => recorder.put(place).await.map(|written| written.version()),
             80..95 => {
                 let expected = versions.get(&at).copied().flatten();
-                recorder.write(place, WriteKind::Cas(expected)).await
+                compare_and_set(&mut recorder, place, expected).await.map(|written| written.version())
             }
-            _ => recorder.write(place, WriteKind::Delete).await,
+            _ => recorder.write(place, Call::Delete, |keyspace| keyspace.delete(&place.key)).await.map(|_| None),
         };
         match version {
             Some(version) => {
                 versions.insert(at, version);
-                tokio::time::sleep(PAUSE.mul_f64(0.5 + rng.unit())).await;
+                sleep_about(PAUSE, &mut rng).await;
             }
             None => tokio::time::sleep(AFTER_FAILURE).await,
         }
     }
     recorder.finish()
+}
+
+/// Writes a key if it still has the version `expected`. With `None`, writes it if it has no value.
+async fn compare_and_set(
+    recorder: &mut RecordingClient,
+    place: &PlacedKey,
+    expected: Option<Version>,
+) -> Option<WriteResult> {
+    let value = recorder.next_value();
+    let condition = expected.map_or(Condition::Absent, |version| Condition::VersionIs(Index(version.0)));
+    let call = Call::CompareAndSet { condition, value: Some(ValueId::of(&value)) };
+    let written = recorder.write(place, call, |keyspace| match expected {
+        Some(version) => keyspace.compare_and_set(&place.key, version, value),
+        None => keyspace.put(&place.key, value).only_if(fulcrum_client::Condition::Absent),
+    });
+    written.await
 }
 
 /// The consistency levels that clients use. `async` keyspaces do not support linearizable reads.

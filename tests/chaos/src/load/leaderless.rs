@@ -1,13 +1,11 @@
 //! Clients of `leaderless` keyspaces, one keyspace for each rule for conflicts. Every client has its own keys, and checks
 //! each read at once ([`crate::judge::siblings`]).
 
-use super::setup::spec;
-use super::{Failures, LoadContext};
-use crate::judge::Check;
+use crate::judge::note;
 use crate::judge::siblings::{INCREMENTS, ValueLedger, WriteFate, check_counter};
-use anyhow::{Context, Result};
-use fulcrum_cli::workload::Rng;
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, Mode, Session, SiblingsResult, WriteResult};
+use fulcrum_lab::recorded::judge::Check;
+use fulcrum_lab::recorded::{Failures, LoadContext, sleep_about, spec};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,23 +16,16 @@ const PAUSE: Duration = Duration::from_millis(12);
 /// Deadline of the reads after all faults have ended.
 const FINAL_WITHIN: Duration = Duration::from_secs(20);
 
-/// Creates the keyspaces, and returns their names.
-///
-/// # Errors
-/// The cluster rejects a keyspace.
-pub async fn create(client: &Client, tag: &str, replicas: u32) -> Result<Vec<String>> {
-    let mut names = Vec::new();
-    for conflicts in CONFLICTS {
-        let name = format!("{conflicts}-{tag}");
+/// Returns the names and options of the keyspaces.
+#[must_use]
+pub fn keyspaces(tag: &str, replicas: u32) -> [(String, KeyspaceSpec); 3] {
+    CONFLICTS.map(|conflicts| {
         let spec = KeyspaceSpec { conflicts: Some(conflicts.to_owned()), ..spec(Mode::Leaderless, 3, replicas) };
-        let made = client.admin().create_keyspace(&name, spec).await;
-        made.with_context(|| format!("cannot create keyspace {name}"))?;
-        names.push(name);
-    }
-    Ok(names)
+        (format!("{conflicts}-{tag}"), spec)
+    })
 }
 
-/// Returns the clients of the keyspaces that [`create`] has named. They alternate between the connections.
+/// Returns the clients of the keyspaces that [`keyspaces`] has named. They alternate between the connections.
 #[must_use]
 pub fn clients(connections: &[Client; 2], names: &[String]) -> Vec<LeaderlessClient> {
     let keyspaces = names.iter().zip(CONFLICTS);
@@ -46,7 +37,11 @@ pub fn clients(connections: &[Client; 2], names: &[String]) -> Vec<LeaderlessCli
             number,
             values: Vec::new(),
             counters: Vec::new(),
-            check: Check::passed(format!("leaderless, {conflicts}: each write counts once, and none is lost")),
+            check: Check::new(
+                &format!("leaderless, {conflicts}: each write counts once, and none is lost"),
+                0,
+                "reads",
+            ),
             failures: Failures::default(),
         })
     });
@@ -70,16 +65,16 @@ pub struct LeaderlessClient {
 impl LeaderlessClient {
     /// Sends requests until the load ends.
     pub async fn run(mut self, context: Arc<LoadContext>) -> Self {
-        let mut rng = Rng::stream(context.seed, self.number);
+        let mut rng = context.rng(self.number);
         if self.conflicts != "counter" {
             self.values.resize_with(KEYS, || ValueLedger::new(self.conflicts != "siblings"));
         }
         for turn in (0..).take_while(|_| !context.is_over()) {
             match self.values.is_empty() {
                 true => self.increment().await,
-                false => self.replace(turn as usize % KEYS, (rng.below(8) > 0).then_some(turn)).await,
+                false => self.replace(turn as usize % KEYS, (rng.u64(..8) > 0).then_some(turn)).await,
             }
-            tokio::time::sleep(PAUSE.mul_f64(0.5 + rng.unit())).await;
+            sleep_about(PAUSE, &mut rng).await;
         }
         self
     }
@@ -107,7 +102,7 @@ impl LeaderlessClient {
             Some(ledger) => ledger.check(&seen),
             None => check_counter(seen.first().map_or(0, |sum| sum.cast_signed()), &self.counters[place]),
         };
-        self.check.note(verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
+        note(&mut self.check, verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
         Some((read, seen))
     }
 

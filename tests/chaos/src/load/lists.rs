@@ -5,14 +5,14 @@
 //! transaction, as the checker requires. Every read returns a whole list, so the clients regularly switch to new lists
 //! to keep reads small.
 
-use super::bank::{DEADLINE, became};
-use super::{Failures, LoadContext, now};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_checker::transactions::{
     Element, Step, TransactionHistory, TransactionKey, TransactionLog, TransactionOutcome as Outcome,
 };
-use fulcrum_cli::workload::Rng;
 use fulcrum_client::{Client, Error};
+use fulcrum_lab::recorded::bank::{DEADLINE, find_outcome};
+use fulcrum_lab::recorded::{Failures, LoadContext, nanos, now, sleep_about};
 use fulcrum_types::{ClientId, KeyspaceId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -68,9 +68,9 @@ struct List<'a> {
 
 impl List<'_> {
     fn any<'a>(shelves: &'a [ListKeyspace], rng: &mut Rng, began: u64) -> List<'a> {
-        let shelf = usize::try_from(rng.below(shelves.len() as u64)).unwrap_or(0);
-        let turn = now().saturating_sub(began) / super::nanos(IN_USE);
-        List { shelf: &shelves[shelf], number: turn * LISTS + rng.below(LISTS) }
+        let shelf = rng.usize(..shelves.len());
+        let turn = now().saturating_sub(began) / nanos(IN_USE);
+        List { shelf: &shelves[shelf], number: turn * LISTS + rng.u64(..LISTS) }
     }
 
     fn key(self) -> Bytes {
@@ -96,24 +96,24 @@ pub async fn appends(
     number: u64,
     began: u64,
 ) -> ListRecords {
-    let mut rng = Rng::stream(context.seed, number);
+    let mut rng = context.rng(number);
     let mut log = TransactionLog::new(ClientId(number));
     let mut records = ListRecords::default();
     let next_element = AtomicU64::new(number << 32);
     while !context.is_over() {
         let lists: Vec<(List<'_>, bool)> =
-            (0..=rng.below(LONGEST)).map(|_| (List::any(&shelves, &mut rng, began), rng.below(2) == 0)).collect();
+            (0..=rng.u64(..LONGEST)).map(|_| (List::any(&shelves, &mut rng, began), rng.bool())).collect();
         let attempts = Mutex::new(Vec::new());
         let ended = transact(&client, &lists, &attempts, &next_element).await;
         let outcome = match ended {
             Ok(()) => Outcome::Committed,
             Err(error) => {
                 records.failures.note("list transaction", &error);
-                became(&client, &error).await
+                find_outcome(&client, &error).await
             }
         };
         write_down(&mut log, attempts.into_inner().unwrap_or_else(PoisonError::into_inner), outcome);
-        tokio::time::sleep(EVERY.mul_f64(0.5 + rng.unit())).await;
+        sleep_about(EVERY, &mut rng).await;
     }
     records.logs.push(log);
     records

@@ -4,13 +4,13 @@ use super::{Event, Plan, PlanParameters, ms};
 use crate::backend::MachineFault;
 use crate::faults::{Direction, Fault, FaultTarget, PartitionPeers};
 use crate::schedule;
-use fulcrum_cli::workload::Rng;
+use fastrand::Rng;
 use fulcrum_types::NodeId;
 use std::time::Duration;
 
 /// Returns `time` plus a random delay of less than 600 ms. The seed determines the delay.
 fn about(rng: &mut Rng, time: Duration) -> Duration {
-    time + ms(rng.below(600))
+    time + ms(rng.u64(..600))
 }
 
 fn once(rng: &mut Rng, fault: Fault, target: FaultTarget, lasts: Duration, load: Duration) -> Plan {
@@ -30,16 +30,16 @@ pub(super) fn short_stalls(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
     let load = parameters.run_time.unwrap_or(ms(10_000));
     let mut events = Vec::new();
     let mut at = about(rng, ms(500));
-    let mut turn = rng.below(parameters.nodes);
+    let mut turn = rng.u64(..parameters.nodes);
     while at + ms(1_500) < load {
         events.push(Event {
             at,
             fault: Fault::Pause,
             target: FaultTarget::Node(NodeId(turn % parameters.nodes + 1)),
-            lasts: Some(ms(200 + rng.below(200))),
+            lasts: Some(ms(200 + rng.u64(..200))),
         });
         turn += 1;
-        at += ms(1_000 + rng.below(600));
+        at += ms(1_000 + rng.u64(..600));
     }
     Plan { events, load }
 }
@@ -57,7 +57,7 @@ pub(super) fn partition_some(rng: &mut Rng, _: &PlanParameters) -> Plan {
 }
 
 pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    let way = match rng.below(2) {
+    let way = match rng.u64(..2) {
         0 => Direction::Out,
         _ => Direction::In,
     };
@@ -117,13 +117,13 @@ pub(super) fn fsync_error(rng: &mut Rng, _: &PlanParameters) -> Plan {
 }
 
 pub(super) fn slow_links(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    let by = ms(30 + rng.below(90));
+    let by = ms(30 + rng.u64(..90));
     once(rng, Fault::Slow(by), FaultTarget::Primary, ms(6_000), ms(12_000))
 }
 
 pub(super) fn clock_jump(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    let hours = i64::try_from(1 + rng.below(5)).unwrap_or(1) * 3_600;
-    let seconds = if rng.below(2) == 0 { hours } else { -hours };
+    let hours = i64::try_from(1 + rng.u64(..5)).unwrap_or(1) * 3_600;
+    let seconds = if rng.bool() { hours } else { -hours };
     once(rng, Fault::JumpClock(seconds), FaultTarget::Primary, ms(4_000), ms(8_000))
 }
 
@@ -147,11 +147,11 @@ pub(super) fn kill_catching_up(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let first = about(rng, ms(1_000));
     let back = first + ms(3_000);
     let event = |at, target, lasts| Event { at, fault: Fault::Kill, target, lasts: Some(lasts) };
-    let again = back + ms(150 + rng.below(700));
+    let again = back + ms(150 + rng.u64(..700));
     let events = vec![
         event(first, FaultTarget::Backup, ms(3_000)),
         event(again, FaultTarget::Same, ms(1_000)),
-        event(again + ms(1_300 + rng.below(500)), FaultTarget::Primary, ms(2_500)),
+        event(again + ms(1_300 + rng.u64(..500)), FaultTarget::Primary, ms(2_500)),
     ];
     Plan { events, load: ms(12_000) }
 }

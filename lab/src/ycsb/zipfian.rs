@@ -3,14 +3,14 @@
 //! Item `i` of `n` has a probability proportional to `1 / (i + 1)^0.99`. The constant 0.99 is that of YCSB. The
 //! algorithm is from Gray et al., *Quickly generating billion-record synthetic databases* (SIGMOD 1994).
 
-use super::rng::Rng;
+use fastrand::Rng;
 
 /// Skew of the distribution, as in YCSB.
 const THETA: f64 = 0.99;
 
 /// Draws ranks. Rank 0 is the most popular.
 #[derive(Clone, Debug)]
-pub struct Zipfian {
+pub(super) struct Zipfian {
     items: u64,
     zeta: f64,
     eta: f64,
@@ -18,8 +18,7 @@ pub struct Zipfian {
 
 impl Zipfian {
     /// Creates the distribution for this number of items, at least one.
-    #[must_use]
-    pub fn new(items: u64) -> Self {
+    pub(super) fn new(items: u64) -> Self {
         let items = items.max(1);
         Self::with(items, zeta(0, items, 0.0))
     }
@@ -31,15 +30,15 @@ impl Zipfian {
     }
 
     /// Extends the distribution to more items. Reuses the sum over the existing items.
-    pub fn grow(&mut self, items: u64) {
+    pub(super) fn grow(&mut self, items: u64) {
         if items > self.items {
             *self = Self::with(items, zeta(self.items, items, self.zeta));
         }
     }
 
     /// Returns the next rank. It is below the number of items.
-    pub fn draw(&self, rng: &mut Rng) -> u64 {
-        let u = rng.unit();
+    pub(super) fn draw(&self, rng: &mut Rng) -> u64 {
+        let u = rng.f64();
         let scaled = u * self.zeta;
         if scaled < 1.0 || self.items == 1 {
             return 0;
@@ -61,7 +60,7 @@ mod tests {
     use super::*;
 
     fn shares(zipfian: &Zipfian, draws: usize) -> Vec<f64> {
-        let mut rng = Rng::new(3);
+        let mut rng = Rng::with_seed(3);
         let mut counts = vec![0.0; zipfian.items as usize];
         for _ in 0..draws {
             counts[zipfian.draw(&mut rng) as usize] += 1.0 / draws as f64;
@@ -94,7 +93,7 @@ mod tests {
 
     #[test]
     fn ranks_stay_in_range_for_few_items() {
-        let mut rng = Rng::new(9);
+        let mut rng = Rng::with_seed(9);
         for items in 0..5 {
             let zipfian = Zipfian::new(items);
             assert!((0..1000).all(|_| zipfian.draw(&mut rng) < items.max(1)));

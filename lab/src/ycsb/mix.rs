@@ -1,7 +1,7 @@
 //! Selects the next operation according to the core workloads of YCSB.
 
 use super::keys::KeyDistribution;
-use super::rng::Rng;
+use fastrand::Rng;
 use std::fmt;
 use std::str::FromStr;
 
@@ -76,7 +76,7 @@ impl Mix {
     /// Returns the next operation.
     pub fn draw(self, rng: &mut Rng) -> WorkloadOperation {
         let [(first, share), (second, _)] = self.parts();
-        if rng.below(100) < share { first } else { second }
+        if rng.u64(..100) < share { first } else { second }
     }
 }
 
@@ -106,7 +106,7 @@ mod tests {
         for mix in [Mix::A, Mix::B, Mix::C, Mix::D, Mix::E, Mix::F] {
             let [(first, share), (_, rest)] = mix.parts();
             assert_eq!(share + rest, 100);
-            let mut rng = Rng::new(5);
+            let mut rng = Rng::with_seed(5);
             let drawn = (0..10_000).filter(|_| mix.draw(&mut rng) == first).count() as u64;
             assert!(drawn.abs_diff(share * 100) < 200, "{mix}: {drawn}");
             assert_eq!(mix.to_string().to_lowercase().parse(), Ok(mix));

@@ -1,4 +1,4 @@
-//! Converts status and loss certificates of a cluster into input for the checkers. The demo and the fault tool use it.
+//! Converts status and loss certificates of a cluster into input for the checkers.
 
 use fulcrum_checker::durability::Certificates;
 use fulcrum_checker::{History, SurvivingLog};
@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 
 /// Returns the lost acknowledged entries that these certificates list, and the groups whose losses are not fully known
 /// yet.
-#[must_use]
-pub fn losses(certificates: &[&Certificate]) -> Certificates {
+pub(super) fn losses(certificates: &[&Certificate]) -> Certificates {
     let mut losses = Certificates::default();
     for certificate in certificates {
         if !certificate.extent_known {
@@ -28,8 +27,7 @@ pub fn losses(certificates: &[&Certificate]) -> Certificates {
 ///
 /// The start of an epoch comes from the loss certificates. Without a certificate, it is the lowest index that a client
 /// saw in the epoch.
-#[must_use]
-pub fn surviving_logs(
+pub(super) fn surviving_logs(
     keyspace: &str,
     history: &History,
     status: &ClusterStatus,

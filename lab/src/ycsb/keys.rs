@@ -1,8 +1,9 @@
 //! Selects the keys of synthetic operations.
 
-use super::rng::{Rng, mix};
+use super::scramble;
 use super::zipfian::Zipfian;
 use bytes::Bytes;
+use fastrand::Rng;
 use std::str::FromStr;
 
 /// Distribution of the keys.
@@ -65,9 +66,9 @@ impl KeyChooser {
     /// Returns the number of the next record to use.
     pub fn choose(&self, rng: &mut Rng) -> u64 {
         match self.choice {
-            KeyDistribution::Uniform => rng.below(self.records),
+            KeyDistribution::Uniform => rng.u64(..self.records),
             KeyDistribution::Latest => self.records - 1 - self.zipfian.draw(rng),
-            KeyDistribution::Zipfian => mix(self.zipfian.draw(rng).wrapping_add(1)) % self.records,
+            KeyDistribution::Zipfian => scramble(self.zipfian.draw(rng).wrapping_add(1)) % self.records,
         }
     }
 }
@@ -75,7 +76,7 @@ impl KeyChooser {
 /// Returns the key of a benchmark record. Consecutive records have keys that are spread over the key space.
 #[must_use]
 pub fn key_name(record: u64) -> Bytes {
-    Bytes::from(format!("user{:020}", mix(record.wrapping_add(1))))
+    Bytes::from(format!("user{:020}", scramble(record.wrapping_add(1))))
 }
 
 #[cfg(test)]
@@ -84,7 +85,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     fn histogram(choice: KeyDistribution, records: u64) -> BTreeMap<u64, u32> {
-        let (chooser, mut rng) = (KeyChooser::new(choice, records), Rng::new(11));
+        let (chooser, mut rng) = (KeyChooser::new(choice, records), Rng::with_seed(11));
         let mut counts = BTreeMap::new();
         for _ in 0..20_000 {
             *counts.entry(chooser.choose(&mut rng)).or_default() += 1;
@@ -105,12 +106,12 @@ mod tests {
         assert_eq!(latest.iter().max_by_key(|(_, count)| **count).map(|(key, _)| *key), Some(999));
         let zipfian = histogram(KeyDistribution::Zipfian, 1000);
         let favourite = zipfian.iter().max_by_key(|(_, count)| **count).map(|(key, _)| *key);
-        assert_eq!(favourite, Some(mix(1) % 1000));
+        assert_eq!(favourite, Some(scramble(1) % 1000));
     }
 
     #[test]
     fn added_records_are_chosen() {
-        let (mut chooser, mut rng) = (KeyChooser::new(KeyDistribution::Latest, 10), Rng::new(2));
+        let (mut chooser, mut rng) = (KeyChooser::new(KeyDistribution::Latest, 10), Rng::with_seed(2));
         chooser.grow(5_000);
         assert!((0..200).any(|_| chooser.choose(&mut rng) == 4_999));
     }

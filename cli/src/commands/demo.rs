@@ -1,0 +1,51 @@
+//! `fulcrum demo`: runs the demo of the lab, and prints its results.
+
+use super::dev::{StopSignals, serve};
+use crate::args::DemoArgs;
+use crate::context::{CommandResult, Context, note, print};
+use crate::exit::{CliError, Exit};
+use fulcrum_lab::demo::{self, DemoOptions, Story, keyspace_of};
+use fulcrum_types::Mode;
+
+/// Runs the demo.
+pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
+    let mut stopping = StopSignals::listen()?;
+    let json = args.json || context.json();
+    let story = Story::new(json, context.global.verbose > 0);
+    let started = demo::start(args.nodes, story).await;
+    let mut cluster = started.map_err(|error| CliError::start("cannot start the cluster", &error))?;
+    let seed = args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
+    let options = DemoOptions { duration: args.duration, clients: args.clients, seed };
+    let results = tokio::select! {
+        results = demo::run(&mut cluster, options, story) => Some(results),
+        () = stopping.asked() => None,
+    };
+    let Some(results) = results else {
+        note("stopped before the demo was complete");
+        cluster.stop().await;
+        return Ok(Exit::Failed);
+    };
+    let results = results.map_err(|error| match error.downcast_ref() {
+        Some(cause) => CliError::client(error.to_string(), cause),
+        None => CliError::new(Exit::Failed, "DEMO", "cannot complete the demo", format!("{error:#}")),
+    })?;
+    let report = results.report(story);
+    if json {
+        note(&format!("\n{report}"));
+        context.print_json(&results.as_json())?;
+    } else {
+        print(&format!("\n{report}\n"))?;
+    }
+    if args.keep {
+        story.say(&format!(
+            "\nThe cluster keeps running. In another terminal:\n  export FULCRUM_ROUTER={}\n  \
+             fulcrum get {} char/U+00BD -v\n  fulcrum status\n  fulcrum failover report\n\
+             Press Ctrl-C to stop the cluster.",
+            cluster.router_address(),
+            keyspace_of(Mode::Sync)
+        ));
+        serve(&mut cluster, &mut stopping).await?;
+    }
+    cluster.stop().await;
+    Ok(if results.holds() { Exit::Ok } else { Exit::Violation })
+}

@@ -1,0 +1,123 @@
+//! Creates the keyspaces and imports the data set into each. The import is the start of each history.
+
+use super::{Demo, MODES, keyspace_of};
+use crate::recorded::health::create_keyspaces;
+use crate::recorded::{ClientRecords, between, now, outcome_of_failure, spec};
+use anyhow::{Context, Result, bail};
+use bytes::Bytes;
+use flate2::read::GzDecoder;
+use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
+use fulcrum_client::Error;
+use fulcrum_cluster::Keyspace;
+use fulcrum_terminal::{ProgressDisplay, count, rate, span};
+use fulcrum_types::{ClientId, Index, Mode, Mutation, WriteOp, WriteOutcome};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::sync::Arc;
+use std::time::Duration;
+
+static CHARACTERS: &[u8] = include_bytes!("../../data/unicode/characters.tsv.gz");
+
+/// Number of groups of each keyspace.
+const GROUPS: u32 = 8;
+const REPLICAS: u32 = 3;
+/// Client id of the import in the history. The clients of the load have ids from 1.
+const IMPORTER: ClientId = ClientId(0);
+const BATCH: usize = 256;
+const BATCHES_IN_FLIGHT: usize = 8;
+/// Maximum number of attempts to write a record.
+const ATTEMPTS: u32 = 5;
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+/// A key and its value.
+pub(super) type Record = (Bytes, Bytes);
+
+/// Returns the Unicode character table, which is embedded in the program.
+pub(super) fn data_set() -> Result<Vec<Record>> {
+    let text = std::io::read_to_string(GzDecoder::new(CHARACTERS)).context("cannot read the embedded data set")?;
+    let fields = text.lines().filter_map(|line| line.split_once('\t'));
+    // The backslash is the only escaped character in the file.
+    Ok(fields.map(|(key, value)| (key.to_owned().into(), value.replace(r"\\", r"\").into())).collect())
+}
+
+impl Demo<'_> {
+    /// Creates keyspaces and waits until they are healthy. Returns their entries of the cluster map.
+    pub(super) async fn create(&self, keyspaces: &[(String, Mode)]) -> Result<Vec<Arc<Keyspace>>> {
+        let specs = keyspaces.iter().map(|(name, mode)| (name.clone(), spec(*mode, GROUPS, REPLICAS)));
+        create_keyspaces(&self.client, &specs.collect::<Vec<_>>()).await?;
+        let map = self.cluster.store().load_map().await.context("cannot read the cluster map")?;
+        let found = keyspaces.iter().map(|(name, _)| map.keyspace_by_name(name).cloned());
+        found.collect::<Option<_>>().context("a new keyspace is not in the cluster map")
+    }
+
+    /// Creates a keyspace for each of the [`MODES`], and imports `data`. Adds the writes to `records`.
+    pub(super) async fn prepare(&self, data: &[Record], records: &mut ClientRecords) -> Result<Vec<Arc<Keyspace>>> {
+        let modes = MODES.map(Mode::name).join(", ");
+        self.story.step(2, "Create", &format!("one keyspace per mode ({modes}), {REPLICAS} replicas each"));
+        let began = now();
+        let keyspaces = self.create(&MODES.map(|mode| (keyspace_of(mode), mode))).await?;
+        let (names, took) = (MODES.map(keyspace_of).join(", "), span(between(began, now())));
+        self.story.detail(&format!("{names} have {GROUPS} shard groups each; all ready after {took}"));
+
+        self.story.step(3, "Import", &format!("{} Unicode characters into each keyspace", count(data.len() as u64)));
+        let total = (keyspaces.len() * data.len()) as u64;
+        let progress = ProgressDisplay::start("  import", Some(total));
+        for keyspace in &keyspaces {
+            let batches = stream::iter(data.chunks(BATCH)).map(|batch| self.import(keyspace, batch, &progress));
+            let logs = batches.buffer_unordered(BATCHES_IN_FLIGHT).try_collect::<Vec<_>>().await;
+            let logs = logs.with_context(|| format!("cannot import into '{}'", keyspace.name))?;
+            records.logs.insert(keyspace.name.clone(), logs);
+        }
+        let took = progress.finish();
+        self.story.detail(&format!("{} records in {} ({}/s)", count(total), span(took), rate(total, took)));
+        Ok(keyspaces)
+    }
+
+    /// Writes a batch and retries its failed records. Logs each record as a separate operation.
+    async fn import(&self, keyspace: &Keyspace, batch: &[Record], progress: &ProgressDisplay) -> Result<ClientLog> {
+        let (mut log, mut pending) = (ClientLog::new(IMPORTER), batch.to_vec());
+        let target = self.client.keyspace(&keyspace.name);
+        for _ in 0..ATTEMPTS {
+            let puts = pending.iter().map(|(key, value)| WriteOp::new(key.clone(), Mutation::put(value.clone())));
+            let began = now();
+            let written = target.batch_write(puts).await?;
+            let ended = now();
+            for ((key, value), item) in std::mem::take(&mut pending).into_iter().zip(written.items) {
+                let ticket = log.begin(began, key.clone(), Call::Put(ValueId::of(&value)));
+                let Ok(WriteOutcome::Applied { version, .. }) = item else {
+                    let outcome =
+                        item.map_or_else(|error| outcome_of_failure(&Error::Request(error)), |_| Outcome::Unknown);
+                    log.end(ticket, ended, outcome, None);
+                    pending.push((key, value));
+                    continue;
+                };
+                // All records of a group share one receipt.
+                let (group, index) = (keyspace.group_of(&key), Index(version.0));
+                let mut facts = written.receipts.iter().find(|receipt| receipt.group == group).map(Facts::from);
+                if let Some(facts) = &mut facts {
+                    facts.position.index = index;
+                }
+                log.end(ticket, ended, Outcome::Written { version: Some(index) }, facts);
+            }
+            if pending.is_empty() {
+                progress.add(batch.len() as u64);
+                return Ok(log);
+            }
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+        bail!("{} records failed in {ATTEMPTS} attempts; the machine may be overloaded: try again", pending.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_data_set_has_many_records_with_distinct_keys_and_json_values() {
+        let records = data_set().unwrap();
+        let keys: std::collections::BTreeSet<_> = records.iter().map(|(key, _)| key).collect();
+        assert_eq!(keys.len(), records.len());
+        assert!(keys.len() > 30_000);
+        assert!(records.iter().all(|(_, value)| serde_json::from_slice::<serde_json::Value>(value).is_ok()));
+    }
+}

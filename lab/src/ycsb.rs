@@ -1,0 +1,36 @@
+//! Synthetic load: selects operations and keys.
+//!
+//! The load follows the Yahoo! Cloud Serving Benchmark (Cooper et al., 2010), with its six core workloads and three key
+//! distributions. A seeded generator makes all choices, so the same seed produces the same requests. Unlike in YCSB, a
+//! record is a single value without fields.
+
+mod keys;
+mod mix;
+mod zipfian;
+
+pub use keys::{KeyChooser, KeyDistribution, key_name};
+pub use mix::{Mix, WorkloadOperation};
+
+use bytes::Bytes;
+use fastrand::Rng;
+
+/// The mixing function of SplitMix64. It is a bijection that maps neighbouring numbers far apart.
+const fn scramble(value: u64) -> u64 {
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+/// Creates an independent generator for stream `number`, so that clients with the same seed send different requests.
+#[must_use]
+pub fn random_stream(seed: u64, number: u64) -> Rng {
+    Rng::with_seed(scramble(seed).wrapping_add(scramble(number.wrapping_add(1))))
+}
+
+/// Returns `length` random printable bytes, which compress poorly.
+pub fn random_text(rng: &mut Rng, length: usize) -> Bytes {
+    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let mut random = vec![0; length];
+    rng.fill(&mut random);
+    random.into_iter().map(|byte| LETTERS[usize::from(byte % 64)]).collect()
+}
