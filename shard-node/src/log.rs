@@ -77,7 +77,7 @@ pub(crate) enum LogEvent {
 /// Parameters for opening a log, in addition to the data on disk.
 pub(crate) struct LogStart {
     pub(crate) boot: BootId,
-    /// The data id of the replica. It is a new id if acknowledged entries may be missing (rule 5).
+    /// The data id of the replica. It is a new id if acknowledged entries may be missing (rule "data id").
     pub(crate) data: DataId,
     /// The disk is an older copy of this node's disk.
     pub(crate) reverted: bool,

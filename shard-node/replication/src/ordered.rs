@@ -21,41 +21,24 @@
 //!    entry, appends the new one and acknowledges it once it is durable. In `sync`, an entry is committed when all
 //!    members have it on disk. In `async`, the primary's disk is enough.
 //! 2. *A backup is silent or lags.* The primary removes it from the in-sync set by compare-and-swap. Commits wait for
-//!    the backup until that change has succeeded (rule 2). The backup becomes a learner and catches up from the log or
-//!    from a snapshot. Once the learner holds all committed entries, the primary adds it to the set again.
+//!    the backup until that change has succeeded (rule "joint quorum"). The backup becomes a learner and catches up
+//!    from the log or from a snapshot. Once the learner holds all committed entries, the primary adds it to the set
+//!    again.
 //! 3. *The primary is silent.* Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises
 //!    not to take over for `grace`. The primary's lease ends before these promises do. When its promises have ended, a
 //!    member tries to become primary of the next epoch by compare-and-swap. The winner records on disk that it leads
-//!    the epoch, appends a no-op and replicates its log. It serves clients once the no-op is committed (rule 3).
+//!    the epoch, appends a no-op and replicates its log. It serves clients once the no-op is committed (rule
+//!    "new epoch").
 //! 4. *The primary cannot get a lease.* It releases the backups from their promises, so that members that can still
 //!    reach each other can take over. If no member takes over in time, the primary removes the silent members from the
 //!    in-sync set and continues alone.
 //! 5. *Logs diverge.* Replicas compare epoch and index to find the last common entry, not a high-water mark (Kafka
 //!    KIP-101). If an old primary's last entries conflict with the new primary's log, the old primary removes them. A
-//!    replica that may have lost acknowledged entries returns with a new data id, which no in-sync set lists (rule 5).
-//!    Kafka KIP-966 does the same with eligible leader replicas.
+//!    replica that may have lost acknowledged entries returns with a new data id, which no in-sync set lists (rule
+//!    "data id"). Kafka KIP-966 does the same with eligible leader replicas.
 //!
 //! # Rules
-//! Comments and golden scripts (`rule_N_*`) refer to these rules by number.
-//!
-//! - Rule 1: a restarted backup has forgotten its promises. It waits one `grace` before it campaigns. If a late
-//!   compare-and-swap makes a replica primary, that replica also waits until its promises have ended.
-//! - Rule 2: a configuration change is unsettled while the outcome of its compare-and-swap is unknown. Meanwhile,
-//!   lease, commit and confirming rounds count the members of both the old and the proposed in-sync set. Only a newer
-//!   configuration version settles an unknown outcome.
-//! - Rule 3: a new primary serves reads and acknowledges writes only after all inherited entries and a no-op of its
-//!   epoch are committed. An epoch belongs to one incarnation, so a restarted primary needs a new epoch.
-//! - Rule 4: acknowledgements and clock readings of an earlier incarnation or configuration do not count.
-//! - Rule 5: a replica that may have lost acknowledged entries takes a new data id and becomes a learner. If no member
-//!   of the in-sync set has its data any more, the group needs a forced start.
-//! - Rule 6: `min_in_sync` limits which writes are accepted and acknowledged. It does not limit elections, the commit
-//!   index, no-ops, or commands that resolve in-doubt transactions.
-//! - Rule 7: in a planned hand-over, the old primary gives up its lease first, and the successor holds the whole log.
-//! - Rule 8: a position in the log is an index with the epoch of its entry. Replicas keep the first index of each epoch
-//!   to compare positions.
-//! - Rule 9: after a change of primary, staleness bounds are unknown until the new primary has a lease and has
-//!   committed its no-op.
-//! - Rule 11: replicated time never goes back. It advances by monotonic clocks, and wall clocks only anchor it.
+//! `docs/explanations/protocols.md` states the rules that comments cite by name.
 //!
 //! # Messages
 //! | message | from, to | content |
@@ -67,14 +50,14 @@
 //! | `Snapshot`, `SnapshotProgress` | primary to learner, and back | a chunk; the next chunk needed |
 //! | `Probe`, `ProbeReply` | between replicas without a primary | extent of the log, data id, ability to campaign |
 //! | `History` | primary to a replaced replica | the committed history, so that the replica can report its losses |
-//! | `TakeOver` | primary to its successor | the lease is given up; take over now (rule 7) |
+//! | `TakeOver` | primary to its successor | the lease is given up; take over now (rule "hand-over") |
 //! | `RequestVote`, `Vote` | candidate to voters, and back | end of the log (`raft`, `paxos`) |
 //! | `Fetch`, `Fetched` | winner of an election to a voter, and back | entries that the winner lacks (`paxos`) |
 //! | `NodeHeartbeat` | between nodes | the heartbeats of all idle groups, or their acknowledgements |
 //!
 //! Messages can be lost, duplicated, reordered and delayed. Each carries the sender's epoch, configuration version,
-//! boot id and data id (rule 4). The receiver ignores the content of a message of an older epoch and answers with the
-//! newer configuration.
+//! boot id and data id (rule "stale acknowledgements"). The receiver ignores the content of a message of an older epoch
+//! and answers with the newer configuration.
 //!
 //! # Files
 //! - All roles: `core` (fields, dispatch of inputs), `log`, `durability`.

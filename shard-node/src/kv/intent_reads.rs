@@ -1,4 +1,4 @@
-//! Reads that encounter intents (rule 12).
+//! Reads that encounter intents (rule "intent reads").
 //!
 //! An intent is a write of a prepared transaction. Only the transaction's home group knows whether the write takes
 //! effect.

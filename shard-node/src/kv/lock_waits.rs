@@ -1,4 +1,4 @@
-//! Requests that wait for locks, in the memory of the primary (rule 16).
+//! Requests that wait for locks, in the memory of the primary (rule "lock waits").
 //!
 //! **Guarantees.** No wake-up is lost, and no request waits forever. The primary proposes a request again when the
 //! blocking transaction releases its locks. After `lock_wait`, the request fails with `Locked`, and the sender retries

@@ -244,11 +244,11 @@ impl KeyValueService {
         })
     }
 
-    /// Rejects a read if this replica's history contradicts what the session has seen (rule 8). A log that only lags
-    /// within the session's epoch is not a contradiction. A replica whose log ends in an epoch before the session's
-    /// cannot detect a contradiction, so it cannot serve the read. The check applies at every consistency level.
-    /// Without it, the session token would advance to a position in this replica's history, and the client would never
-    /// learn that writes were lost.
+    /// Rejects a read if this replica's history contradicts what the session has seen (rule "session history"). A log
+    /// that only lags within the session's epoch is not a contradiction. A replica whose log ends in an epoch before
+    /// the session's cannot detect a contradiction, so it cannot serve the read. The check applies at every consistency
+    /// level. Without it, the session token would advance to a position in this replica's history, and the client would
+    /// never learn that writes were lost.
     fn contradiction(&self, node: &NodeContext, read: &Read) -> Option<RequestError> {
         let seen = read.seen.filter(|seen| seen.index > Index::ZERO)?;
         let ours = self.log.history().epoch_of(seen.index.min(self.log.history().last()));

@@ -34,8 +34,8 @@ impl KeyValueService {
         self.writes.unordered.insert(id, arrived);
     }
 
-    /// Rejects a write if its session has seen a log position that this replica's history lacks (rule 8). Only the
-    /// primary can conclude that the position was lost.
+    /// Rejects a write if its session has seen a log position that this replica's history lacks (rule
+    /// "session history"). Only the primary can conclude that the position was lost.
     pub(super) fn check_seen(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
         let Some(seen) = seen.filter(|seen| !self.log.history().holds(*seen)) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Maps each log index to the epoch of its entry (rule 8).
+//! Maps each log index to the epoch of its entry (rule "session history").
 
 use fulcrum_types::{Entry, Epoch, Index, LogPosition};
 

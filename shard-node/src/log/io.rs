@@ -24,7 +24,8 @@ impl NodeIo {
 /// Why a replica cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaFault {
-    /// The replica's data is damaged. The node rebuilds the replica from its peers, under a new data id (rule 5).
+    /// The replica's data is damaged. The node rebuilds the replica from its peers, under a new data id (rule
+    /// "data id").
     Damaged(String),
     /// The replica would diverge from its peers if it continued. It stops until an operator acts.
     Stopped(String),

@@ -1,7 +1,7 @@
 //! Detects, by the [disk version](crate::storage::disk_version), that the node started on an older copy of its disk.
 //!
 //! Before it receives the first cluster map, the node receives the disk version recorded in the metadata store. If the
-//! version on disk is lower, every replica takes a new data id when it is opened (rule 5). Afterwards the node
+//! version on disk is lower, every replica takes a new data id when it is opened (rule "data id"). Afterwards the node
 //! increments the version, at most every [`EVERY`] and only if something was written. The journal records the new data
 //! ids before the increment, so a crash cannot keep the increment and lose the ids.
 //!

@@ -145,7 +145,7 @@ impl Node {
 
     /// Begins to delete a group's data. Log and hard state are deleted immediately, and the rest incrementally. If the
     /// group is placed here again before the deletion ends, the leftover data must not be mistaken for the old
-    /// replica's complete data (rule 5).
+    /// replica's complete data (rule "data id").
     ///
     /// A drop removes many groups at once, and each can have a long log. Only one of them begins per tick.
     pub(super) fn leave(&mut self, group: GroupId) {

@@ -1,4 +1,4 @@
-//! Opens a replica from disk and chooses its data id (rule 5).
+//! Opens a replica from disk and chooses its data id (rule "data id").
 //!
 //! A replica that may have lost acknowledged entries takes a new data id. No configuration lists that id, so the
 //! replica is a learner until it has caught up. This applies to

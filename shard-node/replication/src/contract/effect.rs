@@ -17,7 +17,7 @@ pub struct SnapshotMeta {
     /// Replicated time of that entry.
     pub time: ReplicatedTime,
     /// First index of each epoch up to `position`. The core fills this in when it sends the last chunk. A receiver
-    /// needs it to compare its own log with the snapshot (rule 8).
+    /// needs it to compare its own log with the snapshot (rule "session history").
     pub epoch_starts: Vec<(Epoch, Index)>,
 }
 
@@ -128,7 +128,8 @@ pub enum LogChange {
     ///
     /// The runner stores the hard state atomically with the deletion.
     DropState {
-        /// The new hard state. It contains a new data id, which the replica must use on every later start (rule 5).
+        /// The new hard state. It contains a new data id, which the replica must use on every later start (rule
+        /// "data id").
         hard_state: HardState,
     },
 }
@@ -166,7 +167,7 @@ pub enum ReadError {
     TooStale(Option<std::time::Duration>),
     /// The replica has not committed the session's position yet. The primary has committed it.
     Behind,
-    /// The history of this replica does not contain what the session has seen (rule 8).
+    /// The history of this replica does not contain what the session has seen (rule "session history").
     HistoryLost,
     /// Too many reads are waiting already ([`super::Options::waiting_max`]).
     Overloaded,
@@ -190,7 +191,7 @@ pub enum ProposalError {
     NotReady,
     /// The primary is handing over, or its lease has expired (`async`).
     Fenced,
-    /// The in-sync set is smaller than `min_in_sync` (rule 6).
+    /// The in-sync set is smaller than `min_in_sync` (rule "minimum in sync").
     NotEnoughReplicas {
         /// Current size of the in-sync set.
         have: usize,
@@ -252,7 +253,7 @@ pub enum Effect {
         recheck_before: Option<Mono>,
     },
     /// Answer only the proposals in `at`, each as soon as its entry is applied. They resolve in-doubt transactions, so
-    /// they may be answered even if fewer than `min_in_sync` replicas have them (rule 6 in the `ordered` module). Other
+    /// they may be answered even if fewer than `min_in_sync` replicas have them (rule "minimum in sync"). Other
     /// proposals keep waiting, even if they are earlier in the log.
     AcknowledgeAlone {
         /// Indexes of the proposals, in ascending order.

@@ -23,7 +23,8 @@ pub struct Proposal {
     /// The encoded command. The core does not decode it.
     pub command: Bytes,
     /// Whether the command resolves in-doubt transactions (an abort or a resolve). Such a command is ordered even if
-    /// fewer than `min_in_sync` replicas are in sync. It is answered as soon as it is committed and applied (rule 6).
+    /// fewer than `min_in_sync` replicas are in sync. It is answered as soon as it is committed and applied (rule
+    /// "minimum in sync").
     pub ends_doubt: bool,
     /// Whether the command is a step of a transaction or of a backup cut. A group that has changed to `async` still
     /// commits such commands as in `sync`, because other groups rely on them.
@@ -58,7 +59,7 @@ pub struct TransferId(pub u64);
 pub struct Restored {
     /// Identifies this incarnation of the node process.
     pub boot: BootId,
-    /// Identity of the data. If acknowledged data may be missing, the runner must pass a new id (rule 5).
+    /// Identity of the data. If acknowledged data may be missing, the runner must pass a new id (rule "data id").
     pub data: DataId,
     /// Whether the disk has reverted to an older copy. `data` is then a new id.
     pub reverted: bool,
@@ -102,7 +103,7 @@ pub enum CasOutcome {
     Won(GroupConfiguration),
     /// The change failed and will never take effect. Contains the configuration that was in force.
     Lost(GroupConfiguration),
-    /// The outcome is unknown. The change may have taken effect, or may still do so (rule 2).
+    /// The outcome is unknown. The change may have taken effect, or may still do so (rule "joint quorum").
     Unknown,
 }
 
@@ -209,7 +210,7 @@ pub enum Input {
         /// Whether the disk has reverted to an older copy.
         reverted: bool,
     },
-    /// An operator asks this primary to hand over to another replica. No acknowledged write is lost (rule 7).
+    /// An operator asks this primary to hand over to another replica. No acknowledged write is lost (rule "hand-over").
     HandOver {
         /// The successor. If none is given, the primary chooses the member with the longest log.
         to: Option<NodeId>,

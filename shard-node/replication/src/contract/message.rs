@@ -4,7 +4,7 @@ use fulcrum_types::{BootId, ConfigVersion, DataId, Epoch};
 use serde::{Deserialize, Serialize};
 
 /// Header of every message. Identifies the sender's epoch, configuration, incarnation and data, so that outdated
-/// messages can be recognised (rule 4 in [`crate::ordered`]).
+/// messages can be recognised (rule "stale acknowledgements").
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The sender's epoch.
@@ -18,7 +18,7 @@ pub struct Header {
     /// Identity of the sender's data.
     pub data: DataId,
     /// The sender's wall clock, in milliseconds since the Unix epoch. The recipient uses it to keep replicated time
-    /// close to real time and to detect a wrong clock (rule 11).
+    /// close to real time and to detect a wrong clock (rule "replicated time").
     pub wall_ms: u64,
 }
 

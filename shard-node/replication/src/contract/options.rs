@@ -41,7 +41,8 @@ pub struct Options {
     pub mode: Mode,
     /// The last mode change that the cluster map has requested.
     pub mode_change: Option<ModeChange>,
-    /// Minimum size of the in-sync set for accepting and acknowledging writes (rule 6). Usually 1 in `async`.
+    /// Minimum size of the in-sync set for accepting and acknowledging writes (rule "minimum in sync"). Usually 1 in
+    /// `async`.
     pub min_in_sync: usize,
     /// Whether a restarted replica waits without a time limit until enough other members have reported their logs,
     /// before it takes part in an election. Has no effect in `async`.
@@ -90,7 +91,7 @@ pub struct Options {
     /// This limit doubles after each transfer that was too slow for the write load, up to 16 times its initial value.
     pub retain_bytes: usize,
     /// Maximum difference between the wall clocks of two nodes. If a node's clock differs from those of most peers by
-    /// more than this, the node lets other replicas campaign first (rule 11).
+    /// more than this, the node lets other replicas campaign first (rule "replicated time").
     pub wall_skew_max: Duration,
     /// Maximum number of proposals that may wait in the core. The same limit applies to reads. Further requests are
     /// rejected as overload.

@@ -15,15 +15,16 @@ pub struct HardState {
     pub epoch: Epoch,
     /// Lower bound of the commit index.
     pub commit: Index,
-    /// First index of each epoch in the log, including compacted epochs (rule 8).
+    /// First index of each epoch in the log, including compacted epochs (rule "session history").
     pub epoch_starts: Vec<(Epoch, Index)>,
     /// The last epoch in which this replica voted, and the candidate that it voted for. `raft` and `paxos` only.
     pub voted: Option<(Epoch, NodeId)>,
-    /// The last epoch that this replica led. After a restart, the replica cannot lead that epoch again (rule 3). The
-    /// value is 0 if the replica never led, or if it no longer has to report lost writes of that epoch.
+    /// The last epoch that this replica led. After a restart, the replica cannot lead that epoch again (rule
+    /// "new epoch"). The value is 0 if the replica never led, or if it no longer has to report lost writes of that
+    /// epoch.
     pub led: Epoch,
     /// The epoch of the latest forced start, or 0 if there was none. While this replica's own forced start is still in
-    /// progress, this is the epoch that the forced start will begin (rule 5).
+    /// progress, this is the epoch that the forced start will begin (rule "data id").
     ///
     /// The replica that begins this epoch opens a loss certificate, even if it crashes and restarts first. Replicas
     /// that rejoin later record which of their entries the new history lacks.

@@ -31,7 +31,7 @@ pub(super) struct Backup {
     /// End of the promise not to take over, on this node's clock.
     pub(super) promise_until: Mono,
     /// End of the startup grace period. This incarnation does not know the promises of earlier incarnations, so it
-    /// waits one full `grace` before it campaigns (rule 1). A hand-over does not shorten the wait.
+    /// waits one full `grace` before it campaigns (rule "lasting promises"). A hand-over does not shorten the wait.
     pub(super) start_grace_until: Mono,
     /// End of the election timeout. Until then, this replica waits for a heartbeat even if no promise prevents it from
     /// campaigning.

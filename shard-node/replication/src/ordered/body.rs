@@ -17,10 +17,10 @@ pub struct HeartbeatClocks {
     /// when it sent the message.
     pub returned_backup_clock: Option<Mono>,
     /// The recipient's incarnation that sent `returned_backup_clock`. The reading proves nothing to another incarnation
-    /// (rule 4).
+    /// (rule "stale acknowledgements").
     pub returned_boot: BootId,
     /// The group's replicated time when the primary sent the message, if the primary knows it. The backup sets its own
-    /// replicated time to this value (rule 11).
+    /// replicated time to this value (rule "replicated time").
     pub time: Option<ReplicatedTime>,
     /// Set if the primary cannot get a lease. Such a heartbeat does not ask the backup to promise not to take over. It
     /// also releases the backup from the promises that it made for earlier heartbeats.
@@ -184,7 +184,7 @@ pub enum Body {
         epoch_starts: Vec<(Epoch, Index)>,
     },
     /// Primary to its chosen successor: the primary has given up its lease, and the successor should take over now
-    /// (rule 7).
+    /// (rule "hand-over").
     TakeOver {
         /// Position of the primary's last log entry. The successor must have this entry on disk.
         last: LogPosition,

@@ -104,7 +104,8 @@ impl OrderedReplica {
         self.search(now, effects);
     }
 
-    /// Starts to lead if the configuration names this replica as primary and all its promises have ended (rule 1).
+    /// Starts to lead if the configuration names this replica as primary and all its promises have ended (rule
+    /// "lasting promises").
     pub(super) fn try_to_lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let configuration = &self.hard.configuration;
         let elected = configuration.epoch == self.hard.epoch && configuration.primary == Some(self.me.node);
@@ -124,13 +125,13 @@ impl OrderedReplica {
 
     /// Whether this replica won the current epoch but must not lead it. This applies if its disk may be an older copy
     /// and this incarnation did not see the compare-and-swap succeed. An earlier incarnation may already have led the
-    /// epoch, so the replica needs a new one (rule 3).
+    /// epoch, so the replica needs a new one (rule "new epoch").
     pub(super) fn is_doubtful_win(&self) -> bool {
         !self.confirmed && self.won < self.hard.epoch && self.marked != self.hard.epoch
     }
 
     /// Records on disk that this replica leads the current epoch. A later incarnation then knows that it needs a new
-    /// epoch (rule 3).
+    /// epoch (rule "new epoch").
     fn mark_as_led(&mut self, effects: &mut Vec<Effect>) {
         self.report_own_losses(effects);
         self.marked = self.hard.epoch;

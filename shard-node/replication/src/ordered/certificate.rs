@@ -23,7 +23,7 @@
 //!
 //! # Entries below the commit index
 //! If committed entries are lost, the replica's state machine also contains their effects. The replica then deletes its
-//! state and takes a new data id, so that it no longer counts as the same member (rule 5).
+//! state and takes a new data id, so that it no longer counts as the same member (rule "data id").
 //!
 //! A member of the in-sync set never deletes its state. A pending compare-and-swap, even from an earlier incarnation,
 //! could still promote this member, and the new primary would have no data. Instead, the member stops answering, so the

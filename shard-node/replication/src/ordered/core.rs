@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug)]
 pub struct OrderedReplica {
     pub(super) options: Options,
-    /// This replica's node id and data id. The replica can campaign only if `in_sync` lists both (rule 5).
+    /// This replica's node id and data id. The replica can campaign only if `in_sync` lists both (rule "data id").
     pub(super) me: Member,
     pub(super) boot: BootId,
     /// The newest hard state. It is durable, or a write of it is in flight.
@@ -38,7 +38,7 @@ pub struct OrderedReplica {
     /// State as a backup, including its promises. The promises stay valid when the role changes.
     pub(super) backup: Backup,
     /// The epoch that this incarnation has written to the hard state as `led`. The write may still be in flight. An
-    /// incarnation cannot lead an epoch that an earlier incarnation led (rule 3).
+    /// incarnation cannot lead an epoch that an earlier incarnation led (rule "new epoch").
     pub(super) marked: Epoch,
     /// The highest epoch that a compare-and-swap of this incarnation has won.
     pub(super) won: Epoch,
@@ -46,7 +46,8 @@ pub struct OrderedReplica {
     /// be an older copy, so this is false until a primary or an election confirms the log.
     pub(super) confirmed: bool,
     pub(super) restart: Restart,
-    /// Wall clock of each peer in milliseconds, and when it was received on this node's monotonic clock (rule 11).
+    /// Wall clock of each peer in milliseconds, and when it was received on this node's monotonic clock (rule
+    /// "replicated time").
     pub(super) walls: BTreeMap<NodeId, (u64, Mono)>,
     /// Readings of this node's clocks when this incarnation started.
     pub(super) started: Now,
@@ -87,7 +88,7 @@ impl Envelope {
 
 impl OrderedReplica {
     /// Creates a replica from what is on disk. It does not know the promises of earlier incarnations, so it may have to
-    /// wait before it campaigns (rule 1).
+    /// wait before it campaigns (rule "lasting promises").
     #[must_use]
     pub fn new(options: Options, restored: Restored, now: Now) -> Self {
         let known = restored.hard_state.is_some();

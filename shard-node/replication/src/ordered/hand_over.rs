@@ -1,4 +1,4 @@
-//! Planned hand-over: the primary transfers its role to a member of the in-sync set (rule 7).
+//! Planned hand-over: the primary transfers its role to a member of the in-sync set (rule "hand-over").
 //!
 //! 1. The primary rejects new proposals. It waits until the successor has the whole log on disk and all proposals are
 //!    answered.

@@ -7,7 +7,7 @@
 //! `grace > lease x (1 + drift)`, the lease ends before any promise does.
 //!
 //! - The lease needs a promise from every member that could be promoted. While a configuration change is unsettled,
-//!   these are the members of the old and the proposed set (rule 2).
+//!   these are the members of the old and the proposed set (rule "joint quorum").
 //! - A primary without a lease uses its heartbeats to release the backups from their promises. From then on, only
 //!   promises for later heartbeats count, so a released promise never extends a lease.
 //! - A primary that is alone in the in-sync set needs no acknowledgements. Only its own compare-and-swap can promote
@@ -29,7 +29,8 @@ impl OrderedReplica {
         (until > now).then_some(until)
     }
 
-    /// End of the lease of a primary that is ready to serve. Reads and staleness proofs depend on it (rules 3 and 9).
+    /// End of the lease of a primary that is ready to serve. Reads and staleness proofs depend on it (rules "new epoch"
+    /// and "staleness reset").
     pub(super) fn serving_lease(&self, now: Mono) -> Option<Mono> {
         let ready = self.primary.as_ref().is_some_and(|p| p.ready);
         if ready { self.lease_until(now) } else { None }

@@ -2,10 +2,10 @@
 //!
 //! The log starts after `compacted`. Earlier entries exist only as applied state. The table `starts` covers the whole
 //! history, including compacted entries. A replica uses the table to compare any position with another replica's
-//! history and to check a session's position (rule 8).
+//! history and to check a session's position (rule "session history").
 //!
 //! If two logs have an entry with the same epoch and index, all earlier entries are also identical. This holds because
-//! an epoch belongs to one incarnation of one primary (rule 3), and that primary assigns each index once.
+//! an epoch belongs to one incarnation of one primary (rule "new epoch"), and that primary assigns each index once.
 
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, ReplicatedTime};
 use std::collections::VecDeque;
@@ -66,7 +66,7 @@ impl Log {
         self.entries.back().map_or(self.compacted, |e| e.position)
     }
 
-    /// Replicated time of the last entry. New entries are never stamped with an earlier time (rule 11).
+    /// Replicated time of the last entry. New entries are never stamped with an earlier time (rule "replicated time").
     pub(super) fn last_time(&self) -> ReplicatedTime {
         self.entries.back().map_or(self.compacted_time, |e| e.time)
     }

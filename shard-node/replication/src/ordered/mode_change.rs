@@ -11,22 +11,7 @@
 //! | between `raft` and `paxos` | like a change of the voters (`voting::voters`) |
 //! | `raft` or `paxos` to `sync` | all voters stop voting, then a compare-and-swap (`voting::to_sync`) |
 //!
-//! # Rules
-//! Golden scripts (`mode_N_*`) refer to these rules by number.
-//!
-//! - Mode rule 1: the primary proposes a change only while all replicas are in sync and hold all committed entries.
-//! - Mode rule 2: while the outcome of the compare-and-swap is unknown, commits wait for all members.
-//! - Mode rule 3: a replica that has missed a change gets the new configuration before it processes other messages.
-//! - Mode rule 4: a group that changes to `async` must not lose two kinds of entries: transaction steps, and entries
-//!   that were appended in `sync`. Commits wait until all members hold these entries, and a learner must hold them
-//!   before it joins.
-//! - Mode rule 5: a mode change request has no effect if its number is lower than that of the last change.
-//! - Mode rule 6: the primary of a voting group proposes `sync` only after all voters have acknowledged a configuration
-//!   with `leaving_votes`. Commits and the lease need all voters while that configuration is in force.
-//! - Mode rule 7: a voter with such a configuration neither votes nor campaigns, until it knows that the proposal can
-//!   no longer succeed.
-//! - Mode rule 8: after the primary has proposed `sync`, only a write of the record cancels the change.
-//! - Mode rule 9: epochs of failed elections do not count after a change to `sync`.
+//! `docs/explanations/protocols.md` states the rules of mode changes.
 
 use super::body::Body;
 use super::core::OrderedReplica;
@@ -46,7 +31,8 @@ impl OrderedReplica {
         ModeChange::number_of(self.hard.configuration.mode_change)
     }
 
-    /// The requested mode change. None if the group has already carried it out or cannot carry it out (mode rule 5).
+    /// The requested mode change. None if the group has already carried it out or cannot carry it out (rule
+    /// "change number").
     pub(super) fn pending_mode_change(&self) -> Option<ModeChange> {
         let mut change = self.options.mode_change?;
         if self.is_voting() && change.to == Mode::Async {
@@ -56,8 +42,8 @@ impl OrderedReplica {
         (change.number > self.mode_change_number() && self.mode().can_change_to(change.to)).then_some(change)
     }
 
-    /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (mode rule 1). No other
-    /// change of the configuration may be unsettled.
+    /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (rule "caught-up members").
+    /// No other change of the configuration may be unsettled.
     pub(super) fn propose_mode_change(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let Some(change) = self.pending_mode_change() else {
             return;
@@ -92,7 +78,8 @@ impl OrderedReplica {
         })
     }
 
-    /// Whether a primary in `async` must commit as in `sync` for now (mode rules 1, 2 and 4).
+    /// Whether a primary in `async` must commit as in `sync` for now (rules "caught-up members", "unsettled change" and
+    /// "protected entries").
     pub(super) fn must_wait_for_members(&self, now: Mono) -> bool {
         let is_requested = self.pending_mode_change().is_some_and(|change| change.to == Mode::Sync);
         let is_proposed = self.changes.proposals().any(|c| self.mode_of(c) == Mode::Sync);
@@ -104,7 +91,7 @@ impl OrderedReplica {
         (is_requested && self.are_all_replicas_close(now)) || is_proposed || protects
     }
 
-    /// Applies mode rule 4 if `next` changes the group from `sync` to `async`.
+    /// Applies rule "protected entries" if `next` changes the group from `sync` to `async`.
     pub(super) fn protect_entries_of_old_mode(&mut self, next: &GroupConfiguration) {
         if !self.is_async() && self.mode_of(next) == Mode::Async {
             self.protect_log();
@@ -112,7 +99,7 @@ impl OrderedReplica {
     }
 
     /// Sets `barrier` to the last log index. Commits in `async` then wait until all members of the in-sync set hold the
-    /// log up to that index (mode rule 4).
+    /// log up to that index (rule "protected entries").
     pub(super) fn protect_log(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.barrier = self.log.last().index;
@@ -120,8 +107,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Exchanges configurations if the sender or this replica has missed a mode change (mode rule 3). Returns whether
-    /// this replica may process the message.
+    /// Exchanges configurations if the sender or this replica has missed a mode change (rule "missed change"). Returns
+    /// whether this replica may process the message.
     ///
     /// A replica that is still in the old mode would misread the message. For example, a `sync` backup that lacks a
     /// committed entry concludes that its disk has reverted. In the other modes, it is normal for a backup to lack
@@ -132,7 +119,7 @@ impl OrderedReplica {
         }
         let is_behind = message.header.version > self.hard.configuration.version;
         if !is_behind && self.hard.configuration.has_left_votes() && message.header.epoch > self.hard.epoch {
-            // The sender's epoch comes from a failed election (mode rule 9).
+            // The sender's epoch comes from a failed election (rule "failed epochs").
             self.send_configuration(now, from, effects);
             return false;
         }

@@ -43,14 +43,15 @@ impl Admission {
 #[derive(Clone, Debug)]
 pub(super) struct Primary {
     pub(super) peers: BTreeMap<NodeId, PeerProgress>,
-    /// Index of this epoch's no-op. Once it is committed, all inherited entries are committed as well (rule 3).
+    /// Index of this epoch's no-op. Once it is committed, all inherited entries are committed as well (rule
+    /// "new epoch").
     pub(super) noop: Index,
     pub(super) since: Mono,
     pub(super) ready: bool,
     /// Highest index up to which all proposals are answered, including those answered UNKNOWN.
     pub(super) acknowledged: Index,
     /// Indexes after `acknowledged` of proposals that resolve in-doubt transactions. The primary answers them as soon
-    /// as they are committed (rule 6).
+    /// as they are committed (rule "minimum in sync").
     pub(super) ends_doubt: VecDeque<Index>,
     /// Index of the last proposal that was answered out of order, by `AcknowledgeAlone`.
     pub(super) answered_alone: Index,
@@ -79,7 +80,7 @@ pub(super) struct Primary {
     pub(super) last_transfer: u64,
     /// An index that must be replicated before the primary proceeds. In `raft` and `paxos`, it is the no-op after the
     /// last change of the voters, and the next change waits until it is committed. In `async`, it is the last index
-    /// that every member must hold (mode rule 4).
+    /// that every member must hold (rule "protected entries").
     pub(super) barrier: Index,
     /// Whether this primary has raised `barrier` to protect entries in `async`.
     pub(super) has_protected: bool,
@@ -238,7 +239,8 @@ impl OrderedReplica {
         self.log.bytes_after(acknowledged)
     }
 
-    /// How many proposals the primary accepts now, and the error with which it rejects the rest (rule 6).
+    /// How many proposals the primary accepts now, and the error with which it rejects the rest (rule
+    /// "minimum in sync").
     fn admission(&self, now: Now) -> Admission {
         let none = |reason| Admission { room: 0, full: reason, short: None };
         let Some(primary) = &self.primary else {

@@ -24,11 +24,12 @@ pub(super) enum Flow {
 #[derive(Clone, Debug)]
 pub(super) struct PeerProgress {
     pub(super) node: NodeId,
-    /// The boot id in the peer's acknowledgements (rule 4). `None` until the first acknowledgement arrives.
+    /// The boot id in the peer's acknowledgements (rule "stale acknowledgements"). `None` until the first
+    /// acknowledgement arrives.
     pub(super) boot: Option<BootId>,
     pub(super) data: Option<DataId>,
     /// When the primary noticed the last restart of the peer. The peer cannot campaign for one `grace` after it (rule
-    /// 1).
+    /// "lasting promises").
     pub(super) restarted: Option<Mono>,
     /// Newest configuration that the peer has accepted.
     pub(super) version: ConfigVersion,

@@ -126,7 +126,7 @@ impl Primary {
             // The runner lists a group in a heartbeat only while the group has a lease.
             self.leased = self.leased.max(sent);
         }
-        // Update these fields only for the peer's known incarnation (rule 4).
+        // Update these fields only for the peer's known incarnation (rule "stale acknowledgements").
         if peer.boot == Some(contact.boot) {
             peer.newest_heartbeat_ack = peer.newest_heartbeat_ack.max(sent);
             peer.own_clock = peer.own_clock.max(Some(contact.clock));

@@ -9,8 +9,8 @@ impl OrderedReplica {
     /// `own` is this replica's value, `of` returns a peer's value, and `nothing` is the value for an unknown peer.
     ///
     /// In `sync` and `async`, the quorum is all members of the current in-sync set and of every unsettled proposal
-    /// (rule 2). In `raft` and `paxos`, it is a majority of the voters, or all voters during a change to `sync` (mode
-    /// rule 6).
+    /// (rule "joint quorum"). In `raft` and `paxos`, it is a majority of the voters, or all voters during a change to
+    /// `sync` (rule "unanimous freeze").
     pub(super) fn reached<T: Ord + Copy>(&self, own: T, nothing: T, of: impl Fn(&PeerProgress) -> T) -> T {
         let Some(primary) = &self.primary else { return nothing };
         let of = |member: Member| match primary.peers.get(&member.node).filter(|p| p.is(member)) {

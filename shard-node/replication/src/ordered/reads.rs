@@ -172,7 +172,7 @@ impl OrderedReplica {
         }
     }
 
-    /// Checks that the committed history contains what a session has seen (rule 8).
+    /// Checks that the committed history contains what a session has seen (rule "session history").
     fn check_session(&self, seen: LogPosition) -> Result<(), ReadError> {
         if seen.index <= self.commit && self.log.holds(seen) {
             return Ok(());

@@ -69,8 +69,8 @@ impl OrderedReplica {
     }
 
     /// Returns the state of the peer that sent this acknowledgement. None if the sender is not a peer, or if the
-    /// message is from an earlier incarnation of the peer (rule 4). `heartbeat_ack` shows which of two incarnations is
-    /// newer: within an epoch, the newer incarnation acknowledges later heartbeats.
+    /// message is from an earlier incarnation of the peer (rule "stale acknowledgements"). `heartbeat_ack` shows which
+    /// of two incarnations is newer: within an epoch, the newer incarnation acknowledges later heartbeats.
     fn hear(
         &mut self,
         now: Now,
@@ -123,7 +123,7 @@ impl OrderedReplica {
             return;
         };
         // If the peer sent this acknowledgement under an older configuration, it proves only that the peer is alive
-        // (rule 4).
+        // (rule "stale acknowledgements").
         if header.version < current {
             if peer.configuration_sent.is_none_or(|configuration_sent| now.mono.since(configuration_sent) >= heartbeat)
             {

@@ -1,4 +1,4 @@
-//! Replicated time: the time that a group's log entries carry (rule 11).
+//! Replicated time: the time that a group's log entries carry (rule "replicated time").
 //!
 //! A single wall clock must not set this time, because a wall clock can jump by hours. The primary advances the time by
 //! its monotonic clock. Each heartbeat carries the current time, and the backups advance it by their own monotonic

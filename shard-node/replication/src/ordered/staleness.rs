@@ -7,7 +7,7 @@
 //!
 //! The proof requires that the backup's state belongs to the primary's history. In `async`, the backup can be sure of
 //! that only for entries that it has matched with the primary's log. A proof is valid only in the epoch in which it was
-//! made (rule 9), and only for the incarnation that sent `t0` (rule 4).
+//! made (rule "staleness reset"), and only for the incarnation that sent `t0` (rule "stale acknowledgements").
 
 use super::body::HeartbeatClocks;
 use super::core::OrderedReplica;

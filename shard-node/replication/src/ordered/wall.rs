@@ -1,4 +1,5 @@
-//! Wall clocks of the replicas. They only anchor replicated time (rule 11). Promises and leases never depend on them.
+//! Wall clocks of the replicas. They only anchor replicated time (rule "replicated time"). Promises and leases never
+//! depend on them.
 //!
 //! A peer's reading is stored with the time of receipt on this node's *monotonic* clock, because this node's wall clock
 //! can jump.

@@ -1,10 +1,11 @@
 //! Voting groups (`raft` and `paxos`) follow the voting rules of `fulcrum_replication::ordered`.
 //!
-//! - A replica votes for one candidate per epoch, and the vote is durable before it leaves the node (rule 1).
-//! - A new primary commits inherited entries only together with its own no-op (rule 3).
-//! - A primary that has stopped leading an epoch never leads it again (rule 4).
+//! - A replica votes for one candidate per epoch, and the vote is durable before it leaves the node (rule "one vote").
+//! - A new primary commits inherited entries only together with its own no-op (rule "inherited entries").
+//! - A primary that has stopped leading an epoch never leads it again (rule "check quorum").
 //! - Each configuration version identifies one configuration. Within an epoch, successive configurations differ by one
-//!   voter. The next change waits until the no-op that followed the previous change is committed (rules 5 and 6).
+//!   voter. The next change waits until the no-op that followed the previous change is committed (rules
+//!   "one voter change" and "voter replacement").
 
 use crate::sim::record::{CHANGE_OF_VOTERS, ELECTION};
 use fulcrum_replication::Status;
@@ -90,7 +91,7 @@ impl Voting {
         self.check_configuration(group, &status.configuration)
     }
 
-    /// Records that a replica has changed to `sync`. It forgets its votes in later epochs (mode rule 9).
+    /// Records that a replica has changed to `sync`. It forgets its votes in later epochs (rule "failed epochs").
     fn note_sync(&mut self, group: GroupId, node: NodeId, status: &Status) {
         let c = &status.configuration;
         let change = (ModeChange::number_of(c.mode_change), c.epoch);

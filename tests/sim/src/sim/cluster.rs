@@ -247,7 +247,7 @@ impl World {
 
     fn check_inspected(&mut self, group: GroupId, node: NodeId, disk: &Inspection) -> Result<(), String> {
         if let Some(hard) = &disk.hard_state {
-            // A change to `sync` discards the epochs of failed elections (mode rule 9).
+            // A change to `sync` discards the epochs of failed elections (rule "failed epochs").
             let (known, may_discard) = (&hard.configuration, self.plan.mode_changes);
             let epoch = if may_discard { known.epoch } else { hard.epoch };
             self.watch.primaries.check_durable(group, node, epoch, known.version)?;

@@ -1,4 +1,4 @@
-//! Configuration changes in flight: compare-and-swaps without a known result (rule 2).
+//! Configuration changes in flight: compare-and-swaps without a known result (rule "joint quorum").
 //!
 //! One attempt is in flight at a time. An attempt with an unknown outcome can still succeed until the configuration has
 //! a newer version. Until then, commits and leases also require acknowledgements from the members of the proposed

@@ -8,9 +8,9 @@
 //! A replica also campaigns in these cases:
 //!
 //! - A new group starts for the first time.
-//! - A restarted primary needs a new epoch (rule 3).
-//! - The primary hands over to it (rule 7).
-//! - An operator forces it to start the group (rule 5).
+//! - A restarted primary needs a new epoch (rule "new epoch").
+//! - The primary hands over to it (rule "hand-over").
+//! - An operator forces it to start the group (rule "data id").
 
 use crate::contract::Effect;
 use crate::ordered::body::Body;

@@ -178,7 +178,7 @@ impl OrderedReplica {
         // Choose the index that a learner must hold to join the in-sync set. In `sync`, commits wait for every backup,
         // so the learner must hold all committed entries. In the other modes, commits do not wait for the learner, so
         // under load it never holds all of them. In those modes it needs only a small lag, this epoch's no-op and the
-        // entries that mode rule 4 protects.
+        // entries that rule "protected entries" protects.
         let holds = match self.mode() {
             Mode::Sync => self.commit.max(primary.noop),
             Mode::Async => primary.barrier,

@@ -34,8 +34,8 @@ pub(in crate::ordered) struct Election {
 }
 
 impl OrderedReplica {
-    /// Processes election messages. They are accepted in any epoch and do not start a new epoch by themselves (voting
-    /// rule 2). Returns whether `message` was an election message.
+    /// Processes election messages. They are accepted in any epoch and do not start a new epoch by themselves (rule
+    /// "pre-vote"). Returns whether `message` was an election message.
     pub(in crate::ordered) fn receive_election(
         &mut self,
         now: Now,
@@ -172,7 +172,7 @@ impl OrderedReplica {
         effects: &mut Vec<Effect>,
     ) {
         let voter = Member { node: from, data: header.data };
-        // A vote from before a change to `sync` can name an epoch that the group uses again (mode rule 9).
+        // A vote from before a change to `sync` can name an epoch that the group uses again (rule "failed epochs").
         let is_current = header.mode_change == self.mode_change_number();
         let Some(election) = &mut self.backup.campaign.election else {
             return;
@@ -280,7 +280,7 @@ impl OrderedReplica {
         self.envelope(now).send(from, Body::Vote { last }, effects);
     }
 
-    /// Whether this replica may vote for a candidate with this header and log (voting rule 1). Does not check whether
+    /// Whether this replica may vote for a candidate with this header and log (rule "one vote"). Does not check whether
     /// it has voted already.
     fn may_vote(&self, now: Now, header: Header, last: LogPosition, given_up_at: Option<Mono>) -> bool {
         // In a planned hand-over, the old primary has released the promises for its heartbeats up to `given_up_at`.
@@ -326,7 +326,7 @@ impl OrderedReplica {
         !hands_over && now.since(self.reached(now, primary.since, |peer| peer.heard)) > self.options.grace
     }
 
-    /// Steps down, because this primary cannot commit anything (voting rule 4).
+    /// Steps down, because this primary cannot commit anything (rule "check quorum").
     pub(in crate::ordered) fn give_up_epoch(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.step_down("the primary lost the majority", effects);
         self.marked = Epoch::ZERO;

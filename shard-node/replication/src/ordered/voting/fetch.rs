@@ -2,7 +2,7 @@
 //!
 //! A voter also votes for a candidate with a shorter log, if it can supply what the candidate lacks. In Paxos terms,
 //! [`Body::RequestVote`] is the prepare and [`Body::Vote`] is the promise, which names the end of the voter's log.
-//! Before the winner leads, it fetches and persists the most advanced log among its voters (voting rule 7).
+//! Before the winner leads, it fetches and persists the most advanced log among its voters (rule "log recovery").
 //!
 //! If the voter has compacted the missing entries, it sends a snapshot first. A snapshot takes much longer than an
 //! election. The voter therefore supports such a candidate only after the group has had no primary for three `grace`

@@ -13,8 +13,6 @@
 //! Any other write of the record cancels the change, because the compare-and-swap on *R* can no longer succeed. A
 //! frozen voter that hears no primary makes such a write itself. If it wins, it votes again. If it loses, it reads the
 //! outcome. The next primary starts the change again.
-//!
-//! The mode rules 6 to 9 (`mode_change`) state these conditions.
 
 use crate::contract::Effect;
 use crate::ordered::core::OrderedReplica;
@@ -40,7 +38,8 @@ struct Attempt {
 }
 
 impl OrderedReplica {
-    /// Whether the compare-and-swap of a change to `sync` may have succeeded or can still succeed (mode rule 7).
+    /// Whether the compare-and-swap of a change to `sync` may have succeeded or can still succeed (rule
+    /// "frozen voter").
     pub(super) fn is_frozen(&self) -> bool {
         self.hard.configuration.leaving_votes && !self.has_newer_record()
     }
@@ -120,15 +119,15 @@ impl OrderedReplica {
         self.change_voters(now, next, effects);
     }
 
-    /// Tries to cancel the change, because this frozen voter hears no primary (mode rule 8).
+    /// Tries to cancel the change, because this frozen voter hears no primary (rule "cancellation").
     pub(super) fn cancel_change_to_sync(&mut self, now: Now, effects: &mut Vec<Effect>) {
         if now.mono >= self.backup.election_timeout_until && self.changes.may_try(now.mono) {
             self.compare_and_swap(now, self.hard.configuration.clone(), effects);
         }
     }
 
-    /// Returns to the epoch of `next` if that configuration ends this replica's time in `raft` or `paxos` (mode rule
-    /// 9). Call this before adopting `next`.
+    /// Returns to the epoch of `next` if that configuration ends this replica's time in `raft` or `paxos` (rule
+    /// "failed epochs"). Call this before adopting `next`.
     ///
     /// A failed election can have raised this replica's epoch above the group's. No replica has led such an epoch,
     /// because all voters were frozen before it. A replica that kept the epoch would reject every `sync` primary.

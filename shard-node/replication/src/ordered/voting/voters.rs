@@ -4,9 +4,10 @@
 //! This follows MongoDB's logless reconfiguration (Schultz, Dardik, Tripakis: *Design and Analysis of a Logless Dynamic
 //! Reconfiguration Protocol*, OPODIS 2021). Each change adds or removes one voter. The new configuration has a higher
 //! version, and it is in force on each replica as soon as the replica knows it. A no-op follows each change, the
-//! *barrier*. The next change waits until the barrier is committed (voting rule 5). Acknowledgements count only from
-//! replicas that know the newest configuration (rule 4). Once the barrier is committed, a majority of the new voters
-//! therefore knows the configuration and holds everything that was committed before.
+//! *barrier*. The next change waits until the barrier is committed (rule "one voter change"). Acknowledgements count
+//! only from replicas that know the newest configuration (rule "stale acknowledgements"). Once the barrier is
+//! committed, a majority of the new voters therefore knows the configuration and holds everything that was committed
+//! before.
 
 use crate::contract::Effect;
 use crate::ordered::core::OrderedReplica;

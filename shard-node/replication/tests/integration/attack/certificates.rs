@@ -41,7 +41,7 @@ fn a_primary_that_may_lack_entries_does_not_report_that_nothing_was_lost() {
         restored.hard_state = Some(hard(configuration(2, 1, ME, &[1, 2, 3]), 14, 1));
         restored.log = entries(1..=14, 1);
         // Simulate an unclean stop that lost acknowledged entries after index 14. The replica therefore starts with a
-        // new data id (rule 5).
+        // new data id (rule "data id").
         restored.data = DataId(77);
     });
     rig.configure(configuration(3, 2, 2, &[2, 3]));

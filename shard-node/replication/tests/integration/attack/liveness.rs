@@ -26,7 +26,7 @@ fn an_old_clock_difference_does_not_keep_the_last_member_from_campaigning() {
         };
         rig.hear_as(from, header, body);
     }
-    assert!(!campaigns(&rig.pass(2_000)), "both peers report another time, so this clock may be wrong (rule 11)");
+    assert!(!campaigns(&rig.pass(2_000)), "both peers report another time, so this clock may be wrong");
     assert!(campaigns(&rig.pass(20_000)), "old clock readings must not count");
 }
 

@@ -1,4 +1,4 @@
-//! Reads that find intents, at each level (rule 12).
+//! Reads that find intents, at each level (rule "intent reads").
 
 mod rows;
 
