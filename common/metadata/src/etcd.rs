@@ -2,13 +2,13 @@
 //! several processes.
 //!
 //! Replication relies on this crate's error handling. It reports a write as not applied only if that is certain
-//! ([`fate`]). In all other cases the outcome is *unknown*. An unknown outcome is never reported as a rejection or as a
+//! ([`errors`]). In all other cases the outcome is *unknown*. An unknown outcome is never reported as a rejection or as a
 //! lost lease.
 //!
 //! Modules, in reading order:
 //!
 //! - [`config`] - the settings.
-//! - [`fate`] - classifies errors.
+//! - [`errors`] - classifies errors.
 //! - `store`: maps the trait's calls to requests.
 //! - `members`: selects a member for each request and renews tokens.
 //! - `tls`: certificates.
@@ -24,7 +24,7 @@
 //! members.
 
 pub mod config;
-pub mod fate;
+pub mod errors;
 
 mod members;
 mod store;

@@ -37,12 +37,12 @@ pub struct TwoPhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) deadline: Mono,
-    pub(crate) of: Of,
+    pub(crate) of: Subject,
 }
 
 /// What a request belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Of {
+pub(crate) enum Subject {
     /// A transaction. All client requests that commit the same attempt belong to this one transaction.
     Transaction(Key),
     /// A read.
@@ -117,12 +117,12 @@ impl TwoPhase {
             Input::Tick => self.tick(),
             Input::Commit { request, plan, deadline } => self.commit(request, plan, deadline),
             Input::Read { request, id, parts, consistent, deadline } => {
-                if self.admit(request, Of::Read, deadline) {
+                if self.admit(request, Subject::Read, deadline) {
                     self.begin_read(request, MultiGroupRead::of_values(id, parts, consistent, self.now));
                 }
             }
             Input::LookUp { request, id, places, home_slot, settle, deadline } => {
-                if self.admit(request, Of::LookUp, deadline) {
+                if self.admit(request, Subject::LookUp, deadline) {
                     self.begin_look_up(request, LookingUp::new(id, places, home_slot, settle));
                 }
             }
@@ -135,17 +135,17 @@ impl TwoPhase {
         if let Err(error) = check_plan(&plan) {
             self.effects.push(Effect::Reply { request, result: Err(error) });
         } else if plan.is_read_only() {
-            if self.admit(request, Of::Read, deadline) {
+            if self.admit(request, Subject::Read, deadline) {
                 self.begin_read(request, MultiGroupRead::of_commit(plan, self.now));
             }
-        } else if self.admit(request, Of::Transaction(plan.key()), deadline) {
+        } else if self.admit(request, Subject::Transaction(plan.key()), deadline) {
             self.begin_commit(request, plan, deadline);
         }
     }
 
     /// Admits a request, or answers it with an error.
-    fn admit(&mut self, request: RequestId, of: Of, deadline: Mono) -> bool {
-        let joins = matches!(of, Of::Transaction(id) if self.transactions.contains_key(&id));
+    fn admit(&mut self, request: RequestId, of: Subject, deadline: Mono) -> bool {
+        let joins = matches!(of, Subject::Transaction(id) if self.transactions.contains_key(&id));
         let full = self.requests.len() >= self.options.open_max
             || (!joins && self.transactions.len() >= self.options.open_max);
         let error = if deadline <= self.now {
@@ -222,9 +222,9 @@ impl TwoPhase {
     fn cancelled(&mut self, request: RequestId) {
         let Some(closed) = self.close(request) else { return };
         match closed.of {
-            Of::Transaction(id) => self.caller_left(id, request, Ended::Cancelled),
-            Of::Read => self.drop_read(request),
-            Of::LookUp => self.drop_look_up(request),
+            Subject::Transaction(id) => self.caller_left(id, request, Ended::Cancelled),
+            Subject::Read => self.drop_read(request),
+            Subject::LookUp => self.drop_look_up(request),
         }
     }
 
@@ -256,9 +256,9 @@ impl TwoPhase {
             return;
         };
         match of {
-            Of::Transaction(id) => self.time_is_up(id, request),
-            Of::Read => self.give_read_up(request),
-            Of::LookUp => self.give_look_up_up(request),
+            Subject::Transaction(id) => self.time_is_up(id, request),
+            Subject::Read => self.fail_read(request),
+            Subject::LookUp => self.fail_look_up(request),
         }
     }
 
@@ -269,8 +269,8 @@ impl TwoPhase {
             if !matches!(transaction.stage, Stage::Preparing | Stage::Deciding) {
                 continue;
             }
-            for (participant, standing) in transaction.participants().zip(&transaction.votes) {
-                if standing.yes.is_some() {
+            for (participant, vote_state) in transaction.participants().zip(&transaction.votes) {
+                if vote_state.yes.is_some() {
                     alive.entry(participant).or_default().insert(*id);
                 }
             }
@@ -322,12 +322,12 @@ fn of_a_transaction(result: Result<Answered, RequestError>) -> StepResult {
     let Answered { answer, receipt } = result?;
     match answer {
         Answer::Transaction(answer) => Ok((answer, receipt)),
-        _ => Err(unfit()),
+        _ => Err(unexpected_response()),
     }
 }
 
 /// Returns the error for a response of the wrong type. It leaves the outcome unknown.
-pub(crate) fn unfit() -> RequestError {
+pub(crate) fn unexpected_response() -> RequestError {
     RequestError::Unknown { reason: "internal error: unexpected response type from the group".into() }
 }
 

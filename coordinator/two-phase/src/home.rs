@@ -6,7 +6,7 @@
 use crate::contract::{Observation, Phase};
 use crate::core::{PendingCall, StepResult, TwoPhase};
 use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Key, Outcome, Stage, Transaction, Why};
+use crate::transaction::{Evidence, Key, LookUpCause, Outcome, Stage, Transaction};
 use fulcrum_types::{
     AbortCause, CommittedPart, Decision, Receipt, RequestError, TransactionAnswer, TransactionState, Verdict,
 };
@@ -31,7 +31,7 @@ impl TwoPhase {
 
     /// Looks up the decision in the home group instead of requesting an abort right away. The coordinator calls this
     /// when a participant's vote suggests that a decision may already exist.
-    pub(crate) fn find(&mut self, key: Key, why: Why) {
+    pub(crate) fn find(&mut self, key: Key, why: LookUpCause) {
         self.drop_votes(key);
         self.enter(key, Stage::Finding(why));
         self.call_home(key);
@@ -89,20 +89,20 @@ impl TwoPhase {
         };
         match (state, why) {
             (TransactionState::Decided(decision), _) => self.decided(key, decision, receipt),
-            (TransactionState::Expired, Why::Expired(_)) => {
+            (TransactionState::Expired, LookUpCause::Expired(_)) => {
                 self.decided(key, Decision::Aborted(AbortCause::Expired), receipt);
             }
             // All participants resolved the commit, and the home group then deleted its record. The versions of the
             // writes are no longer known.
-            (TransactionState::Expired, Why::Resolved) => self.refuse(key, RequestError::OutcomeExpired),
-            (TransactionState::NotSeen, Why::Expired(part)) => {
+            (TransactionState::Expired, LookUpCause::Resolved) => self.refuse(key, RequestError::OutcomeExpired),
+            (TransactionState::NotSeen, LookUpCause::Expired(part)) => {
                 let transaction = self.transactions.get(&key);
                 let cause = transaction.map_or(AbortCause::OutOfTime, |known| known.not_prepared(part));
                 self.abort(key, cause, None);
             }
             // The home group reports `Promised` only for a different transaction that has the same id but another home
             // group. Retry the lookup.
-            (TransactionState::Promised { .. }, _) | (TransactionState::NotSeen, Why::Resolved) => {
+            (TransactionState::Promised { .. }, _) | (TransactionState::NotSeen, LookUpCause::Resolved) => {
                 self.call_home_again(key);
             }
         }
@@ -114,7 +114,7 @@ impl TwoPhase {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
         };
-        if transaction.evidence == Some(Evidence::Marked) {
+        if transaction.evidence == Some(Evidence::NoVote) {
             // A participant voted no, and the abort was already sent to the other participants. The coordinator was
             // only waiting for this answer from the home group.
             self.enter(key, Stage::Resolving);

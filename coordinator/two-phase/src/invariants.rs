@@ -1,9 +1,9 @@
 //! Invariants that one coordinator can check on its own state. Debug builds check them after every step.
 
 use crate::contract::{CallId, Effect, RequestId};
-use crate::core::{Of, PendingCall, TwoPhase};
+use crate::core::{PendingCall, Subject, TwoPhase};
 use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Outcome, Stage, Standing, Transaction};
+use crate::transaction::{Evidence, Outcome, Stage, Transaction, VoteState};
 use fulcrum_types::{RequestError, Verdict};
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ pub(crate) fn check(core: &TwoPhase) -> Result<(), String> {
     every_request_has_one_owner(core)?;
     every_call_is_waited_for(core)?;
     every_timer_is_waited_for(core)?;
-    nothing_waits_for_ever(core)?;
+    nothing_is_stuck(core)?;
     core.transactions.values().try_for_each(decisions_are_proved)?;
     no_request_is_answered_twice(core)
 }
@@ -19,9 +19,9 @@ pub(crate) fn check(core: &TwoPhase) -> Result<(), String> {
 fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), String> {
     for (request, known) in &core.requests {
         let belongs = match known.of {
-            Of::Transaction(key) => core.transactions.get(&key).is_some_and(|t| t.callers.contains(request)),
-            Of::Read => core.reads.contains_key(request),
-            Of::LookUp => core.look_ups.contains_key(request),
+            Subject::Transaction(key) => core.transactions.get(&key).is_some_and(|t| t.callers.contains(request)),
+            Subject::Read => core.reads.contains_key(request),
+            Subject::LookUp => core.look_ups.contains_key(request),
         };
         if !belongs {
             return Err(format!("{request:?} belongs to no transaction, read or lookup"));
@@ -95,7 +95,7 @@ fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), String> {
 }
 
 /// Checks that everything in flight has a pending call or timer, so that nothing can get stuck.
-fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
+fn nothing_is_stuck(core: &TwoPhase) -> Result<(), String> {
     for (key, t) in &core.transactions {
         let id = t.plan.id;
         let moves = match t.stage {
@@ -106,7 +106,7 @@ fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
         let notified = t.unresolved.iter().all(|other| {
             core.resolve_queues.get(other).is_some_and(|g| !g.resolving.is_empty() || g.resolve_after.is_some())
         });
-        let moves_on = |(part, s): (usize, &Standing)| {
+        let moves_on = |(part, s): (usize, &VoteState)| {
             let asked_later = t.stage == Stage::Preparing && t.home_part() == Some(part);
             s.yes.is_some() || s.wait != Wait::Nothing || asked_later
         };
@@ -147,7 +147,7 @@ fn decisions_are_proved(t: &Transaction) -> Result<(), String> {
         None => t.verdict.is_none() && t.evidence.is_none() && t.stage != Stage::Resolving,
         Some(Outcome::Committed(_)) => t.evidence.is_none() && t.stage == Stage::Resolving,
         Some(Outcome::Aborted { .. } | Outcome::Rejected(RequestError::Aborted { .. })) => {
-            matches!(t.evidence, Some(Evidence::Marked | Evidence::Recorded))
+            matches!(t.evidence, Some(Evidence::NoVote | Evidence::Recorded))
         }
         Some(Outcome::Rejected(_)) => t.evidence.is_some(),
     };

@@ -2,7 +2,7 @@
 //! If the client wants a definite outcome, the home group is asked to abort the transaction unless it is decided.
 
 use crate::contract::{Reply, RequestId};
-use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unfit};
+use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
     AbortCause, Decide, Decision, Participant, Receipt, RequestError, Slot, TransactionAnswer, TransactionId,
@@ -162,7 +162,7 @@ impl TwoPhase {
         let found = match result {
             Ok((TransactionAnswer::State(state), receipt)) => Ok((state, receipt)),
             Ok((TransactionAnswer::Decision(decision), receipt)) => Ok((state_of(decision), receipt)),
-            Ok(_) => Err(unfit()),
+            Ok(_) => Err(unexpected_response()),
             Err(error) => Err(error),
         };
         match found {
@@ -207,7 +207,7 @@ impl TwoPhase {
     }
 
     /// Fails a lookup that has reached its deadline. If the lookup requested an abort, the error is `Unknown`.
-    pub(crate) fn give_look_up_up(&mut self, request: RequestId) {
+    pub(crate) fn fail_look_up(&mut self, request: RequestId) {
         let Some(looking) = self.look_ups.get(&request) else {
             return;
         };

@@ -9,7 +9,7 @@
 //! validation. If a value has changed, a read request starts over, and a commit request is aborted.
 
 use crate::contract::{CallId, Ended, Observation, Phase, Plan, PlannedRead, Reply, RequestId};
-use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unfit};
+use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
@@ -123,7 +123,7 @@ impl MultiGroupRead {
 
     /// Returns whether the read needs no second round. This holds if consistency was not requested, or if a single
     /// group answered without finding intents.
-    fn is_of_one_moment(&self) -> bool {
+    fn needs_one_round(&self) -> bool {
         match (&self.wanted, self.parts.as_slice()) {
             (Wanted::Values { consistent: false }, _) => true,
             (Wanted::Values { .. }, [only]) => !only.values.met_intents,
@@ -217,7 +217,7 @@ impl TwoPhase {
                 self.clear_intents(request, part, intents);
                 return;
             }
-            Ok(_) => self.read_again(request, part, unfit()),
+            Ok(_) => self.read_again(request, part, unexpected_response()),
             Err(error) if is_final(&error) => {
                 self.end_read(request, Err(error), Ended::Refused);
                 return;
@@ -248,7 +248,7 @@ impl TwoPhase {
             return;
         }
         let second = read.parts.iter().all(|part| part.second);
-        if second || read.is_of_one_moment() {
+        if second || read.needs_one_round() {
             if second {
                 let took = now.since(read.validating);
                 let phase = Phase::Validate;
@@ -405,7 +405,7 @@ impl TwoPhase {
     }
 
     /// Ends a read at its deadline. No locks need to be released.
-    pub(crate) fn give_read_up(&mut self, request: RequestId) {
+    pub(crate) fn fail_read(&mut self, request: RequestId) {
         let last = self.reads.get(&request).and_then(|read| read.last.clone());
         let error = last.filter(|last| !matches!(last, RequestError::Unknown { .. }));
         let error = error.unwrap_or(RequestError::DeadlineExceeded);

@@ -27,7 +27,7 @@ pub(crate) struct Transaction {
     /// When the collection of votes ends.
     pub(crate) votes_until: Mono,
     /// The votes, one for each part of the plan.
-    pub(crate) votes: Vec<Standing>,
+    pub(crate) votes: Vec<VoteState>,
     pub(crate) stage: Stage,
     /// When the current stage began.
     pub(crate) since: Mono,
@@ -54,7 +54,7 @@ pub(crate) struct Transaction {
 
 /// The state of one participant's vote.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct VoteState {
     pub(crate) yes: Option<Version>,
     pub(crate) wait: Wait,
     /// Whether an earlier call for this vote had an unknown outcome. If so, the participant may have prepared.
@@ -69,7 +69,7 @@ pub(crate) enum Stage {
     /// Collects votes, or waits for the decision of a one-group transaction.
     Preparing,
     /// Looks up the home group's record, because a participant's vote suggests that a decision may already exist.
-    Finding(Why),
+    Finding(LookUpCause),
     /// Waits for the home group's vote, which is the decision. All other participants have voted yes.
     Deciding,
     /// Asks the home group to record an abort.
@@ -85,7 +85,7 @@ pub(crate) enum Stage {
 
 /// The vote that made the coordinator look up the home group's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum LookUpCause {
     /// A participant reported that the transaction is committed and that it has already applied the writes.
     Resolved,
     /// A participant considers the transaction too old (30 s). The value is the index of that participant's part.
@@ -96,7 +96,7 @@ pub(crate) enum Why {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
     /// A participant durably refused the attempt, so no coordinator can collect all votes.
-    Marked,
+    NoVote,
     /// The home group has recorded an abort.
     Recorded,
     /// The home group has no record and will never create one, because the transaction is too old (30 s). Participants
@@ -120,7 +120,7 @@ pub(crate) enum Outcome {
 
 impl Transaction {
     pub(crate) fn new(plan: Plan, now: Mono, votes_until: Mono) -> Self {
-        let votes = plan.parts.iter().map(|_| Standing::default()).collect();
+        let votes = plan.parts.iter().map(|_| VoteState::default()).collect();
         Self {
             one_group: plan.shape() == Shape::OneGroup,
             plan,
@@ -226,7 +226,7 @@ impl Transaction {
 
     /// Returns whether a participant is known to have prepared this plan.
     pub(crate) fn holds_locks(&self) -> bool {
-        self.votes.iter().any(|standing| standing.yes.is_some())
+        self.votes.iter().any(|vote_state| vote_state.yes.is_some())
     }
 
     /// Returns the group that gave `receipt` for the decision. After a slot move, it can differ from the home group.
@@ -255,8 +255,8 @@ impl Transaction {
     pub(crate) fn votes_of_others(&self) -> Option<Vec<CommittedPart>> {
         let yes = self.participants().zip(&self.votes);
         yes.filter(|(participant, _)| *participant != self.plan.home)
-            .map(|(participant, standing)| {
-                let version = standing.yes?;
+            .map(|(participant, vote_state)| {
+                let version = vote_state.yes?;
                 Some(CommittedPart { participant, version })
             })
             .collect()
@@ -264,7 +264,7 @@ impl Transaction {
 
     fn has_all_votes(&self) -> bool {
         let mut votes = self.participants().zip(&self.votes);
-        votes.all(|(participant, standing)| participant == self.plan.home || standing.yes.is_some())
+        votes.all(|(participant, vote_state)| participant == self.plan.home || vote_state.yes.is_some())
     }
 
     /// If `cause` is a failed condition, returns the transaction's reads in all other groups. These still need
@@ -281,7 +281,7 @@ impl Transaction {
     /// Returns whether no earlier call to this participant had an unknown outcome. Only in that case does an error from
     /// the participant prove that it has not prepared.
     pub(crate) fn is_sure(&self, part: usize) -> bool {
-        self.votes.get(part).is_some_and(|standing| !standing.unsure)
+        self.votes.get(part).is_some_and(|vote_state| !vote_state.unsure)
     }
 
     /// Returns the abort cause to use when the home group holds another transaction with the same id.
@@ -300,7 +300,7 @@ impl Transaction {
         let is_home = |planned: &PlannedPart| planned.participant == self.plan.home;
         let missing = self.plan.parts.iter().zip(&self.votes).filter(|(_, s)| s.yes.is_none());
         match missing.min_by_key(|(planned, _)| is_home(planned)) {
-            Some((_, Standing { last: Some(RequestError::Locked { by }), .. })) => AbortCause::LockTimeout { by: *by },
+            Some((_, VoteState { last: Some(RequestError::Locked { by }), .. })) => AbortCause::LockTimeout { by: *by },
             Some((planned, _)) => AbortCause::NotPrepared { group: planned.participant.group },
             None => AbortCause::OutOfTime,
         }

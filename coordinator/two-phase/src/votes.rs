@@ -4,10 +4,10 @@
 //! group's vote is the decision.
 
 use crate::contract::{Effect, Ended, Observation, Phase, Plan, RequestId};
-use crate::core::{Of, PendingCall, StepResult, TwoPhase, is_final, keep_reason, unfit};
+use crate::core::{PendingCall, StepResult, Subject, TwoPhase, is_final, keep_reason, unexpected_response};
 use crate::reads::{FailedCondition, MultiGroupRead};
 use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Key, Outcome, Stage, Transaction, Why, aborted};
+use crate::transaction::{Evidence, Key, LookUpCause, Outcome, Stage, Transaction, aborted};
 use fulcrum_types::{
     AbortCause, Mono, Participant, ReadCheck, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote,
 };
@@ -82,8 +82,8 @@ impl TwoPhase {
 
     fn wait_for_vote(&mut self, key: Key, part: usize, wait: Wait) {
         let transaction = self.transactions.get_mut(&key);
-        if let Some(standing) = transaction.and_then(|known| known.votes.get_mut(part)) {
-            standing.wait = wait;
+        if let Some(vote_state) = transaction.and_then(|known| known.votes.get_mut(part)) {
+            vote_state.wait = wait;
         }
     }
 
@@ -94,8 +94,8 @@ impl TwoPhase {
         };
         self.timers.clear(transaction.votes_until, Timer::Votes(key));
         transaction.drop_parts();
-        for (part, standing) in transaction.votes.iter_mut().enumerate() {
-            match std::mem::take(&mut standing.wait) {
+        for (part, vote_state) in transaction.votes.iter_mut().enumerate() {
+            match std::mem::take(&mut vote_state.wait) {
                 Wait::Nothing => {}
                 Wait::Answer(call) => {
                     self.pending_calls.remove(&call);
@@ -109,7 +109,7 @@ impl TwoPhase {
         self.wait_for_vote(key, part, Wait::Nothing);
         match result {
             Ok((TransactionAnswer::Vote(vote), receipt)) => self.count(key, part, vote, receipt),
-            Ok(_) => self.vote_refused(key, part, unfit()),
+            Ok(_) => self.vote_refused(key, part, unexpected_response()),
             Err(error) => self.vote_refused(key, part, error),
         }
     }
@@ -123,10 +123,10 @@ impl TwoPhase {
         };
         let (one_group, home) = (transaction.is_of_one_group(), transaction.plan.home);
         match vote {
-            Vote::Refused(cause) => self.marked(key, part, cause, receipt),
+            Vote::Refused(cause) => self.on_no_vote(key, part, cause, receipt),
             Vote::Decided(decision) => self.decided(key, decision, receipt),
             Vote::Prepared { .. } | Vote::Resolved { .. } if one_group || participant == home => {
-                self.vote_refused(key, part, unfit())
+                self.vote_refused(key, part, unexpected_response())
             }
             Vote::Prepared { version } => {
                 transaction.receipts.insert(participant, receipt);
@@ -134,7 +134,7 @@ impl TwoPhase {
             }
             Vote::Resolved { .. } => {
                 transaction.receipts.insert(participant, receipt);
-                self.find(key, Why::Resolved);
+                self.find(key, LookUpCause::Resolved);
             }
         }
     }
@@ -143,8 +143,8 @@ impl TwoPhase {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
         };
-        if let Some(standing) = transaction.votes.get_mut(part) {
-            standing.yes = Some(version);
+        if let Some(vote_state) = transaction.votes.get_mut(part) {
+            vote_state.yes = Some(version);
         }
         if transaction.votes_of_others().is_some() {
             let took = self.now.since(transaction.began);
@@ -156,7 +156,7 @@ impl TwoPhase {
 
     /// Handles a participant's durable no vote. The transaction is certainly aborted, because no coordinator can
     /// collect a yes from every participant.
-    fn marked(&mut self, key: Key, part: usize, cause: AbortCause, receipt: Receipt) {
+    fn on_no_vote(&mut self, key: Key, part: usize, cause: AbortCause, receipt: Receipt) {
         let reads = self.transactions.get(&key).map(|known| known.reads_beside(cause)).unwrap_or_default();
         self.drop_votes(key);
         let cause = match cause {
@@ -171,7 +171,7 @@ impl TwoPhase {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
         };
-        transaction.evidence = Some(Evidence::Marked);
+        transaction.evidence = Some(Evidence::NoVote);
         transaction.outcome = Some(Outcome::Aborted { cause, receipt });
         let home = transaction.plan.home;
         let refused = transaction.plan.parts.get(part).map(|planned| planned.participant);
@@ -213,7 +213,7 @@ impl TwoPhase {
         transaction.ended = true;
         for request in std::mem::take(&mut transaction.callers) {
             if let Some(known) = self.requests.get_mut(&request) {
-                known.of = Of::Read;
+                known.of = Subject::Read;
             }
             self.begin_read(request, read.clone());
         }
@@ -236,19 +236,19 @@ impl TwoPhase {
         if has_moved || (error == RequestError::SlotMoving && transaction.holds_locks()) {
             return self.abort(key, cause, None);
         }
-        let Some(standing) = transaction.votes.get_mut(part) else {
+        let Some(vote_state) = transaction.votes.get_mut(part) else {
             return;
         };
         if error == RequestError::OutcomeExpired && !one_group {
-            self.find(key, Why::Expired(part));
+            self.find(key, LookUpCause::Expired(part));
         } else if is_final(&error) && one_group && sure {
             self.refuse(key, error);
         } else if is_final(&error) {
             self.abort(key, cause, Some(error));
         } else {
-            standing.unsure |= matches!(error, RequestError::Unknown { .. });
+            vote_state.unsure |= matches!(error, RequestError::Unknown { .. });
             let has_waited = matches!(error, RequestError::Locked { .. } | RequestError::SlotMoving);
-            keep_reason(&mut standing.last, error);
+            keep_reason(&mut vote_state.last, error);
             self.vote_again(key, part, has_waited);
         }
     }

@@ -38,7 +38,7 @@ pub mod without_store;
 pub mod world;
 
 mod cluster;
-mod fleeting;
+mod expiry;
 mod nemesis;
 mod nodes;
 mod requests;

@@ -38,7 +38,7 @@ const PAUSE_SPREAD_MS: u64 = 2_000;
 const KEEP_EVERY: Duration = Duration::from_secs(15);
 /// Timeout for each of the two waits before the command exits. It first waits for the nodes to confirm the release of
 /// the cut, then for the file writers to finish.
-const FAREWELL: Duration = Duration::from_secs(2);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGES_AHEAD: usize = 4;
 
 const CONSISTENT: &str = "consistent cut of all sync, raft and paxos keyspaces: contains every write that was \
@@ -61,7 +61,7 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
         made = make(context, args, &target, began.wall_ms, &background) => made,
         () = stopping.asked() => Err(CliError::interrupted(&what, "the command was interrupted")),
     };
-    background.come().await;
+    background.wait().await;
     let manifest = match made {
         Ok(manifest) => manifest,
         Err(mut failure) => {
@@ -163,21 +163,21 @@ impl From<CliError> for BackupError {
 /// Background tasks that can outlive a backup attempt: requests that release the cut on the nodes, and file writers.
 #[derive(Clone, Default)]
 struct BackgroundTasks {
-    farewells: TaskTracker,
+    releases: TaskTracker,
     writers: TaskTracker,
 }
 
 impl BackgroundTasks {
-    /// Waits for the requests that release the cut, then for the file writers. Each wait times out after `FAREWELL`.
-    /// The first wait can give up because nodes release the cut after 60 s anyway. The second needs a timeout because a
-    /// disk can hang.
-    async fn come(&self) {
-        self.farewells.close();
+    /// Waits for the requests that release the cut, then for the file writers. Each wait times out after
+    /// `CLEANUP_TIMEOUT`. The first wait can give up because nodes release the cut after 60 s anyway. The second needs
+    /// a timeout because a disk can hang.
+    async fn wait(&self) {
+        self.releases.close();
         self.writers.close();
-        if tokio::time::timeout(FAREWELL, self.farewells.wait()).await.is_err() {
+        if tokio::time::timeout(CLEANUP_TIMEOUT, self.releases.wait()).await.is_err() {
             note("cannot notify the nodes that the backup has ended; they release its snapshots within 60 s");
         }
-        if tokio::time::timeout(FAREWELL, self.writers.wait()).await.is_err() {
+        if tokio::time::timeout(CLEANUP_TIMEOUT, self.writers.wait()).await.is_err() {
             note("the disk is not responding; a backup file is still being written");
         }
     }
@@ -244,7 +244,7 @@ impl Drop for CutGuard {
             return;
         }
         let (client, name, cut) = (self.client.clone(), self.name, self.cut.take());
-        self.background.farewells.spawn(async move {
+        self.background.releases.spawn(async move {
             let ended = match cut {
                 Some(cut) => cut.end().await,
                 None => client.end_cut(name).await,

@@ -6,7 +6,7 @@
 //! connection is replaced after a failure, so that the new connection uses the current certificate files.
 
 use crate::etcd::config::EtcdConfig;
-use crate::etcd::fate::{Fate, explained, fate_of, is_stale_token, of_read, of_write};
+use crate::etcd::errors::{ErrorClass, classify, explained, is_stale_token, of_read, of_write};
 use crate::etcd::tls;
 use crate::{LeaseId, MetadataError};
 use etcd_client::{Client, ConnectOptions, Error};
@@ -74,8 +74,8 @@ enum MemberError {
 
 impl MemberError {
     fn of(error: Error) -> Self {
-        match fate_of(&error) {
-            Fate::NotSent => MemberError::NotSent(error),
+        match classify(&error) {
+            ErrorClass::NotSent => MemberError::NotSent(error),
             _ => MemberError::Failed(error),
         }
     }
@@ -182,7 +182,7 @@ impl Members {
         let is_broken = match &answer {
             Ok(_) => false,
             Err(MemberError::NotSent(_)) => true,
-            Err(MemberError::Failed(error)) => fate_of(error) == Fate::Unknown,
+            Err(MemberError::Failed(error)) => classify(error) == ErrorClass::Unknown,
         };
         if is_broken {
             self.reconsider(at, &connection).await;
@@ -233,7 +233,7 @@ impl<T> Answer<T> {
     fn is_a_members_failure(&self) -> bool {
         match self {
             Answer::Got(_) => false,
-            Answer::Failed(error) => matches!(fate_of(error), Fate::Unknown | Fate::NotNow),
+            Answer::Failed(error) => matches!(classify(error), ErrorClass::Unknown | ErrorClass::NotNow),
             Answer::NotSent(_) | Answer::Late(_) => true,
         }
     }
@@ -252,7 +252,7 @@ impl<T> Answer<T> {
             (Answer::Got(answer), _) => Ok(answer),
             // Report `NoSuchLease` only if the write names exactly one lease, because etcd does not say which of
             // several leases is missing.
-            (Answer::Failed(error), [lease]) if fate_of(&error) == Fate::NoLease => {
+            (Answer::Failed(error), [lease]) if classify(&error) == ErrorClass::NoLease => {
                 Err(MetadataError::NoSuchLease { lease: *lease })
             }
             (Answer::Failed(error), _) => Err(of_write(&error)),

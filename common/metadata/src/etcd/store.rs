@@ -1,7 +1,7 @@
 //! Maps the calls of the [`Metadata`] trait to etcd requests.
 
 use crate::etcd::config::EtcdConfig;
-use crate::etcd::fate::watch_refused;
+use crate::etcd::errors::watch_refused;
 use crate::etcd::members::{Answer, Members};
 use crate::etcd::watch;
 use crate::secret_files::warn_if_open;

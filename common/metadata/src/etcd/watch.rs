@@ -1,7 +1,7 @@
 //! Converts etcd's watch responses to the stream of changes that the [`Metadata`](crate::Metadata) trait
 //! defines.
 
-use crate::etcd::fate::explained;
+use crate::etcd::errors::explained;
 use crate::{KeyValue, LeaseId, Revision, WatchError, WatchEvent, WatchStream};
 use bytes::Bytes;
 use etcd_client::{WatchResponse, WatchStream as EtcdWatch};

@@ -134,7 +134,7 @@ impl Backup {
 
 /// Checks that the entries follow `previous` without a gap, and that their epochs neither decrease nor exceed the
 /// sender's.
-pub(super) fn makes_sense(header: Header, previous: LogPosition, entries: &[Entry]) -> bool {
+pub(super) fn is_well_formed(header: Header, previous: LogPosition, entries: &[Entry]) -> bool {
     let mut last = previous;
     let in_order = entries.iter().all(|entry| {
         let follows = last.index.0.checked_add(1) == Some(entry.position.index.0) && entry.position.epoch >= last.epoch;
@@ -168,7 +168,7 @@ impl OrderedReplica {
         (previous, entries, commit, heartbeat): (LogPosition, Vec<Entry>, Index, HeartbeatClocks),
         effects: &mut Vec<Effect>,
     ) -> bool {
-        if !makes_sense(header, previous, &entries) || !self.follows(from) {
+        if !is_well_formed(header, previous, &entries) || !self.follows(from) {
             return false;
         }
         self.note_time(now.mono, heartbeat);

@@ -89,7 +89,7 @@ impl Campaign {
 }
 
 /// Orders log positions by epoch first, then by index.
-pub(super) fn advanced(position: LogPosition) -> (Epoch, fulcrum_types::Index) {
+pub(super) fn log_order(position: LogPosition) -> (Epoch, fulcrum_types::Index) {
     (position.epoch, position.index)
 }
 
@@ -115,10 +115,10 @@ impl OrderedReplica {
         if self.is_doubtful_win() {
             return;
         }
-        if self.marked != self.hard.epoch && self.hard.led < self.hard.epoch {
+        if self.claimed_epoch != self.hard.epoch && self.hard.led < self.hard.epoch {
             self.mark_as_led(effects);
         }
-        if self.marked == self.hard.epoch && self.disk.after_hard_state().is_none() {
+        if self.claimed_epoch == self.hard.epoch && self.disk.after_hard_state().is_none() {
             self.lead(now, effects);
         }
     }
@@ -127,14 +127,14 @@ impl OrderedReplica {
     /// and this incarnation did not see the compare-and-swap succeed. An earlier incarnation may already have led the
     /// epoch, so the replica needs a new one (rule "new epoch").
     pub(super) fn is_doubtful_win(&self) -> bool {
-        !self.confirmed && self.won < self.hard.epoch && self.marked != self.hard.epoch
+        !self.confirmed && self.won_epoch < self.hard.epoch && self.claimed_epoch != self.hard.epoch
     }
 
     /// Records on disk that this replica leads the current epoch. A later incarnation then knows that it needs a new
     /// epoch (rule "new epoch").
     fn mark_as_led(&mut self, effects: &mut Vec<Effect>) {
         self.report_own_losses(effects);
-        self.marked = self.hard.epoch;
+        self.claimed_epoch = self.hard.epoch;
         self.hard.led = self.hard.epoch;
         self.persist_hard_state(effects);
     }
@@ -191,7 +191,7 @@ impl OrderedReplica {
         let able = healthy && !self.wall_is_suspect(now);
         let eligible = self.is_member() && self.hard.epoch == self.hard.configuration.epoch && able;
         self.reply_to_probe(now, from, header, (eligible, healthy), effects);
-        if eligible && advanced(self.log.last()) > advanced(theirs.last) {
+        if eligible && log_order(self.log.last()) > log_order(theirs.last) {
             self.backup.campaign.triggered_by_peer = true;
             self.note_deposed(from, header);
         }

@@ -39,16 +39,16 @@ pub struct OrderedReplica {
     pub(super) backup: Backup,
     /// The epoch that this incarnation has written to the hard state as `led`. The write may still be in flight. An
     /// incarnation cannot lead an epoch that an earlier incarnation led (rule "new epoch").
-    pub(super) marked: Epoch,
+    pub(super) claimed_epoch: Epoch,
     /// The highest epoch that a compare-and-swap of this incarnation has won.
-    pub(super) won: Epoch,
+    pub(super) won_epoch: Epoch,
     /// Whether the log is known to hold every entry that this replica has acknowledged. After a restart, the disk may
     /// be an older copy, so this is false until a primary or an election confirms the log.
     pub(super) confirmed: bool,
     pub(super) restart: Restart,
     /// Wall clock of each peer in milliseconds, and when it was received on this node's monotonic clock (rule
     /// "replicated time").
-    pub(super) walls: BTreeMap<NodeId, (u64, Mono)>,
+    pub(super) wall_clocks: BTreeMap<NodeId, (u64, Mono)>,
     /// Readings of this node's clocks when this incarnation started.
     pub(super) started: Now,
     pub(super) time: GroupTime,
@@ -127,13 +127,13 @@ impl OrderedReplica {
             changes: Changes::default(),
             primary: None,
             backup,
-            marked: Epoch::ZERO,
-            won: Epoch::ZERO,
+            claimed_epoch: Epoch::ZERO,
+            won_epoch: Epoch::ZERO,
             // Only an empty disk proves that this replica acknowledged nothing. A stored hard state with epoch 0 is no
             // proof, because the disk may have reverted to an older copy.
             confirmed: !known,
             restart: Restart::new(restored.dropped_tail, known && restored.unchecked),
-            walls: BTreeMap::new(),
+            wall_clocks: BTreeMap::new(),
             started: now,
             time: GroupTime::default(),
             failover_backoff: FailoverBackoff::default(),
@@ -266,7 +266,7 @@ impl OrderedReplica {
         }
         match outcome {
             CasOutcome::Won(configuration) => {
-                self.won = self.won.max(configuration.epoch);
+                self.won_epoch = self.won_epoch.max(configuration.epoch);
                 self.adopt(now, configuration, effects);
             }
             CasOutcome::Lost(configuration) => {

@@ -83,7 +83,7 @@ impl OrderedReplica {
         };
         if now.mono.since(given_up_at) > grace {
             primary.hand_over = None;
-            primary.peers.values_mut().for_each(|p| p.excuse(now.mono));
+            primary.peers.values_mut().for_each(|p| p.reset_timers(now.mono));
             primary.ask_again(now.mono);
             self.send_heartbeats(now, effects);
             return;

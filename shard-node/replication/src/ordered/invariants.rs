@@ -7,7 +7,7 @@ pub(super) fn check(core: &OrderedReplica) -> Result<(), String> {
     core.log.check()?;
     indexes_are_in_order(core)?;
     epochs_are_in_order(core)?;
-    primary_counts_right(core)
+    commits_are_durable(core)
 }
 
 /// Checks that compacted <= applied <= commit <= last, persisted <= last, and matched <= last.
@@ -55,7 +55,7 @@ fn epochs_are_in_order(core: &OrderedReplica) -> Result<(), String> {
 
 /// Checks that all members durably hold the entries that the primary committed in its epoch. Also checks that no peer
 /// is ahead of the primary's log.
-fn primary_counts_right(core: &OrderedReplica) -> Result<(), String> {
+fn commits_are_durable(core: &OrderedReplica) -> Result<(), String> {
     let Some(primary) = &core.primary else { return Ok(()) };
     let last = core.log.last().index;
     if let Some(peer) = primary.peers.values().find(|p| p.persisted > last || p.next > last.next()) {

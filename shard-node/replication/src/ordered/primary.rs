@@ -89,7 +89,7 @@ pub(super) struct Primary {
 
 impl Primary {
     /// Removes and returns the committed proposals that resolve in-doubt transactions.
-    fn take_ends_of_doubt(&mut self, commit: Index) -> Vec<Index> {
+    fn take_resolutions(&mut self, commit: Index) -> Vec<Index> {
         let committed = self.ends_doubt.partition_point(|index| *index <= commit);
         self.ends_doubt.drain(..committed).collect()
     }
@@ -335,10 +335,10 @@ impl OrderedReplica {
             effects.push(Effect::Acknowledge { through: commit, by, recheck_before });
             primary.acknowledged = commit;
             primary.withheld = None;
-            primary.take_ends_of_doubt(commit);
+            primary.take_resolutions(commit);
             return;
         }
-        let at = primary.take_ends_of_doubt(commit);
+        let at = primary.take_resolutions(commit);
         if let Some(last) = at.last().copied().filter(|_| leased) {
             primary.answered_alone = last;
             effects.push(Effect::AcknowledgeAlone { at, by });
@@ -369,7 +369,7 @@ impl OrderedReplica {
         }
         if !healthy {
             // An unhealthy primary sends no heartbeats, so it must not treat its peers as silent.
-            primary.peers.values_mut().for_each(|p| p.excuse(now.mono));
+            primary.peers.values_mut().for_each(|p| p.reset_timers(now.mono));
         }
         if now.mono >= primary.next_heartbeat {
             primary.next_heartbeat = now.mono + self.options.heartbeat;

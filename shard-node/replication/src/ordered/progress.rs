@@ -137,7 +137,7 @@ impl PeerProgress {
     }
 
     /// Resets the state for a new incarnation of the peer. Durable entries still count if the data id is the same.
-    pub(super) fn reborn(&mut self, now: Mono, boot: BootId, data: DataId) {
+    pub(super) fn reset_for_incarnation(&mut self, now: Mono, boot: BootId, data: DataId) {
         self.restarted = self.boot.map(|_| now);
         if self.data.is_some_and(|d| d != data) {
             self.persisted = Index::ZERO;
@@ -164,7 +164,7 @@ impl PeerProgress {
     }
 
     /// Resets the timers for the peer's silence and lack of progress.
-    pub(super) fn excuse(&mut self, now: Mono) {
+    pub(super) fn reset_timers(&mut self, now: Mono) {
         self.heard = now;
         self.moved = now;
         self.pace.interrupt();

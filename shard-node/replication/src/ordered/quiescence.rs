@@ -92,7 +92,7 @@ impl OrderedReplica {
 
     pub(super) fn on_resume(&mut self, now: Now, contacts: Vec<Contact>) {
         for contact in contacts {
-            self.walls.insert(contact.from, (contact.wall_ms, contact.received));
+            self.wall_clocks.insert(contact.from, (contact.wall_ms, contact.received));
             match &mut self.primary {
                 Some(primary) => primary.note_contact(contact),
                 None => self.promise_for(contact),

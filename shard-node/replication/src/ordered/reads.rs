@@ -36,9 +36,9 @@ impl OrderedReplica {
             ReadWanted::Linearizable | ReadWanted::Session(None) => self.read_at_primary(now, id, effects),
             ReadWanted::Bounded(_) if self.primary.is_some() => self.read_at_primary(now, id, effects),
             ReadWanted::Bounded(bound) => Some(self.read_bounded(now.mono, bound)),
-            ReadWanted::Eventual => Some(self.read_as_is(now.mono, self.applied)),
+            ReadWanted::Eventual => Some(self.permit_without_bound(now.mono, self.applied)),
             ReadWanted::Session(Some(seen)) => Some(match self.check_session(seen) {
-                Ok(()) => self.read_as_is(now.mono, seen.index.max(self.applied)),
+                Ok(()) => self.permit_without_bound(now.mono, seen.index.max(self.applied)),
                 Err(error) => Answered::Rejected(error),
             }),
         };
@@ -131,7 +131,7 @@ impl OrderedReplica {
         let staleness = &self.backup.staleness;
         let proved = staleness.now().map(|t0| self.options.stretched(now.since(t0)));
         if proved.is_some_and(|p| p <= bound) {
-            return self.read_as_is(now, self.applied);
+            return self.permit_without_bound(now, self.applied);
         }
         let drift = u128::from(self.options.drift_ppm);
         let reach = bound.as_nanos() * 1_000_000 / (1_000_000 + drift);
@@ -143,7 +143,7 @@ impl OrderedReplica {
     }
 
     /// Permits a read at `at` or later, with the best staleness bound that this replica can prove.
-    fn read_as_is(&self, now: Mono, at: Index) -> Answered {
+    fn permit_without_bound(&self, now: Mono, at: Index) -> Answered {
         if let Some(until) = self.serving_lease(now) {
             return Answered::Permit(ReadPermit {
                 at: at.max(self.commit),

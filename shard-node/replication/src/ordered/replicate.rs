@@ -71,7 +71,7 @@ impl OrderedReplica {
     /// Returns the state of the peer that sent this acknowledgement. None if the sender is not a peer, or if the
     /// message is from an earlier incarnation of the peer (rule "stale acknowledgements"). `heartbeat_ack` shows which
     /// of two incarnations is newer: within an epoch, the newer incarnation acknowledges later heartbeats.
-    fn hear(
+    fn note_response(
         &mut self,
         now: Now,
         from: NodeId,
@@ -86,7 +86,7 @@ impl OrderedReplica {
                 return None;
             }
             peer.abort_transfer(effects);
-            peer.reborn(now.mono, header.boot, header.data);
+            peer.reset_for_incarnation(now.mono, header.boot, header.data);
             peer.probe(peer.next);
         }
         if heartbeat_ack > peer.newest_heartbeat_ack {
@@ -119,7 +119,7 @@ impl OrderedReplica {
             return;
         }
         let heartbeat = self.options.heartbeat;
-        let Some(peer) = self.hear(now, from, header, heartbeat_ack, effects) else {
+        let Some(peer) = self.note_response(now, from, header, heartbeat_ack, effects) else {
             return;
         };
         // If the peer sent this acknowledgement under an older configuration, it proves only that the peer is alive
@@ -173,7 +173,7 @@ impl OrderedReplica {
         if heartbeat_ack > now.mono {
             return;
         }
-        let Some(peer) = self.hear(now, from, header, heartbeat_ack, effects) else {
+        let Some(peer) = self.note_response(now, from, header, heartbeat_ack, effects) else {
             return;
         };
         let current = match peer.flow {

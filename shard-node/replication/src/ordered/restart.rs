@@ -16,7 +16,7 @@
 //! None of this applies once a primary has confirmed the log.
 
 use super::body::LogExtent;
-use super::campaign::advanced;
+use super::campaign::log_order;
 use super::core::OrderedReplica;
 use crate::contract::{Effect, Header};
 use fulcrum_types::{Epoch, LogPosition, Member, Mono, NodeId};
@@ -99,7 +99,7 @@ impl OrderedReplica {
             // A newer configuration can have members that this replica has not asked.
             Some((header, _)) if header.version > c.version => Comparison::Silent,
             Some((header, _)) if header.data != member.data => Comparison::DataLost,
-            Some((_, extent)) if advanced(extent.last) > advanced(candidate) => Comparison::Longer,
+            Some((_, extent)) if log_order(extent.last) > log_order(candidate) => Comparison::Longer,
             Some((_, extent)) if extent.has_dropped_tail => Comparison::TailDropped,
             Some(_) => Comparison::Covered,
         };

@@ -23,7 +23,7 @@
 //! the missing entries answers. [`super::restart`] covers that case.
 
 use super::body::{HeartbeatClocks, LogExtent};
-use super::campaign::advanced;
+use super::campaign::log_order;
 use super::core::OrderedReplica;
 use crate::contract::{Effect, Header};
 use fulcrum_types::{BootId, Epoch, Index, LogPosition, Member, Mode, Mono, NodeId, Now};
@@ -133,11 +133,11 @@ impl OrderedReplica {
         if c.in_sync.is_empty() || !self.has_too_many_reverted() {
             return None;
         }
-        let mut newest = (advanced(self.log.last()), Reverse(self.me.node));
+        let mut newest = (log_order(self.log.last()), Reverse(self.me.node));
         for node in self.peers() {
             let report = self.backup.campaign.seen.get(&node);
             let report = report.filter(|report| report.version <= c.version)?;
-            newest = newest.max((advanced(report.extent.last), Reverse(node)));
+            newest = newest.max((log_order(report.extent.last), Reverse(node)));
         }
         let (_, Reverse(node)) = newest;
         Some(node).filter(|node| c.replicas.contains(node))

@@ -37,8 +37,8 @@ pub(super) struct Outgoing {
     /// Number of chunks and last index of the snapshot. None until the runner has passed the last chunk.
     end: Option<(u64, Index)>,
     /// Chunks that were sent and not confirmed by the peer.
-    unheld: VecDeque<SnapshotChunk>,
-    last_word: Mono,
+    unconfirmed: VecDeque<SnapshotChunk>,
+    last_progress: Mono,
 }
 
 impl Outgoing {
@@ -51,7 +51,7 @@ impl Outgoing {
         effects: &mut Vec<Effect>,
     ) -> Self {
         effects.push(Effect::SnapshotWanted { to, transfer });
-        Self { transfer, holds_from: applied, asked: 1, end: None, unheld: VecDeque::new(), last_word: now }
+        Self { transfer, holds_from: applied, asked: 1, end: None, unconfirmed: VecDeque::new(), last_progress: now }
     }
 
     /// Sends the unconfirmed chunks again if the transfer has made no progress for `after`.
@@ -63,11 +63,11 @@ impl Outgoing {
         to: NodeId,
         effects: &mut Vec<Effect>,
     ) {
-        if now.since(self.last_word) <= after {
+        if now.since(self.last_progress) <= after {
             return;
         }
-        self.last_word = now;
-        for chunk in &self.unheld {
+        self.last_progress = now;
+        for chunk in &self.unconfirmed {
             let (transfer, chunk) = (self.transfer, chunk.clone());
             envelope.send(to, Body::Snapshot { transfer, chunk }, effects);
         }
@@ -78,8 +78,8 @@ impl Outgoing {
         if self.transfer != transfer || next > self.asked {
             return false;
         }
-        self.last_word = now;
-        self.unheld.retain(|chunk| chunk.number >= next);
+        self.last_progress = now;
+        self.unconfirmed.retain(|chunk| chunk.number >= next);
         self.ask(from, effects);
         true
     }
@@ -160,8 +160,8 @@ impl OrderedReplica {
             meta.epoch_starts = log.starts().iter().copied().filter(|(_, first)| *first <= end).collect();
             outgoing.end = Some((chunk.number + 1, end));
         }
-        outgoing.unheld.push_back(chunk.clone());
-        outgoing.last_word = now.mono;
+        outgoing.unconfirmed.push_back(chunk.clone());
+        outgoing.last_progress = now.mono;
         envelope.send(to, Body::Snapshot { transfer, chunk }, effects);
         outgoing.ask(to, effects);
     }
@@ -275,7 +275,7 @@ impl OrderedReplica {
 
 impl Outgoing {
     fn ask(&mut self, to: NodeId, effects: &mut Vec<Effect>) {
-        let room = self.unheld.len() as u64 + self.wanted_in_flight() < WINDOW;
+        let room = self.unconfirmed.len() as u64 + self.wanted_in_flight() < WINDOW;
         if self.end.is_none() && room {
             effects.push(Effect::SnapshotNext { to, transfer: self.transfer, number: self.asked });
             self.asked += 1;
@@ -283,10 +283,10 @@ impl Outgoing {
     }
 
     /// Returns the number of chunks that were requested from the runner but not supplied yet. The count starts after
-    /// the last chunk in `unheld`. If `unheld` is empty, the result is 0, even if requests are still pending.
+    /// the last chunk in `unconfirmed`. If `unconfirmed` is empty, the result is 0, even if requests are still pending.
     fn wanted_in_flight(&self) -> u64 {
-        let come = self.unheld.back().map_or(0, |chunk| chunk.number + 1);
-        if self.unheld.is_empty() { 0 } else { self.asked - come }
+        let supplied = self.unconfirmed.back().map_or(0, |chunk| chunk.number + 1);
+        if self.unconfirmed.is_empty() { 0 } else { self.asked - supplied }
     }
 }
 

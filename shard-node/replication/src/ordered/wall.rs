@@ -11,7 +11,7 @@ use std::time::Duration;
 impl OrderedReplica {
     pub(super) fn note_wall(&mut self, now: Now, from: NodeId, wall_ms: u64) {
         if self.peers().any(|peer| peer == from) {
-            self.walls.insert(from, (wall_ms, now.mono));
+            self.wall_clocks.insert(from, (wall_ms, now.mono));
         }
     }
 
@@ -19,7 +19,7 @@ impl OrderedReplica {
     /// messages can be late.
     fn peer_walls(&self, now: Mono) -> impl Iterator<Item = Duration> {
         let lately = self.options.grace * 4;
-        let recent = self.walls.values().filter(move |(_, heard)| now.since(*heard) < lately);
+        let recent = self.wall_clocks.values().filter(move |(_, heard)| now.since(*heard) < lately);
         recent.map(move |(wall_ms, heard)| Duration::from_millis(*wall_ms).saturating_add(now.since(*heard)))
     }
 

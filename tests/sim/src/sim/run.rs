@@ -1,7 +1,7 @@
 //! Runs one seed: injects faults in a safety phase, ends all faults, then checks the recovery and the history.
 
 use super::client::{Lane, Tally};
-use super::fleeting;
+use super::expiry;
 use super::inspect::Inspection;
 use super::judge::{Evidence, judge, watches_reported_all};
 use super::leaderless;
@@ -140,7 +140,7 @@ pub fn finish(world: &mut World) -> u64 {
     let finals = world.read_all(due);
     if world.plan.moves.is_none() {
         // In runs with moves, the batch clients write values that expire.
-        fleeting::values_go(world, due);
+        expiry::check_values_expire(world, due);
     }
     world.wait("progress (all applied)", due, World::is_quiet);
     world.wait("progress (watches)", due, World::are_watches_done);
@@ -172,7 +172,7 @@ fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
     let logs = world.lanes.iter_mut().flat_map(Lane::take_logs);
     let evidence = Evidence {
         plan: &world.plan,
-        history: fleeting::without(&History::merge(logs)),
+        history: expiry::without_expiring_keys(&History::merge(logs)),
         finals,
         disks,
         primaries: world.primaries(),

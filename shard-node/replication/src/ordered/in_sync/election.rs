@@ -14,7 +14,7 @@
 
 use crate::contract::Effect;
 use crate::ordered::body::Body;
-use crate::ordered::campaign::{Probing, Reply, advanced};
+use crate::ordered::campaign::{Probing, Reply, log_order};
 use crate::ordered::core::OrderedReplica;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, Mono, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ impl OrderedReplica {
             return None;
         }
         if primary == self.me.node && !self.is_voting() {
-            let led_before = self.hard.led == c.epoch && self.marked != c.epoch;
+            let led_before = self.hard.led == c.epoch && self.claimed_epoch != c.epoch;
             return (led_before || self.is_doubtful_win()).then_some(CampaignReason::Restarted);
         }
         Some(if self.backup.campaign.is_planned() { CampaignReason::Planned } else { CampaignReason::PrimarySilent })
@@ -189,13 +189,13 @@ impl OrderedReplica {
     /// Whether a member of the in-sync set has a longer log than this replica, and this replica's log has not been
     /// `confirmed` since the restart. The missing entries may have been acknowledged, so the replica must not campaign.
     fn may_lack_acknowledged(&self, probing: &Probing) -> bool {
-        let own = advanced(self.log.last());
+        let own = log_order(self.log.last());
         let is_listed = |node: NodeId| {
             let data = self.backup.campaign.seen.get(&node).map(|report| report.data);
             data.is_some_and(|data| self.hard.configuration.has_member(Member { node, data }))
         };
         let mut replies = probing.replies.iter();
-        let ahead = replies.any(|(node, reply)| advanced(reply.extent.last) > own && is_listed(*node));
+        let ahead = replies.any(|(node, reply)| log_order(reply.extent.last) > own && is_listed(*node));
         ahead && !self.confirmed
     }
 
@@ -209,9 +209,9 @@ impl OrderedReplica {
     /// Whether another eligible member should campaign first. That is the case if this replica's wall clock seems wrong
     /// or, in `async`, if that member's log is more advanced.
     fn other_is_better(&self, now: Now, probing: &Probing) -> bool {
-        let own = advanced(self.log.last());
+        let own = log_order(self.log.last());
         let suspect = self.wall_is_suspect(now);
-        let is_better = |reply: &Reply| suspect || (self.is_async() && advanced(reply.extent.last) > own);
+        let is_better = |reply: &Reply| suspect || (self.is_async() && log_order(reply.extent.last) > own);
         let mut replies = probing.replies.values();
         replies.any(|reply| reply.eligible && is_better(reply))
     }

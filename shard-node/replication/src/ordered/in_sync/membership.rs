@@ -45,7 +45,7 @@ impl OrderedReplica {
         if !self.changes.may_try(now.mono) || primary.hand_over.is_some() || !self.is_healthy(now.mono) {
             return;
         }
-        if self.is_as_wanted(now.mono) && !self.changes.has_unsettled() {
+        if self.needs_no_change(now.mono) && !self.changes.has_unsettled() {
             return self.propose_mode_change(now, effects);
         }
         let usual = self.usual_tolerance();
@@ -156,7 +156,7 @@ impl OrderedReplica {
     }
 
     /// Whether the in-sync set needs no change. This is the usual case, so the check does not allocate.
-    fn is_as_wanted(&self, now: Mono) -> bool {
+    fn needs_no_change(&self, now: Mono) -> bool {
         let mut peers = self.primary.iter().flat_map(|p| p.peers.values());
         peers.all(|peer| self.membership_of(now, peer, self.usual_tolerance()) == self.listed(peer))
     }
@@ -254,7 +254,7 @@ impl OrderedReplica {
         }
         let needs_log = |p: &&PeerProgress| {
             let is_alive = now.since(p.heard) <= self.options.silent_after;
-            is_alive && p.next > self.log.compacted().index && self.log.bytes() <= self.share_of(p)
+            is_alive && p.next > self.log.compacted().index && self.log.bytes() <= self.catch_up_log_bytes(p)
         };
         let peers = primary.peers.values().filter(needs_log);
         peers.fold(own.min(self.commit), |held, peer| held.min(peer.persisted))
@@ -270,13 +270,13 @@ impl OrderedReplica {
         let Some(primary) = &self.primary else { return needed };
         let compacted = self.log.compacted().index;
         let alive = primary.peers.values().filter(|p| now.since(p.heard) <= self.options.silent_after);
-        let within_reason = alive.filter(|p| self.log.bytes() <= self.share_of(p));
+        let within_reason = alive.filter(|p| self.log.bytes() <= self.catch_up_log_bytes(p));
         let kept = within_reason.filter_map(|p| p.kept_from(compacted));
         kept.fold(needed, Index::min)
     }
 
     /// Maximum size of the log while a learner catches up, in bytes.
-    fn share_of(&self, peer: &PeerProgress) -> usize {
+    fn catch_up_log_bytes(&self, peer: &PeerProgress) -> usize {
         let first = (self.options.retain_bytes.saturating_mul(8)).max(self.options.in_flight_bytes);
         let doublings = peer.transfers.saturating_sub(1).min(MAX_DOUBLINGS);
         first.saturating_mul(1 << doublings)

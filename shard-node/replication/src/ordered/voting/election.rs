@@ -12,7 +12,7 @@
 
 use crate::contract::{Effect, Header, Message};
 use crate::ordered::body::{Body, LogExtent};
-use crate::ordered::campaign::advanced;
+use crate::ordered::campaign::log_order;
 use crate::ordered::core::OrderedReplica;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, LogPosition, Member, Mono, NodeId, Now};
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl OrderedReplica {
     /// Advances the campaign of this voter by one step: pre-vote, request for votes, or repeated request.
     pub(in crate::ordered) fn campaign_for_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let c = &self.hard.configuration;
-        if c.primary == Some(self.me.node) && c.epoch == self.hard.epoch && self.marked == c.epoch {
+        if c.primary == Some(self.me.node) && c.epoch == self.hard.epoch && self.claimed_epoch == c.epoch {
             // This replica has won the election and leads once the new configuration is durable. A late answer to a
             // probe must not start another election.
             return;
@@ -211,7 +211,7 @@ impl OrderedReplica {
             leaving_votes: false,
             ..self.hard.configuration.clone()
         };
-        self.won = epoch;
+        self.won_epoch = epoch;
         self.adopt(now, won, effects);
     }
 
@@ -236,7 +236,7 @@ impl OrderedReplica {
         }
         self.reply_to_probe(now, from, header, (eligible, healthy), effects);
         let able = healthy && self.is_member();
-        if able && advanced(self.log.last()) > advanced(theirs.last) {
+        if able && log_order(self.log.last()) > log_order(theirs.last) {
             self.backup.campaign.triggered_by_peer = true;
         }
         if !self.confirmed && now.mono >= self.backup.campaign.next_search {
@@ -290,7 +290,7 @@ impl OrderedReplica {
             && now.mono >= self.backup.start_grace_until;
         let leads = self.lease_until(now.mono).is_some();
         let is_free = !leads && (self.promise_is_over(now.mono) || released);
-        let behind = advanced(last) < advanced(self.log.last()) && !self.can_supply(now.mono, last);
+        let behind = log_order(last) < log_order(self.log.last()) && !self.can_supply(now.mono, last);
         self.is_member()
             && self.is_healthy(now.mono)
             && !self.is_frozen()
@@ -329,7 +329,7 @@ impl OrderedReplica {
     /// Steps down, because this primary cannot commit anything (rule "check quorum").
     pub(in crate::ordered) fn give_up_epoch(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.step_down("the primary lost the majority", effects);
-        self.marked = Epoch::ZERO;
+        self.claimed_epoch = Epoch::ZERO;
         // Store what this primary has acknowledged, so that its last entries cause no loss certificate after a crash.
         self.persist_hard_state(effects);
         self.backup.election_timeout_until = now.mono + self.options.retry_after;

@@ -14,9 +14,9 @@
 //! chosen log ends in a later epoch, the primary of that epoch already held the entry when it appended its no-op.
 
 use crate::contract::{Effect, Header};
-use crate::ordered::backup::makes_sense;
+use crate::ordered::backup::is_well_formed;
 use crate::ordered::body::Body;
-use crate::ordered::campaign::advanced;
+use crate::ordered::campaign::log_order;
 use crate::ordered::core::OrderedReplica;
 use crate::ordered::snapshot::{FROM_VOTER, Outgoing};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
@@ -68,13 +68,13 @@ impl OrderedReplica {
             return false;
         };
         let own = self.log.last();
-        let ahead = election.votes.iter().filter(|(_, last)| advanced(*last) > advanced(own));
+        let ahead = election.votes.iter().filter(|(_, last)| log_order(*last) > log_order(own));
         // Prefer a voter that is already sending a snapshot to this replica, because that voter resends lost chunks
         // only on request. The preference must end with the transfer. Otherwise this replica could switch between two
         // voters forever, each time overwriting the entries of one with those of the other.
         let incomplete = self.backup.incoming.as_ref().filter(|incoming| !incoming.is_complete);
         let sending = incomplete.map(|incoming| incoming.source.0);
-        let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, advanced(*last))) else {
+        let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, log_order(*last))) else {
             return false;
         };
         if self.mode() != Mode::Paxos {
@@ -119,7 +119,7 @@ impl OrderedReplica {
         entries: &[Entry],
         effects: &mut Vec<Effect>,
     ) {
-        if !self.has_vote_of(from, header) || !makes_sense(header, previous, entries) || !self.log.holds(previous) {
+        if !self.has_vote_of(from, header) || !is_well_formed(header, previous, entries) || !self.log.holds(previous) {
             return;
         }
         let known = entries.iter().take_while(|e| self.log.holds(e.position)).count();

@@ -34,7 +34,7 @@ impl OrderedReplica {
             CasOutcome::Won(record) => {
                 // A write that cancels a change to `sync` elects no primary. An earlier incarnation has led that epoch.
                 if record.primary == Some(self.me.node) && !record.leaving_votes {
-                    self.won = self.won.max(record.epoch);
+                    self.won_epoch = self.won_epoch.max(record.epoch);
                 }
                 if let Some(primary) = &mut self.primary {
                     primary.to_sync.store_accepted = Some(now.mono);

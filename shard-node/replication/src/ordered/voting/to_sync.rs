@@ -138,7 +138,7 @@ impl OrderedReplica {
         self.hard.epoch = next.epoch;
         self.hard.voted = None;
         // A primary that stepped down for the failed election must not lead its epoch again.
-        self.marked = Epoch::ZERO;
+        self.claimed_epoch = Epoch::ZERO;
         self.backup.enter_epoch(next.epoch, now.mono + self.options.grace);
     }
 }

@@ -20,14 +20,14 @@ const GONE_WITHIN: Time = 3 * SEC;
 const PROPERTY: &str = "time to live (expiry without writes)";
 
 /// Returns the history without the operations on the time-to-live keys.
-pub(super) fn without(history: &History) -> History {
+pub(super) fn without_expiring_keys(history: &History) -> History {
     let judged = history.operations().iter();
     judged.filter(|operation| !operation.key.starts_with(PREFIX.as_bytes())).cloned().collect()
 }
 
 /// Writes a value with a time to live in each group, and waits until the value has expired and reads no longer return
 /// it.
-pub(super) fn values_go(world: &mut World, due: Time) {
+pub(super) fn check_values_expire(world: &mut World, due: Time) {
     let keys = keys(&world.plan);
     for (group, key) in &keys {
         world.insist("progress (a write with a time to live)", due, |lane, now, until, process| {

@@ -8,10 +8,10 @@
 //! 1. **The request was never sent.** tonic reports a failed connection attempt as a [`ConnectError`] in the error's
 //!    chain of sources. A request waits for its connection before any part of it is sent. A request is sent twice only
 //!    if etcd rejected its token (`is_stale_token`), and etcd does that before it proposes anything.
-//! 2. **etcd returned a known message.** etcd's messages begin with `etcdserver: `. `SAID` lists the messages that
-//!    every release since 3.4 returns before it proposes a write, or instead of applying the write. Some checks, for
-//!    example of leases and permissions, run only when etcd applies a proposal. These checks run before any change and
-//!    have the same result on all members.
+//! 2. **etcd returned a known message.** etcd's messages begin with `etcdserver: `. `KNOWN_MESSAGES` lists the messages
+//!    that every release since 3.4 returns before it proposes a write, or instead of applying the write. Some checks,
+//!    for example of leases and permissions, run only when etcd applies a proposal. These checks run before any change
+//!    and have the same result on all members.
 //!
 //! All other errors leave the outcome unknown. This includes the following errors, although some look like rejections:
 //! - `etcdserver: mvcc: database space exceeded`: etcd returns this text in two cases that a client cannot distinguish.
@@ -34,7 +34,7 @@ use tonic::{ConnectError, Status};
 
 /// What an error reveals about a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum ErrorClass {
     /// The request never left this process. It can be sent again.
     NotSent,
     /// etcd rejected the write, but may accept it later. Nothing was applied.
@@ -48,61 +48,61 @@ pub enum Fate {
 }
 
 /// Messages of etcd that prove that a write was not applied and never will be.
-const SAID: [(&str, Fate); 17] = [
+const KNOWN_MESSAGES: [(&str, ErrorClass); 17] = [
     // etcd's request validation returns these before it proposes the write.
-    ("etcdserver: key is not provided", Fate::Never),
-    ("etcdserver: duplicate key given in txn request", Fate::Never),
-    ("etcdserver: too many operations in txn request", Fate::Never),
-    ("etcdserver: request is too large", Fate::Never),
-    ("etcdserver: too large lease TTL", Fate::Never),
-    ("etcdserver: value is provided", Fate::Never),
-    ("etcdserver: lease is provided", Fate::Never),
+    ("etcdserver: key is not provided", ErrorClass::Never),
+    ("etcdserver: duplicate key given in txn request", ErrorClass::Never),
+    ("etcdserver: too many operations in txn request", ErrorClass::Never),
+    ("etcdserver: request is too large", ErrorClass::Never),
+    ("etcdserver: too large lease TTL", ErrorClass::Never),
+    ("etcdserver: value is provided", ErrorClass::Never),
+    ("etcdserver: lease is provided", ErrorClass::Never),
     // etcd returns these before it proposes the write, for a temporary reason: the request requires a leader
     // (`hasleader`) and there is none, or etcd has too many unapplied proposals.
-    ("etcdserver: no leader", Fate::NotNow),
-    ("etcdserver: not capable", Fate::NotNow),
-    ("etcdserver: too many requests", Fate::NotNow),
+    ("etcdserver: no leader", ErrorClass::NotNow),
+    ("etcdserver: not capable", ErrorClass::NotNow),
+    ("etcdserver: too many requests", ErrorClass::NotNow),
     // Authentication and authorization errors. etcd makes these checks before it proposes the write, or before it
     // applies any part of a transaction.
-    ("etcdserver: invalid auth token", Fate::NotNow),
-    ("etcdserver: revision of auth store is old", Fate::NotNow),
-    ("etcdserver: user name is empty", Fate::NotNow),
-    ("etcdserver: permission denied", Fate::NotNow),
-    ("etcdserver: authentication failed, invalid user ID or password", Fate::NotNow),
+    ("etcdserver: invalid auth token", ErrorClass::NotNow),
+    ("etcdserver: revision of auth store is old", ErrorClass::NotNow),
+    ("etcdserver: user name is empty", ErrorClass::NotNow),
+    ("etcdserver: permission denied", ErrorClass::NotNow),
+    ("etcdserver: authentication failed, invalid user ID or password", ErrorClass::NotNow),
     // etcd checks all operations of a transaction before it applies the first one.
-    ("etcdserver: requested lease not found", Fate::NoLease),
-    ("lease not found", Fate::NoLease),
+    ("etcdserver: requested lease not found", ErrorClass::NoLease),
+    ("lease not found", ErrorClass::NoLease),
 ];
 
 /// Classifies an error.
 #[must_use]
-pub fn fate_of(error: &Error) -> Fate {
+pub fn classify(error: &Error) -> ErrorClass {
     match error {
-        Error::GRpcStatus(status) => fate_of_status(status),
+        Error::GRpcStatus(status) => classify_status(status),
         // `etcd-client` reports the renewal of an unknown lease as a `LeaseKeepAliveError` with the text "lease not
         // found". etcd itself responds with a time to live of 0. Every other `LeaseKeepAliveError` comes from the
         // client's internal channels.
         Error::LeaseKeepAliveError(said) => {
-            said_by_etcd(said).filter(|fate| *fate == Fate::NoLease).unwrap_or(Fate::Unknown)
+            classify_message(said).filter(|class| *class == ErrorClass::NoLease).unwrap_or(ErrorClass::Unknown)
         }
         // The client detects these errors before it sends anything.
-        Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::InvalidMetadataValue(_) => Fate::Never,
-        _ => Fate::Unknown,
+        Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::InvalidMetadataValue(_) => ErrorClass::Never,
+        _ => ErrorClass::Unknown,
     }
 }
 
-fn fate_of_status(status: &Status) -> Fate {
+fn classify_status(status: &Status) -> ErrorClass {
     if never_left(status) {
-        return Fate::NotSent;
+        return ErrorClass::NotSent;
     }
     match status.message().starts_with("etcdserver: ") {
-        true => said_by_etcd(status.message()).unwrap_or(Fate::Unknown),
-        false => Fate::Unknown,
+        true => classify_message(status.message()).unwrap_or(ErrorClass::Unknown),
+        false => ErrorClass::Unknown,
     }
 }
 
-fn said_by_etcd(message: &str) -> Option<Fate> {
-    SAID.iter().find(|(said, _)| *said == message).map(|(_, fate)| *fate)
+fn classify_message(message: &str) -> Option<ErrorClass> {
+    KNOWN_MESSAGES.iter().find(|(said, _)| *said == message).map(|(_, class)| *class)
 }
 
 /// Error messages with which etcd rejects a stale token. A token is stale if it has expired, predates the last change
@@ -146,10 +146,10 @@ pub(crate) fn of_read(error: &Error) -> MetadataError {
 /// Converts the error of a write. A missing lease maps to `Unavailable`, so a caller that needs `NoSuchLease` must
 /// check for that case first.
 pub(crate) fn of_write(error: &Error) -> MetadataError {
-    match fate_of(error) {
-        Fate::NotSent | Fate::NotNow | Fate::NoLease => MetadataError::Unavailable(explained(error)),
-        Fate::Never => MetadataError::Invalid(explained(error)),
-        Fate::Unknown => MetadataError::Unknown(explained(error)),
+    match classify(error) {
+        ErrorClass::NotSent | ErrorClass::NotNow | ErrorClass::NoLease => MetadataError::Unavailable(explained(error)),
+        ErrorClass::Never => MetadataError::Invalid(explained(error)),
+        ErrorClass::Unknown => MetadataError::Unknown(explained(error)),
     }
 }
 
@@ -181,7 +181,7 @@ mod tests {
     fn a_status_code_alone_does_not_prove_that_nothing_was_applied() {
         for code in (0..=16).map(Code::from) {
             for message in ["", "transport error", "no leader", "permission denied"] {
-                assert_eq!(fate_of(&status(code, message)), Fate::Unknown, "{code:?} {message}");
+                assert_eq!(classify(&status(code, message)), ErrorClass::Unknown, "{code:?} {message}");
             }
         }
     }
@@ -200,19 +200,19 @@ mod tests {
             // A made-up message that only starts like a known one. It must not count as a rejection.
             (Code::InvalidArgument, "etcdserver: no leader today"),
         ] {
-            assert_eq!(fate_of(&status(code, message)), Fate::Unknown, "{message}");
+            assert_eq!(classify(&status(code, message)), ErrorClass::Unknown, "{message}");
         }
-        assert_eq!(fate_of(&Error::LeaseKeepAliveError("channel closed".into())), Fate::Unknown);
-        assert_eq!(fate_of(&Error::WatchError("failed to create lease keeper".into())), Fate::Unknown);
+        assert_eq!(classify(&Error::LeaseKeepAliveError("channel closed".into())), ErrorClass::Unknown);
+        assert_eq!(classify(&Error::WatchError("failed to create lease keeper".into())), ErrorClass::Unknown);
     }
 
     #[test]
     fn known_messages_of_etcd_determine_the_outcome() {
-        for (said, fate) in SAID.iter().filter(|(said, _)| said.starts_with("etcdserver: ")) {
-            assert_eq!(fate_of(&status(Code::Unknown, said)), *fate, "{said}");
+        for (said, class) in KNOWN_MESSAGES.iter().filter(|(said, _)| said.starts_with("etcdserver: ")) {
+            assert_eq!(classify(&status(Code::Unknown, said)), *class, "{said}");
         }
         let gone = Error::LeaseKeepAliveError("lease not found".into());
-        assert_eq!(fate_of(&gone), Fate::NoLease);
+        assert_eq!(classify(&gone), ErrorClass::NoLease);
     }
 
     #[test]
@@ -220,10 +220,10 @@ mod tests {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let status = Status::from_error(Box::new(ConnectError(Box::new(refused))));
         let error = Error::GRpcStatus(status);
-        assert_eq!(fate_of(&error), Fate::NotSent);
+        assert_eq!(classify(&error), ErrorClass::NotSent);
         assert!(explained(&error).contains("connection refused"), "{}", explained(&error));
         let broken = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         let error = Error::GRpcStatus(Status::from_error(Box::new(broken)));
-        assert_eq!(fate_of(&error), Fate::Unknown);
+        assert_eq!(classify(&error), ErrorClass::Unknown);
     }
 }
