@@ -17,22 +17,21 @@ pub trait Script {
     fn run(&mut self, command: &str) -> Result<Vec<String>, String>;
 }
 
-/// The golden test scripts of a protocol core: all `testscripts/*.txt` files of its crate.
+/// The golden scripts of a folder.
 #[derive(Debug)]
-pub struct Stories {
-    paths: Vec<PathBuf>,
+pub struct Scripts {
+    /// The `.txt` files, sorted by name.
+    pub paths: Vec<PathBuf>,
 }
 
-impl Stories {
-    /// Finds the scripts of a crate, sorted by name. `package` is its `env!("CARGO_MANIFEST_DIR")`.
+impl Scripts {
+    /// Finds the scripts of a folder.
     ///
     /// # Panics
     /// The folder cannot be read.
-    #[must_use]
-    pub fn of(package: &str) -> Self {
-        let folder = Path::new(package).join("testscripts");
-        let files = std::fs::read_dir(&folder).expect("the folder `testscripts` must be readable");
-        let mut paths: Vec<_> = files.map(|f| f.expect("the folder `testscripts` must be readable").path()).collect();
+    pub fn in_folder(folder: &str) -> Self {
+        let files = std::fs::read_dir(folder).and_then(|files| files.map(|file| Ok(file?.path())).collect());
+        let mut paths: Vec<PathBuf> = files.unwrap_or_else(|error| panic!("cannot list {folder}: {error}"));
         paths.retain(|p| p.extension().is_some_and(|e| e == "txt"));
         paths.sort();
         Self { paths }
@@ -42,13 +41,20 @@ impl Stories {
     ///
     /// # Panics
     /// The output of a script differs, or there are no scripts.
-    pub fn hold<S: Script>(&self, script: impl Fn() -> S) {
-        assert!(!self.paths.is_empty(), "the folder `testscripts` has no scripts");
+    pub fn check<S: Script>(&self, script: impl Fn() -> S) {
+        self.check_and_inspect(script, |_, _, _| {});
+    }
+
+    /// Like [`Scripts::check`]. Passes the name, the output and the final state of each script to `inspect`.
+    pub fn check_and_inspect<S: Script>(&self, script: impl Fn() -> S, mut inspect: impl FnMut(&str, &str, &S)) {
+        assert!(!self.paths.is_empty(), "the folder has no scripts");
         let update = std::env::var_os("UPDATE_GOLDEN").is_some();
         let mut wrong = Vec::new();
         for path in &self.paths {
             let expected = read(path);
-            let actual = replay(script(), &expected);
+            let mut script = script();
+            let actual = replay(&mut script, &expected);
+            inspect(name(path), &actual, &script);
             if update {
                 std::fs::write(path, &actual).expect("the script must be writable");
             }
@@ -64,23 +70,25 @@ impl Stories {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 
-    /// Runs all scripts against a core with a planted bug. Returns the names of the scripts that detect the bug: their
-    /// output differs from the expected output, or they panic.
-    pub fn changed_by<S: Script>(&self, script: impl Fn() -> S) -> Vec<&str> {
+    /// Returns the name of the first script that detects a planted bug: its output differs, or it panics.
+    pub fn first_changed<S: Script>(&self, script: impl Fn() -> S) -> Option<&str> {
         let differs = |path: &&PathBuf| {
             let expected = read(path);
-            catch_unwind(AssertUnwindSafe(|| replay(script(), &expected))).map_or(true, |actual| actual != expected)
+            !catch_unwind(AssertUnwindSafe(|| replay(&mut script(), &expected))).is_ok_and(|actual| actual == expected)
         };
-        let changed = self.paths.iter().filter(differs);
-        changed.filter_map(|path| path.file_stem()?.to_str()).collect()
+        self.paths.iter().find(differs).map(|path| name(path))
     }
+}
+
+fn name(path: &Path) -> &str {
+    path.file_stem().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 fn read(path: &Path) -> String {
     std::fs::read_to_string(path).expect("the script must be readable")
 }
 
-fn replay(mut script: impl Script, text: &str) -> String {
+fn replay(script: &mut impl Script, text: &str) -> String {
     let mut out = String::new();
     for block in text.split("\n\n").map(str::trim).filter(|b| !b.is_empty()) {
         let commands = block.split("\n---").next().unwrap_or_default();

@@ -1,15 +1,15 @@
 //! Replays the golden scripts in `testscripts`. [`crate::script`] documents their commands.
 
 use crate::script::Script;
-use fulcrum_test_support::golden::Stories;
+use fulcrum_test_support::golden::Scripts;
 
-fn stories() -> Stories {
-    Stories::of(env!("CARGO_MANIFEST_DIR"))
+fn scripts() -> Scripts {
+    Scripts::in_folder(concat!(env!("CARGO_MANIFEST_DIR"), "/testscripts"))
 }
 
 #[test]
 fn scripts_print_their_expected_output() {
-    stories().hold(Script::default);
+    scripts().check(Script::default);
 }
 
 /// Every planted bug must change the output of at least one script.
@@ -17,15 +17,14 @@ fn scripts_print_their_expected_output() {
 #[test]
 fn every_planted_bug_changes_the_output_of_a_script() {
     use fulcrum_types::planted;
-    let stories = stories();
+    let scripts = scripts();
     let mut survivors = Vec::new();
     // Skip `TrustLapsedPauses`, because the scripts make no backup cuts. The next test covers that bug.
     for bug in planted::of("coordinator").filter(|bug| *bug != "TrustLapsedPauses") {
         let _active = planted::activate(bug);
-        let changed = stories.changed_by(Script::default);
-        println!("{bug}: {}", changed.join(" "));
-        if changed.is_empty() {
-            survivors.push(bug);
+        match scripts.first_changed(Script::default) {
+            Some(script) => println!("{bug}: {script}"),
+            None => survivors.push(bug),
         }
     }
     assert!(survivors.is_empty(), "no script detects these planted bugs: {survivors:?}");

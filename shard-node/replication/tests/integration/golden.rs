@@ -1,15 +1,15 @@
 //! Runs the golden scripts in `testscripts`. [`crate::script`] describes their commands.
 
 use crate::script::Script;
-use fulcrum_test_support::golden::Stories;
+use fulcrum_test_support::golden::Scripts;
 
-fn stories() -> Stories {
-    Stories::of(env!("CARGO_MANIFEST_DIR"))
+fn scripts() -> Scripts {
+    Scripts::in_folder(concat!(env!("CARGO_MANIFEST_DIR"), "/testscripts"))
 }
 
 #[test]
 fn golden_scripts_match_their_expected_output() {
-    stories().hold(Script::default);
+    scripts().check(Script::default);
 }
 
 /// Each planted bug changes the output of at least one script.
@@ -17,14 +17,13 @@ fn golden_scripts_match_their_expected_output() {
 #[test]
 fn each_planted_bug_changes_a_golden_script() {
     use fulcrum_types::planted;
-    let stories = stories();
+    let scripts = scripts();
     let mut survivors = Vec::new();
     for bug in planted::of("ordered") {
         let _active = planted::activate(bug);
-        let changed = stories.changed_by(Script::default);
-        println!("{bug:<26} {}", changed.join(" "));
-        if changed.is_empty() {
-            survivors.push(bug);
+        match scripts.first_changed(Script::default) {
+            Some(script) => println!("{bug}: {script}"),
+            None => survivors.push(bug),
         }
     }
     assert!(survivors.is_empty(), "no golden script finds {survivors:?}");

@@ -1,9 +1,10 @@
 //! Runs the scripts in `testscripts/anomalies`, one for each anomaly of transactions.
 
-use crate::story;
+use crate::story::{Story, scripts};
 
 #[test]
 fn anomaly_scripts_print_their_expected_output() {
-    let stories = story::run_scripts("anomalies", |_, _, _| Ok(()));
-    assert!(stories >= 7, "each of the 7 anomalies needs a script, found {stories}");
+    let scripts = scripts("anomalies");
+    scripts.check(Story::new);
+    assert!(scripts.paths.len() >= 7, "each of the 7 anomalies needs a script");
 }

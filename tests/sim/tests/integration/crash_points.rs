@@ -1,7 +1,7 @@
 //! Runs the scripts in `testscripts/crash_points`. Each row of the crash point table in `docs/reference/transactions.md` needs at
 //! least one script. The script's file name starts with the name of the row.
 
-use crate::story;
+use crate::story::{Story, scripts};
 use fulcrum_sim::sim::transactions::rows::ROWS;
 use std::collections::BTreeSet;
 
@@ -13,19 +13,14 @@ fn row(name: &str) -> &str {
 #[test]
 fn crash_point_scripts_print_their_expected_output() {
     let mut reported = BTreeSet::new();
-    story::run_scripts("crash_points", |path, printed, world| {
-        let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
+    scripts("crash_points").check_and_inspect(Story::new, |name, printed, story| {
         let of = row(name).to_uppercase();
         // Check that the script hit the crash point that its file name claims. The actual crash point is derived from
         // the groups' transaction records at the time of the crash.
-        if !world.record.rows.keys().any(|hit| row(hit) == of) {
-            return Err(format!("no crash at this crash point, only at {:?}", world.record.rows));
-        }
-        if !printed.ends_with("all transactions are finished\n") {
-            return Err(format!("the script leaves unfinished transactions:\n{printed}"));
-        }
+        let rows = &story.world.record.rows;
+        assert!(rows.keys().any(|hit| row(hit) == of), "{name}: no crash at this crash point, only at {rows:?}");
+        assert!(printed.ends_with("all transactions are finished\n"), "{name} leaves transactions:\n{printed}");
         reported.insert(of);
-        Ok(())
     });
     let missing: Vec<_> = ROWS.iter().filter(|name| !reported.contains(row(name))).collect();
     assert!(missing.is_empty(), "crash points without a script: {missing:?}");
@@ -61,7 +56,7 @@ fn every_planted_bug_changes_the_output_of_a_script() {
     let bugs = planted::of("participant").chain(planted::of("coordinator"));
     let survives = |bug: &&str| {
         let _active = planted::activate(bug);
-        !story::is_changed("crash_points")
+        scripts("crash_points").first_changed(Story::new).is_none()
     };
     let survivors: Vec<_> = bugs.filter(|bug| !NOT_OF_CRASHES.contains(bug)).filter(survives).collect();
     assert!(survivors.is_empty(), "no script detects these planted bugs: {survivors:?}");

@@ -1,27 +1,27 @@
 //! The same seed must produce the same run, event by event.
 
-use fulcrum_sim::sim::plan::PlanOptions;
+use fulcrum_sim::sim::plan::{PlanOptions, Profile};
+use fulcrum_types::Mode;
 use fulcrum_sim::sim::run::run;
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    // Seed 10 runs `raft` and seed 17 `paxos`.
-    for seed in [2, 3, 10, 17, 34, 111] {
-        let [first, second] = [(); 2].map(|()| run(seed, PlanOptions::default(), false));
-        assert!(first.record.events > 1_000, "seed {seed} has too few events");
-        assert_eq!(first.record.events, second.record.events, "seed {seed}");
-        assert_eq!(first.record.hash(), second.record.hash(), "seed {seed}");
-    }
-}
-
-#[test]
-fn the_same_seed_gives_the_same_trace_with_transactions() {
-    let choice = PlanOptions { transactions: true, ..PlanOptions::default() };
-    for seed in [2, 3, 34, 111] {
-        let [first, second] = [(); 2].map(|()| run(seed, choice, false));
-        assert!(first.record.events > 1_000, "seed {seed} has too few events");
-        assert_eq!(first.record.events, second.record.events, "seed {seed}");
-        assert_eq!(first.record.hash(), second.record.hash(), "seed {seed}");
+    let plain = PlanOptions::default();
+    let kinds: [(PlanOptions, &[u64]); 4] = [
+        // Seed 10 runs `raft` and seed 17 `paxos`.
+        (plain, &[2, 3, 10, 17, 34, 111]),
+        (PlanOptions { transactions: true, ..plain }, &[2, 3, 34, 111]),
+        (PlanOptions { moves: true, ..plain }, &[2, 3]),
+        (PlanOptions { mode: Some(Mode::Leaderless), profile: Profile::Swarm, ..plain }, &[1, 2, 3]),
+    ];
+    for (choice, seeds) in kinds {
+        for seed in seeds {
+            let [first, second] = [(); 2].map(|()| run(*seed, choice, false));
+            assert_eq!(first.failure, None, "seed {seed} of {choice:?}");
+            let [first, second] = [first.record, second.record];
+            assert!(first.events > 1_000, "seed {seed} of {choice:?} has too few events");
+            assert_eq!((first.events, first.hash()), (second.events, second.hash()), "seed {seed} of {choice:?}");
+        }
     }
 }
 

@@ -32,10 +32,3 @@ fn nearly_all_requests_succeed_without_faults() {
     }
 }
 
-#[test]
-fn the_same_seed_gives_the_same_trace() {
-    for seed in 1..=3 {
-        let [first, second] = [(); 2].map(|()| passing(seed, Profile::Swarm).record);
-        assert_eq!((first.events, first.hash()), (second.events, second.hash()));
-    }
-}

@@ -1,19 +1,16 @@
-//! Runs with slot moves must be repeatable, and must reach the situations that their checks are about.
+//! Runs with slot moves must reach the situations that their checks are about.
 
 use fulcrum_sim::sim::moves::{CANCELLED, FINISHED, KEY_MOVED, MOVED_OUTCOME, NEW_HOME};
 use fulcrum_sim::sim::plan::PlanOptions;
 use fulcrum_sim::sim::pool::Summary;
 use fulcrum_sim::sim::run::run;
 
-fn choice() -> PlanOptions {
-    PlanOptions { moves: true, ..PlanOptions::default() }
-}
 
 #[test]
 fn runs_with_moves_transfer_keys_outcomes_and_home_groups() {
     let mut summary = Summary::default();
     for seed in 1..=40 {
-        let report = run(seed, choice(), false);
+        let report = run(seed, PlanOptions { moves: true, ..PlanOptions::default() }, false);
         assert_eq!(report.failure, None, "seed m{seed}");
         summary.add(report);
     }
@@ -32,10 +29,3 @@ fn runs_with_moves_transfer_keys_outcomes_and_home_groups() {
     }
 }
 
-#[test]
-fn the_same_seed_gives_the_same_trace_with_moves() {
-    for seed in [2, 3] {
-        let [first, second] = [(); 2].map(|()| run(seed, choice(), false));
-        assert_eq!(first.record.hash(), second.record.hash(), "seed m{seed}");
-    }
-}

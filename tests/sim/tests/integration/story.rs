@@ -1,8 +1,7 @@
 //! Runs scripted transaction tests. The scripts run the production code of coordinators and participants on the
 //! simulated network and disks. The only faults are those in the script.
 //!
-//! A block consists of comments (`#`), commands, a line `---` and the expected output. An empty line ends it.
-//! `UPDATE_GOLDEN=1` rewrites the output. Review the difference before you commit it. The keys `x`, `y` and `z` are in
+//! [`fulcrum_test_support::golden`] describes the format. The keys `x`, `y` and `z` are in
 //! different groups, in two keyspaces. Each group has a different primary.
 //!
 //! | command | effect |
@@ -47,8 +46,7 @@ use fulcrum_sim::sim::transactions::{STORY_WAITS, ScriptCall};
 use fulcrum_sim::sim::world::World;
 use fulcrum_types::{Fsync, GroupId, Mode, NodeId, Observed, Priority, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use fulcrum_test_support::golden::{Script, Scripts};
 
 const GROUPS: [&str; 3] = ["x", "y", "z"];
 
@@ -60,8 +58,8 @@ struct Transaction {
     writes: Vec<(Item, Bytes)>,
 }
 
-struct Story {
-    world: World,
+pub struct Story {
+    pub world: World,
     transactions: BTreeMap<String, Transaction>,
     coordinator: usize,
     called: Option<ScriptCall>,
@@ -108,7 +106,7 @@ fn number(word: &str) -> Result<u64, String> {
 }
 
 impl Story {
-    fn new() -> Self {
+    pub fn new() -> Self {
         Self { world: world(), transactions: BTreeMap::new(), coordinator: 0, called: None, sequence: 0 }
     }
 
@@ -131,7 +129,7 @@ impl Story {
         Ok(item)
     }
 
-    fn run(&mut self, command: &str) -> CommandOutput {
+    fn execute(&mut self, command: &str) -> CommandOutput {
         let (command, mishaps) = command.split_once(", ").unwrap_or((command, ""));
         let mishaps: Vec<&str> = mishaps.split(", ").filter(|mishap| !mishap.is_empty()).collect();
         let words: Vec<&str> = command.split(' ').collect();
@@ -173,68 +171,14 @@ fn text(seen: &Observed) -> String {
     value.unwrap_or_else(|| "nothing".into())
 }
 
-fn replay(text: &str) -> (String, World) {
-    let mut story = Story::new();
-    let mut out = String::new();
-    for block in text.split("\n\n").map(str::trim).filter(|block| !block.is_empty()) {
-        let commands = block.split("\n---").next().unwrap_or_default();
-        let _ = writeln!(out, "{commands}");
-        let mut printed = Vec::new();
-        for command in commands.lines().filter(|line| !line.starts_with('#')) {
-            match story.run(command) {
-                Ok(lines) => printed.extend(lines),
-                Err(error) => printed.push(format!("error: {command}: {error}")),
-            }
-        }
-        if let Some(failure) = &story.world.failure {
-            printed.push(format!("error: {failure:?}"));
-        }
-        if !printed.is_empty() {
-            let _ = writeln!(out, "---\n{}", printed.join("\n"));
-        }
-        out.push('\n');
+impl Script for Story {
+    fn run(&mut self, command: &str) -> CommandOutput {
+        let printed = self.execute(command)?;
+        self.world.failure.as_ref().map_or(Ok(printed), |failure| Err(format!("{failure:?}")))
     }
-    (out.trim_end().to_string() + "\n", story.world)
 }
 
-fn stories(folder: &str) -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testscripts").join(folder);
-    let files = std::fs::read_dir(&folder).unwrap();
-    let mut paths: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    paths.sort();
-    paths
-}
-
-/// Returns whether the active planted bug changes the output of any script in the folder.
-#[cfg(planted)]
-pub fn is_changed(folder: &str) -> bool {
-    let differs = |path: &PathBuf| {
-        let expected = std::fs::read_to_string(path).unwrap();
-        std::panic::catch_unwind(|| replay(&expected)).map_or(true, |(printed, _)| printed != expected)
-    };
-    stories(folder).iter().any(differs)
-}
-
-/// Runs all scripts of a folder. Their output must match the files, and `check` must succeed. Returns the number of
-/// scripts.
-pub fn run_scripts(folder: &str, mut check: impl FnMut(&Path, &str, &World) -> Result<(), String>) -> usize {
-    let paths = stories(folder);
-    let mut wrong = Vec::new();
-    for path in &paths {
-        let expected = std::fs::read_to_string(path).unwrap();
-        let (printed, world) = replay(&expected);
-        if printed.contains("error:") {
-            wrong.push(format!("{}:\n{printed}", path.display()));
-        }
-        if let Err(reason) = check(path, &printed, &world) {
-            wrong.push(format!("{}: {reason}", path.display()));
-        }
-        if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            std::fs::write(path, &printed).unwrap();
-        } else if printed != expected {
-            wrong.push(format!("{}:\n{printed}", path.display()));
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    paths.len()
+/// Returns the scripts of a folder in `testscripts`.
+pub fn scripts(folder: &str) -> Scripts {
+    Scripts::in_folder(&format!("{}/testscripts/{folder}", env!("CARGO_MANIFEST_DIR")))
 }
