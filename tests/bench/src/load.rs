@@ -21,24 +21,6 @@ pub(crate) fn with_latencies(load: Load, mut latencies: Vec<u32>) -> Load {
     Load { p50_us: f64::from(at(0.50)), p99_us: f64::from(at(0.99)), slowest_us: f64::from(at(1.0)), ..load }
 }
 
-/// Pseudorandom numbers that select the keys. They are the same in every run.
-#[derive(Clone, Copy)]
-pub(crate) struct KeyDraw(u64);
-
-impl KeyDraw {
-    pub(crate) fn new(caller: usize) -> Self {
-        Self(caller as u64)
-    }
-
-    /// Returns a number below `bound` (splitmix64).
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -3,8 +3,9 @@
 //! The callers run without a pause through the warm-up and the measured interval. Only calls that complete within the
 //! interval count.
 
+use fastrand::Rng;
 use super::work::Work;
-use crate::load::{KeyDraw, Load, with_latencies};
+use crate::load::{Load, with_latencies};
 use anyhow::{Context, Result};
 use serde::Serialize;
 use std::cell::{Cell, RefCell};
@@ -21,7 +22,7 @@ const LAST_CALL_WITHIN: Duration = Duration::from_secs(60);
 /// One caller of a system.
 pub(super) trait Caller: 'static {
     /// Sends [`Work::depth`] operations on random keys, then waits for all responses and checks them.
-    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()>;
+    async fn call(&mut self, draw: &mut Rng) -> Result<()>;
 }
 
 /// Parameters of one measurement.
@@ -70,7 +71,7 @@ pub(super) async fn measure<C: Caller>(
     let recorder = Rc::new(Recorder::default());
     let mut tasks = JoinSet::new();
     for (number, caller) in callers.into_iter().enumerate() {
-        tasks.spawn_local(repeat(caller, KeyDraw::new(turn.seed + number), recorder.clone()));
+        tasks.spawn_local(repeat(caller, Rng::with_seed((turn.seed + number) as u64), recorder.clone()));
     }
     sleep(turn.length / 4).await;
     recorder.latencies_us.borrow_mut().clear();
@@ -95,7 +96,7 @@ pub(super) async fn measure<C: Caller>(
     })
 }
 
-async fn repeat<C: Caller>(mut caller: C, mut draw: KeyDraw, recorder: Rc<Recorder>) -> Result<()> {
+async fn repeat<C: Caller>(mut caller: C, mut draw: Rng, recorder: Rc<Recorder>) -> Result<()> {
     while !recorder.stopped.get() {
         let sent = Instant::now();
         caller.call(&mut draw).await?;

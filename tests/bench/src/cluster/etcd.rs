@@ -3,10 +3,10 @@
 //!
 //! The callers share 16 connections to the leader, so that no member forwards requests. Gets are linearizable.
 
+use fastrand::Rng;
 use super::driver::{self, CLIENTS, Caller, Sample, Turn};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
-use crate::load::KeyDraw;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Result, bail, ensure};
 use etcd_client::{Client, KvClient, Txn, TxnOp};
@@ -124,8 +124,8 @@ struct EtcdCaller {
 }
 
 impl Caller for EtcdCaller {
-    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()> {
-        let key = scenario::key(draw.below(self.keys));
+    async fn call(&mut self, draw: &mut Rng) -> Result<()> {
+        let key = scenario::key(draw.u64(..self.keys));
         if self.work.is_get() {
             let got = self.client.get(key, None).await?;
             let found = got.kvs().first().is_some_and(|pair| pair.value().len() == VALUE_BYTES);

@@ -3,13 +3,13 @@
 //! All keyspaces have three replicas and the fsync policy `always`. The callers share 16 clients, and each client sends
 //! its requests through the router. The services use their default settings, unless the environment overrides them.
 
+use fastrand::Rng;
 use super::ClusterOptions;
 use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
 use super::processes::Processes;
 use super::sandbox::{Sandbox, until_ready};
 use super::work::{ACCOUNTS, HOT_ACCOUNTS, Work};
 use crate::Plan;
-use crate::load::KeyDraw;
 use crate::process::{cpu_seconds, cpu_seconds_of, resident_mib_of};
 use crate::scenario::{self, FEW_KEYS, VALUE_BYTES, annotate, balance};
 use anyhow::{Result, ensure};
@@ -184,10 +184,10 @@ struct FulcrumCaller {
 }
 
 impl Caller for FulcrumCaller {
-    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()> {
+    async fn call(&mut self, draw: &mut Rng) -> Result<()> {
         match self.work {
-            Work::Put => scenario::put(&self.keyspace, draw.below(self.keys), self.value.clone()).await,
-            Work::Get => scenario::get(&self.keyspace, draw.below(self.keys)).await,
+            Work::Put => scenario::put(&self.keyspace, draw.u64(..self.keys), self.value.clone()).await,
+            Work::Get => scenario::get(&self.keyspace, draw.u64(..self.keys)).await,
             Work::PipelinedPut => self.pipelined_puts(draw).await,
             Work::PipelinedGet => self.pipelined_gets(draw).await,
             Work::Transfer => self.transfer(draw, ACCOUNTS).await,
@@ -197,10 +197,10 @@ impl Caller for FulcrumCaller {
 }
 
 impl FulcrumCaller {
-    async fn pipelined_puts(&self, draw: &mut KeyDraw) -> Result<()> {
+    async fn pipelined_puts(&self, draw: &mut Rng) -> Result<()> {
         let mut pending = Vec::with_capacity(self.work.depth());
         for _ in 0..self.work.depth() {
-            let put = self.keyspace.put(scenario::key(draw.below(self.keys)), self.value.clone());
+            let put = self.keyspace.put(scenario::key(draw.u64(..self.keys)), self.value.clone());
             pending.push(put.submit(&self.pipeline).await.map_err(annotate)?);
         }
         for response in pending {
@@ -210,10 +210,10 @@ impl FulcrumCaller {
         Ok(())
     }
 
-    async fn pipelined_gets(&self, draw: &mut KeyDraw) -> Result<()> {
+    async fn pipelined_gets(&self, draw: &mut Rng) -> Result<()> {
         let mut pending = Vec::with_capacity(self.work.depth());
         for _ in 0..self.work.depth() {
-            let get = self.keyspace.get(scenario::key(draw.below(self.keys)));
+            let get = self.keyspace.get(scenario::key(draw.u64(..self.keys)));
             pending.push(get.submit(&self.pipeline).await.map_err(annotate)?);
         }
         for response in pending {
@@ -225,8 +225,8 @@ impl FulcrumCaller {
     }
 
     /// Draws two of the first `accounts` accounts. Reads both balances in one round, then writes both.
-    async fn transfer(&self, draw: &mut KeyDraw, accounts: u64) -> Result<()> {
-        let (from, to) = (&scenario::key(draw.below(accounts)), &scenario::key(draw.below(accounts)));
+    async fn transfer(&self, draw: &mut Rng, accounts: u64) -> Result<()> {
+        let (from, to) = (&scenario::key(draw.u64(..accounts)), &scenario::key(draw.u64(..accounts)));
         self.client
             .transactions()
             .attempts(u32::MAX)

@@ -3,12 +3,13 @@
 //! All keyspaces receive the same calls of one client. Each caller writes only its own keys, and the client sends the
 //! context of the previous write. No write therefore creates a sibling. A get that finds siblings fails the scenario.
 
+use fastrand::Rng;
 use super::driver::{self, Caller, Turn};
 use super::processes::Processes;
 use super::work::Work;
 use super::{ClusterOptions, with_processes};
 use crate::Plan;
-use crate::load::{KeyDraw, Load};
+use crate::load::Load;
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, CALLERS};
 use anyhow::Result;
@@ -115,7 +116,7 @@ struct KeyOwner {
 }
 
 impl Caller for KeyOwner {
-    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()> {
+    async fn call(&mut self, draw: &mut Rng) -> Result<()> {
         let key = own_key(self.number, draw);
         match self.reads {
             true => scenario::get(&self.keyspace, key).await,
@@ -124,8 +125,8 @@ impl Caller for KeyOwner {
     }
 }
 
-fn own_key(caller: usize, draw: &mut KeyDraw) -> u64 {
-    caller as u64 * KEYS_PER_CALLER + draw.below(KEYS_PER_CALLER)
+fn own_key(caller: usize, draw: &mut Rng) -> u64 {
+    caller as u64 * KEYS_PER_CALLER + draw.u64(..KEYS_PER_CALLER)
 }
 
 /// Writes to all keyspaces at once, first without a fault and then while a node is killed with SIGKILL.
@@ -158,7 +159,7 @@ async fn slowest_put_ms(keyspace: &Keyspace) -> Result<f64> {
 }
 
 async fn slowest_put(keyspace: &Keyspace, writer: usize) -> Result<Duration> {
-    let (began, mut draw, mut slowest) = (Instant::now(), KeyDraw::new(writer), Duration::ZERO);
+    let (began, mut draw, mut slowest) = (Instant::now(), Rng::with_seed(writer as u64), Duration::ZERO);
     while began.elapsed() < WRITE_FOR {
         let sent = Instant::now();
         scenario::put(keyspace, own_key(writer, &mut draw), scenario::value()).await?;

@@ -5,11 +5,11 @@
 //! the same time. The second runs `COMMIT PREPARED` on both. The caller does not store its decision, which favours
 //! PostgreSQL. Connections stay open between rounds, because a new backend process starts with empty caches.
 
+use fastrand::Rng;
 use super::driver::{self, Caller, Sample, Turn};
 use super::postgres_protocol::{Connection, USER};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::{ACCOUNTS, CASES, Work};
-use crate::load::KeyDraw;
 use anyhow::{Result, ensure};
 use fulcrum_test_support::process::{Process, Signal, search_path};
 use rustix::process::geteuid;
@@ -175,11 +175,11 @@ impl Session {
 }
 
 impl Caller for Rc<Mutex<Session>> {
-    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()> {
+    async fn call(&mut self, draw: &mut Rng) -> Result<()> {
         let mut session = self.lock().await;
         let id = session.number;
         let [debit, credit] = [-1, 1].map(|amount: i64| {
-            let account = draw.below(ACCOUNTS);
+            let account = draw.u64(..ACCOUNTS);
             format!("BEGIN; EXECUTE adjust({account}, {amount}); PREPARE TRANSACTION '{id}'")
         });
         session.round_trip(&debit, &credit).await?;

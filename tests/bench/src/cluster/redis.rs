@@ -5,11 +5,11 @@
 //! ends with `WAIT 2`, in the same write. `WAIT` confirms that both replicas received the commands, but not that they
 //! synced them. The servers take no snapshots and do not rewrite their append-only files.
 
+use fastrand::Rng;
 use super::driver::{self, Caller, Sample, Turn};
 use super::redis_protocol::{Connection, Reply, command};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
-use crate::load::KeyDraw;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
 use fulcrum_test_support::process::Process;
@@ -183,9 +183,9 @@ struct RedisCaller {
 }
 
 impl Caller for RedisCaller {
-    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()> {
+    async fn call(&mut self, draw: &mut Rng) -> Result<()> {
         let keys = &self.keys;
-        let numbers = (0..self.work.depth()).map(|_| keys[draw.below(keys.len() as u64) as usize]);
+        let numbers = (0..self.work.depth()).map(|_| keys[draw.usize(..keys.len())]);
         if self.work.is_get() {
             get_all(&mut self.connection, numbers).await
         } else {

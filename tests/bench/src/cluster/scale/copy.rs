@@ -1,10 +1,10 @@
 //! Measures the rate of a move between two idle groups, beside the rate of the disk.
 
+use fastrand::Rng;
 use super::rows::ms;
 use super::{KEYSPACE, REPLICAS, ScaleOptions, Verdict, moves};
 use crate::cluster::processes::Processes;
 use crate::cluster::sandbox::Sandbox;
-use crate::load::KeyDraw;
 use crate::report::{Bar, Row};
 use crate::scenario::{self, annotate};
 use anyhow::{Context, Result};
@@ -85,11 +85,8 @@ fn written_bytes(processes: &Processes) -> Option<u64> {
 
 /// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
 fn value(number: u64, size: u64) -> Bytes {
-    let mut draw = KeyDraw::new(number as usize);
     let mut bytes = vec![0; size as usize];
-    for word in bytes.chunks_exact_mut(8) {
-        word.copy_from_slice(&draw.below(u64::MAX).to_le_bytes());
-    }
+    Rng::with_seed(number).fill(&mut bytes);
     bytes.into()
 }
 

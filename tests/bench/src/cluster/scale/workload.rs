@@ -3,8 +3,8 @@
 //! Writes and transfers form an open loop: they start on schedule, even if earlier ones are still in flight. A latency
 //! counts from the scheduled time, so a stall of the generator does not hide a stall of the cluster.
 
+use fastrand::Rng;
 use super::ledger::{Ledger, PREFIX, Violation};
-use crate::load::KeyDraw;
 use crate::scenario::{self, annotate, balance};
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -59,7 +59,7 @@ struct LoadContext {
     keys: u64,
     begun: Instant,
     is_over: Cell<bool>,
-    draw: RefCell<KeyDraw>,
+    draw: RefCell<Rng>,
     observed: RefCell<Observations>,
 }
 
@@ -85,7 +85,7 @@ impl Workload {
             keys,
             begun: Instant::now(),
             is_over: Cell::new(false),
-            draw: RefCell::new(KeyDraw::new(0)),
+            draw: RefCell::new(Rng::with_seed(0)),
             observed: RefCell::new(Observations {
                 ledger: Ledger::new(keys as usize),
                 writes: Vec::new(),
@@ -138,7 +138,7 @@ impl Workload {
 
 impl LoadContext {
     fn below(&self, bound: u64) -> u64 {
-        self.draw.borrow_mut().below(bound)
+        self.draw.borrow_mut().u64(..bound)
     }
 
     fn now_ns(&self) -> u64 {
