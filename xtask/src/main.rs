@@ -7,6 +7,7 @@
 //! Reading order: [`tasks`] implements the most common commands, [`report`] prints their steps, [`policy`] and [`tidy`]
 //! contain the checks of the repository.
 
+mod suite;
 mod tasks;
 
 mod mutants;

@@ -8,6 +8,7 @@ use anyhow::{Result, bail};
 
 use crate::etcd::{self, Etcd};
 use crate::report::Report;
+use crate::suite::{Job, Suite, in_idle_time};
 use crate::workspace::{Metadata, cargo, root, target};
 use crate::{mutants, policy, process, tidy};
 
@@ -41,33 +42,34 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
         Ok(0)
     })?;
     let copy = mutants::plant()?;
-    let mut built = 1;
+    let mut suite = None;
     report.step("build", || {
-        built = process::run(mutants::cargo(&copy, &ALL_TESTS).arg("--no-run"))?;
-        Ok(built)
+        let flags = ["--no-run", "--message-format", "json-render-diagnostics"];
+        let messages = process::output_of(mutants::cargo(&copy, &ALL_TESTS).args(flags))?;
+        suite = Some(Suite::of(&String::from_utf8_lossy(&messages), &copy));
+        Ok(0)
     })?;
-    if built != 0 {
+    let Some(Suite { mut timed, mut computing }) = suite else {
         return Ok(report.finish());
-    }
-    let simulations = simulations(seeds);
+    };
+    timed.push(("doctests".to_owned(), mutants::cargo(&copy, &[&ALL_TESTS[..], &["--doc"]].concat())));
+    computing.extend(simulations(seeds));
+    let (names, commands): (Vec<_>, Vec<_>) = computing.into_iter().unzip();
     let (finished, results) = mpsc::channel();
     thread::scope(|scope| {
-        let simulations = &simulations;
-        scope.spawn(move || {
-            let mut results = simulations.iter().map(|(binary, flags)| run_in_idle_time(binary, flags));
-            results.try_for_each(|result| finished.send(result)).is_ok()
-        });
-        report.step("unit and end-to-end tests", || {
-            let mut tests = mutants::cargo(&copy, &ALL_TESTS);
+        scope
+            .spawn(move || commands.into_iter().map(run_silently).try_for_each(|result| finished.send(result)).is_ok());
+        for (name, mut command) in timed {
             if left_out.is_some() {
-                tests.env(etcd::VARIABLE, etcd::WITHOUT);
+                command.env(etcd::VARIABLE, etcd::WITHOUT);
             }
-            process::run_observed(tests.arg("--no-fail-fast"), |line| totals.add(line))
-        })?;
-        simulations.iter().try_for_each(|(binary, flags)| {
-            report.step(&format!("{} {flags}", binary.name), || {
+            report.step(&name, || process::run_observed(&mut command, |line| totals.add(line)))?;
+        }
+        names.iter().try_for_each(|name| {
+            report.step(name, || {
                 let (code, output) = results.recv()??;
                 print!("{output}");
+                output.lines().for_each(|line| totals.add(line));
                 Ok(code)
             })
         })
@@ -80,8 +82,8 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     Ok(code)
 }
 
-/// The simulations of `cargo xtask test`, each with its flags.
-fn simulations(seeds: u64) -> Vec<(Binary, String)> {
+/// The simulations of `cargo xtask test`.
+fn simulations(seeds: u64) -> impl Iterator<Item = Job> {
     let kinds = ["", "--mode raft ", "--mode paxos ", "--transactions "];
     let mut all = Vec::from(kinds.map(|kind| (SIM, format!("{kind}--seeds {seeds}"))));
     // Runs with slot moves are short, and a rare order of events needs more of them.
@@ -89,18 +91,18 @@ fn simulations(seeds: u64) -> Vec<(Binary, String)> {
     all.push((SIM, format!("--mode leaderless --seeds {seeds}")));
     // The conformance suite runs with only 10 seeds, because the simulations before it already run the same checks.
     all.extend([(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())]);
-    all
+    all.into_iter().map(|(binary, flags)| {
+        // Run the binary directly. `cargo run` would recompile it and its dependencies with different features.
+        let mut command = in_idle_time(&target().join("debug").join(binary.name));
+        command.args(flags.split(' '));
+        (format!("{} {flags}", binary.name), command)
+    })
 }
 
-/// Runs a simulation at the lowest priority, and returns its exit code and output. Many other tests wait for timers,
-/// so simulations can use the idle cores without delaying those tests.
-fn run_in_idle_time(binary: &Binary, flags: &str) -> Result<(u8, String)> {
+/// Runs a command, and returns its exit code and output.
+fn run_silently(mut command: Command) -> Result<(u8, String)> {
     let log = tempfile::NamedTempFile::new()?;
-    let mut program = Command::new("nice");
-    // Run the binary directly. `cargo run` would recompile it and its dependencies with different features.
-    program.args(["-n", "19"]).arg(target().join("debug").join(binary.name));
-    program.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
-    let code = process::run(program.args(flags.split(' ')))?;
+    let code = process::run(command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?))?;
     Ok((code, String::from_utf8_lossy(&std::fs::read(log.path())?).into_owned()))
 }
 

@@ -21,7 +21,6 @@ pub(crate) fn with_latencies(load: Load, mut latencies: Vec<u32>) -> Load {
     Load { p50_us: f64::from(at(0.50)), p99_us: f64::from(at(0.99)), slowest_us: f64::from(at(1.0)), ..load }
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

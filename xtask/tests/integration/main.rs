@@ -84,8 +84,8 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     // The simulations run beside the other tests, so the order between the two varies.
     let calls = xtask.calls();
     let (tests, simulations): (Vec<_>, Vec<_>) =
-        calls[1..].iter().partition(|call| call.starts_with("test --workspace"));
-    assert_eq!(tests.len(), 1, "{calls:?}");
+        calls[1..].iter().partition(|call| call.contains("--test-threads") || call.ends_with("--doc"));
+    assert_eq!(tests.len(), 2, "{calls:?}");
     let programs = [
         "--seeds 100",
         "--mode raft --seeds 100",
@@ -99,7 +99,8 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     assert_eq!(simulations, programs);
     let shown = String::from_utf8_lossy(&output.stdout);
     assert!(shown.contains("NOT RUN: the tests that need etcd"), "{shown}");
-    assert_eq!(shown.lines().last(), Some("3 passed, 1 failed, 2 ignored"), "{shown}");
+    // Each of the 10 programs has printed the same result.
+    assert_eq!(shown.lines().last(), Some("30 passed, 10 failed, 20 ignored"), "{shown}");
 }
 
 #[test]

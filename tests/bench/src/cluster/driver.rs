@@ -3,10 +3,10 @@
 //! The callers run without a pause through the warm-up and the measured interval. Only calls that complete within the
 //! interval count.
 
-use fastrand::Rng;
 use super::work::Work;
 use crate::load::{Load, with_latencies};
 use anyhow::{Context, Result};
+use fastrand::Rng;
 use serde::Serialize;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

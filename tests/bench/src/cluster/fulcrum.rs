@@ -3,7 +3,6 @@
 //! All keyspaces have three replicas and the fsync policy `always`. The callers share 16 clients, and each client sends
 //! its requests through the router. The services use their default settings, unless the environment overrides them.
 
-use fastrand::Rng;
 use super::ClusterOptions;
 use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
 use super::processes::Processes;
@@ -14,6 +13,7 @@ use crate::process::{cpu_seconds, cpu_seconds_of, resident_mib_of};
 use crate::scenario::{self, FEW_KEYS, VALUE_BYTES, annotate, balance};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_client::{Client, Config, Keyspace, Pipeline, Range};
 use futures::TryStreamExt;
 use futures::future::try_join_all;

@@ -3,7 +3,6 @@
 //! All keyspaces receive the same calls of one client. Each caller writes only its own keys, and the client sends the
 //! context of the previous write. No write therefore creates a sibling. A get that finds siblings fails the scenario.
 
-use fastrand::Rng;
 use super::driver::{self, Caller, Turn};
 use super::processes::Processes;
 use super::work::Work;
@@ -13,6 +12,7 @@ use crate::load::Load;
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, CALLERS};
 use anyhow::Result;
+use fastrand::Rng;
 use fulcrum_client::{Client, Keyspace, KeyspaceSpec, Level, Mode};
 use futures::future::try_join_all;
 use std::time::Duration;

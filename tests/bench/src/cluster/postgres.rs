@@ -5,12 +5,12 @@
 //! the same time. The second runs `COMMIT PREPARED` on both. The caller does not store its decision, which favours
 //! PostgreSQL. Connections stay open between rounds, because a new backend process starts with empty caches.
 
-use fastrand::Rng;
 use super::driver::{self, Caller, Sample, Turn};
 use super::postgres_protocol::{Connection, USER};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::{ACCOUNTS, CASES, Work};
 use anyhow::{Result, ensure};
+use fastrand::Rng;
 use fulcrum_test_support::process::{Process, Signal, search_path};
 use rustix::process::geteuid;
 use std::path::{Path, PathBuf};

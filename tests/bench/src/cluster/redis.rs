@@ -5,13 +5,13 @@
 //! ends with `WAIT 2`, in the same write. `WAIT` confirms that both replicas received the commands, but not that they
 //! synced them. The servers take no snapshots and do not rewrite their append-only files.
 
-use fastrand::Rng;
 use super::driver::{self, Caller, Sample, Turn};
 use super::redis_protocol::{Connection, Reply, command};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
+use fastrand::Rng;
 use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;
 use std::path::Path;

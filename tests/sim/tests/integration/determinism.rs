@@ -1,8 +1,8 @@
 //! The same seed must produce the same run, event by event.
 
 use fulcrum_sim::sim::plan::{PlanOptions, Profile};
-use fulcrum_types::Mode;
 use fulcrum_sim::sim::run::run;
+use fulcrum_types::Mode;
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {

@@ -31,4 +31,3 @@ fn nearly_all_requests_succeed_without_faults() {
         assert!(tally.ok > 4 * (tally.failed + tally.unknown), "seed {seed}: {tally:?}");
     }
 }
-

@@ -5,7 +5,6 @@ use fulcrum_sim::sim::plan::PlanOptions;
 use fulcrum_sim::sim::pool::Summary;
 use fulcrum_sim::sim::run::run;
 
-
 #[test]
 fn runs_with_moves_transfer_keys_outcomes_and_home_groups() {
     let mut summary = Summary::default();
@@ -28,4 +27,3 @@ fn runs_with_moves_transfer_keys_outcomes_and_home_groups() {
         assert!(count >= least, "'{event}' occurred only {count} times");
     }
 }
-

@@ -44,9 +44,9 @@ use fulcrum_sim::sim::time::{MS, SEC};
 use fulcrum_sim::sim::transactions::workload::Item;
 use fulcrum_sim::sim::transactions::{STORY_WAITS, ScriptCall};
 use fulcrum_sim::sim::world::World;
+use fulcrum_test_support::golden::{Script, Scripts};
 use fulcrum_types::{Fsync, GroupId, Mode, NodeId, Observed, Priority, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
-use fulcrum_test_support::golden::{Script, Scripts};
 
 const GROUPS: [&str; 3] = ["x", "y", "z"];
 

@@ -1,6 +1,5 @@
 //! Measures the rate of a move between two idle groups, beside the rate of the disk.
 
-use fastrand::Rng;
 use super::rows::ms;
 use super::{KEYSPACE, REPLICAS, ScaleOptions, Verdict, moves};
 use crate::cluster::processes::Processes;
@@ -9,6 +8,7 @@ use crate::report::{Bar, Row};
 use crate::scenario::{self, annotate};
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_client::{Keyspace, Mode, Mutation, Range, WriteOp};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::fs::File;

@@ -3,11 +3,11 @@
 //! Writes and transfers form an open loop: they start on schedule, even if earlier ones are still in flight. A latency
 //! counts from the scheduled time, so a stall of the generator does not hide a stall of the cluster.
 
-use fastrand::Rng;
 use super::ledger::{Ledger, PREFIX, Violation};
 use crate::scenario::{self, annotate, balance};
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_checker::{Call, ClientLog, History, Outcome, Seen, ValueId, linearizability};
 use fulcrum_client::{ChangeKind, Client, Condition, Error, Keyspace, Level, Range, Version, WatchEvent, WatchEvents};
 use fulcrum_cluster::{Partitioning, slot_of};
