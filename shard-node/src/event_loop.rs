@@ -10,51 +10,22 @@
 use crate::disk::DiskWatch;
 use crate::effects::Effects;
 use crate::event::{Event, Output};
-use crate::failover_history::PastFailover;
 use crate::inbox::{Inbox, InboxBatch, Notice, Submission};
-use crate::kv::state_machine::VersionBases;
+use crate::inquiry::{Inquiry, NodeHealth};
 use crate::metrics::{NodeMetrics, RequestLabels};
 use crate::node::{GroupStatus, Node, NodeStatus};
-use crate::storage::{BatchDone, Certificate, StorageError};
+use crate::storage::BatchDone;
 use crate::transport::Network;
 use fulcrum_api::Clock;
-use fulcrum_types::{BootId, GroupId, Mono, NodeId, Now, Operation};
-use std::collections::BTreeMap;
+use fulcrum_types::{Mono, NodeId, Now, Operation};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 /// Number of requests after which the event loop sends the responses of finished reads, without waiting for the end of
 /// the iteration.
 const REQUESTS_PER_RELEASE: usize = 64;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
-
-/// A query about the node itself.
-pub(crate) enum Inquiry {
-    /// State of the node and its replicas.
-    Status(oneshot::Sender<(NodeStatus, Vec<GroupStatus>)>),
-    /// Health of the disk, recent failovers, and counters for operators.
-    Health(oneshot::Sender<NodeHealth>),
-    /// Lowest and highest replicated time among the node's groups, in milliseconds.
-    GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
-    /// Loss certificates stored on the node, of one group or of all groups.
-    Certificates(Option<GroupId>, oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
-    /// The node's incarnation, and the number of records that it has added to its loss certificates since its start.
-    CertificatesVersion(oneshot::Sender<(BootId, u64)>),
-    /// Version bases of the node's replicas.
-    VersionBases(oneshot::Sender<BTreeMap<GroupId, VersionBases>>),
-}
-
-/// The part of a node's status that the event loop keeps, outside of [`Node`].
-pub(crate) struct NodeHealth {
-    pub(crate) now: Mono,
-    pub(crate) disk_healthy: bool,
-    /// Oldest first.
-    pub(crate) failovers: Vec<PastFailover>,
-    /// How often a commit waited only for one peer, by peer.
-    pub(crate) commit_waits: BTreeMap<NodeId, u64>,
-    pub(crate) invalid_aborts: u64,
-}
 
 /// Why the loop ended.
 #[derive(Clone, Debug, PartialEq, Eq)]

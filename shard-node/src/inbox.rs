@@ -10,7 +10,7 @@
 //! The inbox never drops completion events or operator commands. Their number is bounded by the operations in flight.
 
 use crate::event::{Event, RequestId};
-use crate::event_loop::Inquiry;
+use crate::inquiry::Inquiry;
 use crate::traces::Traced;
 use fulcrum_replication::Message;
 use fulcrum_server::fair_queue::{FairQueue, Ticket};

@@ -45,10 +45,10 @@ pub(crate) use apply::open_machine;
 pub(crate) use cuts::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
 pub(crate) use hot_slots::HotSlots;
 
+use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::StateMachine;
 use crate::log::{LogEvent, ReplicaFault, ReplicatedLog};
-use crate::node::NodeContext;
 use crate::storage::BatchId;
 use cuts::Cuts;
 use expiry_tick::ExpiryTicker;

@@ -16,10 +16,10 @@ mod moves;
 mod records;
 mod status;
 
+use crate::context::NodeContext;
 use crate::event::{Observation, Output, RequestId};
 use crate::kv::{Forgotten, HotSlots, Tick};
 use crate::log::{ReplicaFault, durability};
-use crate::node::NodeContext;
 use crate::storage::{BatchId, Durability, GroupStore, OpenedGroup};
 use admission::{LargeGets, PendingRequest};
 use foldhash::fast::RandomState;

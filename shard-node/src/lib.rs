@@ -21,11 +21,14 @@ mod kv;
 mod leaderless;
 
 mod cluster;
+mod context;
 mod disk;
 mod effects;
 mod event_loop;
 mod failover_history;
 mod failpoints;
+mod group_status;
+mod inquiry;
 mod listen;
 mod log;
 mod memory;

@@ -19,26 +19,23 @@
 //! disk fails, the node answers all requests with errors, acknowledges nothing more and asks to be stopped
 //! ([`Output::Fatal`]).
 
-mod context;
 mod disk_version;
 mod hosted;
 mod hosting;
 mod leaving;
 mod quiescence;
 mod readiness;
-mod requests;
 mod restart;
-mod settings;
 mod status;
 #[cfg(test)]
 mod tests;
-mod write_latencies;
 
+pub use crate::context::NodeSettings;
 pub use crate::disk::DiskSpace;
-pub(crate) use context::NodeContext;
-pub use settings::NodeSettings;
-pub use status::{GroupStatus, NodeStatus, TransactionsStatus, Unfinished};
+pub use crate::group_status::{GroupStatus, TransactionsStatus};
+pub use status::{NodeStatus, Unfinished};
 
+use crate::context::NodeContext;
 use crate::event::{Event, Output, RequestId};
 use crate::kv::{Forgotten, Tick};
 use crate::log::ReplicaFault;

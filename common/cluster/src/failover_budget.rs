@@ -9,7 +9,7 @@
 //! options. Groups in `raft` and `paxos` have no such pauses.
 //!
 //! The timers are implemented in `in_sync/{election,membership,failover_backoff}.rs` and `voting/election.rs` under
-//! `shard-node/replication/src/ordered`. `shard-node/src/node/settings.rs` passes the configured values to that code.
+//! `shard-node/replication/src/ordered`. `shard-node/src/context/settings.rs` passes the configured values there.
 
 use crate::keyspace::{CAMPAIGN_INTERVAL, KeyspaceOptions};
 use fulcrum_types::Mode;

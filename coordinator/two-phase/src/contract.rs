@@ -6,8 +6,8 @@ mod options;
 mod plan;
 mod status;
 
-pub use effect::{CallId, Effect, Ended, Observation, Phase, Reply};
-pub use input::{Input, RequestId};
+pub use effect::{Effect, Ended, Observation, Phase, Reply};
+pub use input::{CallId, Input, RequestId};
 pub use options::Options;
 pub use plan::{Plan, PlannedPart, PlannedRead, Shape};
 pub use status::Status;

@@ -7,9 +7,10 @@ mod options;
 mod quiescence;
 mod status;
 
-pub use effect::{Answered, Divergence, Effect, LogChange, ProposalError, ReadError, ReadPermit, SnapshotMeta};
+pub use effect::{Answered, Divergence, Effect, LogChange, ProposalError, ReadError, ReadPermit};
 pub use input::{
-    CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, Restored, SnapshotChunk, TransferId,
+    CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, Restored, SnapshotChunk, SnapshotMeta,
+    TransferId,
 };
 pub use message::{Header, Message};
 pub use options::{Options, SlowLimits};

@@ -3,10 +3,10 @@
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind};
 use super::transactions::Arrival;
+use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::encode_writes;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};

@@ -1,10 +1,10 @@
 //! Applies committed entries and delivers their outcomes to the waiting requests.
 
 use super::KeyValueService;
+use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::kv::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine, TransactionEvent};
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use crate::storage::{Generation, StorageError};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_types::{GroupId, Index, LogPosition, Now, RequestError};

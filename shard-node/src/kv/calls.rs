@@ -1,9 +1,9 @@
 //! Calls to other groups.
 
 use super::KeyValueService;
+use crate::context::NodeContext;
 use crate::event::{CallId, Output};
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use fulcrum_types::{Answered, Now, Operation, Participant, RequestError, TransactionId, TransactionOperation};
 use std::time::Duration;
 

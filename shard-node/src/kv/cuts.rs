@@ -17,9 +17,9 @@
 
 use super::KeyValueService;
 use super::transactions::{Arrival, check_ids};
+use crate::context::NodeContext;
 use crate::kv::state_machine::{Command, page, verdicts};
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use crate::storage::{Generation, StoreSnapshot};
 use fulcrum_types::{
     Answer, Answered, CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, LogPosition, Mono, PAUSE_FOREVER,

@@ -14,8 +14,8 @@
 //! clients, and the next entry removes them.
 
 use super::KeyValueService;
+use crate::context::NodeContext;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use fulcrum_types::{GroupId, Index, Mono, Now, ReplicatedTime};
 use std::time::Duration;
 

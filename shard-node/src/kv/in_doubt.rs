@@ -11,7 +11,7 @@
 
 use super::KeyValueService;
 use super::calls::CallPurpose;
-use crate::node::NodeContext;
+use crate::context::NodeContext;
 use fulcrum_types::{
     AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, Now, RequestError, Resolution, TransactionAnswer,
     TransactionId, TransactionOperation, Verdict,

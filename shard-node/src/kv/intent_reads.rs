@@ -26,10 +26,10 @@ use super::calls::CallPurpose;
 use super::in_doubt::verdict_of;
 use super::pending_reads::PendingRead;
 use super::read_table::{EvaluatedRead, Read, ReadKind, TransactionRead};
+use crate::context::NodeContext;
 use crate::event::{CallId, RequestId};
 use crate::kv::state_machine::Intent;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{
     AbortCause, Answer, Answered, Level, Now, Query, RequestError, TransactionAnswer, TransactionId,

@@ -23,9 +23,9 @@
 
 use super::KeyValueService;
 use super::lock_queue::{Claim, LockWaiter, keys_of_writer};
+use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
 use crate::kv::state_machine::{ApplyOutcome, Command, LockKeys};
-use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_types::{Mono, Now, RequestError, TransactionAnswer, TransactionId, Vote};
 use std::time::Duration;

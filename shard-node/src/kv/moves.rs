@@ -9,9 +9,9 @@
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind, TransactionRead};
 use super::transactions::{Arrival, invalid};
+use crate::context::NodeContext;
 use crate::kv::state_machine::{ApplyOutcome, Command, StateMachine, check_records};
 use crate::log::{ReplicaFault, ReplicatedLog};
-use crate::node::NodeContext;
 use crate::storage::Durability;
 use fulcrum_types::{
     Answer, ChangesQuery, Mono, MoveAnswer, MoveOperation, MoveRequest, MoveState, MoveStep, Now, Query, RequestError,

@@ -29,6 +29,7 @@ mod coalesced;
 mod cut;
 mod due;
 mod moves;
+mod place;
 mod read;
 mod retry;
 #[cfg(test)]
@@ -61,7 +62,8 @@ use fulcrum_types::{
     TransactionAnswer, TransactionId, WriteOutcome,
 };
 use moves::Ownership;
-use retry::{Place, RetryTable};
+use place::Place;
+use retry::RetryTable;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 use transactions::{Moment, Table};

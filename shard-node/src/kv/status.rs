@@ -2,8 +2,8 @@
 
 use super::KeyValueService;
 use crate::event::RequestId;
+use crate::group_status::{GroupStatus, TransactionsStatus};
 use crate::kv::state_machine::StateMachine;
-use crate::node::{GroupStatus, TransactionsStatus};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Idle, Status};
 use fulcrum_types::{LogPosition, Mono, NodeId, Now, ReplicatedTime, Role};

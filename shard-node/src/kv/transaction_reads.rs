@@ -4,9 +4,9 @@
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind, TransactionRead};
 use super::transactions::{Arrival, invalid};
+use crate::context::NodeContext;
 use crate::kv::state_machine::ApplyRejection;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};

@@ -7,8 +7,8 @@ use super::in_doubt::InDoubt;
 use super::lock_queue::LockQueue;
 use super::pending_reads::PendingReads;
 use super::unresolved::UnresolvedCommits;
+use crate::context::NodeContext;
 use crate::event::CallId;
-use crate::node::NodeContext;
 use fulcrum_types::{Now, RequestError, TransactionId, Verdict};
 use std::collections::BTreeMap;
 

@@ -5,10 +5,10 @@
 //! it.
 
 use super::KeyValueService;
+use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::Command;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_cluster::key::{validate_key, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};

@@ -7,8 +7,8 @@
 
 use super::KeyValueService;
 use super::calls::{ANSWER_WITHIN, CallPurpose};
+use crate::context::NodeContext;
 use crate::kv::state_machine::Command;
-use crate::node::NodeContext;
 use fulcrum_types::{
     Answer, Answered, Mono, Now, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
     TransactionOperation, Verdict,

@@ -22,10 +22,10 @@
 
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind};
+use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::{ApplyError, changes_of, ownership_change_of, resets_slots};
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use fulcrum_types::{
     Answer, Change, ChangeKind, ChangesQuery, Cursor, Index, Mono, Now, OwnershipChange, Query, ReplicatedTime,
     RequestError,

@@ -10,10 +10,10 @@
 use super::KeyValueService;
 use super::moves::move_answer;
 use super::write_table::{Acknowledged, CompleteWrite, OrderedWrite, PendingWrite};
+use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::{ApplyOutcome, Command};
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_replication::{Proposal, ProposalError, ProposalId};
 use fulcrum_types::{

@@ -2,10 +2,10 @@
 //! was not applied.
 
 use super::LeaderlessService;
+use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
 use crate::kv::scan_bounds;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::key::{validate_keys, validate_writes};

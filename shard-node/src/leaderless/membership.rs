@@ -7,9 +7,9 @@
 //! or no longer accept them.
 
 use super::LeaderlessService;
+use crate::context::NodeContext;
 use crate::event::{Observation, Output};
 use crate::log::{ReplicaFault, durability};
-use crate::node::NodeContext;
 use crate::storage::{BatchId, Durability};
 use fulcrum_replication::leaderless::{Input, Status};
 use fulcrum_replication::{CasId, CasOutcome, HardState, LogChange};

@@ -20,9 +20,9 @@ mod touched;
 pub(super) use touched::TouchedKeys;
 
 use super::LeaderlessService;
+use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use barrier::{Barrier, HeldProbe};
 use bytes::Bytes;
 use destination::Incoming;

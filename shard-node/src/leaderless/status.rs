@@ -1,8 +1,9 @@
 //! What the service reports about its replica.
 
 use super::LeaderlessService;
+use crate::context::NodeContext;
 use crate::event::Observation;
-use crate::node::{GroupStatus, NodeContext, TransactionsStatus};
+use crate::group_status::{GroupStatus, TransactionsStatus};
 use crate::storage::{Record, StorageError, Store};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Table};

@@ -1,7 +1,7 @@
 //! What a node reports about itself and its replicas, for status, metrics and checks.
 
-use super::Node;
 use super::hosted::HostedReplica;
+use super::{GroupStatus, Node};
 use crate::disk::DiskSpace;
 use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
@@ -11,12 +11,8 @@ use bytes::Bytes;
 use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
-use fulcrum_types::{
-    BootId, DataSize, GroupId, Index, KeyspaceId, MapVersion, Mode, Mono, NodeId, Now, Participant, Traffic,
-    TransactionId, Verdict,
-};
+use fulcrum_types::{BootId, GroupId, Index, MapVersion, Mono, NodeId, Now, Participant, TransactionId, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,48 +43,6 @@ pub struct NodeStatus {
     pub fatal: Option<String>,
     /// The configured initial and maximum pause between two failovers of one group.
     pub failover_pauses: FailoverPauses,
-}
-
-/// The status of a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupStatus {
-    /// The group.
-    pub group: GroupId,
-    /// The group's keyspace.
-    pub keyspace: KeyspaceId,
-    /// The keyspace's name.
-    pub name: String,
-    /// The keyspace's mode.
-    pub mode: Mode,
-    /// A write is accepted only if at least this many replicas are in sync.
-    pub min_in_sync: u32,
-    /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
-    pub missing_voters: Vec<NodeId>,
-    /// Status of the protocol core.
-    pub core: Status,
-    /// How much data the replica holds, as of the last entry applied.
-    pub size: DataSize,
-    /// The requests that the replica has served recently.
-    pub traffic: Traffic,
-    /// The group's transactions.
-    pub transactions: TransactionsStatus,
-    /// Status of the core of a leaderless replica. `core` then summarises it.
-    pub leaderless: Option<leaderless::Status>,
-}
-
-/// Transaction statistics of a replica. All fields except `locked_keys` are known only on the primary.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TransactionsStatus {
-    /// Transactions that are prepared here and have no known decision yet.
-    pub in_doubt: usize,
-    /// Age of the oldest in-doubt transaction, measured from when this primary started to track it.
-    pub oldest: Duration,
-    /// Transactions that were committed here and that some participants may not have resolved.
-    pub unresolved: usize,
-    /// Number of locked keys.
-    pub locked_keys: usize,
-    /// Number of requests that wait for locks.
-    pub waiting: usize,
 }
 
 /// The unfinished transactions in a replica's state. Available on backups and learners as well as on the primary.

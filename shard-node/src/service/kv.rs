@@ -4,7 +4,7 @@
 use super::convert::{self, Frame};
 use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::{ServiceContext, asked_by, respond};
-use crate::event_loop::Inquiry;
+use crate::inquiry::Inquiry;
 use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::wire::Malformed;

@@ -1,15 +1,11 @@
 //! The effects of a coordinator's core.
 
-use super::input::RequestId;
+use super::input::{CallId, RequestId};
 use fulcrum_types::{
     AbortCause, CommittedPart, GroupId, Mono, Observations, Participant, Receipt, RequestError, TransactionId,
     TransactionOperation, TransactionState, Version,
 };
 use std::time::Duration;
-
-/// Identifies a call to a group. The core never uses an id twice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CallId(pub u64);
 
 /// An action that the core asks the event loop to perform. Effects are executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]

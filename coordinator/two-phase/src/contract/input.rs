@@ -1,12 +1,15 @@
 //! The inputs of a coordinator's core.
 
-use super::effect::CallId;
 use super::plan::{Plan, PlannedRead};
 use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, Slot, TransactionId};
 
 /// Identifies a client's request and its reply. The caller never uses an id twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
+
+/// Identifies a call to a group. The core never uses an id twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallId(pub u64);
 
 /// An input of the core.
 #[derive(Clone, Debug)]

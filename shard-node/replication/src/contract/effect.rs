@@ -1,25 +1,13 @@
 //! Effects: everything that a core can ask its runner to do.
 
-use super::input::{CasId, ProposalId, ReadId, SnapshotChunk, TransferId};
+use super::input::{CasId, ProposalId, ReadId, SnapshotChunk, SnapshotMeta, TransferId};
 use super::message::Message;
 use super::status::HardState;
 use fulcrum_types::{
-    ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, Mono, NodeId, Payload, ReplicatedTime,
-    StalenessBasis, WriteId,
+    ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, Mono, NodeId, Payload, StalenessBasis,
+    WriteId,
 };
 use serde::{Deserialize, Serialize};
-
-/// Position, time and history of a snapshot.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotMeta {
-    /// Position of the last entry in the snapshot.
-    pub position: LogPosition,
-    /// Replicated time of that entry.
-    pub time: ReplicatedTime,
-    /// First index of each epoch up to `position`. The core fills this in when it sends the last chunk. A receiver
-    /// needs it to compare its own log with the snapshot (rule "session history").
-    pub epoch_starts: Vec<(Epoch, Index)>,
-}
 
 /// Entries that one replica held and that the surviving history lacks. Part of a loss certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

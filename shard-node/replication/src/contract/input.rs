@@ -1,12 +1,11 @@
 //! Inputs: the events that a runner passes to a core.
 
-use super::effect::SnapshotMeta;
 use super::message::Message;
 use super::status::HardState;
 use bytes::Bytes;
 use fulcrum_types::{
-    BootId, ConfigVersion, DataId, Entry, GroupConfiguration, Index, LogPosition, ModeChange, NodeId, ReplicatedTime,
-    WriteId,
+    BootId, ConfigVersion, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, ModeChange, NodeId,
+    ReplicatedTime, WriteId,
 };
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -105,6 +104,18 @@ pub enum CasOutcome {
     Lost(GroupConfiguration),
     /// The outcome is unknown. The change may have taken effect, or may still do so (rule "joint quorum").
     Unknown,
+}
+
+/// Position, time and history of a snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotMeta {
+    /// Position of the last entry in the snapshot.
+    pub position: LogPosition,
+    /// Replicated time of that entry.
+    pub time: ReplicatedTime,
+    /// First index of each epoch up to `position`. The core fills this in when it sends the last chunk. A receiver
+    /// needs it to compare its own log with the snapshot (rule "session history").
+    pub epoch_starts: Vec<(Epoch, Index)>,
 }
 
 /// A chunk of a snapshot.

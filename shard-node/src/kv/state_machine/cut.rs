@@ -13,7 +13,7 @@
 //! **Out of scope.** Each replica manages its own pinned snapshots (`kv/cuts.rs`).
 
 use super::moves::Ownership;
-use super::retry::Place;
+use super::place::Place;
 use super::transactions::Moment;
 use super::value::Summary;
 use super::{ApplyOutcome, ApplyRejection, StateMachine, read_decoded};

@@ -5,7 +5,7 @@
 //! entry share one version. Each log entry sweeps a bounded number of due records, the same number on every replica.
 //! Until it is swept, an expired value stays stored but invisible.
 
-use super::retry::Place;
+use super::place::Place;
 use super::value::{Content, Summary, ValueRecord};
 use super::{Moment, StateMachine, damaged};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};

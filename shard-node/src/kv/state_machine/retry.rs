@@ -25,11 +25,12 @@ pub(super) use record::{Client, Recorded};
 
 use super::due::NEVER;
 use super::moves::Listed;
+use super::place::Place;
 use super::{ApplyRejection, StateMachine, read_decoded};
-use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
+use crate::storage::{Reader, Space, StateKind, StorageError, Store};
 use bytes::Bytes;
 use fulcrum_types::codec;
-use fulcrum_types::{ClientId, GroupId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome};
+use fulcrum_types::{ClientId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome};
 use record::slot_bit;
 use std::collections::BTreeMap;
 
@@ -59,18 +60,7 @@ pub(super) struct RetryTable {
     changed: BTreeMap<ClientId, Client>,
 }
 
-/// Group and generation of a state's records.
-#[derive(Clone, Copy)]
-pub(super) struct Place {
-    pub(super) group: GroupId,
-    pub(super) generation: Generation,
-}
-
 impl Place {
-    pub(super) fn key(self, kind: StateKind, own: &[u8]) -> Bytes {
-        state_key(self.group, self.generation, kind, own)
-    }
-
     fn client(self, client: ClientId) -> Bytes {
         self.key(StateKind::Client, &client.0.to_be_bytes())
     }

@@ -5,7 +5,7 @@
 //! keys need only summaries. Otherwise one batch of 1,024 deletes would read up to 1 GiB in one step.
 
 use super::damaged;
-use super::retry::Place;
+use super::place::Place;
 use crate::storage::{Reader, Space, StateKind, StorageError};
 use bytes::Bytes;
 use fulcrum_types::codec::{self, Malformed};

@@ -8,8 +8,8 @@
 //! a removed one. The others ignore their messages until their maps are new enough, so they complete no quorum.
 
 use super::super::LeaderlessService;
+use crate::context::NodeContext;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use crate::storage::{BatchId, Durability, Reader, Space, StateKind, state_key};
 use bytes::Bytes;
 use fulcrum_replication::Header;

@@ -7,8 +7,8 @@
 use super::super::LeaderlessService;
 use super::page::{Content, content};
 use super::{Attempt, Outcome, Task, done, rejected};
+use crate::context::NodeContext;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_types::{
     Adoption, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, ReplicatedTime, RequestError,

@@ -2,8 +2,8 @@
 
 use super::super::LeaderlessService;
 use super::{Attempt, Outcome, Task, done, is_over};
+use crate::context::NodeContext;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_types::{MoveRequest, MoveState, MoveStep, SlotSet};
 

@@ -3,8 +3,8 @@
 use super::super::LeaderlessService;
 use super::page::{Budget, position, put_mark, put_object, slot_of, split_position};
 use super::{Attempt, Outcome, Task, done, is_over};
+use crate::context::NodeContext;
 use crate::log::ReplicaFault;
-use crate::node::NodeContext;
 use crate::storage::{BYTES_PER_WORK, Record};
 use bytes::{Bytes, BytesMut};
 use fulcrum_replication::leaderless::{Request, Table};

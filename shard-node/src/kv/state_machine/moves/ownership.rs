@@ -1,6 +1,6 @@
 //! The record of a group's slots and of its current move.
 
-use crate::kv::state_machine::retry::Place;
+use crate::kv::state_machine::place::Place;
 use crate::kv::state_machine::{VersionBases, read_decoded};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;

@@ -5,7 +5,7 @@ use super::locks::{Locks, Mode};
 use super::record::{Committed, Prepared, TransactionRecord};
 use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::first_due;
-use crate::kv::state_machine::retry::Place;
+use crate::kv::state_machine::place::Place;
 use crate::storage::{Reader, Space, StateKind, StorageError, state_range};
 use fulcrum_types::{AbortCause, TransactionId};
 use std::collections::BTreeMap;

@@ -14,7 +14,7 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }
 
@@ -34,7 +34,7 @@ impl Requests {
     }
 
     /// Removes one request that has passed its deadline.
-    pub(super) fn expired(&mut self, now: Mono) -> Option<(RequestId, GroupId)> {
+    pub(crate) fn expired(&mut self, now: Mono) -> Option<(RequestId, GroupId)> {
         let (deadline, id) = *self.deadlines.first()?;
         if deadline > now {
             return None;
@@ -60,7 +60,7 @@ impl PendingCalls {
     }
 
     /// Removes a call that was answered. Returns the group that made it.
-    pub(super) fn close(&mut self, call: CallId) -> Option<GroupId> {
+    pub(crate) fn close(&mut self, call: CallId) -> Option<GroupId> {
         self.callers.remove(&call)
     }
 }

@@ -1,8 +1,11 @@
 //! The parts of a node that its replicas share.
 
-use super::requests::{PendingCalls, Requests};
-use super::settings::NodeSettings;
-use super::write_latencies::WriteLatencies;
+mod requests;
+mod settings;
+mod write_latencies;
+
+pub use settings::NodeSettings;
+
 use crate::event::{Observation, Output, RequestId};
 use crate::log::NodeIo;
 use crate::storage::Store;
@@ -11,7 +14,9 @@ use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ProposalId;
 use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, Mono, RequestError};
+use requests::{PendingCalls, Requests};
 use std::sync::Arc;
+use write_latencies::WriteLatencies;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
 /// the two kinds of id do not collide.
@@ -48,7 +53,7 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
-    pub(super) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
+    pub(crate) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
         Self {
             io: NodeIo { node: settings.node, store, out: Vec::new() },
             cache_share: settings.cache_bytes,
@@ -66,7 +71,7 @@ impl NodeContext {
     }
 
     /// Runs the checks that do not depend on the request's group: map version, keyspace, deadline and the node's load.
-    pub(super) fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
+    pub(crate) fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
         let map_version = self.map_version();
         let Some(map) = &self.map else {
             return Err(RequestError::NotReady);

@@ -1,0 +1,47 @@
+//! What a replica reports about itself, for status, metrics and checks.
+
+use fulcrum_replication::{Status, leaderless};
+use fulcrum_types::{DataSize, GroupId, KeyspaceId, Mode, NodeId, Traffic};
+use std::time::Duration;
+
+/// The status of a replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupStatus {
+    /// The group.
+    pub group: GroupId,
+    /// The group's keyspace.
+    pub keyspace: KeyspaceId,
+    /// The keyspace's name.
+    pub name: String,
+    /// The keyspace's mode.
+    pub mode: Mode,
+    /// A write is accepted only if at least this many replicas are in sync.
+    pub min_in_sync: u32,
+    /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
+    pub missing_voters: Vec<NodeId>,
+    /// Status of the protocol core.
+    pub core: Status,
+    /// How much data the replica holds, as of the last entry applied.
+    pub size: DataSize,
+    /// The requests that the replica has served recently.
+    pub traffic: Traffic,
+    /// The group's transactions.
+    pub transactions: TransactionsStatus,
+    /// Status of the core of a leaderless replica. `core` then summarises it.
+    pub leaderless: Option<leaderless::Status>,
+}
+
+/// Transaction statistics of a replica. All fields except `locked_keys` are known only on the primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransactionsStatus {
+    /// Transactions that are prepared here and have no known decision yet.
+    pub in_doubt: usize,
+    /// Age of the oldest in-doubt transaction, measured from when this primary started to track it.
+    pub oldest: Duration,
+    /// Transactions that were committed here and that some participants may not have resolved.
+    pub unresolved: usize,
+    /// Number of locked keys.
+    pub locked_keys: usize,
+    /// Number of requests that wait for locks.
+    pub waiting: usize,
+}

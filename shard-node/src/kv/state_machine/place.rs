@@ -1,0 +1,18 @@
+//! The location of a state in the store.
+
+use crate::storage::{Generation, StateKind, state_key};
+use bytes::Bytes;
+use fulcrum_types::GroupId;
+
+/// Group and generation of a state's records.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    pub(super) group: GroupId,
+    pub(super) generation: Generation,
+}
+
+impl Place {
+    pub(super) fn key(self, kind: StateKind, own: &[u8]) -> Bytes {
+        state_key(self.group, self.generation, kind, own)
+    }
+}
