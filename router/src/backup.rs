@@ -15,7 +15,7 @@
 mod reader;
 
 use crate::admin::{invalid, store_error};
-use crate::service::unexpected;
+use crate::service::{GROUP_BYTES, charge_call, unexpected};
 use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RoutingTable;
@@ -229,6 +229,7 @@ impl v1::backup_server::Backup for BackupService {
         let permitted = call.permitted(None);
         let work = async {
             let cut = cut_of(request.into_inner().cut)?;
+            charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
             let requests = all_of(&cut, CutStep::Keep { id: cut.id })
                 .into_iter()
                 .map(|(at, keep)| ask(&*self.groups, at, keep, READ_WITHIN));
@@ -254,6 +255,7 @@ impl v1::backup_server::Backup for BackupService {
                 let all = groups_of(&map, &wanted(&map, &[])?);
                 cut.points = all.into_iter().map(|at| (at, CutPoint::default())).collect();
             }
+            charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
             self.end_cut(&cut);
             Ok(Response::new(v1::EndCutResponse {}))
         };

@@ -487,4 +487,4 @@ fn map_of(op: &Op) -> MapVersion {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -9,7 +9,7 @@
 mod merge;
 
 use crate::dispatch::RoutedRequest;
-use crate::service::{KvService, unexpected};
+use crate::service::{GROUP_BYTES, KvService, charge_call, unexpected};
 use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
@@ -30,6 +30,10 @@ const ROUNDS_PER_PAGE: usize = 64;
 
 /// Only this many rounds at the start of a scan are traced. A complete trace of a large scan would be unreadable.
 const ROUNDS_TRACED: u64 = 8;
+
+/// Small responses need no reservation, so a scan pays in advance for this many rows of each group.
+const UNRESERVED_ROWS: u64 = 24;
+const DECODED_ROW_BYTES: usize = 256;
 
 /// The first byte of a resume token says whether the scan continues after the token's key, or at it.
 const RESUME_AFTER: u8 = 1;
@@ -62,6 +66,9 @@ impl Scan {
         let (start, end) = range(request.start, request.end, &request.prefix)?;
         let start = start.max(resume_at(&request.resume_token)?);
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
+        let groups = service.dispatch.table.view().map.groups_of(keyspace.id).count();
+        let rows = limit.min(groups as u64 * UNRESERVED_ROWS) as usize;
+        charge_call(groups * GROUP_BYTES + rows * DECODED_ROW_BYTES)?;
         Ok(Self {
             service,
             keyspace,
@@ -249,6 +256,21 @@ fn resume_at(token: &Bytes) -> Result<Bytes, RequestError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_api::budget::{Account, Pools};
+
+    #[tokio::test]
+    async fn scans_are_rejected_when_their_state_in_the_groups_fills_the_pool() {
+        let (pools, service) = (Pools::new(1 << 20), crate::pipeline::tests::service());
+        let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
+        let request = v1::ScanRequest {
+            keyspace: "k".into(),
+            ..Default::default()
+        };
+        let start = |_| Scan::new(service.clone(), request.clone(), Instant::now()).err();
+        let errors = account.enter(|| [(); 5].map(start));
+        assert_eq!(errors, [None, None, None, None, Some(RequestError::Overloaded)]);
+        assert_eq!(pools.used(), 0, "the charges end with the call");
+    }
 
     #[test]
     fn the_range_of_a_prefix_ends_at_the_next_prefix() {

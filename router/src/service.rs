@@ -29,6 +29,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 const PAGES_AHEAD: usize = 2;
+/// Memory of a call for each group that it asks: the request in flight, an empty buffer and the receipts.
+pub(crate) const GROUP_BYTES: usize = 2 * 1024;
 
 #[derive(Clone)]
 pub(crate) struct KvService {
@@ -84,6 +86,13 @@ impl KvService {
         let result = answered.await;
         end(span, result)
     }
+}
+
+/// Charges `bytes` to the current call, until the call and its requests to groups have ended.
+pub(crate) fn charge_call(bytes: usize) -> Result<(), RequestError> {
+    let account = Account::current();
+    account.keep(account.admit(bytes)?);
+    Ok(())
 }
 
 /// Returns the newest map version that a session has seen.

@@ -7,7 +7,7 @@ use fulcrum_api::SystemClock;
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::routing::ClusterClock;
 
-fn service() -> KvService {
+pub(crate) fn service() -> KvService {
     let dispatch = dispatch(9).0;
     KvService {
         watches: WatchLimiter::new(dispatch.metrics.clone(), 1),

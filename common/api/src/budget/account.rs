@@ -152,7 +152,10 @@ impl Account {
         self.take(Pool::Responses, bytes.len()).attach(bytes)
     }
 
-    /// Charges bytes of [`Pool::Calls`]. Fails if the pool is full and this connection is among its large holders.
+    /// Charges bytes of [`Pool::Calls`].
+    ///
+    /// # Errors
+    /// The pool is full, and this connection is among its large holders.
     pub fn admit(&self, bytes: usize) -> Result<Charge, RequestError> {
         let Some(Inner { call, .. }) = self.0.as_deref() else {
             return Ok(Charge::default());
