@@ -56,6 +56,8 @@ pub struct LoadOptions {
 pub enum LoadedValues {
     /// Each key gets one value: that of its last record.
     Single,
+    /// Like `Single`, without retries. It is for keyspaces in which an abandoned attempt can replace later writes.
+    Unrepeated,
     /// Consecutive records with the same key become siblings.
     Siblings,
     /// The loader reads each counter, and increments it by the difference to the record. It does not retry a failed
@@ -71,6 +73,16 @@ impl LoadedValues {
             Conflicts::Siblings if !options.mode.is_ordered() => Self::Siblings,
             Conflicts::Counter if !options.mode.is_ordered() => Self::Counters,
             _ => Self::Single,
+        }
+    }
+
+    /// Returns the choice that keeps one record per key, in a keyspace that other clients may be writing to.
+    #[must_use]
+    pub fn without_siblings(options: &KeyspaceOptions) -> Self {
+        match Self::of(options) {
+            Self::Counters => Self::Counters,
+            _ if options.recognises_late_attempts() => Self::Single,
+            _ => Self::Unrepeated,
         }
     }
 }
@@ -242,6 +254,7 @@ struct BatchProgress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteKind {
     Replace,
+    ReplaceOnce,
     AddSiblings,
     SetCounters,
 }
@@ -256,6 +269,7 @@ fn requests(
 ) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
     match values {
         LoadedValues::Single => vec![(WriteKind::Replace, batch)],
+        LoadedValues::Unrepeated => vec![(WriteKind::ReplaceOnce, batch)],
         LoadedValues::Siblings => {
             let mut requests = vec![(WriteKind::Replace, Vec::new())];
             let mut earlier: HashMap<Bytes, usize> = HashMap::new();
@@ -368,7 +382,7 @@ async fn write(
             break;
         }
         let answer = match kind {
-            WriteKind::Replace => keyspace.batch_write(batch.iter().map(put)).await,
+            WriteKind::Replace | WriteKind::ReplaceOnce => keyspace.batch_write(batch.iter().map(put)).await,
             WriteKind::AddSiblings => add_siblings(keyspace, &batch).await,
             WriteKind::SetCounters => set_counters(keyspace, &batch).await,
         };
@@ -496,6 +510,19 @@ mod tests {
         let added = (WriteKind::AddSiblings, 1);
         assert_eq!(sizes, [(WriteKind::Replace, 2), added, added]);
         assert_eq!(batches.next().await.len(), 1);
+    }
+
+    #[test]
+    fn a_record_without_siblings_is_repeated_only_if_write_quorums_overlap() {
+        for (write_quorum, kind) in [(1, WriteKind::ReplaceOnce), (2, WriteKind::Replace)] {
+            let options = KeyspaceOptions {
+                conflicts: Conflicts::LastWriterWins,
+                write_quorum,
+                ..KeyspaceOptions::of(fulcrum_types::Mode::Leaderless, 3)
+            };
+            let values = LoadedValues::without_siblings(&options);
+            assert_eq!(requests(vec![numbered(1, 1)], values, &mut Vec::new())[0].0, kind);
+        }
     }
 
     #[test]

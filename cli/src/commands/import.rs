@@ -98,17 +98,16 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
 /// Returns how the keyspace stores the records. If the options cannot be read, the writes report the error.
 async fn loaded_values(client: &Client, args: &ImportArgs) -> Result<LoadedValues, CliError> {
     let found = client.admin().show_keyspace(&args.keyspace).await;
-    let values = found.as_ref().map(|keyspace| LoadedValues::of(&keyspace.options));
     let what = || format!("cannot import siblings into '{}'", args.keyspace);
-    match (values, args.siblings) {
-        (Ok(LoadedValues::Siblings), true) => Ok(LoadedValues::Siblings),
+    match (&found, args.siblings) {
+        (Ok(keyspace), true) if LoadedValues::of(&keyspace.options) == LoadedValues::Siblings => Ok(LoadedValues::Siblings),
         (Ok(_), true) => {
             let why = "only a leaderless keyspace with `--conflicts siblings` stores siblings; nothing was imported";
             Err(CliError::usage(what(), why).remedy("omit --siblings, so that the last record of each key wins"))
         }
         (Err(error), true) => Err(CliError::client(what(), error)),
-        (Ok(LoadedValues::Counters), false) => Ok(LoadedValues::Counters),
-        (_, false) => Ok(LoadedValues::Single),
+        (Ok(keyspace), false) => Ok(LoadedValues::without_siblings(&keyspace.options)),
+        (Err(_), false) => Ok(LoadedValues::Single),
     }
 }
 
