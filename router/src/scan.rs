@@ -262,10 +262,7 @@ mod tests {
     async fn scans_are_rejected_when_their_state_in_the_groups_fills_the_pool() {
         let (pools, service) = (Pools::new(1 << 20), crate::pipeline::tests::service());
         let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
-        let request = v1::ScanRequest {
-            keyspace: "k".into(),
-            ..Default::default()
-        };
+        let request = v1::ScanRequest { keyspace: "k".into(), ..Default::default() };
         let start = |_| Scan::new(service.clone(), request.clone(), Instant::now()).err();
         let errors = account.enter(|| [(); 5].map(start));
         assert_eq!(errors, [None, None, None, None, Some(RequestError::Overloaded)]);

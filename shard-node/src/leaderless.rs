@@ -21,7 +21,7 @@ use crate::event::{Observation, Output, RequestId};
 use crate::kv::{Forgotten, HotSlots, Tick};
 use crate::log::{ReplicaFault, durability};
 use crate::storage::{BatchId, Durability, GroupStore, OpenedGroup};
-use admission::{LargeGets, PendingRequest};
+use admission::{LargeRequests, PendingRequest};
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
@@ -55,7 +55,8 @@ pub(crate) struct LeaderlessService {
     membership: Membership,
     moves: Moves,
     requests: HashMap<RequestId, PendingRequest, RandomState>,
-    large_gets: LargeGets,
+    large_gets: LargeRequests,
+    large_writes: LargeRequests,
     /// Responses that wait for [`Self::release`], each with the clock reading of its evaluation.
     evaluated_reads: Vec<(RequestId, Mono, Answered)>,
     /// Disk writes of the core that are not durable yet, each with its storage batch, in order.
@@ -104,7 +105,8 @@ impl LeaderlessService {
             membership,
             moves: Moves::default(),
             requests: HashMap::default(),
-            large_gets: LargeGets::default(),
+            large_gets: LargeRequests::default(),
+            large_writes: LargeRequests::default(),
             evaluated_reads: Vec::new(),
             writes: VecDeque::new(),
             synced_timeline: DataId::ZERO,

@@ -100,7 +100,9 @@ async fn loaded_values(client: &Client, args: &ImportArgs) -> Result<LoadedValue
     let found = client.admin().show_keyspace(&args.keyspace).await;
     let what = || format!("cannot import siblings into '{}'", args.keyspace);
     match (&found, args.siblings) {
-        (Ok(keyspace), true) if LoadedValues::of(&keyspace.options) == LoadedValues::Siblings => Ok(LoadedValues::Siblings),
+        (Ok(keyspace), true) if LoadedValues::of(&keyspace.options) == LoadedValues::Siblings => {
+            Ok(LoadedValues::Siblings)
+        }
         (Ok(_), true) => {
             let why = "only a leaderless keyspace with `--conflicts siblings` stores siblings; nothing was imported";
             Err(CliError::usage(what(), why).remedy("omit --siblings, so that the last record of each key wins"))

@@ -56,3 +56,4 @@ pub use contract::*;
 pub use marks::Request;
 pub use memory::MemoryStore;
 pub use object::{Imported, Object};
+pub use rewrites::StoredBytes;

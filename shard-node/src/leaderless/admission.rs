@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::key::{validate_keys, validate_writes};
 use fulcrum_cluster::limits::LARGE_BYTES;
-use fulcrum_replication::leaderless::{self, Input, Reply};
+use fulcrum_replication::leaderless::{self, Input, Reply, StoredBytes};
 use fulcrum_types::{
     Answer, Answered, Epoch, Fsync, GroupRequest, Index, Level, Mode, Mono, MoveAnswer, Now, Operation, Query,
     QuorumReceipt, ReadRequest, Receipt, RequestError, Role, Siblings, Slot, SlotSet, StalenessBasis, WriteRequest,
@@ -19,27 +19,26 @@ use std::time::Duration;
 
 /// The node fails a request this long after its deadline. The core answers earlier, and its error names the cause.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
-/// Limit for the siblings that the writes of one request leave in place.
-const REWRITTEN_BYTES_MAX: usize = 24 * 1024 * 1024;
+/// Limits for the stored data that the writes of one request handle in one step of the event loop.
+const STORED_MAX: StoredBytes = StoredBytes { read: 64 * 1024 * 1024, rewritten: 8 * 1024 * 1024 };
+/// Limit for the large objects of the gets that a replica has started and not answered. Writes have the same limit.
+const LARGE_OBJECTS_BYTES: usize = 8 * 1024 * 1024;
 
-/// Limit for the large objects of the gets that a replica has started and not answered.
-const LARGE_GETS_BYTES: usize = 8 * 1024 * 1024;
-
-/// The gets of large objects that are in flight. Each loads its objects again whenever it asks the peers, and so does
-/// each peer. Hundreds of them would stall the event loops of all replicas.
-pub(super) struct LargeGets {
+/// The gets or the writes of large objects that are in flight. Each loads its objects again whenever it asks the peers,
+/// and so does each peer. Hundreds of them would stall the event loops of all replicas.
+pub(super) struct LargeRequests {
     budget: Budget,
     /// Size of the latest one. A throttled get reports it, so that its router waits for that much memory.
     latest_bytes: usize,
 }
 
-impl Default for LargeGets {
+impl Default for LargeRequests {
     fn default() -> Self {
-        Self { budget: Budget::new(LARGE_GETS_BYTES), latest_bytes: 0 }
+        Self { budget: Budget::new(LARGE_OBJECTS_BYTES), latest_bytes: 0 }
     }
 }
 
-impl LargeGets {
+impl LargeRequests {
     fn count(&mut self, bytes: usize) -> Share {
         self.latest_bytes = bytes;
         self.budget.take(bytes)
@@ -51,7 +50,7 @@ pub(super) struct PendingRequest {
     arrived: Mono,
     level: Level,
     kind: RequestKind,
-    /// See [`LargeGets`].
+    /// See [`LargeRequests`].
     _share: Option<Share>,
 }
 
@@ -126,7 +125,7 @@ impl LeaderlessService {
         request: PendingRequest,
         input: Input,
     ) -> Result<(), ReplicaFault> {
-        let is_get = matches!(request.kind, RequestKind::Get(_));
+        let (is_get, is_write) = (matches!(request.kind, RequestKind::Get(_)), request.is_write());
         if is_get && self.large_gets.budget.is_spent() {
             node.reply(id, Err(RequestError::throttled(self.large_gets.latest_bytes)));
             return Ok(());
@@ -135,7 +134,8 @@ impl LeaderlessService {
         self.records.loaded_bytes = 0;
         self.step(node, now, input)?;
         let bytes = self.records.loaded_bytes;
-        let share = (is_get && bytes > 0).then(|| self.large_gets.count(bytes));
+        let large = if is_get { &mut self.large_gets } else { &mut self.large_writes };
+        let share = (bytes > 0 && (is_get || is_write)).then(|| large.count(bytes));
         match self.requests.get_mut(&id) {
             Some(waiting) => waiting._share = share,
             None => node.replied.extend(share),
@@ -154,27 +154,36 @@ impl LeaderlessService {
         }
     }
 
-    /// Returns the error for writes that would store and send too many siblings again. A delete of a few bytes can cost
-    /// 12 MiB.
+    /// Returns the error for writes that would read too much, or store and send too many siblings again. A delete of a
+    /// few bytes can cost 12 MiB.
     fn check_rewrites(
         &mut self,
         node: &mut NodeContext,
         requests: &[WriteRequest],
     ) -> Result<Option<RequestError>, ReplicaFault> {
-        let is_busy = node.io.store.pending_bytes() > node.settings.staged_bytes_max / 8;
+        let is_busy =
+            self.large_writes.budget.is_spent() || node.io.store.pending_bytes() > node.settings.staged_bytes_max / 8;
         if !is_busy && matches!(requests, [request] if request.ops.len() == 1) {
             return Ok(None);
         }
+        // A throttled request returns many times, so its check must stop early.
+        let rewritten = if is_busy { LARGE_BYTES } else { STORED_MAX.rewritten };
+        let limit = StoredBytes { rewritten, ..STORED_MAX };
         let ops = requests.iter().flat_map(|request| &request.ops);
-        let bytes = self.with_core(node, |core, store| core.rewritten_bytes(ops, REWRITTEN_BYTES_MAX, store))?;
-        if bytes > REWRITTEN_BYTES_MAX {
-            let reason = format!(
-                "the writes leave more than {REWRITTEN_BYTES_MAX} bytes of siblings in place; none was applied; split \
-                 the batch, or send the contexts of the keys"
-            );
-            return Ok(Some(RequestError::Invalid { reason }));
-        }
-        Ok((is_busy && bytes >= LARGE_BYTES).then(|| RequestError::throttled(bytes)))
+        let bytes = self.with_core(node, |core, store| core.stored_bytes(ops, limit, store))?;
+        let reason = if bytes.read > limit.read {
+            format!("the keys hold more than {} bytes; no write was applied; split the batch", limit.read)
+        } else if bytes.rewritten <= rewritten {
+            return Ok(None);
+        } else if is_busy {
+            return Ok(Some(RequestError::throttled(bytes.rewritten)));
+        } else {
+            format!(
+                "the writes leave more than {rewritten} bytes of siblings in place; none was applied; split the batch, \
+                 or send the contexts of the keys"
+            )
+        };
+        Ok(Some(RequestError::Invalid { reason }))
     }
 
     fn has_no_log(&self) -> RequestError {

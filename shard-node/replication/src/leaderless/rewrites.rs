@@ -7,32 +7,48 @@ use super::core::Core;
 use super::records::decode_stored;
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, WriteOp};
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 /// A record up to this size counts fully, which saves decoding it.
 const SMALL_RECORD_BYTES: usize = 4 * 1024;
+/// No object counts more than a put may leave. A restore can then write a larger, merged object along with other keys.
+const OBJECT_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// The stored data that a batch of writes has to handle.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StoredBytes {
+    /// Size of the records of all keys.
+    pub read: usize,
+    /// Size of the siblings that the writes leave in place.
+    pub rewritten: usize,
+}
 
 impl Core {
-    /// Returns the size of the siblings that these writes leave in place. Stops counting above `limit`.
+    /// Returns the stored data that these writes handle. Stops counting above either `limit`.
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn rewritten_bytes<'a>(
+    pub fn stored_bytes<'a>(
         &self,
         ops: impl Iterator<Item = &'a WriteOp>,
-        limit: usize,
+        limit: StoredBytes,
         store: &mut dyn Store,
-    ) -> Result<usize, Fault> {
-        let (mut total, mut added) = (0, BTreeMap::<&Bytes, usize>::new());
-        if self.options.conflicts != Conflicts::Siblings {
-            return Ok(total);
-        }
+    ) -> Result<StoredBytes, Fault> {
+        let (mut total, mut sizes) = (StoredBytes::default(), BTreeMap::<&Bytes, usize>::new());
         for op in ops {
-            let record = store.get(Table::Objects, &op.key)?.unwrap_or_default();
-            let earlier = added.entry(&op.key).or_default();
-            total += *earlier + self.remaining_bytes(op, &record)?;
-            *earlier += op.context.len() + op.mutation.value().map_or(0, Bytes::len);
-            if total > limit {
+            let size = match sizes.entry(&op.key) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => {
+                    let record = store.get(Table::Objects, &op.key)?.unwrap_or_default();
+                    total.read += record.len();
+                    unknown.insert(self.remaining_bytes(op, &record)?)
+                }
+            };
+            if self.options.conflicts == Conflicts::Siblings {
+                total.rewritten += OBJECT_BYTES_MAX.min(*size);
+                *size += op.context.len() + op.mutation.value().map_or(0, Bytes::len);
+            }
+            if total.read > limit.read || total.rewritten > limit.rewritten {
                 break;
             }
         }

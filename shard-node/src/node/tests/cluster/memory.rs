@@ -67,10 +67,40 @@ fn a_batch_that_leaves_too_many_siblings_in_place_is_rejected() {
         world.ask(NodeId(1), write(vec![large("k", fill)])).unwrap();
     }
     let delete = WriteOp::new(bytes::Bytes::from("k"), Mutation::Delete);
-    let rejected = world.ask(NodeId(1), write(vec![delete.clone(); 50])).unwrap_err();
+    let rejected = world.ask(NodeId(1), write(vec![delete.clone(); 3])).unwrap_err();
     assert!(rejected.to_string().contains("siblings in place"), "{rejected}");
     let read = world.ask(NodeId(1), get("k", Level::Session, vec![])).unwrap();
     let Answer::Objects(found) = read.answer else { panic!("expected objects") };
     let replacing = delete.with_context(found[0].context.clone());
     assert!(world.ask(NodeId(1), write(vec![replacing; 50])).is_ok());
+}
+
+#[test]
+fn a_batch_whose_keys_hold_more_than_64_mib_is_rejected() {
+    let mut options = options(Mode::Leaderless, Fsync::Always);
+    options.conflicts = fulcrum_types::Conflicts::LastWriterWins;
+    let mut world = World::new(options);
+    world.pass(3000);
+    let keys = || (0..64).map(|number| format!("k{number}"));
+    for key in keys() {
+        let put = WriteOp::new(key, Mutation::put(vec![1; 1 << 20]));
+        world.ask(NodeId(1), write(vec![put])).unwrap();
+    }
+    let deletes = |count| write(keys().take(count).map(|key| WriteOp::new(key, Mutation::Delete)).collect());
+    let rejected = world.ask(NodeId(1), deletes(64)).unwrap_err();
+    assert!(rejected.to_string().contains("the keys hold more than"), "{rejected}");
+    assert!(world.ask(NodeId(1), deletes(63)).is_ok());
+}
+
+#[test]
+fn rewrites_of_large_siblings_are_throttled_while_8_mib_wait_for_the_peers() {
+    let mut world = World::new(options(Mode::Leaderless, Fsync::Always));
+    world.pass(3000);
+    world.ask(NodeId(1), write(vec![large("k", 1)])).unwrap();
+    world.isolated = Some(NodeId(1));
+    let delete = WriteOp::new("k", Mutation::Delete);
+    let ids: Vec<u64> = (0..9).map(|_| world.begin(NodeId(1), write(vec![delete.clone()]))).collect();
+    let small = world.begin(NodeId(1), write(vec![put("small", "1")]));
+    assert!(matches!(world.replies[&ids[8]], Err(RequestError::Throttled { .. })));
+    assert!(!world.replies.contains_key(&ids[0]) && !world.replies.contains_key(&small));
 }
