@@ -133,7 +133,7 @@ impl Effects {
         let groups = self.groups.clone();
         let request =
             GroupCall { to, operation: Operation::Transaction(operation), deadline: deadline.since(now), trace };
-        groups.submit_traced(request, Box::new(respond));
+        groups.submit(request, Box::new(respond));
     }
 
     fn observe(&self, observation: &Observation) {

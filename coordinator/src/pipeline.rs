@@ -5,13 +5,14 @@
 //! service stops, the task stops reading the stream, answers the calls in flight and ends the stream. The client then
 //! continues at another server.
 
-use crate::service::{TransactionsService, begin};
+use crate::service::TransactionsService;
 use fulcrum_api::wire::batch::{BatchBuilder, TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transaction_answer::Answer;
 use fulcrum_api::wire::v1::transaction_call::Call;
 use fulcrum_api::wire::{self, status, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
+use fulcrum_server::call::begin;
 use fulcrum_server::listener::Batches;
 use fulcrum_types::RequestError;
 use futures::stream::FuturesUnordered;
@@ -84,13 +85,13 @@ impl TransactionsService {
         let asked_by = wire::trace::from_wire(&call.trace);
         let answer = match call.call {
             Some(Call::Read(read)) => {
-                let span = begin("Read", asked_by);
+                let span = begin("fulcrum.v1.Transactions/Read", asked_by);
                 let answer = self.read_by(caller, read, until, span.context()).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Read)
             }
             Some(Call::Commit(commit)) => {
-                let span = begin("Commit", asked_by);
+                let span = begin("fulcrum.v1.Transactions/Commit", asked_by);
                 let answer = self.commit_by(caller, commit, until, span.context()).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Commit)

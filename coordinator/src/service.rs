@@ -4,14 +4,14 @@ use crate::coordinator::{Bounds, Coordinator};
 use crate::metrics::Metrics;
 use crate::pipeline;
 use fulcrum_api::budget::Account;
-use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transactions_server::{Transactions, TransactionsServer};
-use fulcrum_api::wire::{self, status, timeout, v1};
+use fulcrum_api::wire::{status, timeout, v1};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::auth::{Caller, Verb};
+use fulcrum_server::call::{begin_for, end, respond};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::server::ServerContext;
@@ -96,31 +96,6 @@ impl TransactionsService {
     }
 }
 
-/// Starts the span of a call, as a child of the client's span if there is one.
-pub(crate) fn begin(method: &'static str, asked_by: Option<TraceContext>) -> Span {
-    let name = match method {
-        "Read" => "fulcrum.v1.Transactions/Read",
-        _ => "fulcrum.v1.Transactions/Commit",
-    };
-    let mut span = trace::begin(SpanSide::Server, name, asked_by);
-    span.set_rpc("fulcrum.v1.Transactions", method);
-    span
-}
-
-/// Ends the span and builds the response. Adds the trace context if the trace is recorded.
-fn respond_in<T>(span: Span, result: Result<T, RequestError>) -> Result<Response<T>, Status> {
-    let context = span.context();
-    span.end(result.as_ref().err());
-    wire::trace::add_to_response(context, respond(result))
-}
-
-fn respond<T>(result: Result<impl Into<T>, RequestError>) -> Result<Response<T>, Status> {
-    match result {
-        Ok(answer) => Ok(Response::new(answer.into())),
-        Err(error) => Err(status::error_to_status(&error)),
-    }
-}
-
 #[tonic::async_trait]
 impl Transactions for TransactionsService {
     async fn read(
@@ -129,17 +104,17 @@ impl Transactions for TransactionsService {
     ) -> Result<Response<v1::TransactionReadResponse>, Status> {
         let until = self.until(timeout::asked(&request));
         let caller = Caller::of(&request)?;
-        let span = begin("Read", wire::trace::from_metadata(request.metadata()));
+        let span = begin_for("fulcrum.v1.Transactions/Read", &request);
         let result = self.read_by(&caller, request.into_inner(), until, span.context()).await;
-        respond_in(span, result)
+        end(span, result)
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitResponse>, Status> {
         let until = self.until(timeout::asked(&request));
         let caller = Caller::of(&request)?;
-        let span = begin("Commit", wire::trace::from_metadata(request.metadata()));
+        let span = begin_for("fulcrum.v1.Transactions/Commit", &request);
         let result = self.commit_by(&caller, request.into_inner(), until, span.context()).await;
-        respond_in(span, result)
+        end(span, result)
     }
 
     type PipelineStream = BoxStream<'static, Result<TransactionPipelineResponse, Status>>;

@@ -38,6 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -138,7 +139,7 @@ impl AdminService {
     }
 
     /// Waits until this router uses a map of at least this version. A new keyspace can then be used immediately.
-    async fn wait_for_map(&self, version: fulcrum_types::MapVersion, until: tokio::time::Instant) {
+    async fn wait_for_map(&self, version: fulcrum_types::MapVersion, until: Instant) {
         let mut changes = self.dispatch.table.changes();
         while self.dispatch.table.view().map.version() < version {
             if !matches!(tokio::time::timeout_at(until, changes.changed()).await, Ok(Ok(()))) {
@@ -163,7 +164,7 @@ impl AdminService {
     async fn hand_over(
         &self,
         request: v1::PromoteRequest,
-        until: tokio::time::Instant,
+        until: Instant,
     ) -> Result<Response<v1::PromoteResponse>, Status> {
         let (group, wanted) = (GroupId(request.group), known(request.node));
         let (view, leader) = self.leader(group)?;
@@ -208,7 +209,7 @@ impl AdminService {
     async fn start_from(
         &self,
         request: v1::ForceStartRequest,
-        until: tokio::time::Instant,
+        until: Instant,
     ) -> Result<Response<v1::ForceStartResponse>, Status> {
         let (group, node) = (GroupId(request.group), NodeId(request.node));
         let view = self.dispatch.table.view();
@@ -267,8 +268,7 @@ impl v1::admin_server::Admin for AdminService {
         let arguments = json!({"name": name, "spec": chosen(spec.as_ref())});
         let work = async {
             let spec = spec.clone().unwrap_or_default().into();
-            let begun = tokio::time::timeout_at(until, self.store.begin_alter(name, &spec)).await;
-            let begun = begun.map_err(|_| late())?.map_err(store_error)?;
+            let begun = in_time(until, self.store.begin_alter(name, &spec)).await?.map_err(store_error)?;
             self.wait_for_map(begun.version(), until).await;
             let keyspace = begun.keyspace_by_name(name);
             let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
@@ -418,10 +418,7 @@ impl v1::admin_server::Admin for AdminService {
         let arguments = json!({"group": command.group, "losses": command.loss_ids.len()});
         let call = AuditedCall::by(&request, Verb::CloseLosses, arguments)?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
-        let work = async {
-            let closed = tokio::time::timeout_at(until, self.close(command)).await;
-            closed.map_err(|_| late())?.map(Response::new)
-        };
+        let work = async { in_time(until, self.close(command)).await?.map(Response::new) };
         self.audit.perform(call, permitted, work).await
     }
 
@@ -441,10 +438,7 @@ impl v1::admin_server::Admin for AdminService {
         let until = until(&request, self.default_deadline);
         let command = *request.get_ref();
         let arguments = json!({"node": command.node, "abort": command.abort});
-        let work = async {
-            let drained = tokio::time::timeout_at(until, self.drain(command)).await;
-            drained.map_err(|_| late())?.map(Response::new)
-        };
+        let work = async { in_time(until, self.drain(command)).await?.map(Response::new) };
         self.audit.verb(&request, Verb::DrainNode, arguments, None, work).await
     }
 
@@ -455,8 +449,7 @@ impl v1::admin_server::Admin for AdminService {
         let until = until(&request, self.default_deadline);
         let node = NodeId(request.get_ref().node);
         let work = async {
-            let removed = tokio::time::timeout_at(until, self.store.remove_node(node)).await;
-            let map = removed.map_err(|_| late())?.map_err(store_error)?;
+            let map = in_time(until, self.store.remove_node(node)).await?.map_err(store_error)?;
             self.wait_for_map(map.version(), until).await;
             Ok(Response::new(v1::RemoveNodeResponse {}))
         };
@@ -469,10 +462,7 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::PlacementSettings>, Status> {
         let until = until(&request, self.default_deadline);
         let wanted = *request.get_ref();
-        let work = async {
-            let settings = tokio::time::timeout_at(until, self.settings(wanted)).await;
-            settings.map_err(|_| late())?.map(Response::new)
-        };
+        let work = async { in_time(until, self.settings(wanted)).await?.map(Response::new) };
         if wanted == v1::PlacementRequest::default() {
             visible::looking(&request)?;
             return work.await;
@@ -494,8 +484,7 @@ impl v1::admin_server::Admin for AdminService {
         let until = until(&request, self.default_deadline);
         let force = request.get_ref().force;
         let work = async {
-            let repaired = tokio::time::timeout_at(until, self.store.repair(force)).await;
-            let repaired = repaired.map_err(|_| late())?.map_err(|error| match error {
+            let repaired = in_time(until, self.store.repair(force)).await?.map_err(|error| match error {
                 MetadataError::Invalid(reason) => invalid(reason),
                 other => store_error(other.into()),
             })?;
@@ -587,10 +576,12 @@ fn chosen(spec: Option<&v1::KeyspaceSpec>) -> serde_json::Value {
     }
 }
 
-/// Creates the error for a metadata store that did not answer before the deadline.
-fn late() -> Status {
-    let reason = "the metadata store did not respond before the deadline".to_owned();
-    status::error_to_status(&RequestError::Unknown { reason })
+/// Waits for a call to the metadata store until the deadline.
+async fn in_time<T>(until: Instant, call: impl Future<Output = T>) -> Result<T, Status> {
+    tokio::time::timeout_at(until, call).await.map_err(|_| {
+        let reason = "the metadata store did not respond before the deadline".to_owned();
+        status::error_to_status(&RequestError::Unknown { reason })
+    })
 }
 
 fn known(node: u64) -> Option<NodeId> {

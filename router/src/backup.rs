@@ -26,7 +26,7 @@ use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_metadata::ClusterStore;
 use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::Verb;
-use fulcrum_server::routing::GroupClient;
+use fulcrum_server::routing::{GroupCall, GroupClient};
 use fulcrum_two_phase::cut::{Asks, Cutting, NotCut, is_partition};
 use fulcrum_types::{
     Answer, Cut, CutAnswer, CutId, CutOperation, CutPoint, CutStep, GroupId, Operation, Participant, RequestError,
@@ -111,8 +111,8 @@ async fn make(groups: &Arc<dyn GroupClient>, id: CutId, through: BTreeSet<Partic
 /// a timeout.
 fn send_all(groups: &Arc<dyn GroupClient>, asks: Asks) {
     for (at, cut) in asks {
-        let ignore = Box::new(|_| {});
-        groups.clone().submit(at, Operation::Cut(cut), STEP_WITHIN, ignore);
+        let call = GroupCall { to: at, operation: Operation::Cut(cut), deadline: STEP_WITHIN, trace: None };
+        groups.clone().submit(call, Box::new(|_| {}));
     }
 }
 

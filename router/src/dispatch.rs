@@ -19,28 +19,14 @@ use fulcrum_server::fair_queue::{FairQueue, Ticket, reply_cost};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
 use fulcrum_types::{
-    Answered, GroupId, KeyspaceId, Mode, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError,
-    Selection, SessionToken, Slot, TraceContext, WriteRequest,
+    Answered, GroupId, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, SessionToken,
+    Slot, TraceContext, WriteRequest,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-
-/// The keyspace of a request, as metric labels.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct MetricLabels<'a> {
-    pub(crate) keyspace: KeyspaceId,
-    pub(crate) name: &'a str,
-    pub(crate) mode: Mode,
-}
-
-impl<'a> MetricLabels<'a> {
-    fn new(keyspace: &'a Keyspace) -> Self {
-        Self { keyspace: keyspace.id, name: &keyspace.name, mode: keyspace.options.mode }
-    }
-}
 
 /// Sends decoded requests to the groups and checks the responses.
 pub(crate) struct Dispatch {
@@ -276,7 +262,7 @@ impl RoutedRequest {
 
     fn completed(&self, took: Duration, attempts: u32) -> CompletedRequest<'_> {
         CompletedRequest {
-            labels: MetricLabels::new(&self.keyspace),
+            keyspace: &self.keyspace,
             kind: self.kind,
             operation: self.name,
             requests: self.requests(),
@@ -333,18 +319,8 @@ impl Dispatch {
 
     /// Sends a request until it is answered, fails with a final error, or its deadline passes. Calls `done` with the
     /// result. A request needs its own task and timer only if an attempt fails.
+    /// `asked_by` is the caller's span, if the trace is recorded.
     pub(crate) fn submit(
-        self: &Arc<Self>,
-        view: &RoutingView,
-        now: Instant,
-        request: RoutedRequest,
-        done: impl RequestCallback,
-    ) {
-        self.submit_traced(view, now, request, None, done);
-    }
-
-    /// Like [`Self::submit`], with the caller's span if the trace is recorded.
-    pub(crate) fn submit_traced(
         self: &Arc<Self>,
         view: &RoutingView,
         now: Instant,
@@ -432,7 +408,7 @@ impl Dispatch {
         Attempts::new(request.group, request.kind, rotation).of_doubt(request.in_doubt)
     }
 
-    /// Like [`Self::submit_traced`], but waits for the result.
+    /// Like [`Self::submit`], but waits for the result.
     pub(crate) async fn run(
         self: &Arc<Self>,
         request: RoutedRequest,
@@ -454,7 +430,7 @@ impl Dispatch {
             // The caller may have dropped the receiver.
             let _ = answer.send((result, request.in_doubt));
         };
-        self.submit_traced(&self.table.view(), Instant::now(), request, asked_by, done);
+        self.submit(&self.table.view(), Instant::now(), request, asked_by, done);
         answered.await.unwrap_or_else(|_| {
             let reason = "the router is shutting down".into();
             (Err(kind.final_error(RequestError::Unknown { reason })), true)

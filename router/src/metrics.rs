@@ -1,13 +1,12 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
-use crate::dispatch::MetricLabels;
 use crate::proof::ViolationReason;
 use foldhash::fast::RandomState;
 use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_cluster::ClusterMap;
+use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{Metrics as Registry, gauge};
-use fulcrum_types::{GroupId, KeyspaceId, Level, RequestError};
+use fulcrum_types::{ErrorAction, GroupId, KeyspaceId, Level, RequestError};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -52,7 +51,7 @@ fulcrum_server::declare_metrics! {
 
 /// A completed request to a group. It contains one client request, or several coalesced ones with the same result.
 pub(crate) struct CompletedRequest<'a> {
-    pub(crate) labels: MetricLabels<'a>,
+    pub(crate) keyspace: &'a Keyspace,
     pub(crate) kind: RequestKind,
     pub(crate) operation: &'static str,
     pub(crate) requests: usize,
@@ -88,14 +87,14 @@ impl Metrics {
     /// Records a completed request. Counts each client request, but observes duration and staleness only once per
     /// coalesced request.
     pub(crate) fn request(&self, completed: &CompletedRequest<'_>, result: &Result<Reply, RequestError>) {
-        let (labels, kind, operation) = (completed.labels, completed.kind, completed.operation);
-        let mode = labels.mode.name();
+        let (keyspace, kind, operation) = (completed.keyspace, completed.kind, completed.operation);
+        let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
         let level = kind.read_level().map_or("write", Level::name);
         let requests = completed.requests as u64;
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let request_metrics = known
-            .entry((labels.keyspace, mode, level, operation))
-            .or_insert_with(|| self.request_metrics(labels, kind, level, operation));
+            .entry((keyspace.id, mode, level, operation))
+            .or_insert_with(|| self.request_metrics(keyspace, kind, level, operation));
         request_metrics.latency.observe(completed.took.as_secs_f64());
         match result {
             Ok(reply) => {
@@ -111,31 +110,21 @@ impl Metrics {
         }
         drop(known);
         if completed.attempts > 1 {
-            self.retries_total
-                .with_label_values(&[labels.name, mode])
-                .inc_by(u64::from(completed.attempts - 1) * requests);
+            self.retries_total.with_label_values(&[name, mode]).inc_by(u64::from(completed.attempts - 1) * requests);
         }
         if let (Ok(reply), Some(_)) = (result, kind.read_level())
             && reply.is_weaker()
         {
-            self.downgrades_total.with_label_values(&[labels.name, mode, level]).inc_by(requests);
+            self.downgrades_total.with_label_values(&[name, mode, level]).inc_by(requests);
         }
     }
 
-    fn request_metrics(
-        &self,
-        labels: MetricLabels<'_>,
-        kind: RequestKind,
-        level: &str,
-        operation: &str,
-    ) -> RequestMetrics {
-        let mode = labels.mode.name();
+    fn request_metrics(&self, keyspace: &Keyspace, kind: RequestKind, level: &str, operation: &str) -> RequestMetrics {
+        let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
         RequestMetrics {
-            latency: self.request_duration_seconds.with_label_values(&[labels.name, mode, level, operation]),
-            ok: self.requests_total.with_label_values(&[labels.name, mode, level, operation, "ok"]),
-            staleness: kind
-                .read_level()
-                .map(|_| self.served_staleness_seconds.with_label_values(&[labels.name, mode, level])),
+            latency: self.request_duration_seconds.with_label_values(&[name, mode, level, operation]),
+            ok: self.requests_total.with_label_values(&[name, mode, level, operation, "ok"]),
+            staleness: kind.read_level().map(|_| self.served_staleness_seconds.with_label_values(&[name, mode, level])),
         }
     }
 
@@ -165,13 +154,11 @@ impl Metrics {
     }
 
     fn refused(&self, completed: &CompletedRequest<'_>, level: &str, error: &RequestError) {
-        let (labels, requests) = (completed.labels, completed.requests as u64);
-        let mode = labels.mode.name();
-        let outcome = outcome_name(error);
-        self.requests_total
-            .with_label_values(&[labels.name, mode, level, completed.operation, outcome])
-            .inc_by(requests);
-        self.errors_total.with_label_values(&[labels.name, mode, cause(error)]).inc_by(requests);
+        let (keyspace, requests) = (completed.keyspace, completed.requests as u64);
+        let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
+        let outcome = action_name(error);
+        self.requests_total.with_label_values(&[name, mode, level, completed.operation, outcome]).inc_by(requests);
+        self.errors_total.with_label_values(&[name, mode, cause(error)]).inc_by(requests);
     }
 }
 
@@ -185,8 +172,8 @@ fn violation_counters(registry: &Registry) -> IntCounterVec {
     counters
 }
 
-fn outcome_name(error: &RequestError) -> &'static str {
-    use fulcrum_types::ErrorAction;
+/// Returns the name of the action that an error requires of the caller.
+pub(crate) fn action_name(error: &RequestError) -> &'static str {
     match error.action() {
         ErrorAction::Redirect => "redirect",
         ErrorAction::Retry => "retry",

@@ -17,7 +17,7 @@ use crate::requests;
 use crate::service::{KvService, map_read, map_seen, misplaced};
 use fulcrum_api::budget::Account;
 use fulcrum_api::routing::RoutingView;
-use fulcrum_api::trace::{self, Span, SpanSide};
+use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{BatchBuilder, PassthroughKind, PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
@@ -27,6 +27,7 @@ use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::Needs;
+use fulcrum_server::call;
 use fulcrum_server::listener::Batches;
 use fulcrum_server::routing::ReadConsistency;
 use fulcrum_types::{ErrorAction, MapVersion, RequestError, SessionToken, TraceContext};
@@ -375,7 +376,7 @@ impl KvService {
         match request {
             Ok(request) => {
                 let asked_by = waiter.span.context();
-                self.dispatch.submit_traced(view, now, request, asked_by, |_, result| waiter.respond(result));
+                self.dispatch.submit(view, now, request, asked_by, |_, result| waiter.respond(result));
             }
             Err(error) => waiter.respond(Err(error)),
         }
@@ -400,13 +401,13 @@ impl KvService {
         if let [id] = ids[..] {
             let waiter = PipelineWaiter::new(id, kind, outbox);
             request.session = sessions.pop().flatten().map(Arc::new);
-            return self.dispatch.submit(view, now, request, |_, result| {
+            return self.dispatch.submit(view, now, request, None, |_, result| {
                 drop(key_guards);
                 waiter.respond(result);
             });
         }
         let (dispatch, outbox) = (self.dispatch.clone(), outbox.clone());
-        self.dispatch.submit(view, now, request, move |request, result| {
+        self.dispatch.submit(view, now, request, None, move |request, result| {
             let left = match request.must_split(&result) {
                 true => (0..ids.len()).collect(),
                 false => outbox.deliver_to_all(&ids, kind, result),
@@ -441,7 +442,7 @@ fn send_alone(
         request.session = session.map(Arc::new);
         request.follow_slot(&view);
         let (waiter, key_guards) = (PipelineWaiter::new(id, kind, outbox), key_guards.clone());
-        dispatch.submit(&view, now, request, |_, result| {
+        dispatch.submit(&view, now, request, None, |_, result| {
             drop(key_guards);
             waiter.respond(result);
         });
@@ -457,8 +458,7 @@ fn single_get(view: &RoutingView, id: u64, get: v1::GetRequest, until: Instant) 
 /// Starts the span of an operation. The span joins the client's trace. If the client sent no trace context, the span
 /// may start a new trace.
 fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
-    let mut span = trace::begin(SpanSide::Server, "fulcrum.v1.Kv/Pipeline", asked_by);
-    span.set_rpc("fulcrum.v1.Kv", "Pipeline");
+    let mut span = call::begin("fulcrum.v1.Kv/Pipeline", asked_by);
     let operation = match op {
         Op::Get(_) => "get",
         Op::Put(_) => "put",

@@ -8,13 +8,15 @@ use crate::scan;
 use crate::watch::{self, WatchLimiter};
 use fulcrum_api::budget::Account;
 use fulcrum_api::routing::RoutingView;
-use fulcrum_api::trace::{self, Span, SpanSide};
+use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
+use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_api::wire::{self, status, timeout, v1};
+use fulcrum_api::wire::{self, timeout, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::auth::Caller;
-use fulcrum_server::auth::needs::permitted;
+use fulcrum_server::auth::needs::{Needs, permitted};
+use fulcrum_server::call::{begin_for, end};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::routing::{ClusterClock, understood};
@@ -65,6 +67,19 @@ impl KvService {
     /// An older map can lack a keyspace that the session has used.
     pub(crate) async fn catch_up(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
         self.dispatch.table.catch_up_briefly(seen, until).await
+    }
+
+    /// Runs a put, delete or increment. `name` is its gRPC method.
+    async fn write_one<T: Needs + TryInto<SingleKeyWrite, Error = RequestError>>(
+        &self,
+        name: &'static str,
+        seen: MapVersion,
+        request: Request<T>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
+        let span = begin_for(name, &request);
+        let until = self.until(&request);
+        let request = permitted(request)?;
+        self.call(seen, until, span, |view| requests::write_one(view, request, until), one_key_response).await
     }
 
     /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response.
@@ -163,25 +178,6 @@ pub(crate) fn unexpected(answer: &Answer) -> RequestError {
     RequestError::Unknown { reason: format!("the shard-node returned {kind}, which does not match the request") }
 }
 
-/// Starts the span of a call. The span joins the caller's trace. If the caller sent no trace context, the span may
-/// start a new trace.
-fn begin<T>(request: &Request<T>, name: &'static str, method: &'static str) -> Span {
-    let mut span = trace::begin(SpanSide::Server, name, wire::trace::from_metadata(request.metadata()));
-    span.set_rpc("fulcrum.v1.Kv", method);
-    span
-}
-
-/// Ends the span and returns the response. If the trace is recorded, the response carries the span's trace context.
-fn end<T>(span: Span, result: Result<T, RequestError>) -> Result<Response<T>, Status> {
-    let context = span.context();
-    span.end(result.as_ref().err());
-    wire::trace::add_to_response(context, reply(result))
-}
-
-fn reply<T>(result: Result<T, RequestError>) -> Result<Response<T>, Status> {
-    result.map(Response::new).map_err(|error| status::error_to_status(&error))
-}
-
 #[tonic::async_trait]
 impl v1::kv_server::Kv for KvService {
     /// Every authenticated client may open a session: a client id gives no access by itself.
@@ -195,7 +191,7 @@ impl v1::kv_server::Kv for KvService {
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/Get", "Get");
+        let span = begin_for("fulcrum.v1.Kv/Get", &request);
         let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_read(request.options.as_ref());
@@ -203,32 +199,22 @@ impl v1::kv_server::Kv for KvService {
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/Put", "Put");
-        let until = self.until(&request);
-        let request = permitted(request)?;
-        let seen = map_seen(request.session.as_ref());
-        self.call(seen, until, span, |view| requests::write_one(view, request, until), one_key_response).await
+        let seen = map_seen(request.get_ref().session.as_ref());
+        self.write_one("fulcrum.v1.Kv/Put", seen, request).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/Delete", "Delete");
-        let until = self.until(&request);
-        let request = permitted(request)?;
-        let seen = map_seen(request.session.as_ref());
-        self.call(seen, until, span, |view| requests::write_one(view, request, until), one_key_response).await
+        let seen = map_seen(request.get_ref().session.as_ref());
+        self.write_one("fulcrum.v1.Kv/Delete", seen, request).await
     }
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/Increment", "Increment");
-        let until = self.until(&request);
-        let request = permitted(request)?;
-        let seen = map_seen(request.session.as_ref());
-        let route = |view: &RoutingView| requests::write_one(view, request, until);
-        self.call(seen, until, span, route, one_key_response).await
+        let seen = map_seen(request.get_ref().session.as_ref());
+        self.write_one("fulcrum.v1.Kv/Increment", seen, request).await
     }
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/BatchGet", "BatchGet");
+        let span = begin_for("fulcrum.v1.Kv/BatchGet", &request);
         let until = self.until(&request);
         let result = batch::get(self, permitted(request)?, until, span.context()).await;
         end(span, result)
@@ -238,7 +224,7 @@ impl v1::kv_server::Kv for KvService {
         &self,
         request: Request<v1::BatchWriteRequest>,
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/BatchWrite", "BatchWrite");
+        let span = begin_for("fulcrum.v1.Kv/BatchWrite", &request);
         let until = self.until(&request);
         let result = batch::write(self, permitted(request)?, until, span.context()).await;
         end(span, result)
@@ -247,7 +233,7 @@ impl v1::kv_server::Kv for KvService {
     type ScanStream = ReceiverStream<Result<v1::ScanPage, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/Scan", "Scan");
+        let span = begin_for("fulcrum.v1.Kv/Scan", &request);
         let until = until(&request, self.default_deadline);
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         let scan = match scan::Scan::new(self.clone(), permitted(request)?, until) {
@@ -263,7 +249,7 @@ impl v1::kv_server::Kv for KvService {
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         // The span covers only the opening of the watch, because the stream can stay open indefinitely.
-        let span = begin(&request, "fulcrum.v1.Kv/Watch", "Watch");
+        let span = begin_for("fulcrum.v1.Kv/Watch", &request);
         let ends = timeout::asked(&request).map(|time| Instant::now() + time);
         let messages = StreamMessages::of(&request);
         let opened = watch::open(self, permitted(request)?, ends, span.context()).await;
@@ -288,7 +274,7 @@ impl v1::kv_server::Kv for KvService {
         &self,
         request: Request<v1::GetOutcomeRequest>,
     ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
-        let span = begin(&request, "fulcrum.v1.Kv/GetOutcome", "GetOutcome");
+        let span = begin_for("fulcrum.v1.Kv/GetOutcome", &request);
         let until = self.until(&request);
         let request = permitted(request)?;
         let route = |view: &RoutingView| requests::outcome(view, request, until);

@@ -57,19 +57,13 @@ pub fn load_from<T>(
 where
     T: Default + Serialize + DeserializeOwned + Validate,
 {
-    let layer = |origin: &str, error: config::ConfigError| ConfigError::Layer {
-        origin: origin.to_owned(),
-        reason: error.to_string(),
-    };
-    let mut merged = Config::try_from(&T::default()).map_err(|e| layer("defaults", e))?;
-    let mut settings: T = merged.clone().try_deserialize().map_err(|e| layer("defaults", e))?;
+    let (mut merged, mut settings) = checked::<T>("defaults", Config::try_from(&T::default()))?;
     if let Some(path) = file {
         let unreadable = |reason: String| ConfigError::File { path: path.to_owned(), reason };
         let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
-        let source = File::from_str(&text, FileFormat::Toml);
-        let over = Config::builder().add_source(merged).add_source(source);
-        merged = over.build().map_err(|e| unreadable(e.to_string()))?;
-        settings = merged.clone().try_deserialize().map_err(|e| layer(&format!("file {}", path.display()), e))?;
+        let over = Config::builder().add_source(merged).add_source(File::from_str(&text, FileFormat::Toml));
+        let built = over.build().map_err(|e| unreadable(e.to_string()))?;
+        (merged, settings) = checked(&format!("file {}", path.display()), Ok(built))?;
     }
     for (name, value) in environment {
         let origin = format!("environment variable {name}");
@@ -77,18 +71,23 @@ where
             .prefix_separator(SEPARATOR)
             .separator(SEPARATOR)
             .source(Some(Map::from([(name, value)])));
-        let over = Config::builder().add_source(merged).add_source(source);
-        merged = over.build().map_err(|e| layer(&origin, e))?;
-        settings = merged.clone().try_deserialize().map_err(|e| layer(&origin, e))?;
+        (merged, settings) = checked(&origin, Config::builder().add_source(merged).add_source(source).build())?;
     }
     for (key, value) in &overrides.0 {
-        let origin = format!("flag for {key}");
         let over = Config::builder().add_source(merged).set_override(key, value.as_str());
-        merged = over.and_then(|builder| builder.build()).map_err(|e| layer(&origin, e))?;
-        settings = merged.clone().try_deserialize().map_err(|e| layer(&origin, e))?;
+        (merged, settings) = checked(&format!("flag for {key}"), over.and_then(|builder| builder.build()))?;
     }
     settings.validate()?;
     Ok(settings)
+}
+
+/// Decodes the settings after a layer was added. An error names that layer as its `origin`.
+fn checked<T: DeserializeOwned>(
+    origin: &str,
+    merged: Result<Config, config::ConfigError>,
+) -> Result<(Config, T), ConfigError> {
+    let decoded = merged.and_then(|merged| Ok((merged.clone(), merged.try_deserialize()?)));
+    decoded.map_err(|error| ConfigError::Layer { origin: origin.to_owned(), reason: error.to_string() })
 }
 
 /// Rejects an address that other machines can reach, unless `protected` is set. Set `protected` if the port is

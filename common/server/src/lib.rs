@@ -6,11 +6,12 @@
 //! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces. [`open_files`]
 //!   and [`memory`] say how much of the machine a process may use.
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
-//! - [`routing`] sends requests to shard groups.
+//! - [`routing`] sends requests to shard groups. [`call`] traces and answers the calls of clients.
 //! - [`telemetry`], [`log_rate_limiter`], [`metrics`] and [`metrics_server`] report what a process does.
 
 pub mod audit;
 pub mod auth;
+pub mod call;
 pub mod config;
 pub mod fair_queue;
 pub mod http_server;

@@ -1,6 +1,6 @@
 //! Starts and cancels scales, and reports their progress from the cluster map and the reports of the shard-nodes.
 
-use super::{AdminService, invalid, late, store_error};
+use super::{AdminService, in_time, invalid, store_error};
 use fulcrum_api::routing::RoutingView;
 use fulcrum_api::wire::v1::list_moves_response::{Move, Pauses, Report};
 use fulcrum_api::wire::{internal, map, v1};
@@ -11,7 +11,7 @@ use futures::future::join_all;
 use internal::node_status_response::Replica;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 /// Time limit for a node's report. A scale works without it, so a node that is away must not use up the deadline.
@@ -39,8 +39,7 @@ impl AdminService {
             let (traffic, now_ms) = (self.traffic_of(name).await, self.clock.now().wall_ms);
             self.store.begin_scale(name, *groups, traffic, now_ms).await
         };
-        let changed = timeout_at(until, change).await;
-        let changed = changed.map_err(|_| late())?.map_err(store_error)?;
+        let changed = in_time(until, change).await?.map_err(store_error)?;
         self.wait_for_map(changed.version(), until).await;
         let keyspace = changed.keyspace_by_name(name);
         let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;

@@ -1,5 +1,6 @@
 //! Builds HTTP responses. Every error has the form `{"error": {"code", "message", "action"}}`.
 
+use crate::metrics::action_name;
 use bytes::Bytes;
 use fulcrum_types::{ErrorAction, RequestError};
 use http::header::{CONTENT_TYPE, HeaderValue};
@@ -42,15 +43,7 @@ pub fn request_error(error: &RequestError) -> Response<Bytes> {
         other if other.action() == ErrorAction::FixRequest => StatusCode::BAD_REQUEST,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let action = match error.action() {
-        ErrorAction::Redirect => "redirect",
-        ErrorAction::Retry => "retry",
-        ErrorAction::RestartTransaction => "restart_transaction",
-        ErrorAction::FixRequest => "fix_request",
-        ErrorAction::CheckOutcome => "check_outcome",
-        ErrorAction::Operator => "operator",
-    };
-    error_with_action(status, error.code(), &error.to_string(), Some(action))
+    error_with_action(status, error.code(), &error.to_string(), Some(action_name(error)))
 }
 
 fn error_with_action(status: StatusCode, code: &str, message: &str, action: Option<&str>) -> Response<Bytes> {

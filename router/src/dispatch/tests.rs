@@ -6,7 +6,7 @@ use fulcrum_api::SystemClock;
 use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
-use fulcrum_types::{Condition, Level, LogPosition, MapVersion, Mutation, WriteOp};
+use fulcrum_types::{Condition, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, WriteOp};
 
 pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
@@ -39,7 +39,7 @@ fn ended_at_once(dispatch: &Arc<Dispatch>, request: RoutedRequest) -> RequestErr
     let now = Instant::now();
     let reported = Arc::new(Mutex::new(None));
     let sink = reported.clone();
-    dispatch.submit(&dispatch.table.view(), now, request, move |_, result| {
+    dispatch.submit(&dispatch.table.view(), now, request, None, move |_, result| {
         *sink.lock().unwrap() = Some(result);
     });
     let result = reported.lock().unwrap().take();
@@ -91,7 +91,7 @@ async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
             let operation = write(vec![put(1, 1); puts]);
             let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, now);
             let done = move |_, result: Result<Reply, RequestError>| drop(sender.send(result.err()));
-            dispatch.submit(&dispatch.table.view(), now, request, done);
+            dispatch.submit(&dispatch.table.view(), now, request, None, done);
             ended
         };
         let other = if is_shared { &quiet } else { &flooding };

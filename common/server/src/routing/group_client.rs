@@ -40,10 +40,12 @@ pub trait GroupClient: Send + Sync {
     ///
     /// `callback` is called exactly once and may run on any task. If no response arrives in time, it is called shortly
     /// after the deadline. Call this method within a Tokio runtime.
-    fn submit(self: Arc<Self>, to: Participant, operation: Operation, deadline: Duration, callback: ResponseCallback)
+    /// The default implementation ignores the trace.
+    fn submit(self: Arc<Self>, call: GroupCall, callback: ResponseCallback)
     where
         Self: 'static,
     {
+        let GroupCall { to, operation, deadline, .. } = call;
         tokio::spawn(async move {
             let asked = self.ask(to, operation, deadline);
             let result = tokio::time::timeout(deadline, asked).await;
@@ -51,13 +53,5 @@ pub trait GroupClient: Send + Sync {
                 Err(RequestError::Unknown { reason: format!("group {} did not answer in time", to.group) })
             }));
         });
-    }
-
-    /// Like [`Self::submit`], for a request that may belong to a trace. The default implementation ignores the trace.
-    fn submit_traced(self: Arc<Self>, request: GroupCall, callback: ResponseCallback)
-    where
-        Self: 'static,
-    {
-        self.submit(request.to, request.operation, request.deadline, callback);
     }
 }

@@ -80,12 +80,7 @@ impl GroupClient for StreamedGroupClient {
         self.call(call).await
     }
 
-    fn submit(self: Arc<Self>, to: Participant, operation: Operation, deadline: Duration, callback: ResponseCallback) {
-        let request = GroupCall { to, operation, deadline, trace: None };
-        self.submit_traced(request, callback);
-    }
-
-    fn submit_traced(self: Arc<Self>, request: GroupCall, callback: ResponseCallback) {
+    fn submit(self: Arc<Self>, request: GroupCall, callback: ResponseCallback) {
         if home_slot(&request.operation).is_some() {
             tokio::spawn(async move { callback(self.call(request).await) });
             return;

@@ -1,6 +1,6 @@
 //! TLS settings of a service: the section `[tls]`.
 
-use super::role::check_role_name;
+use super::role::RoleName;
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use fulcrum_api::tls::check_server_name;
 use serde::{Deserialize, Serialize};
@@ -95,7 +95,7 @@ impl Validate for TlsConfig {
                 "with 0, the certificate files are reloaded continuously; use 1s or more",
             ));
         }
-        check_role_name(&self.service_name).map_err(|reason| invalid("tls.service_name", reason))?;
+        RoleName::new(&self.service_name)?;
         check_server_name("tls.server_name", self.server_name.as_deref())
     }
 }

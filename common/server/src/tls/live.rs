@@ -53,7 +53,7 @@ impl Tls {
         if let Some(key) = &config.key {
             warn_if_open("tls.key", key);
         }
-        let role = RoleName::new(&config.service_name).map_err(|reason| invalid("tls.service_name", reason))?;
+        let role = RoleName::new(&config.service_name)?;
         let material = Material::of(config, &role, &contents)?;
         let tls = Arc::new(Self {
             role,

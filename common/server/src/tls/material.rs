@@ -52,10 +52,10 @@ impl Material {
         };
         let services: Arc<dyn ClientCertVerifier> = match config.direct_clients {
             true => required,
-            false => Arc::new(ServicesOnly::new(required, role.clone())),
+            false => Arc::new(ServicesOnly { by_authority: required, role: role.clone() }),
         };
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build();
-        let servers = ServersWithRole::new(servers.map_err(impossible)?, role.clone());
+        let servers = ServersWithRole { by_authority: servers.map_err(impossible)?, role: role.clone() };
         Ok(Self {
             console: server_config(&identity, clients.clone(), HTTP_1)?,
             clients: server_config(&identity, clients, HTTP_2)?,

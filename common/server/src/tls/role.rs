@@ -7,6 +7,7 @@
 
 use super::serve::ConnectionInfo;
 use crate::log_rate_limiter::LogRateLimiters;
+use fulcrum_api::config::{ConfigError, invalid};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -64,30 +65,25 @@ impl Interceptor for OnlyServices {
     }
 }
 
-/// Rejects service names that a wildcard in a certificate could match.
-pub(super) fn check_role_name(name: &str) -> Result<(), String> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    if name.is_empty() || !name.chars().all(fits) {
-        return Err(format!(
-            "'{name}' is not a valid name; use only letters, digits and hyphens (a name with dots could match a \
-             wildcard certificate)"
-        ));
-    }
-    match ServerName::try_from(name) {
-        Ok(ServerName::DnsName(_)) => Ok(()),
-        _ => Err(format!("'{name}' is not a DNS name")),
-    }
-}
-
 /// The DNS name that identifies the cluster's own processes.
 #[derive(Clone, Debug)]
 pub(super) struct RoleName(ServerName<'static>);
 
 impl RoleName {
-    pub(super) fn new(name: &str) -> Result<Self, String> {
-        check_role_name(name)?;
-        let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
-        Ok(Self(name))
+    /// Rejects service names that a wildcard in a certificate could match.
+    pub(super) fn new(name: &str) -> Result<Self, ConfigError> {
+        let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        if name.is_empty() || !name.chars().all(fits) {
+            let reason = format!(
+                "'{name}' is not a valid name; use only letters, digits and hyphens (a name with dots could match a \
+                 wildcard certificate)"
+            );
+            return Err(invalid("tls.service_name", reason));
+        }
+        match ServerName::try_from(name.to_owned()) {
+            Ok(name @ ServerName::DnsName(_)) => Ok(Self(name)),
+            _ => Err(invalid("tls.service_name", format!("'{name}' is not a DNS name"))),
+        }
     }
 
     pub(super) fn is_in(&self, certificate: &CertificateDer<'_>) -> bool {
@@ -121,14 +117,8 @@ impl fmt::Display for RoleName {
 /// Accepts only CA-signed client certificates that contain the service name.
 #[derive(Debug)]
 pub(super) struct ServicesOnly {
-    by_authority: Arc<dyn ClientCertVerifier>,
-    role: RoleName,
-}
-
-impl ServicesOnly {
-    pub(super) fn new(by_authority: Arc<dyn ClientCertVerifier>, role: RoleName) -> Self {
-        Self { by_authority, role }
-    }
+    pub(super) by_authority: Arc<dyn ClientCertVerifier>,
+    pub(super) role: RoleName,
 }
 
 impl ClientCertVerifier for ServicesOnly {
@@ -173,14 +163,8 @@ impl ClientCertVerifier for ServicesOnly {
 /// name check also applies. The cluster's own processes use this verifier when they connect to each other.
 #[derive(Debug)]
 pub(super) struct ServersWithRole {
-    by_authority: Arc<WebPkiServerVerifier>,
-    role: RoleName,
-}
-
-impl ServersWithRole {
-    pub(super) fn new(by_authority: Arc<WebPkiServerVerifier>, role: RoleName) -> Self {
-        Self { by_authority, role }
-    }
+    pub(super) by_authority: Arc<WebPkiServerVerifier>,
+    pub(super) role: RoleName,
 }
 
 impl ServerCertVerifier for ServersWithRole {
