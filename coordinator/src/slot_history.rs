@@ -3,8 +3,8 @@
 
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{CommitRequest, MapVersion, MoveId};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 /// Allowance for the difference between a client's clock, which dates a transaction, and the coordinator's clock.
 const CLOCK_MARGIN_MS: u64 = 2_000;
@@ -23,7 +23,7 @@ struct Seen {
 impl SlotHistory {
     /// Records the moves that `map` shows as finished. `now_ms` is called only for a new map.
     pub(crate) fn observe(&self, map: &ClusterMap, now_ms: impl Fn() -> u64) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         if map.version() <= seen.map_version {
             return;
         }
@@ -43,7 +43,7 @@ impl SlotHistory {
 
     /// Returns whether no slot of the written keyspaces has moved since the transaction began.
     pub(crate) fn is_unchanged_for(&self, request: &CommitRequest) -> bool {
-        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.0.lock();
         request.writes.iter().all(|write| {
             let finished = seen.finished.get(&write.keyspace);
             finished.is_some_and(|(_, since_ms)| *since_ms <= request.id.begun_at_ms)

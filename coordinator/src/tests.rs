@@ -12,7 +12,8 @@ use fulcrum_server::auth::Caller;
 use fulcrum_server::metrics::Metrics as Registry;
 use fulcrum_server::routing::GroupClient;
 use fulcrum_types::*;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -32,7 +33,7 @@ impl FakeGroups {
     }
 
     fn count(&self, step: &str) -> usize {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let asked = self.asked.lock();
         asked.iter().filter(|(_, name)| *name == step).count()
     }
 
@@ -128,7 +129,7 @@ impl GroupClient for FakeGroups {
     async fn ask(&self, to: Participant, operation: Operation, _: Duration) -> Result<Answered, RequestError> {
         let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
         let name = step.name();
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).push((to, name));
+        self.asked.lock().push((to, name));
         let _ = self.open.subscribe().wait_for(|open| *open).await;
         if self.silent == Some(to.group) {
             std::future::pending::<()>().await;
@@ -387,7 +388,7 @@ async fn an_id_in_microseconds_is_rejected_before_any_group_is_asked() {
         assert_eq!(error.code(), "INVALID");
         assert!(error.to_string().contains("30 s ahead of the cluster"), "{error}");
     }
-    assert!(groups.asked.lock().unwrap().is_empty());
+    assert!(groups.asked.lock().is_empty());
 }
 
 #[tokio::test]

@@ -22,8 +22,9 @@ use fulcrum_types::{
     Answered, GroupId, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, SessionToken,
     Slot, TraceContext, WriteRequest,
 };
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -105,7 +106,7 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.dispatch.metrics.requests_in_flight.sub(self.requests);
         let now = self.dispatch.mono(Instant::now());
-        self.dispatch.paced().queue.complete(now, &self.ticket, self.response_cost);
+        self.dispatch.paced.lock().queue.complete(now, &self.ticket, self.response_cost);
     }
 }
 
@@ -355,7 +356,7 @@ impl Dispatch {
             done,
         };
         let (ticket, deadline) = (submitted.in_flight.ticket, submitted.request.until - now);
-        let mut paced = self.paced();
+        let mut paced = self.paced.lock();
         if paced.queue.start(&ticket) {
             drop(paced);
             return InFlightRequest::submit(&self.backends, view, now, attempts, submitted);
@@ -377,10 +378,10 @@ impl Dispatch {
         loop {
             let (view, now) = (self.table.view(), Instant::now());
             // The lock must be free while a request starts, because the request can complete at once.
-            let next = || self.paced().queue.pop(self.mono(now));
+            let next = || self.paced.lock().queue.pop(self.mono(now));
             std::iter::from_fn(next).for_each(|start| start(&view, now));
             let pause = {
-                let mut paced = self.paced();
+                let mut paced = self.paced.lock();
                 let pause = paced.queue.idle_for(self.mono(now));
                 paced.has_task = pause.is_some();
                 pause
@@ -393,10 +394,6 @@ impl Dispatch {
     /// Whether more than half of the allowed requests are in flight.
     pub(crate) fn is_crowded(&self) -> bool {
         self.metrics.requests_in_flight.get() > i64::from(self.in_flight_max / 2)
-    }
-
-    fn paced(&self) -> MutexGuard<'_, Paced> {
-        self.paced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn mono(&self, now: Instant) -> Mono {
@@ -467,7 +464,7 @@ impl Dispatch {
     fn admit(self: &Arc<Self>, now: Instant, request: &RoutedRequest) -> Result<InFlightGuard, RequestError> {
         let (keyspace, requests) = (request.keyspace.id, i64::try_from(request.requests()).unwrap_or(i64::MAX));
         let others = usize::try_from(self.metrics.requests_in_flight.get().saturating_add(requests - 1)).unwrap_or(0);
-        let mut paced = self.paced();
+        let mut paced = self.paced.lock();
         if paced.queue.is_full(keyspace, others, self.in_flight_max as usize) {
             return Err(RequestError::Overloaded);
         }
@@ -502,7 +499,7 @@ impl Dispatch {
         self.metrics.receipt_violated(violation.reason);
         let now = self.key_issuer.clock().now().mono;
         let (shown, suppressed) = {
-            let mut limiter = self.log_limiter.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut limiter = self.log_limiter.lock();
             limiter.one_more(now)
         };
         if suppressed > 0 {

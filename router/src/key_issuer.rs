@@ -7,8 +7,9 @@
 use fulcrum_api::clock::Clock;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_types::{ClientId, IdempotencyKey, Sequence};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// How long a client id is used, in milliseconds.
 const RENEW_AFTER_MS: u64 = 60_000;
@@ -40,7 +41,7 @@ pub(crate) struct IdempotencyKeyGuard {
 
 impl Drop for IdempotencyKeyGuard {
     fn drop(&mut self) {
-        let mut allocator = self.key_issuer.allocator.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allocator = self.key_issuer.allocator.lock();
         if allocator.client == self.key.client {
             allocator.in_flight.remove(&self.key.sequence);
         }
@@ -67,7 +68,7 @@ impl KeyIssuer {
     /// Returns the next idempotency key.
     pub(crate) fn next(self: &Arc<Self>) -> IdempotencyKeyGuard {
         let now_ms = self.clock.now().wall_ms;
-        let mut allocator = self.allocator.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allocator = self.allocator.lock();
         if now_ms.abs_diff(allocator.issued_at_ms) > RENEW_AFTER_MS {
             *allocator = SequenceAllocator::new(now_ms);
         }

@@ -13,8 +13,8 @@ use fulcrum_api::wire::v1::failover_report_response::Certificate;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, Revision, StoreError};
 use fulcrum_types::{GroupId, KeyspaceId, NodeId};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 type Copies = BTreeMap<GroupId, GroupLosses>;
 
@@ -31,16 +31,8 @@ impl LossLedger {
         Self { store, copies: Mutex::default(), answers: Mutex::default() }
     }
 
-    fn copies(&self) -> MutexGuard<'_, Copies> {
-        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn answers(&self) -> MutexGuard<'_, BTreeMap<NodeId, CertificatesResponse>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn add(&self, group: GroupId, losses: &GroupLosses) {
-        unite(self.copies().entry(group).or_default(), losses);
+        unite(self.copies.lock().entry(group).or_default(), losses);
     }
 
     /// Copies what the nodes have reported about groups with a loss.
@@ -49,7 +41,7 @@ impl LossLedger {
         let notes = || answers.clone().flat_map(|answer| &answer.notes);
         let lossy = parts().filter(|part| part.acknowledged_lost > 0);
         let mut groups: BTreeSet<GroupId> = lossy.map(|part| GroupId(part.group)).collect();
-        groups.extend(self.copies().keys());
+        groups.extend(self.copies.lock().keys());
         for group in groups {
             let Some(keyspace) = map.keyspace_of(group) else {
                 continue;
@@ -68,7 +60,7 @@ impl LossLedger {
     /// Replaces the last answers of some nodes, and forgets those of removed nodes. Copies the losses in all answers
     /// again, because an earlier map may have lacked their groups.
     pub(crate) fn follow(&self, map: &ClusterMap, changed: Vec<(NodeId, CertificatesResponse)>) {
-        let mut answers = self.answers();
+        let mut answers = self.answers.lock();
         answers.extend(changed);
         answers.retain(|node, _| map.nodes().contains_key(node));
         self.learn(map, answers.values());
@@ -80,7 +72,7 @@ impl LossLedger {
         for (group, (losses, _)) in &stored {
             self.add(*group, losses);
         }
-        let copies = self.copies().clone();
+        let copies = self.copies.lock().clone();
         for (group, known) in copies {
             let keyspace = KeyspaceId(known.keyspace);
             let is_dropped = |map: &ClusterMap| map.keyspace(keyspace).is_none() && !map.may_be_unreadable(group);
@@ -88,7 +80,7 @@ impl LossLedger {
             // The router's own map can be older than the keyspace.
             if is_dropped(map) && is_dropped(&*self.store.load_map().await?) {
                 self.store.replace_losses(group, revision, None).await?;
-                self.copies().remove(&group);
+                self.copies.lock().remove(&group);
             } else if unite(&mut losses, &known) {
                 self.store.replace_losses(group, revision, Some(&losses)).await?;
             }
@@ -100,7 +92,7 @@ impl LossLedger {
     pub(crate) async fn close(&self, group: GroupId, ids: &[u64]) -> Result<bool, StoreError> {
         let stored = self.store.losses().await?.remove(&group);
         let (mut losses, revision): (GroupLosses, Revision) = stored.unwrap_or_default();
-        if let Some(known) = self.copies().get(&group) {
+        if let Some(known) = self.copies.lock().get(&group) {
             unite(&mut losses, known);
         }
         if ids.is_empty() || !ids.iter().all(|id| losses.parts.iter().any(|part| part.loss_id == *id)) {
@@ -119,7 +111,7 @@ impl LossLedger {
         only: Option<GroupId>,
         answers: Vec<CertificatesResponse>,
     ) -> Vec<Certificate> {
-        let copies = self.copies();
+        let copies = self.copies.lock();
         let keyspace = |group: GroupId| {
             let copied = || map.keyspace(KeyspaceId(copies.get(&group)?.keyspace));
             map.keyspace_of(group).or_else(copied)
@@ -137,7 +129,7 @@ impl LossLedger {
 
     /// Returns the certificates of the keyspaces in `map`, without a call to a node.
     pub(crate) fn known_certificates(&self, map: &ClusterMap) -> Vec<Certificate> {
-        let answers = self.answers().values().cloned().collect();
+        let answers = self.answers.lock().values().cloned().collect();
         let mut certificates = self.certificates(map, None, answers);
         certificates.retain(|one| !one.keyspace.is_empty());
         certificates
@@ -148,7 +140,7 @@ impl LossLedger {
         if let Some((stored, _)) = self.store.known_losses().await?.get(&group) {
             self.add(group, stored);
         }
-        let certificates = assemble(Vec::new(), self.copies().get(&group).into_iter());
+        let certificates = assemble(Vec::new(), self.copies.lock().get(&group).into_iter());
         Ok(certificates.iter().any(|one| one.acknowledged_lost > 0 && !one.closed))
     }
 

@@ -7,9 +7,9 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{Metrics as Registry, gauge};
 use fulcrum_types::{ErrorAction, GroupId, KeyspaceId, Level, RequestError};
+use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
@@ -80,7 +80,7 @@ impl Metrics {
         self.map_version.set(gauge(map.version().0));
         let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
         self.registry.keep_keyspaces(names);
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         known.retain(|(keyspace, ..), _| map.keyspaces().contains_key(keyspace));
     }
 
@@ -91,7 +91,7 @@ impl Metrics {
         let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
         let level = kind.read_level().map_or("write", Level::name);
         let requests = completed.requests as u64;
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let request_metrics = known
             .entry((keyspace.id, mode, level, operation))
             .or_insert_with(|| self.request_metrics(keyspace, kind, level, operation));

@@ -32,8 +32,9 @@ use fulcrum_server::listener::Batches;
 use fulcrum_server::routing::ReadConsistency;
 use fulcrum_types::{ErrorAction, MapVersion, RequestError, SessionToken, TraceContext};
 use futures::StreamExt;
+use parking_lot::Mutex;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -108,7 +109,7 @@ impl Outbox {
 
     /// Calls `put`, which adds `count` responses to the batch. Wakes the pipeline's task if the batch was empty.
     fn fill(&self, count: usize, put: impl FnOnce(&mut BatchBuilder<v1::PipelineAnswer>)) {
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.answers.lock();
         put(&mut answers.batch);
         let first = answers.count == 0;
         answers.count += count;
@@ -120,7 +121,7 @@ impl Outbox {
 
     /// Takes all queued responses. Returns them split into messages, together with the number of responses.
     fn take(&self) -> (Vec<PipelineResponse>, usize) {
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.answers.lock();
         let mut messages = Vec::with_capacity(1);
         while !answers.batch.is_empty() {
             messages.push(answers.batch.take());

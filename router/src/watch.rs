@@ -38,7 +38,8 @@ use fulcrum_types::{
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;

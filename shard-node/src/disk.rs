@@ -8,10 +8,11 @@ use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, Reader
 use bytes::Bytes;
 use fulcrum_api::Clock;
 use fulcrum_types::{GroupId, Mono};
+use parking_lot::Mutex;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Idle time after which the disk is probed.
@@ -82,27 +83,23 @@ impl DiskWatch {
         })
     }
 
-    fn seen(&self) -> MutexGuard<'_, DiskReadings> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that the storage writer completed a batch.
     pub(crate) fn done(&self) {
-        let mut seen = self.seen();
+        let mut seen = self.seen.lock();
         seen.in_flight = None;
         seen.last_done = self.clock.now().mono;
     }
 
     /// Whether no write or probe is overdue and the last probe succeeded.
     pub(crate) fn is_healthy(&self, now: Mono) -> bool {
-        let seen = self.seen();
+        let seen = self.seen.lock();
         let overdue = |since: Option<Mono>| since.is_some_and(|since| now.since(since) > self.overdue);
         !overdue(seen.in_flight) && !overdue(seen.probing) && !self.probe_failed.load(Ordering::Relaxed)
     }
 
     /// Probes the disk if it was idle. Call it regularly, within a tokio runtime.
     pub(crate) fn probe_if_idle(self: &Arc<Self>, now: Mono) {
-        let mut seen = self.seen();
+        let mut seen = self.seen.lock();
         if seen.probing.is_some() || seen.in_flight.is_some() || now.since(seen.last_done) < PROBE_AFTER {
             return;
         }
@@ -114,17 +111,13 @@ impl DiskWatch {
 
     /// Space as last measured, normally at most 5 s ago.
     pub(crate) fn space(&self) -> Option<DiskSpace> {
-        self.lock_space().found
-    }
-
-    fn lock_space(&self) -> MutexGuard<'_, SpaceReading> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        self.space.lock().found
     }
 
     /// Measures the free space every 5 s. The measurement runs on a blocking thread, so that a hanging file system
     /// cannot block the event loop. Call this method within a tokio runtime.
     pub(crate) fn measure_space(self: &Arc<Self>, now: Mono) {
-        let mut space = self.lock_space();
+        let mut space = self.space.lock();
         if space.measuring || now < space.next {
             return;
         }
@@ -137,7 +130,7 @@ impl DiskWatch {
             if let Err(error) = &found {
                 tracing::warn!(path = %watch.data_dir.display(), %error, "cannot measure the free disk space");
             }
-            let mut space = watch.lock_space();
+            let mut space = watch.space.lock();
             space.found = found.ok();
             space.measuring = false;
         });
@@ -152,7 +145,7 @@ impl DiskWatch {
             tracing::error!(%file, %error, "the disk probe failed; not renewing leases until a probe succeeds");
         }
         self.probe_failed.store(result.is_err(), Ordering::Relaxed);
-        let mut seen = self.seen();
+        let mut seen = self.seen.lock();
         seen.probing = None;
         seen.last_done = self.clock.now().mono;
     }
@@ -166,7 +159,7 @@ pub(crate) struct Watched<B> {
 
 impl<B: Backend> Backend for Watched<B> {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
-        self.watch.seen().in_flight = Some(self.watch.clock.now().mono);
+        self.watch.seen.lock().in_flight = Some(self.watch.clock.now().mono);
         self.backend.submit(id, batch, sync);
     }
 

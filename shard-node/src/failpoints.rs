@@ -19,10 +19,11 @@
 use crate::storage::{BatchDone, Notifier, StorageError};
 use fulcrum_api::Clock;
 use fulcrum_types::Now;
+use parking_lot::{Condvar, Mutex};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -96,10 +97,6 @@ impl Failpoints {
         Some((failpoints, watcher))
     }
 
-    fn state(&self) -> MutexGuard<'_, FailpointState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn read(&self, first: bool) {
         let text = std::fs::read_to_string(&self.file).unwrap_or_default();
         let (config, invalid_lines) = parse(&text);
@@ -110,7 +107,7 @@ impl Failpoints {
                 "ignored invalid lines in the failpoint file; use `sync stall`, `sync error` or `clock SECONDS`"
             );
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.config == config && !first {
             return;
         }
@@ -157,13 +154,13 @@ impl Failpoints {
         if done.sync.is_none() || done.result.is_err() {
             return done;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.config.sync != Sync::Passes && !state.triggered {
             state.triggered = true;
             self.report(&state);
         }
         while state.config.sync == Sync::Stalls {
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
         if state.config.sync == Sync::Fails {
             done.result = Err(StorageError::WriteFailed {
@@ -183,7 +180,7 @@ impl Failpoints {
 impl Drop for FailpointWatcher {
     fn drop(&mut self) {
         // An fsync that hangs must not keep a node from stopping.
-        self.failpoints.state().config = FailpointConfig::default();
+        self.failpoints.state.lock().config = FailpointConfig::default();
         self.failpoints.changed.notify_all();
     }
 }

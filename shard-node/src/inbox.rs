@@ -15,8 +15,8 @@ use crate::traces::Traced;
 use fulcrum_replication::Message;
 use fulcrum_server::fair_queue::{FairQueue, Ticket};
 use fulcrum_types::{Answered, GroupId, GroupRequest, Mono, NodeId, RequestError, TraceContext};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -171,7 +171,7 @@ impl Inbox {
 
     /// Locks the queues. They stay consistent if another thread panics, so a poisoned lock is ignored.
     fn queues(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock()
     }
 
     fn wake(&self, mut queues: MutexGuard<'_, Queues>) {

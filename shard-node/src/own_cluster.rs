@@ -29,10 +29,11 @@ use fulcrum_metadata::{
     WatchStream,
 };
 use fulcrum_types::NodeId;
+use parking_lot::Mutex;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
@@ -150,7 +151,7 @@ impl OwnCluster {
     /// Records that another process has a lease. Returns for how long this process has seen that without a gap.
     fn note_lease(&self) -> Duration {
         let now = Instant::now();
-        let mut seen = self.lease_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.lease_seen.lock();
         let recent = seen.filter(|(_, last)| now - *last <= LEASE_GAP);
         let first = recent.map_or(now, |(first, _)| first);
         *seen = Some((first, now));

@@ -17,8 +17,9 @@ use fulcrum_types::{
     Answer, KeyspaceId, MoveAssignment, MoveChange, MoveId, MoveOperation, NodeId, Operation, Participant,
     RequestError, SlotMove,
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -45,7 +46,7 @@ pub(crate) struct ScaleReports(Mutex<BTreeMap<KeyspaceId, ScaleProgress>>);
 
 impl ScaleReports {
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<KeyspaceId, ScaleProgress>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -22,8 +22,9 @@ use fulcrum_api::wire::v1::{pipeline_answer, pipeline_op, transaction_answer, tr
 use fulcrum_api::wire::{Malformed, status, v1};
 use fulcrum_types::{RequestError, TraceContext};
 use http::HeaderValue;
+use parking_lot::Mutex;
 use prost::Message;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -186,7 +187,7 @@ impl<K: Calls> CallStream<K> {
     /// Waiting callers keep the old queue open, so the old task still answers them.
     fn queue(&self, server: &Transport) -> mpsc::Sender<QueuedCall<K>> {
         let authorization = server.authorization();
-        let mut known = self.task.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.task.lock();
         let is_usable = |task: &&Task<K>| !task.queue.is_closed() && task.authorization == authorization;
         if let Some(task) = known.as_ref().filter(is_usable) {
             return task.queue.clone();

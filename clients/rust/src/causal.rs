@@ -14,9 +14,10 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{Feature, Level, Mode, Receipt, RequestError, WriteOp, WriteOutcome};
+use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ pub(crate) struct KnownKeyspaces(Mutex<HashMap<String, Arc<KnownContexts>>>);
 
 impl KnownKeyspaces {
     pub(crate) fn contexts_of(&self, name: &str) -> Arc<KnownContexts> {
-        let mut keyspaces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keyspaces = self.0.lock();
         if let Some(known) = keyspaces.get(name) {
             return known.clone();
         }
@@ -99,7 +100,7 @@ impl KnownContexts {
             self.is_leaderless.store(!mode.is_ordered(), Ordering::Relaxed);
             // A receipt lacks the options of a leaderless keyspace, so assume the worst ones.
             self.misses_late_attempts.store(!mode.is_ordered(), Ordering::Relaxed);
-            *self.generations() = Generations::default();
+            *self.generations.lock() = Generations::default();
         }
         if mode.is_ordered() && !self.has_mode.initialized() {
             // This fails only if another task sets the cell.
@@ -110,7 +111,7 @@ impl KnownContexts {
     /// Removes and returns the context of a key. The write that follows makes it obsolete, even if its response is
     /// lost.
     pub(crate) fn take(&self, key: &[u8]) -> Option<Bytes> {
-        let context = self.is_leaderless().then(|| self.generations().take(key))?;
+        let context = self.is_leaderless().then(|| self.generations.lock().take(key))?;
         context.map(Bytes::from)
     }
 
@@ -119,7 +120,7 @@ impl KnownContexts {
     pub(crate) fn observe_read(&self, key: &[u8], context: &[u8], receipt: &Receipt) {
         match receipt.achieved {
             _ if receipt.mode.is_ordered() => {}
-            Level::Session => self.generations().insert(key, context),
+            Level::Session => self.generations.lock().insert(key, context),
             _ => self.forget_other(key, context),
         }
     }
@@ -129,7 +130,7 @@ impl KnownContexts {
         if !self.is_leaderless() {
             return;
         }
-        let mut generations = self.generations();
+        let mut generations = self.generations.lock();
         let known = generations.young.get(key).or_else(|| generations.old.get(key));
         if known.is_some_and(|known| **known != *seen) {
             generations.take(key);
@@ -143,13 +144,9 @@ impl KnownContexts {
             return;
         };
         match *siblings == u32::from(is_put) {
-            true => self.generations().insert(key, context),
-            false => drop(self.generations().take(key)),
+            true => self.generations.lock().insert(key, context),
+            false => drop(self.generations.lock().take(key)),
         }
-    }
-
-    fn generations(&self) -> MutexGuard<'_, Generations> {
-        self.generations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -14,8 +14,9 @@
 
 use fulcrum_api::{Clock, SystemClock};
 use fulcrum_types::{ClientId, IdempotencyKey, Mono, Sequence, TransactionId};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Age at which the client requests a new id. Groups accept an id for at least 30 minutes.
@@ -51,7 +52,7 @@ impl ClientIdentity {
     }
 
     pub(crate) fn next(self: &Arc<Self>) -> IdempotencyKeyGuard {
-        let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut numbers = self.numbers.lock();
         let sequence = numbers.last.next();
         numbers.last = sequence;
         numbers.unfinished.insert(sequence);
@@ -66,7 +67,7 @@ impl ClientIdentity {
 impl ClientIdentity {
     /// Returns the id of a transaction that begins now.
     pub(crate) fn begin(&self, now: Mono) -> TransactionId {
-        let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut numbers = self.numbers.lock();
         numbers.last = numbers.last.next();
         TransactionId::new(self.time_ms(now), self.client, numbers.last)
     }
@@ -89,7 +90,7 @@ pub(crate) struct IdempotencyKeyGuard {
 
 impl Drop for IdempotencyKeyGuard {
     fn drop(&mut self) {
-        let mut numbers = self.identity.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut numbers = self.identity.numbers.lock();
         numbers.unfinished.remove(&self.key.sequence);
     }
 }
@@ -113,16 +114,16 @@ pub(crate) struct CurrentIdentity {
 
 impl CurrentIdentity {
     pub(crate) fn current(&self) -> Option<Arc<ClientIdentity>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 
     pub(crate) fn set(&self, identity: Arc<ClientIdentity>) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(identity);
+        *self.current.lock() = Some(identity);
     }
 
     /// Discards a client id that the groups rejected as too old. Does nothing if that id has already been replaced.
     pub(crate) fn retire(&self, client: ClientId) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         current.take_if(|identity| identity.client == client);
     }
 }

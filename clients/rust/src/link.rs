@@ -6,7 +6,8 @@
 
 use crate::calls::{CallStream, KeyCalls, TransactionCalls};
 use crate::transport::Transport;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
 use tokio::runtime::{Handle, Id};
 
 /// The links in use.
@@ -25,7 +26,7 @@ impl Link {
     /// Returns a link with the settings of `transport`. Reuses an existing one if possible. Call it within a runtime.
     pub(crate) fn shared(transport: Transport) -> Arc<Self> {
         let runtime = Handle::current().id();
-        let mut links = LINKS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = LINKS.lock();
         links.retain(|link| link.strong_count() > 0);
         let mut here = links.iter().filter_map(Weak::upgrade).filter(|link| link.runtime == runtime);
         if let Some(link) = here.find(|link| link.transport.has_settings_of(&transport)) {

@@ -2,7 +2,8 @@
 
 use fulcrum_api::wire::v1;
 use fulcrum_types::{DataId, Dot, GroupId, LogPosition, MapVersion, Receipt, SessionToken};
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// The log positions, and the clocks of leaderless groups, that a client has seen. Every receipt updates them. Clones
 /// share the session.
@@ -85,7 +86,7 @@ impl Session {
     }
 
     fn with<T>(&self, run: impl FnOnce(&mut SessionToken) -> T) -> T {
-        run(&mut self.token.lock().unwrap_or_else(PoisonError::into_inner))
+        run(&mut self.token.lock())
     }
 }
 

@@ -17,9 +17,10 @@ use fulcrum_api::routing::{AttemptError, Attempts, Next, RequestKind, RoutingTab
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{map, v1};
 use fulcrum_types::{GroupId, NodeId, RequestError, TraceContext};
+use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -120,7 +121,7 @@ impl SmartRouting {
     fn attempts(&self, route: &Route) -> Attempts {
         let mut attempts = Attempts::new(route.group, route.kind, self.rotation.fetch_add(1, Ordering::Relaxed));
         if route.is_leaderless {
-            let mut failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut failed_at = self.failed_at.lock();
             failed_at.retain(|_, at| at.elapsed() < SUSPECTED_FOR);
             attempts.avoid(failed_at.keys().copied().collect());
         }
@@ -129,7 +130,7 @@ impl SmartRouting {
 
     fn suspect(&self, route: &Route, node: NodeId, failure: &AttemptError) {
         if route.is_leaderless && !matches!(failure, AttemptError::Rejected(_)) {
-            let mut failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut failed_at = self.failed_at.lock();
             failed_at.insert(node, Instant::now());
         }
     }
@@ -233,7 +234,7 @@ impl SmartRouting {
         let Some(address) = view.map.address(node) else {
             return Err(AttemptError::NotSent(format!("{node} is not in the cluster map")));
         };
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock();
         if let Some((known, link)) = nodes.get(&node)
             && known == address
         {

@@ -4,9 +4,10 @@
 use crate::error::Error;
 use fulcrum_api::secret;
 use http::HeaderValue;
+use parking_lot::Mutex;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
@@ -100,7 +101,7 @@ impl Token {
             TokenSource::Text(shown) => return shown.clone(),
             TokenSource::File(file) => file,
         };
-        let mut last = file.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = file.read.lock();
         if last.looked_at.elapsed() < LOOK_EVERY {
             return last.shown.clone();
         }

@@ -18,9 +18,10 @@ use http::{HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -175,7 +176,7 @@ impl Server {
 
     /// Returns the connection if it is open.
     fn open(&self) -> Option<SendRequest<Body>> {
-        let sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+        let sender = self.sender.lock();
         sender.clone().filter(|sender| !sender.is_closed())
     }
 
@@ -195,7 +196,7 @@ impl Server {
         self.attempts.fetch_add(1, Ordering::Relaxed);
         match outcome {
             Ok(sender) => {
-                *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender.clone());
+                *self.sender.lock() = Some(sender.clone());
                 Ok(sender)
             }
             Err(reason) => {

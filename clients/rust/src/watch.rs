@@ -19,9 +19,10 @@ use fulcrum_types::{
     Change, Cursor, GroupId, MapVersion, NodeId, ReplicatedTime, Selection, WatchPosition, WatchToken,
 };
 use futures::stream::{self, BoxStream, Stream};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -179,7 +180,7 @@ impl WatchEvents {
     /// repeats that page.
     #[must_use]
     pub fn token(&self) -> Option<WatchToken> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.token.lock().clone()
     }
 }
 
@@ -223,7 +224,7 @@ impl ActiveWatch {
     }
 
     fn with_token<T>(&self, run: impl FnOnce(&mut Option<WatchToken>) -> T) -> T {
-        run(&mut self.token.lock().unwrap_or_else(PoisonError::into_inner))
+        run(&mut self.token.lock())
     }
 
     fn move_on(&self, event: &WatchEvent, position: Option<WatchPosition>) {

@@ -23,8 +23,9 @@ use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
@@ -222,7 +223,7 @@ impl ClusterStore {
 
     /// Reads the map from a listing that contains all its keys.
     pub(super) fn read_listed<T>(&self, listing: &Listing, read: impl FnOnce(&MapReader) -> T) -> T {
-        let mut reader = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reader = self.last_read.lock();
         reader.replace(&listing.entries);
         read(&reader)
     }

@@ -19,9 +19,10 @@ use async_trait::async_trait;
 use fulcrum_api::clock::Clock;
 use fulcrum_cluster::map::ClusterId;
 use futures::stream::{self, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -103,7 +104,7 @@ impl EmbeddedMetadata {
     /// duration, because their holders could not renew them in the meantime.
     pub fn resume(&self) {
         let now = self.inner.clock.now().mono;
-        let mut state = lock(&self.inner.state);
+        let mut state = self.inner.state.lock();
         for (lease, _) in state.snapshot().leases {
             state.keep_alive(lease, now);
         }
@@ -159,14 +160,10 @@ impl EmbeddedMetadata {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Inner {
     /// Locks the state for a call. Fails during a simulated outage.
     fn serving(&self) -> Result<MutexGuard<'_, MetadataState>, MetadataError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         match self.stopped.load(Ordering::SeqCst) {
             false => Ok(state),
             true => Err(MetadataError::Unavailable(STOPPED.to_owned())),
@@ -174,17 +171,17 @@ impl Inner {
     }
 
     fn write<T>(&self, decide: impl FnOnce(&MetadataState) -> Decision<T>) -> Result<T, MetadataError> {
-        let _writing = lock(&self.writer);
+        let _writing = self.writer.lock();
         let (change, answer) = match decide(&*self.serving()?) {
             Decision::Write(change, answer) => (change, answer),
             Decision::Answer(answer) => return answer,
         };
         if let Some(file) = &self.file {
-            let next = lock(&self.state).snapshot_after(&change);
+            let next = self.state.lock().snapshot_after(&change);
             file.write(&next)?;
         }
         let revision = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.apply(change, self.clock.now().mono);
             state.revision()
         };

@@ -33,11 +33,12 @@ use fulcrum_api::wire::status::{error_from_status, error_to_status};
 use fulcrum_metadata::error::StartError;
 use fulcrum_types::{Mono, Now, RequestError};
 use line::{AuditPhase, Line};
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tonic::{Request, Status};
 
@@ -180,7 +181,7 @@ impl Audit {
     /// schedules the summary entry.
     async fn refused(&self, line: &Line, at: Now, error: &RequestError) {
         let lines = &self.rejections.lines;
-        let (shown, _) = lines.lock().unwrap_or_else(PoisonError::into_inner).one_more(at.mono);
+        let (shown, _) = lines.lock().one_more(at.mono);
         if shown {
             let outcome = (error.code(), error.to_string());
             // Ignore a write error, because the action is rejected anyway. The normal log reports the error.

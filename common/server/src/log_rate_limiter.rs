@@ -1,8 +1,8 @@
 //! Rate-limits log lines that remote peers can trigger, and counts the suppressed lines.
 
 use fulcrum_types::Mono;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -62,7 +62,7 @@ impl LogRateLimiters {
     /// suppressed in the interval that has just ended, if any.
     pub fn admits(&self, kind: &'static str) -> Option<u64> {
         let now = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = self.kinds.lock();
         let (shown, left_out) = kinds.entry(kind).or_insert(Self::EACH).one_more(Mono(now));
         shown.then_some(left_out)
     }

@@ -4,11 +4,12 @@
 //! removes the series of keyspaces that no longer exist. A request that completes after that scrape can create such a
 //! series again. The next scrape then removes the series without reporting it.
 
+use parking_lot::RwLock;
 use prometheus::core::{Atomic, Collector, Desc, GenericGauge, GenericGaugeVec, MetricVec, MetricVecBuilder};
 use prometheus::proto::{self, MetricFamily, MetricType};
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, PullingGauge, Registry};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 /// Histogram buckets for latencies, in seconds: from 50 microseconds to 10 seconds.
 pub const LATENCY_BUCKETS: &[f64] = &[
@@ -143,7 +144,7 @@ struct Keyspaces(RwLock<Option<BTreeSet<String>>>);
 
 impl Keyspaces {
     fn has(&self, name: &str) -> bool {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         name == UNKNOWN_KEYSPACE || known.as_ref().is_none_or(|names| names.contains(name))
     }
 }
@@ -199,7 +200,7 @@ impl Metrics {
     /// Sets the existing keyspaces. The series of all other keyspaces are removed.
     pub fn keep_keyspaces<'a>(&self, names: impl Iterator<Item = &'a str>) {
         let names = names.map(str::to_owned).collect();
-        *self.keyspaces.0.write().unwrap_or_else(PoisonError::into_inner) = Some(names);
+        *self.keyspaces.0.write() = Some(names);
     }
 
     /// Registers a single metric. [`declare_metrics!`](crate::declare_metrics) registers several.

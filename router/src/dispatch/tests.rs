@@ -40,9 +40,9 @@ fn ended_at_once(dispatch: &Arc<Dispatch>, request: RoutedRequest) -> RequestErr
     let reported = Arc::new(Mutex::new(None));
     let sink = reported.clone();
     dispatch.submit(&dispatch.table.view(), now, request, None, move |_, result| {
-        *sink.lock().unwrap() = Some(result);
+        *sink.lock() = Some(result);
     });
-    let result = reported.lock().unwrap().take();
+    let result = reported.lock().take();
     result.unwrap().err().unwrap()
 }
 

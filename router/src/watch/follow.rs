@@ -19,7 +19,8 @@ use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, OwnershipChange, Query,
     ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, WatchFrontier, WatchPosition,
 };
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -46,7 +47,7 @@ pub(super) struct WatchOutput {
 
 impl WatchOutput {
     pub(super) fn frontier(&self) -> MutexGuard<'_, WatchFrontier> {
-        self.frontier.lock().unwrap_or_else(PoisonError::into_inner)
+        self.frontier.lock()
     }
 
     /// Waits until the queue has room for a message. Never returns if the client has disconnected.

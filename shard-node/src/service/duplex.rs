@@ -9,9 +9,10 @@ use fulcrum_api::wire::batch::{Batch, BatchBuilder};
 use fulcrum_server::listener::Batches;
 use fulcrum_types::RequestError;
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use prost::Message;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tonic::Status;
 
@@ -47,13 +48,9 @@ impl<A: StreamResponse> Outbox<A> {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, ResponseQueue<A>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Increments the count of outstanding responses for a newly accepted request. Returns the previous count.
     pub(super) fn expect(&self) -> usize {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.outstanding += 1;
         state.outstanding - 1
     }
@@ -66,7 +63,7 @@ impl<A: StreamResponse> Outbox<A> {
     /// Queues a finished response, which `put` encodes, and decrements the outstanding count. A response that
     /// exceeds a message becomes an error, because it would break the stream.
     pub(super) fn fill(&self, id: u64, put: impl FnOnce(&mut BatchBuilder<A>)) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.outstanding = state.outstanding.saturating_sub(1);
         put(&mut state.ready);
         if let Some(oversized) = state.ready.remove_oversized() {
@@ -82,17 +79,17 @@ impl<A: StreamResponse> Outbox<A> {
 
     /// Number of expected responses that are not finished yet.
     pub(super) fn outstanding(&self) -> usize {
-        self.state().outstanding
+        self.state.lock().outstanding
     }
 
     /// Size of the responses that wait to be sent.
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.state().ready.queued_bytes()
+        self.state.lock().ready.queued_bytes()
     }
 
     /// Takes all finished responses. If none is ready, waits, or returns `None` if no more will come.
     fn poll_take(&self, context: &mut Context<'_>, no_more: bool) -> Poll<Option<Batch<A>>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.ready.is_empty() {
             return Poll::Ready(Some(state.ready.take()));
         }

@@ -17,11 +17,12 @@ use lsm_tree::config::CompressionPolicy;
 use lsm_tree::merge::Merger;
 use lsm_tree::{AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable};
 use lsm_tree::{SeqNo, SequenceNumberCounter, Slice, Table};
+use parking_lot::Mutex;
 use std::any::Any;
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 /// A checkpoint waits while a tree has this many unmerged runs of tables. Each run makes reads slower.
 const RUNS_MAX: usize = 20;
@@ -167,7 +168,7 @@ impl Engine {
 
     /// Returns a view of the current tables.
     pub(super) fn pin(self: &Arc<Self>) -> PinnedTables {
-        let mut pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pinned = self.pinned.lock();
         let at = Arc::new(self.visible.get());
         pinned.retain(|at| at.strong_count() > 0);
         pinned.push(Arc::downgrade(&at));
@@ -178,7 +179,7 @@ impl Engine {
 
     /// Returns the lowest sequence number at which a current or future snapshot reads.
     fn oldest_pinned(&self) -> SeqNo {
-        let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let pinned = self.pinned.lock();
         let pinned = pinned.iter().filter_map(Weak::upgrade).map(|at| *at);
         pinned.fold(self.visible.get(), SeqNo::min)
     }

@@ -10,9 +10,10 @@ use super::error::StorageError;
 use super::log::record_of;
 use bytes::Bytes;
 use fulcrum_types::{GroupId, Index};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 type Map = BTreeMap<Bytes, Bytes>;
@@ -60,7 +61,7 @@ impl MemoryDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Disk> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Opens the disk and invalidates earlier handles. Returns whether it was closed cleanly.

@@ -7,7 +7,7 @@ use fulcrum_replication::{Header, Message};
 use fulcrum_types::{
     Entry, Epoch, KeyspaceId, Level, LogPosition, MapVersion, Operation, Payload, Query, ReadRequest, ReplicatedTime,
 };
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 const GROUP: GroupId = GroupId(7);
 
@@ -87,7 +87,7 @@ struct Kept;
 
 impl Sink for Kept {
     fn take(&self, record: FinishedSpan) {
-        SPANS.lock().unwrap_or_else(PoisonError::into_inner).push(record);
+        SPANS.lock().push(record);
     }
 }
 
@@ -115,7 +115,7 @@ fn a_read_that_waits_beyond_its_iteration_records_the_wait() {
     traces.answered(at_once.0, |_| "orders", &refused, Mono(3));
     traces.iteration_begins();
     traces.answered(later.0, |_| "orders", &refused, Mono(8));
-    let spans = SPANS.lock().unwrap_or_else(PoisonError::into_inner);
+    let spans = SPANS.lock();
     let parts_of = |asked_by: TraceContext| {
         let whole = spans.iter().find(|span| span.parent == Some(asked_by.span)).unwrap();
         let parts = spans.iter().filter(|span| span.parent == Some(whole.context.span));

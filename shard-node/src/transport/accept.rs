@@ -12,8 +12,9 @@ use fulcrum_api::wire::internal::{LinkClosed, PeerBatch};
 use fulcrum_api::wire::trace;
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{BootId, GroupId, Index, NodeId};
+use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -35,16 +36,12 @@ pub(crate) struct PeerIncarnations {
 }
 
 impl PeerIncarnations {
-    fn last(&self) -> MutexGuard<'_, HashMap<NodeId, BootId>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn begins(&self, node: NodeId, boot: BootId) {
-        self.last().insert(node, boot);
+        self.last.lock().insert(node, boot);
     }
 
     fn check(&self, node: NodeId, boot: BootId) -> Result<(), Status> {
-        match self.last().get(&node) {
+        match self.last.lock().get(&node) {
             Some(last) if *last != boot => {
                 Err(Status::aborted(format!("{node} has restarted; this link belongs to its previous incarnation")))
             }

@@ -1,9 +1,10 @@
 //! Simulated partitions, delays and pauses of the nodes of one process, for tests, the demo and the lab.
 
 use fulcrum_types::NodeId;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Interval at which a paused node checks whether it may continue.
@@ -39,18 +40,14 @@ impl Network {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut NetworkFaults) -> T) {
-        let mut faults = self.faults();
+        let mut faults = self.inner.faults.lock();
         change(&mut faults);
         let any_fault = *faults != NetworkFaults::default();
         self.inner.any_fault.store(any_fault, Ordering::Release);
     }
 
-    fn faults(&self) -> MutexGuard<'_, NetworkFaults> {
-        self.inner.faults.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn faults_if_any(&self) -> Option<MutexGuard<'_, NetworkFaults>> {
-        self.inner.any_fault.load(Ordering::Acquire).then(|| self.faults())
+        self.inner.any_fault.load(Ordering::Acquire).then(|| self.inner.faults.lock())
     }
 
     /// Drops all messages from `from` to `to`.

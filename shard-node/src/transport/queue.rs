@@ -8,10 +8,11 @@ use super::MAX_PEER_MESSAGE_BYTES;
 use bytes::Bytes;
 use fulcrum_api::wire::internal::{PeerBatch, PeerMessage};
 use futures::Stream;
+use parking_lot::Mutex;
 use prost::Message;
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 /// Messages kept while there is no connection.
@@ -66,12 +67,8 @@ impl Outgoing {
         Arc::new(Self { state: Mutex::default(), bound_bytes })
     }
 
-    fn state(&self) -> MutexGuard<'_, PeerQueue> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn push(&self, message: PeerMessage) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // Such a message would break the link that all groups share, and again with each retransmission.
         if message.encoded_len() + MESSAGE_BYTES > MAX_PEER_MESSAGE_BYTES {
             state.dropped += 1;
@@ -97,7 +94,7 @@ impl Outgoing {
     }
 
     pub(crate) fn set_online(&self, online: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.online = online;
         state.waker = None;
         while !online && state.messages.len() > KEPT_OFFLINE {
@@ -106,7 +103,7 @@ impl Outgoing {
     }
 
     pub(crate) fn depth(&self) -> Depth {
-        let state = self.state();
+        let state = self.state.lock();
         Depth {
             messages: state.messages.len(),
             bytes: state.bytes,
@@ -117,7 +114,7 @@ impl Outgoing {
     }
 
     fn poll_batch(&self, context: &mut Context<'_>) -> Poll<PeerBatch> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.messages.is_empty() {
             state.waker = Some(context.waker().clone());
             return Poll::Pending;
@@ -201,7 +198,7 @@ mod tests {
         }
         let depth = queue.depth();
         assert_eq!((depth.messages, depth.dropped), (1, 3));
-        assert_eq!(queue.state().messages[0].group, 4);
+        assert_eq!(queue.state.lock().messages[0].group, 4);
         // The queue keeps a message that by itself exceeds the queue's byte limit. Otherwise such a message could never
         // be sent.
         queue.push(message(5, 1000));
@@ -231,6 +228,6 @@ mod tests {
             queue.push(message(group, 10));
         }
         assert_eq!(queue.depth().messages, KEPT_OFFLINE);
-        assert_eq!(queue.state().messages[0].group, 1000 - KEPT_OFFLINE as u64);
+        assert_eq!(queue.state.lock().messages[0].group, 1000 - KEPT_OFFLINE as u64);
     }
 }

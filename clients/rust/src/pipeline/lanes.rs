@@ -5,8 +5,9 @@ use crate::client::ClientInner;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_types::NodeId;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// Maximum number of requests that wait in the queue of a lane.
@@ -30,7 +31,7 @@ impl Lanes {
         let Some(node) = self.node_for(op) else {
             return self.routers.clone();
         };
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock();
         let lane =
             nodes.entry(node).or_insert_with(|| begin(&self.inner, LaneTarget::Node(node, self.routers.clone())));
         lane.clone()

@@ -16,8 +16,9 @@ use fulcrum_types::{
     Mutation, NamedKey, Observed, Priority, Receipt, RequestError, SessionToken, TransactionId, TransactionRead,
     TransactionValues, Version,
 };
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -213,7 +214,7 @@ impl Attempt {
     }
 
     fn with<T>(&self, run: impl FnOnce(&mut AttemptContents) -> T) -> T {
-        run(&mut self.contents.lock().unwrap_or_else(PoisonError::into_inner))
+        run(&mut self.contents.lock())
     }
 }
 
@@ -276,7 +277,7 @@ pub(super) fn close(attempt: Arc<Attempt>) -> Result<FinishedAttempt, Error> {
         id: attempt.id,
         begun: attempt.begun,
         session: attempt.seen(),
-        contents: attempt.contents.into_inner().unwrap_or_else(PoisonError::into_inner),
+        contents: attempt.contents.into_inner(),
     })
 }
 

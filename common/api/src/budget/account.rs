@@ -7,8 +7,9 @@ use super::pools::{Awaits, Call, Charge, ClientConnection, Demand, Pool};
 use bytes::Bytes;
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_types::{CutOperation, Operation, Query, RequestError, TransactionOperation};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// A response may have this size, and `UNRESERVED_PER_KEY` more for each key, without a reservation.
 pub const UNRESERVED_BYTES: usize = 4 * 1024;
@@ -135,7 +136,7 @@ impl Account {
     /// Keeps a charge until the last clone of this account is dropped.
     pub fn keep(&self, charge: Charge) {
         if let Some(inner) = &self.0 {
-            inner.kept.lock().unwrap_or_else(PoisonError::into_inner).push(charge);
+            inner.kept.lock().push(charge);
         }
     }
 

@@ -13,12 +13,13 @@
 
 use foldhash::fast::RandomState;
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -432,10 +433,6 @@ impl Pools {
         Arc::new(Self { state: Mutex::new(state), last_id: AtomicU64::new(0) })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a new connection.
     #[must_use]
     pub fn connection(self: &Arc<Self>, peer: SocketAddr) -> Arc<ClientConnection> {
@@ -453,13 +450,13 @@ impl Pools {
     /// The bytes in use, in all pools.
     #[must_use]
     pub fn used(&self) -> usize {
-        self.state().pools.iter().map(|pool| pool.used).sum()
+        self.state.lock().pools.iter().map(|pool| pool.used).sum()
     }
 
     /// Advances the time by one tick. Returns the addresses of the connections that it has evicted.
     pub fn tick(&self) -> Vec<SocketAddr> {
         let (mut evicted, mut grants) = (Vec::new(), Vec::new());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.tick += 1;
         for pool in [Pool::Calls, Pool::Requests, Pool::Responses] {
             state.evict_largest(pool, &mut evicted);
@@ -477,12 +474,12 @@ impl Pools {
     }
 
     pub(super) fn take(&self, call: &Arc<Call>, demand: &Demand) -> Charge {
-        self.state().charge(call, demand)
+        self.state.lock().charge(call, demand)
     }
 
     /// Meets a demand unless the pool is full and the connection is among its large holders.
     pub(super) fn take_if_fair(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let pool = &state.pools[demand.pool as usize];
         let is_fair = call.connection.held(demand.pool) < SMALL_BYTES.max(pool.largest / 2);
         (is_fair || pool.used < pool.limit).then(|| state.charge(call, demand))
@@ -490,7 +487,7 @@ impl Pools {
 
     /// Meets a demand only if a quarter of the pool stays free for the demands that wait.
     pub(super) fn take_if_plenty(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let pool = &state.pools[demand.pool as usize];
         let is_plenty = pool.used + demand.bytes <= pool.limit / 4 * 3 && !pool.is_capped(call, demand.pool);
         is_plenty.then(|| state.charge(call, demand))
@@ -498,7 +495,7 @@ impl Pools {
 
     /// Meets a demand at once, or queues it. The queue drops the sender if the connection is evicted.
     pub(super) fn reserve(&self, call: &Arc<Call>, demand: &Demand) -> Result<Charge, oneshot::Receiver<Charge>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let since = state.tick;
         let pool = &mut state.pools[demand.pool as usize];
         let is_free = pool.queues.is_empty() && pool.has_room(demand.bytes) && !pool.is_capped(call, demand.pool);
@@ -533,7 +530,7 @@ impl Charge {
     pub fn renew(&mut self, bytes: usize, awaits: Awaits) {
         let Some(held) = &mut self.0 else { return };
         let pools = held.call.connection.pools.clone();
-        let mut state = pools.state();
+        let mut state = pools.state.lock();
         let freed = held.bytes.saturating_sub(bytes);
         state.remove(held);
         (held.bytes, held.due) = (bytes, awaits.due(state.tick, bytes));
@@ -547,7 +544,7 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let Some(held) = &self.0 else { return };
-        let mut state = held.call.pools().state();
+        let mut state = held.call.pools().state.lock();
         state.remove(held);
         let grants = state.freed(held.pool, held.bytes);
         drop(state);

@@ -7,8 +7,9 @@ use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::{Epoch, GroupConfiguration, GroupId, MapVersion, NodeId, RequestError, Role};
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -76,7 +77,7 @@ impl RoutingTable {
     /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> Arc<RoutingView> {
-        self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.view.read().clone()
     }
 
     /// Returns a receiver that is notified of every change of the view.
@@ -186,7 +187,7 @@ impl RoutingTable {
     }
 
     fn change(&self, with: impl FnOnce(&mut RoutingView) -> bool) {
-        let mut guard = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.view.write();
         if with(Arc::make_mut(&mut guard)) {
             drop(guard);
             self.changed.send_modify(|count| *count += 1);

@@ -5,10 +5,11 @@
 
 use super::material::{self, Contents};
 use crate::config::{ConfigError, invalid};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// TLS files of a client, all in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +54,7 @@ impl ClientTls {
     #[must_use]
     pub fn config(&self) -> Arc<ClientConfig> {
         let contents = self.files.read();
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let (fingerprint, config) = &mut *last;
         let renewed = contents.and_then(|contents| {
             let found = contents.fingerprint();

@@ -16,9 +16,9 @@ use fulcrum_cluster::limits::MAX_NODES;
 use fulcrum_types::codec;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -43,24 +43,20 @@ impl MetadataPeerService {
         Self { metadata, closing, leases: Mutex::default() }
     }
 
-    fn leases(&self) -> MutexGuard<'_, VecDeque<LeaseId>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
         if ttl > LONGEST_LEASE {
             let reason = "a relay grants leases of at most 1 hour; lower times.node_lease";
             return Err(MetadataError::Invalid(reason.to_owned()));
         }
         let lease = self.metadata.relay().direct.grant_lease(ttl).await?;
-        let mut leases = self.leases();
+        let mut leases = self.leases.lock();
         leases.push_front(lease);
         leases.truncate(MAX_NODES);
         Ok(lease)
     }
 
     fn granted(&self, lease: LeaseId) -> Result<LeaseId, MetadataError> {
-        let is_granted = self.leases().contains(&lease);
+        let is_granted = self.leases.lock().contains(&lease);
         is_granted.then_some(lease).ok_or(MetadataError::NoSuchLease { lease })
     }
 

@@ -7,7 +7,7 @@ use super::super::peers::Relay;
 use super::super::stored_map::{MapKeys, MapReader};
 use super::super::{KeyValue, Listing, Revision};
 use super::copy::StoreCopy;
-use super::guard::{GuardedMetadata, Memory, lock};
+use super::guard::{GuardedMetadata, Memory};
 use super::keeper::save_copy;
 use bytes::Bytes;
 use fulcrum_api::wire::internal::{CopyStamp, DescribeResponse, MetadataCopy};
@@ -57,7 +57,7 @@ impl GuardedMetadata {
     /// Names the cluster instance that this node's data belongs to. Discards a copy of another instance, because its
     /// map would make the node delete that data.
     pub fn bind_to_instance(&self, instance: &str) {
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         let found = memory.copy.get(&self.shared.keys.cluster_instance());
         if found.is_some_and(|found| found.value != instance) {
             tracing::error!("the local copy of the metadata belongs to another cluster; ignoring it");
@@ -68,7 +68,7 @@ impl GuardedMetadata {
 
     /// Returns the id of this process's cluster instance. It is empty if the process knows none.
     pub(crate) fn instance(&self) -> Bytes {
-        self.instance_in(&lock(&self.shared.memory))
+        self.instance_in(&self.shared.memory.lock())
     }
 
     fn instance_in(&self, memory: &Memory) -> Bytes {
@@ -78,7 +78,7 @@ impl GuardedMetadata {
 
     pub(crate) fn stamp(&self) -> Stamp {
         let keys = &self.shared.keys;
-        let memory = &mut *lock(&self.shared.memory);
+        let memory = &mut *self.shared.memory.lock();
         let (repairs, revision) = memory.copy.version(keys);
         let sum = *memory.sum.get_or_insert_with(|| memory.copy.sum(keys));
         Stamp { repairs, revision, sum }
@@ -98,7 +98,7 @@ impl GuardedMetadata {
     /// Returns the cluster map in this process's copy, without its keyspaces. `None` if the copy has no map.
     fn map_head(&self) -> Option<ClusterMap> {
         let keys = MapKeys::new(&self.shared.keys.root);
-        let head = lock(&self.shared.memory).copy.get(keys.head())?.clone();
+        let head = self.shared.memory.lock().copy.get(keys.head())?.clone();
         let mut reader = MapReader::new(keys, ClusterId::new(self.shared.keys.cluster()).ok()?);
         reader.put(&head);
         reader.map().ok()
@@ -107,12 +107,12 @@ impl GuardedMetadata {
     /// Returns this process's copy, in order to serve from it. It can be outdated.
     pub(crate) fn copy(&self) -> Listing {
         self.shared.has_used_copy.store(true, Ordering::Relaxed);
-        lock(&self.shared.memory).copy.listing()
+        self.shared.memory.lock().copy.listing()
     }
 
     /// Returns the keys with a prefix in this process's copy.
     pub(crate) fn copy_of(&self, prefix: &str) -> Vec<KeyValue> {
-        lock(&self.shared.memory).copy.with_prefix(prefix).cloned().collect()
+        self.shared.memory.lock().copy.with_prefix(prefix).cloned().collect()
     }
 
     /// Returns a receiver that is notified when the copy may contain changes that the store's watch does not deliver.
@@ -126,7 +126,7 @@ impl GuardedMetadata {
 
     /// Encodes this process's copy for a process that has the copy `known`.
     pub(crate) fn copy_for(&self, known: Stamp) -> MetadataCopy {
-        let memory = lock(&self.shared.memory);
+        let memory = self.shared.memory.lock();
         // A repair gives all keys new revisions, which can be lower.
         let is_comparable = memory.copy.version(&self.shared.keys).0 == known.repairs;
         let since = if is_comparable { known.revision } else { Revision::ABSENT };
@@ -148,7 +148,7 @@ impl GuardedMetadata {
     fn replace_copy(&self, offered: &MetadataCopy) -> Option<()> {
         let (shared, keys) = (&self.shared, &self.shared.keys);
         let partial = StoreCopy::decode(&offered.encoded)?;
-        let mut memory = lock(&shared.memory);
+        let mut memory = shared.memory.lock();
         let known = &memory.copy;
         let copy = partial.with_values_before(Revision(offered.since), known)?;
         let own = self.instance_in(&memory);

@@ -18,9 +18,10 @@ use fulcrum_cluster::map::ClusterId;
 use fulcrum_types::NodeId;
 use futures::StreamExt;
 use futures::stream;
+use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -87,10 +88,6 @@ enum Checked {
     RolledBack(Arc<Rollback>),
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl GuardedMetadata {
     /// Wraps `store` for a router or coordinator.
     #[must_use]
@@ -121,7 +118,7 @@ impl GuardedMetadata {
 
     /// Whether this process has compared its copy with the store.
     pub(crate) fn has_read_store(&self) -> bool {
-        !matches!(*lock(&self.shared.mode), Mode::Unchecked)
+        !matches!(*self.shared.mode.lock(), Mode::Unchecked)
     }
 
     fn with(store: Arc<dyn Metadata>, cluster: &ClusterId, node: Option<(NodeId, PathBuf)>, memory: Memory) -> Self {
@@ -150,7 +147,7 @@ impl GuardState {
     /// Returns the current rollback, if there is one. If this process has never checked the store, or if the rollback
     /// mark may have changed, runs [`Self::check`] first.
     async fn rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
-        let mode = lock(&self.mode).clone();
+        let mode = self.mode.lock().clone();
         match mode {
             Mode::Current => Ok(None),
             Mode::RolledBack(rollback) if !rollback.is_stale() => Ok(Some(rollback)),
@@ -168,7 +165,7 @@ impl GuardState {
         for _ in 0..ATTEMPTS {
             // Read this process's metadata copy before listing the store. This order guarantees that the listing is at
             // least as new as the copy, unless the store was rolled back.
-            let known = lock(&self.memory).clone();
+            let known = self.memory.lock().clone();
             let listing = self.store.list(&self.keys.root).await?;
             let (store, keys, now) = (&*self.store, &self.keys, listing.revision);
             let saved = find_saved(keys, &listing)?;
@@ -229,7 +226,7 @@ impl GuardState {
 
     /// Whether this is a shard-node that has used neither the store nor its copy yet.
     fn is_starting(&self) -> bool {
-        let is_unchecked = matches!(*lock(&self.mode), Mode::Unchecked);
+        let is_unchecked = matches!(*self.mode.lock(), Mode::Unchecked);
         self.node.is_some() && is_unchecked && !self.has_used_copy.load(Ordering::Relaxed)
     }
 
@@ -289,11 +286,11 @@ impl GuardState {
 
     fn accept(&self, listing: Listing) -> Checked {
         let copy = StoreCopy::of(&self.keys, &listing);
-        self.install(&mut lock(&self.memory), copy);
-        let before = std::mem::replace(&mut *lock(&self.mode), Mode::Current);
+        self.install(&mut self.memory.lock(), copy);
+        let before = std::mem::replace(&mut *self.mode.lock(), Mode::Current);
         if let Mode::RolledBack(_) = before {
             tracing::info!("the metadata store was repaired");
-            let mut claim = lock(&self.claim);
+            let mut claim = self.claim.lock();
             if let Some(found) = find(&listing, claim.key()) {
                 claim.moved(found);
             }
@@ -304,12 +301,12 @@ impl GuardState {
     /// Replaces this process's copy with `current`: the copy saved in the rolled-back store, plus later changes. The
     /// process needs these changes if the store is restored a second time.
     fn adopt(&self, current: StoreCopy) {
-        let mut claim = lock(&self.claim);
+        let mut claim = self.claim.lock();
         if let Some(found) = current.get(claim.key()) {
             claim.moved(found);
         }
         drop(claim);
-        let mut memory = lock(&self.memory);
+        let mut memory = self.memory.lock();
         if memory.copy != current {
             memory.copy = current;
             self.note_change(&mut memory);
@@ -318,7 +315,7 @@ impl GuardState {
 
     /// Adds a value that was written during a rollback to this process's copy of the metadata.
     fn learn_change(&self, found: &KeyValue) {
-        let mut memory = lock(&self.memory);
+        let mut memory = self.memory.lock();
         if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) && self.keys.is_important(&found.key)
         {
             self.note_change(&mut memory);
@@ -326,7 +323,7 @@ impl GuardState {
     }
 
     fn enter(&self, found: Rollback) -> Checked {
-        let mut mode = lock(&self.mode);
+        let mut mode = self.mode.lock();
         let is_known = matches!(&*mode, Mode::RolledBack(known) if known.reason == found.reason);
         if !is_known {
             tracing::error!(reason = %found.explain(), "metadata store rolled back");
@@ -350,7 +347,7 @@ impl GuardState {
     }
 
     fn known_revision(&self) -> Revision {
-        lock(&self.memory).copy.revision
+        self.memory.lock().copy.revision
     }
 
     /// Returns the comparison that holds while the store is not marked as rolled back.
@@ -374,7 +371,7 @@ impl GuardState {
             let found = rollback.get(&*self.store, &self.keys, key).await?;
             return self.confirm(&rollback).await.map(|()| found);
         }
-        let known = revision_of(lock(&self.memory).copy.get(key));
+        let known = revision_of(self.memory.lock().copy.get(key));
         let found = self.store.get(key).await?;
         if revision_of(found.as_ref()) >= known {
             return Ok(found);
@@ -428,7 +425,7 @@ impl GuardState {
         if event.key() == self.keys.mark() {
             return Some(Err(WatchError::Unavailable("the metadata store is rolled back".into())));
         }
-        let mut memory = lock(&self.memory);
+        let mut memory = self.memory.lock();
         if memory.copy.apply(&self.keys, &event) {
             self.note_change(&mut memory);
         }
@@ -440,7 +437,7 @@ impl GuardState {
 impl Metadata for GuardedMetadata {
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
         let found = self.shared.read(key).await?;
-        Ok(found.map(|found| lock(&self.shared.claim).read(found)))
+        Ok(found.map(|found| self.shared.claim.lock().read(found)))
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
@@ -472,13 +469,13 @@ impl Metadata for GuardedMetadata {
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         let shared = &self.shared;
         let (compare, claimed) = {
-            let claim = lock(&shared.claim);
+            let claim = shared.claim.lock();
             let compare = compare.into_iter().map(|one| claim.compare(one)).collect();
             (compare, claim.written(&ops))
         };
         let outcome = shared.apply(compare, ops).await?;
         if let TxnOutcome::Succeeded { revision } = outcome {
-            lock(&shared.claim).wrote(claimed, revision);
+            shared.claim.lock().wrote(claimed, revision);
         }
         Ok(outcome)
     }
@@ -536,7 +533,7 @@ impl Metadata for GuardedMetadata {
     }
 
     fn rollback(&self) -> Option<String> {
-        match &*lock(&self.shared.mode) {
+        match &*self.shared.mode.lock() {
             Mode::RolledBack(rollback) => Some(rollback.explain()),
             Mode::Unchecked | Mode::Current => None,
         }

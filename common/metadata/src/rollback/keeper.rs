@@ -1,7 +1,7 @@
 //! Writes a shard-node's copy of the metadata to its disk, and increments the node's witness counter in the store.
 
 use super::super::{Metadata, MetadataError, Op, TxnOutcome};
-use super::guard::{GuardState, lock};
+use super::guard::GuardState;
 use super::{count, file};
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,12 +68,12 @@ async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
     let next = {
-        let memory = lock(&shared.memory);
+        let memory = shared.memory.lock();
         memory.witness.max(count(memory.copy.get(&key))) + 1
     };
     let put = Op::put(key, next.to_string());
     if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.unmarked()], vec![put]).await? {
-        let mut memory = lock(&shared.memory);
+        let mut memory = shared.memory.lock();
         memory.witness = next;
         memory.is_unsaved = true;
         shared.unsaved.notify_one();
@@ -92,17 +92,17 @@ pub(super) async fn save_copy(shared: &Arc<GuardState>) {
 fn write_copy(shared: &GuardState) {
     let Some((_, data_dir)) = &shared.node else { return };
     // Return before the wait for another write, because the caller may be on the event loop's thread.
-    if !lock(&shared.memory).is_unsaved {
+    if !shared.memory.lock().is_unsaved {
         return;
     }
-    let _one = lock(&shared.writing);
+    let _one = shared.writing.lock();
     let memory = {
-        let mut memory = lock(&shared.memory);
+        let mut memory = shared.memory.lock();
         memory.is_unsaved = false;
         memory.clone()
     };
     if let Err(error) = file::write(data_dir, memory.witness, &memory.copy) {
-        lock(&shared.memory).is_unsaved = true;
+        shared.memory.lock().is_unsaved = true;
         let path = data_dir.display();
         tracing::error!(
             %path,

@@ -13,10 +13,11 @@ use fulcrum_metadata::TokenTable;
 use fulcrum_metadata::error::StartError;
 use fulcrum_metadata::{Revision, StoreError};
 use fulcrum_types::RequestError;
+use parking_lot::RwLock;
 use prometheus::IntGauge;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -133,7 +134,7 @@ impl Guard {
     /// Stores a token table that the metadata store returned to a direct call, unless a newer one is known. Ends the
     /// calls and streams of tokens that were removed or changed.
     pub fn learn(&self, table: &TokenTable) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         if known.revision.is_none_or(|revision| revision < table.revision) {
             known.answered = Some(Instant::now());
             self.replace(&mut known, table);
@@ -147,7 +148,7 @@ impl Guard {
     /// replaces the known table even if its revision is lower, because restoring the store from a snapshot rolls the
     /// revision back. The exception is a newer table that a direct call returned after `asked`.
     pub fn hear(&self, table: &TokenTable, asked: Option<Instant>) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         let news = known.news(table.revision, asked);
         if news == News::RolledBack {
             tracing::warn!(
@@ -166,7 +167,7 @@ impl Guard {
     /// token can be created or revoked meanwhile, so rejecting all clients would only cause an outage. The guard sets a
     /// metric and logs an error every 60 s.
     pub fn cannot_read(&self, error: &StoreError, revision: Revision, asked: Option<Instant>) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         // Store the revision of the unreadable table, so that the table counts as newer once it is repaired. The
         // revision of the last readable table is not a safe reference: a restore of the metadata store can roll the
         // revision back.
@@ -204,7 +205,7 @@ impl Guard {
         for check in 1.. {
             checks.tick().await;
             if check % CHECKS_BETWEEN_ERRORS == 0 {
-                log_unreadable(&self.known.read().unwrap_or_else(PoisonError::into_inner));
+                log_unreadable(&self.known.read());
             }
             self.end_those_expired_by(self.clock.0.now().wall_ms);
         }
@@ -213,7 +214,7 @@ impl Guard {
     /// Ends the calls and streams of expired tokens. The tokens stay in the table, so that they become valid again if a
     /// wall clock that ran ahead is corrected.
     fn end_those_expired_by(&self, wall_ms: u64) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         let expired = |token: &&mut Arc<InForce>| token.record.is_expired(wall_ms) && Arc::strong_count(token) > 1;
         for token in known.tokens.values_mut().filter(expired) {
             let fresh = InForce::new(token.id, token.record.clone(), self.rejections.clone());
@@ -275,7 +276,7 @@ impl Guard {
                 None => Reason::Unknown,
             });
         }
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         let token = secret::id_of(id).and_then(|id| known.tokens.get(&id));
         let hash = token.map_or(SecretHash::PLACEHOLDER, |token| token.record.hash);
         let right = hash.is_of(secret);

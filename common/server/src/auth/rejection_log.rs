@@ -8,10 +8,11 @@ use crate::metrics::Metrics;
 use fulcrum_api::clock::Clock;
 use fulcrum_api::secret::TokenId;
 use fulcrum_types::RequestError;
+use parking_lot::Mutex;
 use prometheus::IntCounterVec;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Maximum number of characters of a request's path in a log line.
 const PATH_SHOWN: usize = 100;
@@ -119,7 +120,7 @@ impl RejectionLog {
     fn counts(&self, reason: Reason) -> bool {
         self.count.with_label_values(&[reason.label()]).inc();
         let now = self.clock.now().mono;
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         let (shown, left_out) = recent.one_more(now);
         if left_out > 0 {
             tracing::warn!(left_out, "suppressed log lines about rejected calls");

@@ -11,9 +11,10 @@ use fulcrum_api::budget::{Account, Pool};
 use fulcrum_api::wire::batch::Batch;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tonic::{Request, Status, Streaming};
 
 /// The messages of a pipeline. Each has an account that keeps the message charged.
@@ -47,7 +48,7 @@ impl StreamMessages {
     }
 
     fn diverted(&self) -> Option<MutexGuard<'_, Diverted>> {
-        Some(self.diverted.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(self.diverted.as_ref()?.lock())
     }
 
     /// Stores a message for the service. Returns its placeholder.

@@ -16,9 +16,10 @@ use fulcrum_metadata::durable_file;
 use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
 use fulcrum_metadata::{ClusterStore, Metadata, StoreError};
 use fulcrum_metadata::{GuardedMetadata, Peers};
+use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -76,7 +77,7 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
             }
             Err(error @ (StoreError::Unavailable(_) | StoreError::Unknown(_))) => {
                 tracing::warn!(etcd = %shown, %error, "waiting for the cluster's metadata");
-                *reason.lock().unwrap_or_else(PoisonError::into_inner) = format!(
+                *reason.lock() = format!(
                     "waiting for the cluster's metadata in etcd at {shown}, or for a majority of the nodes: {error}"
                 );
             }
@@ -142,5 +143,5 @@ impl NodesFile {
 }
 
 fn not_ready(reason: Arc<Mutex<String>>) -> Readiness {
-    Arc::new(move || Err(reason.lock().unwrap_or_else(PoisonError::into_inner).clone()))
+    Arc::new(move || Err(reason.lock().clone()))
 }

@@ -23,10 +23,11 @@ use fulcrum_api::wire::{Malformed, internal, shard};
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_types::{GroupRequest, NodeId, Operation, RequestError, TraceContext};
 use liveness::Liveness;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -167,7 +168,7 @@ impl Backends {
     /// here.
     pub fn submit(&self, node: NodeId, address: &str, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
         let outbox = {
-            let mut nodes = self.nodes();
+            let mut nodes = self.nodes.lock();
             self.backend(&mut nodes, node, address).map(|backend| backend.outbox.clone())
         };
         match outbox {
@@ -179,7 +180,7 @@ impl Backends {
     /// Returns those of `replicas` that seem to be down or unreachable, and has them probed again.
     #[must_use]
     pub fn suspects(&self, replicas: &[NodeId]) -> Vec<NodeId> {
-        let nodes = self.nodes();
+        let nodes = self.nodes.lock();
         let is_suspected = |node: &NodeId| nodes.get(node).is_some_and(|known| known.outbox.liveness.is_suspected());
         replicas.iter().copied().filter(is_suspected).collect()
     }
@@ -189,13 +190,9 @@ impl Backends {
     /// # Errors
     /// The address is invalid.
     pub fn client(&self, node: NodeId, address: &str) -> Result<NodeClient, AttemptError> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let channel = self.backend(&mut nodes, node, address)?.channel.clone();
         Ok(node_client(channel, self.secret.clone()))
-    }
-
-    fn nodes(&self) -> MutexGuard<'_, HashMap<NodeId, Backend, RandomState>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the connection to a node. Creates a new one if there is none or if the address has changed.
@@ -296,7 +293,7 @@ impl Outbox {
     }
 
     fn state(&self) -> MutexGuard<'_, SendQueue> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn submit(&self, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
@@ -526,7 +523,7 @@ mod tests {
         }
 
         fn answered(self: Box<Self>, outcome: Outcome, _: Instant) {
-            self.ended.lock().unwrap().push((self.number, outcome));
+            self.ended.lock().push((self.number, outcome));
         }
     }
 
@@ -548,7 +545,7 @@ mod tests {
     }
 
     fn take_ended(ended: &Ended) -> (Vec<u64>, bool) {
-        let mut all = std::mem::take(&mut *ended.lock().unwrap());
+        let mut all = std::mem::take(&mut *ended.lock());
         all.sort_by_key(|(number, _)| *number);
         let not_sent = all.iter().all(|(_, outcome)| matches!(outcome, Err(AttemptError::NotSent(_))));
         (all.into_iter().map(|(number, _)| number).collect(), not_sent)
@@ -599,7 +596,7 @@ mod tests {
             submit_bytes(&outbox, &ended, number, bytes);
         }
         use {AttemptError::Rejected, RequestError::Invalid, RequestError::Throttled};
-        let failed = std::mem::take(&mut *ended.lock().unwrap());
+        let failed = std::mem::take(&mut *ended.lock());
         assert!(
             matches!(failed[..], [(2, Err(Rejected(Invalid { .. }))), (4, Err(Rejected(Throttled { .. })))]),
             "{failed:?}"

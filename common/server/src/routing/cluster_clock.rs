@@ -13,8 +13,9 @@ use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
 use fulcrum_types::{Mono, NodeId, Now};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -71,7 +72,7 @@ pub struct ClusterClock {
 impl Clock for ClusterClock {
     fn now(&self) -> Now {
         let now = self.machine.now();
-        let anchor = *self.anchor.read().unwrap_or_else(PoisonError::into_inner);
+        let anchor = *self.anchor.read();
         let Some((time_ms, since)) = anchor else { return now };
         Now { wall_ms: time_ms.saturating_add(millis(now.mono.since(since))), ..now }
     }
@@ -131,7 +132,7 @@ impl ClusterClock {
 
     fn note(&self, node: NodeId, oldest_ms: u64, newest_ms: u64) {
         let now = self.machine.now().mono;
-        let mut readings = self.readings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readings = self.readings.lock();
         readings.retain(|_, reading| now.since(reading.read_at) < READING_MAX_AGE);
         if newest_ms > 0 {
             let reading = GroupTimes { oldest_ms, newest_ms, read_at: now };
@@ -141,7 +142,7 @@ impl ClusterClock {
             return;
         };
         drop(readings);
-        *self.anchor.write().unwrap_or_else(PoisonError::into_inner) = Some((newest, now));
+        *self.anchor.write() = Some((newest, now));
     }
 }
 

@@ -16,9 +16,10 @@ use fulcrum_api::config::{ConfigError, Validate, invalid};
 use fulcrum_api::tls::material::{Contents, wall};
 use fulcrum_api::tls::name_of;
 use fulcrum_metadata::secret_files::warn_if_open;
+use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
@@ -81,7 +82,7 @@ impl Tls {
     }
 
     fn material(&self) -> Arc<Material> {
-        self.material.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.material.read().clone()
     }
 
     pub(super) fn server(&self, port: Port) -> Arc<ServerConfig> {
@@ -111,7 +112,7 @@ impl Tls {
         if left > self.config.warn_before.as_secs() {
             return;
         }
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.warned.lock();
         let now = Instant::now();
         if warned.is_some_and(|before| now.saturating_duration_since(before) < WARN_EVERY) {
             return;
@@ -134,8 +135,8 @@ impl Tls {
     }
 
     fn replace(&self, material: Material) {
-        *self.material.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(material);
-        *self.warned.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.material.write() = Arc::new(material);
+        *self.warned.lock() = None;
         tracing::info!("new connections use the new certificate files");
     }
 }

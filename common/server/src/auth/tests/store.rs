@@ -10,7 +10,7 @@ use fulcrum_metadata::{
     WatchError, WatchStream,
 };
 use futures::StreamExt;
-use std::sync::{PoisonError, RwLock};
+use parking_lot::RwLock;
 
 /// A test double for an etcd that is restored from a snapshot. A restore replaces the inner store, ends its watches and
 /// rolls its revision back.
@@ -28,11 +28,11 @@ impl Restorable {
     }
 
     fn now(&self) -> EmbeddedMetadata {
-        self.inner.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.read().clone()
     }
 
     fn restore(&self, snapshot: EmbeddedMetadata) {
-        *self.inner.write().unwrap() = snapshot;
+        *self.inner.write() = snapshot;
         self.restored.send_replace(());
     }
 }
@@ -49,8 +49,8 @@ impl Metadata for Restorable {
         self.now().txn(compare, ops).await
     }
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
-        if let Some(snapshot) = self.at_next_watch.write().unwrap().take() {
-            *self.inner.write().unwrap() = snapshot;
+        if let Some(snapshot) = self.at_next_watch.write().take() {
+            *self.inner.write() = snapshot;
         }
         let mut restored = self.restored.subscribe();
         let changes = self.now().watch(prefix, from).await?;
@@ -158,7 +158,7 @@ async fn a_restore_between_listing_and_watching_is_detected() {
     let (metadata, _store) = world.followed().await;
     let snapshot = memory();
     open(snapshot.clone()).await;
-    *metadata.at_next_watch.write().unwrap() = Some(snapshot);
+    *metadata.at_next_watch.write() = Some(snapshot);
     metadata.restore(metadata.now());
     world.until(false).await;
 }
