@@ -62,7 +62,7 @@ macro_rules! metadata_conformance {
         $(#[tokio::test]
         async fn $name() {
             let Some(subject) = $make().await else { return };
-            $crate::metadata::conformance::$name(&subject).await;
+            $crate::conformance::$name(&subject).await;
         })*
     };
 }

@@ -142,11 +142,7 @@ impl Process {
     }
 
     fn follow_peers(&mut self, seeds: &[&Process]) {
-        let peers = Peers {
-            seeds: seeds.iter().map(|seed| seed.address.clone()).collect(),
-            dial: Arc::new(Endpoint::connect_lazy),
-            secret: Internal::default(),
-        };
+        let peers = peers_of(seeds.iter().map(|seed| seed.address.clone()).collect());
         let task = tokio::spawn(self.guarded.clone().follow_peers(peers, |_| {}));
         self.tasks.push(AbortOnDropHandle::new(task));
     }
@@ -179,7 +175,7 @@ impl Process {
 
     /// Runs one round of the exchange. Returns whether this process's copy is confirmed afterwards.
     async fn is_confirmed_by(&self, nodes: &[&Process]) -> bool {
-        let peers = Peers::default();
+        let peers = peers_of(Vec::new());
         let round = nodes.iter().filter_map(|node| peers.connect(&node.address)).collect();
         self.guarded.run_round(&peers, round, &mut BTreeMap::new()).await;
         self.guarded.is_confirmed()
@@ -350,7 +346,7 @@ async fn a_node_that_reaches_the_store_ignores_an_offered_copy() {
     let repairs = Op::put("/fulcrum/test/repairs", "1");
     forger.txn(Vec::new(), vec![repairs]).await.unwrap();
     let forger = Process::start(&forger, None, false).await;
-    let mut peer = Peers::default().connect(&node.address).unwrap();
+    let mut peer = peers_of(Vec::new()).connect(&node.address).unwrap();
     let copy = forger.guarded.copy_for(Stamp::default());
     peer.client.offer_copy(copy).await.unwrap();
     node.guarded.list("/fulcrum/test/").await.unwrap();
@@ -393,4 +389,8 @@ fn encodings_match_the_golden_file() {
         .with::<crate::TxnOutcome>("TxnOutcome")
         .with::<crate::WatchEvent>("WatchEvent")
         .assert_golden(env!("CARGO_MANIFEST_DIR"));
+}
+
+fn peers_of(seeds: Vec<String>) -> Peers {
+    Peers { dial: Arc::new(Endpoint::connect_lazy), secret: Internal::default(), seeds }
 }
