@@ -9,6 +9,7 @@ pub use internal::{Internal, InternalSecret};
 
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use subtle::ConstantTimeEq;
 
@@ -35,6 +36,19 @@ impl fmt::Debug for Secret {
 /// SHA-256 hash of a secret.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SecretHash([u8; BYTES]);
+
+impl Serialize for SecretHash {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self.to_hex().serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for SecretHash {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let hash = Self::from_hex(&String::deserialize(from)?);
+        hash.ok_or_else(|| serde::de::Error::custom("the hash of a token is invalid"))
+    }
+}
 
 impl fmt::Debug for SecretHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -130,7 +144,7 @@ fn from_digits<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 /// Id of a token. It is not secret and appears in all log lines about the token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenId(pub u64);
 
 impl fmt::Display for TokenId {

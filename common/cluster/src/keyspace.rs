@@ -11,7 +11,9 @@ use crate::key::{Partitioning, slot_of};
 use crate::limits::MAX_TXN_OPS;
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
 use crate::map::SlotTable;
+use fulcrum_types::codec::millis;
 use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, Level, Mode, Slot};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use thiserror::Error;
 
@@ -67,13 +69,17 @@ fn contradiction(first: impl ToString, second: impl ToString, reason: impl Into<
 }
 
 /// The heartbeat and lease timers of a group. All replicas of the group must use the same values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Timing {
     /// Interval between two heartbeats of a primary.
+    #[serde(with = "millis")]
     pub heartbeat: Duration,
     /// How long a heartbeat acknowledgement allows the primary to serve reads without a confirming round.
+    #[serde(with = "millis")]
     pub lease: Duration,
     /// How long after a heartbeat a backup promises not to campaign for primary.
+    #[serde(with = "millis")]
     pub grace: Duration,
 }
 
@@ -113,7 +119,8 @@ impl Timing {
 }
 
 /// The options of a keyspace.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KeyspaceOptions {
     /// The replication mode.
     pub mode: Mode,
@@ -130,8 +137,10 @@ pub struct KeyspaceOptions {
     /// Delimiter of the partition key. If `None`, hash tags determine it.
     pub delimiter: Option<char>,
     /// How long the outcome of a write is kept for retries, at least. Groups never keep it for less than 1 minute.
+    #[serde(with = "millis")]
     pub idempotency_retention: Duration,
     /// How long the versioned tombstone of a deleted or expired key is kept.
+    #[serde(with = "millis")]
     pub tombstone_retention: Duration,
     /// Heartbeat, lease and grace.
     pub timing: Timing,
@@ -376,9 +385,11 @@ pub fn validate_name(name: &str) -> Result<(), OptionsError> {
 }
 
 /// A keyspace of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Keyspace {
-    /// The id, which is never reused.
+    /// The id, which is never reused. The metadata store has it in the key.
+    #[serde(skip)]
     pub id: KeyspaceId,
     /// The name that clients use.
     pub name: String,

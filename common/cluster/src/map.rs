@@ -7,23 +7,30 @@
 mod plan;
 mod removed;
 mod scaling;
+mod slot_table;
 
 pub use removed::UnreadableKeyspace;
 pub use scaling::ScaleRequest;
+pub use slot_table::SlotTable;
 
 use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_LOCATION_BYTES, MAX_NODES};
 use crate::placement::{Load, place};
 use crate::ring::propose_slots;
-use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant, SLOTS, Slot, SlotSet};
+use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use thiserror::Error;
 
 /// The id of a cluster. Data directories contain it, so that no other cluster opens them.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterId(String);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterId(#[serde(deserialize_with = "valid_name")] String);
+
+fn valid_name<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    fulcrum_types::codec::checked(from, |name: &String| validate_name(name).is_ok())
+}
 
 impl ClusterId {
     /// Creates an id from a name. The name must follow the rules for keyspace names.
@@ -53,7 +60,8 @@ impl fmt::Display for ClusterId {
 }
 
 /// The address and zone of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeInfo {
     /// `host:port` of its service.
     pub address: String,
@@ -76,80 +84,6 @@ pub struct ShardGroup {
     pub keyspace: KeyspaceId,
     /// The nodes with a replica. The first node in the list usually becomes the group's initial primary.
     pub replicas: Vec<NodeId>,
-}
-
-/// The group of each slot of a keyspace.
-#[derive(Clone, PartialEq, Eq)]
-pub struct SlotTable(Arc<[GroupId]>);
-
-impl SlotTable {
-    /// Creates a table from the groups of all slots, in order. Returns `None` unless there is exactly one group per
-    /// slot.
-    #[must_use]
-    pub fn new(groups: Vec<GroupId>) -> Option<Self> {
-        (groups.len() == usize::from(SLOTS)).then(|| Self(groups.into()))
-    }
-
-    /// Creates a table from ranges `(first slot, number of slots, group)`. Returns `None` unless they cover every slot
-    /// exactly once, in order.
-    #[must_use]
-    pub fn from_ranges(ranges: &[(u16, u16, GroupId)]) -> Option<Self> {
-        let mut groups = Vec::with_capacity(usize::from(SLOTS));
-        for (first, count, group) in ranges {
-            if usize::from(*first) != groups.len() || *count > SLOTS {
-                return None;
-            }
-            groups.extend(std::iter::repeat_n(*group, usize::from(*count)));
-        }
-        Self::new(groups)
-    }
-
-    /// Returns the table as the smallest possible number of ranges.
-    #[must_use]
-    pub fn ranges(&self) -> Vec<(u16, u16, GroupId)> {
-        let mut ranges: Vec<(u16, u16, GroupId)> = Vec::new();
-        for (slot, group) in (0..SLOTS).zip(self.0.iter()) {
-            match ranges.last_mut() {
-                Some((_, count, last)) if last == group => *count += 1,
-                _ => ranges.push((slot, 1, *group)),
-            }
-        }
-        ranges
-    }
-
-    /// Returns the group of a slot.
-    ///
-    /// # Panics
-    /// If the slot is not below [`SLOTS`]. `slot_of` never returns such a slot.
-    #[must_use]
-    pub fn group_of(&self, slot: Slot) -> GroupId {
-        self.0[usize::from(slot.0)]
-    }
-
-    /// Returns the slots of a group, in order.
-    pub fn slots_of(&self, group: GroupId) -> impl Iterator<Item = Slot> {
-        (0..SLOTS).map(Slot).filter(move |slot| self.group_of(*slot) == group)
-    }
-
-    /// Returns the slots of a group as a set.
-    #[must_use]
-    pub fn set_of(&self, group: GroupId) -> SlotSet {
-        self.slots_of(group).collect()
-    }
-
-    /// Returns a table in which `group` owns `slots`.
-    #[must_use]
-    pub fn assigned(&self, slots: SlotSet, group: GroupId) -> Self {
-        let mut groups = self.0.to_vec();
-        slots.iter().for_each(|slot| groups[usize::from(slot.0)] = group);
-        Self(groups.into())
-    }
-}
-
-impl fmt::Debug for SlotTable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SlotTable({} ranges)", self.ranges().len())
-    }
 }
 
 /// Why a change of the map was rejected.
@@ -266,31 +200,37 @@ pub struct Unfit {
     pub drained: BTreeSet<NodeId>,
 }
 
-/// The cluster map.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The cluster map. It serializes only its **head**: the fields that belong to no keyspace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterMap {
     /// Increases with every change.
-    pub version: MapVersion,
+    #[serde(skip)]
+    version: MapVersion,
     /// The name of the cluster.
-    pub cluster_id: ClusterId,
+    cluster_id: ClusterId,
     /// The registered shard-nodes.
-    pub nodes: BTreeMap<NodeId, NodeInfo>,
+    nodes: BTreeMap<NodeId, NodeInfo>,
     /// The keyspaces, including those that are being dropped.
-    pub keyspaces: BTreeMap<KeyspaceId, Arc<Keyspace>>,
+    #[serde(skip)]
+    keyspaces: BTreeMap<KeyspaceId, Arc<Keyspace>>,
     /// The groups of all keyspaces.
+    #[serde(skip)]
     pub groups: BTreeMap<GroupId, ShardGroup>,
     /// The id of the next keyspace. Ids are never reused.
-    pub next_keyspace: KeyspaceId,
+    next_keyspace: KeyspaceId,
     /// The id of the next group. Ids are never reused.
-    pub next_group: GroupId,
+    next_group: GroupId,
     /// The groups that were removed cleanly. A removal is clean if all participants had already resolved every
     /// transaction that the group committed. Each map entry is a range of consecutive group ids: the first id and the
     /// number of ids.
-    pub drained: BTreeMap<GroupId, u64>,
+    drained: BTreeMap<GroupId, u64>,
     /// The keyspaces that are missing from `keyspaces` because they cannot be decoded.
-    pub unreadable: BTreeMap<KeyspaceId, UnreadableKeyspace>,
+    #[serde(skip)]
+    unreadable: BTreeMap<KeyspaceId, UnreadableKeyspace>,
     /// The names of dropped keyspaces.
-    pub dropped_names: BTreeSet<String>,
+    dropped_names: BTreeSet<String>,
+    #[serde(skip)]
     by_name: BTreeMap<String, KeyspaceId>,
 }
 
@@ -324,6 +264,28 @@ impl ClusterMap {
     pub fn with_version(mut self, version: MapVersion) -> Self {
         self.version = version;
         self
+    }
+
+    /// Takes the version and the head of another map, and keeps the keyspaces.
+    pub fn replace_head(&mut self, mut head: Self) {
+        use std::mem::take;
+        (head.keyspaces, head.groups) = (take(&mut self.keyspaces), take(&mut self.groups));
+        (head.unreadable, head.by_name) = (take(&mut self.unreadable), take(&mut self.by_name));
+        *self = head;
+    }
+
+    /// Returns the keyspaces that were added, changed or removed since the map `before`.
+    #[must_use]
+    pub fn changed_keyspaces(&self, before: &Self) -> BTreeSet<KeyspaceId> {
+        let dropped = before.unreadable.keys().filter(|id| !self.unreadable.contains_key(id));
+        let mut changed: BTreeSet<KeyspaceId> = dropped.copied().collect();
+        for (one, other) in [(before, self), (self, before)] {
+            let keyspaces = one.keyspaces.iter();
+            changed.extend(keyspaces.filter(|(id, k)| other.keyspaces.get(id) != Some(k)).map(|(id, _)| *id));
+            let groups = one.groups.iter();
+            changed.extend(groups.filter(|(id, g)| other.groups.get(id) != Some(g)).map(|(_, g)| g.keyspace));
+        }
+        changed
     }
 
     /// Returns the id of the cluster.

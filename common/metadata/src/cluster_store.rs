@@ -14,8 +14,8 @@
 //! ([`GroupConfiguration::store_version`]). One transaction creates a keyspace together with the first configurations
 //! of its groups.
 
-use super::format::{decode_configuration, encode_configuration};
-use super::stored_map::{MapKeys, MapReader, changes, put_head, put_part};
+use super::format::{decode_configuration, encode};
+use super::stored_map::{MapKeys, MapReader, changes, put_head};
 use super::tokens::tokens_from;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use crate::{NotAToken, TokenTable};
@@ -37,8 +37,6 @@ const START_RETRY: Duration = Duration::from_millis(200);
 
 /// Maximum number of attempts to change the map. An attempt fails if the map changes meanwhile.
 const MAP_ATTEMPTS: u32 = 16;
-/// Maximum number of map parts in one transaction. A keyspace's part has up to 20 KiB, a transaction up to 1.5 MiB.
-const PARTS_IN_A_TRANSACTION: usize = 64;
 
 type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
 
@@ -191,7 +189,8 @@ impl ClusterStore {
 
     /// Returns the current cluster map.
     pub async fn load_map(&self) -> Result<Arc<ClusterMap>, StoreError> {
-        self.read_map(|reader| reader.map().map(Arc::new)).await
+        let listing = self.metadata.list(self.map_keys.head()).await?;
+        self.read_listed(&listing, MapReader::map).map(Arc::new)
     }
 
     /// Returns the cluster map and the tokens for a process that starts. Takes them from the process's copy of the
@@ -216,54 +215,11 @@ impl ClusterStore {
         }
     }
 
-    async fn read_map<T>(&self, read: impl FnOnce(&MapReader) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        let listing = self.metadata.list(self.map_keys.head()).await?;
-        self.read_listed(&listing, read)
-    }
-
     /// Reads the map from a listing that contains all its keys.
     pub(super) fn read_listed<T>(&self, listing: &Listing, read: impl FnOnce(&MapReader) -> T) -> T {
         let mut reader = self.last_read.lock();
         reader.replace(&listing.entries);
         read(&reader)
-    }
-
-    /// Loads the current map so that the caller can change it. Converts a map of format 1 first.
-    pub(super) async fn load_map_to_change(&self) -> Result<ClusterMap, StoreError> {
-        for _ in 0..MAP_ATTEMPTS {
-            let read = |reader: &MapReader| {
-                let parts: Option<Vec<KeyspaceId>> = reader.is_whole().then(|| reader.parts().collect());
-                Ok((reader.map()?, parts))
-            };
-            match self.read_map(read).await? {
-                (map, None) => return Ok(map),
-                (map, Some(parts)) => self.split_map(&map, parts).await?,
-            }
-        }
-        Err(map_is_busy())
-    }
-
-    /// Converts a map that is stored as a single value (format 1). Writes one part per keyspace, then rewrites the head
-    /// key without the keyspaces. If the map changes meanwhile, the conversion stops and has no effect. `parts` lists
-    /// the parts that an earlier attempt left behind.
-    async fn split_map(&self, map: &ClusterMap, parts: Vec<KeyspaceId>) -> Result<(), StoreError> {
-        let stale = parts.into_iter().filter(|id| map.keyspace(*id).is_none());
-        let mut ops: Vec<Op> = stale.map(|id| Op::Delete { key: self.map_keys.part(id) }).collect();
-        for keyspace in map.keyspaces().values() {
-            ops.push(put_part(&self.map_keys, map, keyspace)?);
-        }
-        let head = [put_head(&self.map_keys, map)?];
-        for ops in ops.chunks(PARTS_IN_A_TRANSACTION).chain([&head[..]]) {
-            let unchanged = vec![self.map_unchanged(map.version())];
-            if let TxnOutcome::Failed { .. } = self.metadata.txn(unchanged, ops.to_vec()).await? {
-                return Ok(());
-            }
-        }
-        tracing::info!(
-            keyspaces = map.keyspaces().len(),
-            "the stored cluster map was split into one part for each keyspace"
-        );
-        Ok(())
     }
 
     /// Returns the comparison that holds while the map has this version. [`MapVersion::ZERO`] means that there is no
@@ -279,11 +235,11 @@ impl ClusterStore {
         mut change: impl FnMut(&mut ClusterMap, &mut Vec<Op>) -> Result<Option<T>, StoreError>,
     ) -> Result<(Option<T>, Arc<ClusterMap>), StoreError> {
         for _ in 0..MAP_ATTEMPTS {
-            let before = self.load_map_to_change().await?;
-            let mut map = before.clone();
+            let before = self.load_map().await?;
+            let mut map = ClusterMap::clone(&before);
             let mut others = Vec::new();
             let Some(result) = change(&mut map, &mut others)? else {
-                return Ok((None, Arc::new(before)));
+                return Ok((None, before));
             };
             if let Some(stored) = self.replace_map(&before, map, others).await? {
                 return Ok((Some(result), stored));
@@ -384,9 +340,8 @@ impl ClusterStore {
                 self.change_map(change).await?;
                 return Ok(NodeLease { lease });
             }
-            // The map already has this node, so write only its lease key. Writing the map could convert it to a newer
-            // format, and restarting an upgraded node must not trigger that conversion. Still check the map's version,
-            // because an operator may remove the node in the meantime.
+            // The map already has this node, so write only its lease key. Still check the map's version, because an
+            // operator may remove the node in the meantime.
             let unchanged = vec![self.map_unchanged(map.version())];
             if let TxnOutcome::Succeeded { .. } = self.metadata.txn(unchanged, vec![alive.clone()]).await? {
                 return Ok(NodeLease { lease });
@@ -478,7 +433,7 @@ impl ClusterStore {
             return self.lost(group).await;
         }
         let key = self.configuration_key(group);
-        let value = encode_configuration(&key, &proposal)?;
+        let value = encode(&key, &proposal)?;
         let unchanged = Compare::new(key.clone(), Revision(expected.0));
         match self.metadata.txn(vec![unchanged], vec![Op::put(key, value)]).await? {
             TxnOutcome::Succeeded { revision } => Ok(CasResult::Won(proposal.stored_in(ConfigVersion(revision.0)))),

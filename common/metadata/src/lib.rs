@@ -39,7 +39,6 @@ mod snapshot;
 mod state;
 mod store_file;
 mod stored_map;
-mod stored_scaling;
 #[cfg(test)]
 mod tests;
 mod token_table;

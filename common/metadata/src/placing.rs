@@ -11,7 +11,7 @@
 //! or the placement leader has changed since they were read.
 
 use super::cluster_store::{ClusterStore, NodeLease, StoreError, configuration_from};
-use super::format::{decode_settings, encode_configuration, encode_settings};
+use super::format::{decode, encode};
 use super::rollback::retire_witness;
 use super::stored_map::{MapReader, changes};
 use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
@@ -81,7 +81,7 @@ impl ClusterStore {
         let (nodes_prefix, drained_prefix) = (format!("{}nodes/", self.prefix), self.drained_prefix());
         for kv in &listing.entries {
             if kv.key == settings_key {
-                view.cluster_state.settings = decode_settings(&kv.key, &kv.value)?;
+                view.cluster_state.settings = decode(&kv.key, &kv.value)?;
             } else if kv.key == leader_key {
                 view.leader = leader(kv);
             } else if let Some(group) = self.group_of_key(&kv.key) {
@@ -114,8 +114,8 @@ impl ClusterStore {
         let Some(current) = self.configuration(change.group).await? else {
             return Ok(false);
         };
-        let map = self.load_map_to_change().await?;
-        let mut changed = map.clone();
+        let map = self.load_map().await?;
+        let mut changed = ClusterMap::clone(&map);
         if current.store_version() != change.expected || !changed.set_replicas(change.group, change.placed.clone()) {
             return Ok(false);
         }
@@ -127,7 +127,7 @@ impl ClusterStore {
             in_sync.retain(|member| change.placed.contains(&member.node));
         }
         let mut ops = changes(&self.map_keys, &map, &changed)?;
-        ops.push(Op::put(key.clone(), encode_configuration(&key, &configuration)?));
+        ops.push(Op::put(key.clone(), encode(&key, &configuration)?));
         let others = [(key, Revision(change.expected.0)), (self.leader_key(), leader.revision)];
         let mut compare = vec![self.map_unchanged(map.version())];
         compare.extend(others.map(|(key, mod_revision)| Compare { key, mod_revision }));
@@ -139,7 +139,7 @@ impl ClusterStore {
     pub async fn placement_settings(&self) -> Result<PlacementTimeouts, StoreError> {
         let key = self.settings_key();
         match self.metadata.get(&key).await? {
-            Some(found) => decode_settings(&key, &found.value),
+            Some(found) => decode(&key, &found.value),
             None => Ok(PlacementTimeouts::default()),
         }
     }
@@ -148,7 +148,7 @@ impl ClusterStore {
     pub async fn set_placement_settings(&self, settings: &PlacementTimeouts) -> Result<(), StoreError> {
         settings.validate().map_err(MapError::Placement)?;
         let key = self.settings_key();
-        let value = encode_settings(&key, settings)?;
+        let value = encode(&key, settings)?;
         self.metadata.txn(Vec::new(), vec![Op::put(key, value)]).await?;
         Ok(())
     }
@@ -173,7 +173,7 @@ impl ClusterStore {
     /// # Errors
     /// The node is not in the map, is alive, or still belongs to groups. Nothing was changed.
     pub async fn remove_node(&self, node: NodeId) -> Result<Arc<ClusterMap>, StoreError> {
-        let map = self.load_map_to_change().await?;
+        let map = self.load_map().await?;
         let cluster_state = self.placement_view().await?.cluster_state;
         if !map.nodes().contains_key(&node) {
             return Err(MapError::NoSuchNode(node).into());
@@ -188,7 +188,7 @@ impl ClusterStore {
         if groups > 0 {
             return Err(MapError::NodeInUse { node, groups }.into());
         }
-        let mut changed = map.clone();
+        let mut changed = ClusterMap::clone(&map);
         changed.remove_node(node);
         // The transaction checks again that the node is stopped and has no replicas. A new replica would change the
         // map's version, and a started node would have a lease.

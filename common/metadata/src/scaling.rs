@@ -1,6 +1,6 @@
 //! Stores new groups and the steps of `fulcrum keyspace scale` in the cluster map.
 
-use super::format::encode_configuration;
+use super::format::encode;
 use super::{ClusterStore, Op, StoreError};
 use fulcrum_api::entropy::random_u64;
 use fulcrum_cluster::map::{ClusterMap, MapError, ScaleRequest};
@@ -19,7 +19,7 @@ impl ClusterStore {
     /// Returns the operation that stores the configuration of a new group.
     pub(super) fn put_first_configuration(&self, map: &ClusterMap, group: GroupId) -> Result<Op, StoreError> {
         let key = self.configuration_key(group);
-        let value = encode_configuration(&key, &map.first_configuration(group))?;
+        let value = encode(&key, &map.first_configuration(group))?;
         Ok(Op::put(key, value))
     }
 

@@ -5,6 +5,7 @@ use fulcrum_api::secret::SecretHash;
 use fulcrum_api::secret::TokenId;
 use fulcrum_cluster::keyspace::validate_name;
 use fulcrum_cluster::rights::{Grant, Scope};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use thiserror::Error;
 
@@ -15,7 +16,8 @@ const GRANTS_MAX: usize = 16;
 const NAME_MAX: usize = 64;
 
 /// Record of a token.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TokenRecord {
     /// Name for operators. Unique among the tokens.
     pub name: String,

@@ -5,7 +5,7 @@
 //! created.
 
 use super::cluster_store::{ClusterStore, StoreError};
-use super::format::{decode_tokens, encode_tokens};
+use super::format::{decode_tokens, encode};
 use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
 use crate::{NotAToken, TokenRecord, TokenTable};
 use fulcrum_api::secret::TokenId;
@@ -91,7 +91,7 @@ impl ClusterStore {
             let before = self.tokens().await?;
             let mut table = TokenTable::clone(&before);
             let changed = change(&mut table)?;
-            let value = encode_tokens(&key, &table)?;
+            let value = encode(&key, &table.tokens)?;
             let unchanged = Compare::new(key.clone(), before.revision);
             let put = vec![Op::put(key.clone(), value)];
             if let TxnOutcome::Succeeded { revision } = self.metadata.txn(vec![unchanged], put).await? {

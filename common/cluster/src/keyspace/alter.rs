@@ -8,13 +8,15 @@
 
 use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
+use serde::{Deserialize, Serialize};
 
 /// The advice for an option that is fixed when the keyspace is created.
 const COPY_INSTEAD: &str = "nothing was changed; create another keyspace, and copy the keys with `fulcrum export` and \
                             `fulcrum import`";
 
 /// The state of a keyspace's option changes: the change in progress, if any, and earlier mode changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Alteration {
     /// The options that the keyspace is changing to. `None` if no change is in progress.
     pub becoming: Option<KeyspaceOptions>,

@@ -8,10 +8,12 @@
 
 use super::Keyspace;
 use fulcrum_types::{GroupId, MoveAssignment, MoveChange, MoveId, SlotMove, SlotSet};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The scale of a keyspace that is in progress, and what remains of earlier ones.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Scaling {
     /// The move in progress.
     pub current: Option<SlotMove>,
@@ -28,7 +30,8 @@ pub struct Scaling {
 }
 
 /// One change of the number of groups.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Scale {
     /// Id of the first move. It identifies the scale.
     pub first_move: MoveId,
@@ -49,7 +52,8 @@ pub struct Scale {
 }
 
 /// Slots that a scale moves from one group to another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PlannedMove {
     /// The source group.
     pub from: GroupId,

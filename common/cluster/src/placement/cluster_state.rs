@@ -1,7 +1,9 @@
 //! State of the whole cluster at one revision of the metadata store: the input of placement.
 
 use crate::placement::choose::Load;
+use fulcrum_types::codec::millis;
 use fulcrum_types::{GroupConfiguration, GroupId, NodeId, Rate};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -72,18 +74,23 @@ pub struct GroupEntry {
 }
 
 /// Placement timeouts and limits. They apply to the whole cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PlacementTimeouts {
     /// How long a node may lack a lease before placement rebuilds its replicas on other nodes.
+    #[serde(with = "millis")]
     pub rebuild_after: Duration,
     /// Maximum number of concurrent rebuilds in the cluster. Each node receives at most one.
     pub rebuilds: usize,
     /// Minimum time between two transfers that balance primaries. Zero disables all balancing.
+    #[serde(with = "millis")]
     pub rebalance_interval: Duration,
     /// How long placement suspends balancing after a failover of any group.
+    #[serde(with = "millis")]
     pub failover_cooldown: Duration,
     /// How long a healthy cluster must be unbalanced before placement relocates replicas. A size or load must also last
     /// this long to count. With zero, replicas stay on their nodes and primaries are balanced by their number.
+    #[serde(with = "millis")]
     pub rebalance_after: Duration,
 }
 

@@ -209,16 +209,3 @@ async fn new_groups_start_in_the_mode_to_which_the_keyspace_was_changed() {
     let group: GroupId = map.groups_of(ID).next().unwrap();
     assert_eq!(map.first_configuration(group).mode(Mode::Async), to);
 }
-
-#[tokio::test]
-async fn only_a_keyspace_that_was_scaled_is_stored_in_the_newer_format() {
-    let mut f = Fixture::new().await;
-    let (metadata, key) = (f.metadata.clone(), f.store.map_keys.part(ID));
-    let stored = async || {
-        let value = metadata.get(&key).await.unwrap().unwrap().value;
-        String::from_utf8(value.to_vec()).unwrap()
-    };
-    assert!(stored().await.starts_with(r#"{"format":1,"#) && !stored().await.contains("scaling"));
-    f.scale(4).await.unwrap();
-    assert!(stored().await.starts_with(r#"{"format":2,"#));
-}

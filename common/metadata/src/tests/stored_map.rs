@@ -1,4 +1,4 @@
-//! Tests of the stored cluster map: capacity, format 1, unreadable parts, and the events of a watch.
+//! Tests of the stored cluster map: capacity and unreadable parts.
 
 use super::cluster::{cluster, memory, small};
 use super::*;
@@ -6,24 +6,12 @@ use crate::stored_map::{put_head, put_part};
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, MAX_GROUPS};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_NODES};
 use fulcrum_cluster::map::{ClusterMap, NodeInfo, ShardGroup, SlotTable};
-use fulcrum_types::{GroupId, KeyspaceId, Mode, NodeId};
+use fulcrum_types::{GroupId, KeyspaceId, NodeId};
 
 const HEAD: &str = "/fulcrum/test/map";
-/// A map of format 1 with two keyspaces, as an earlier release wrote it.
-const WHOLE: &str = r#"{"format":1,"cluster_id":"test","nodes":{"1":{"address":"127.0.0.1:7001","zone":null},"2":{"address":"127.0.0.1:7002","zone":"z"}},
-"keyspaces":{"1":{"name":"a","mode":"sync","replication_factor":2,"groups":2,"default_level":"linearizable","fsync":"always","min_in_sync":2,"delimiter":null,"idempotency_retention_ms":600000,"tombstone_retention_ms":600000,"heartbeat_ms":100,"lease_ms":1000,"grace_ms":1300,"slots":[[0,1000,1],[1000,24,2]]},
-"4":{"name":"b","mode":"async","replication_factor":1,"groups":1,"default_level":"session","fsync":"always","min_in_sync":1,"delimiter":":","idempotency_retention_ms":600000,"tombstone_retention_ms":600000,"heartbeat_ms":100,"lease_ms":1000,"grace_ms":1300,"slots":[[0,1024,9]]}},
-"groups":{"1":{"keyspace":1,"replicas":[1,2]},"2":{"keyspace":1,"replicas":[2,1]},"9":{"keyspace":4,"replicas":[1]}},"next_keyspace":5,"next_group":10}"#;
 
 fn part(keyspace: u64) -> String {
     format!("{HEAD}/keyspaces/{keyspace}")
-}
-
-async fn with_whole_map() -> (EmbeddedMetadata, ClusterStore) {
-    let (metadata, _) = memory();
-    put(&metadata, HEAD, WHOLE).await;
-    let store = ClusterStore::open(Arc::new(metadata.clone()), cluster_id()).await.unwrap();
-    (metadata, store)
 }
 
 /// Fills the map with keyspaces that have `each` groups apiece. This is faster than creating them one by one.
@@ -52,8 +40,7 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
         let part = put_part(&store.map_keys, &alone, &keyspace).unwrap();
         metadata.txn(vec![], vec![part]).await.unwrap();
     }
-    map.next_keyspace = KeyspaceId(keyspaces + 1);
-    map.next_group = GroupId(keyspaces * u64::from(each) + 1);
+    map.skip_ids(keyspaces as u32 * each);
     let head = put_head(&store.map_keys, &map).unwrap();
     metadata.txn(vec![], vec![head]).await.unwrap();
 }
@@ -111,62 +98,22 @@ async fn a_full_map_rejects_new_nodes_and_accepts_new_addresses() {
 }
 
 #[tokio::test]
-async fn the_first_change_of_a_map_in_format_1_splits_it() {
-    let (metadata, store) = with_whole_map().await;
-    let mut events = store.watch();
-    let ClusterEvent::Map(old) = next(&mut events).await else { panic!("the watch must report a map") };
-    assert_eq!(store.load_map().await.unwrap(), old);
-    assert_eq!(old.keyspace_by_name("a").unwrap().slots.ranges(), [(0, 1000, GroupId(1)), (1000, 24, GroupId(2))]);
-    assert_eq!((old.replicas(GroupId(2)), old.nodes().len()), (&[NodeId(2), NodeId(1)][..], 2));
-    assert_eq!(old.keyspace_by_name("b").unwrap().options.mode, Mode::Async);
-
-    let one = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Sync, 1) };
-    let (id, map) = store.create_keyspace("c", one).await.unwrap();
-    assert_eq!((id, map.groups_of(id).collect::<Vec<_>>()), (KeyspaceId(5), vec![GroupId(10)]));
-    for name in ["a", "b"] {
-        assert_eq!(map.keyspace_by_name(name), old.keyspace_by_name(name));
-    }
-    // The first event of the watch must be the map converted to format 2 (split into parts). This map has a new version
-    // but unchanged content.
-    let ClusterEvent::Map(split) = next(&mut events).await else { panic!("the watch must report a map") };
-    assert_eq!(split.keyspaces(), old.keyspaces());
-    assert_eq!(next(&mut events).await, ClusterEvent::Map(map.clone()));
-    assert_eq!(store.load_map().await.unwrap(), map);
-    assert_eq!(metadata.list(&part(0).replace('0', "")).await.unwrap().entries.len(), 3);
-}
-
-#[tokio::test]
-async fn the_restart_of_a_known_node_does_not_split_the_map() {
-    let (metadata, store) = with_whole_map().await;
-    let before = metadata.get(HEAD).await.unwrap();
-    let info = store.load_map().await.unwrap().nodes()[&NodeId(2)].clone();
-    let ttl = Duration::from_secs(10);
-    store.register_node(NodeId(2), info, ttl).await.unwrap();
-    assert_eq!(metadata.get(HEAD).await.unwrap(), before);
+async fn the_restart_of_a_known_node_does_not_change_the_map() {
+    let store = cluster(memory().0, 2).await;
+    let before = store.load_map().await.unwrap();
+    let info = before.nodes()[&NodeId(2)].clone();
+    store.register_node(NodeId(2), info, Duration::from_secs(10)).await.unwrap();
+    assert_eq!(store.load_map().await.unwrap(), before);
     assert!(store.is_alive(NodeId(2)).await.unwrap());
 }
 
 #[tokio::test]
-async fn parts_of_an_interrupted_split_have_no_effect() {
-    let (metadata, store) = with_whole_map().await;
-    let old = store.load_map().await.unwrap();
-    // Write two stale parts, as an interrupted conversion to format 2 would leave them. The part of keyspace 1 differs
-    // from the map. The part of keyspace 3 is left over from a dropped keyspace.
-    for keyspace in [1, 3] {
-        put(&metadata, &part(keyspace), r#"{"format":1,"name":"stale"}"#).await;
-    }
-    assert_eq!(store.load_map().await.unwrap(), old);
-    let map = store.drop_keyspace("b").await.unwrap();
-    assert_eq!(map.keyspaces().len(), 1);
-    assert_eq!(map.keyspace_by_name("a"), old.keyspace_by_name("a"));
-    assert_eq!(store.load_map().await.unwrap(), map);
-}
-
-#[tokio::test]
 async fn an_unreadable_keyspace_does_not_affect_the_others_and_can_be_dropped() {
-    for (from, to, name) in
-        [("linearizable", "bounded:1e99ms", "a"), (r#""format":1"#, r#""format":9"#, "a"), ("{", "", "unreadable-1")]
-    {
+    for (from, to, name) in [
+        (r#""linearizable""#, r#"{"bounded":9999999999999}"#, "a"),
+        (r#""format":3"#, r#""format":9"#, "a"),
+        ("{", "", "unreadable-1"),
+    ] {
         let (metadata, _) = memory();
         let store = cluster(metadata.clone(), 3).await;
         store.create_keyspace("a", small()).await.unwrap();
@@ -208,22 +155,4 @@ async fn a_value_that_is_too_large_or_cannot_be_decoded_is_not_stored() {
     let mut settings = store.placement_settings().await.unwrap();
     settings.failover_cooldown = Duration::MAX;
     assert!(store.set_placement_settings(&settings).await.is_err());
-}
-
-#[tokio::test]
-async fn only_leaderless_keyspaces_store_the_options_of_that_mode() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata.clone(), 3).await;
-    let options = KeyspaceOptions {
-        conflicts: fulcrum_types::Conflicts::Counter,
-        write_quorum: 1,
-        read_quorum: 3,
-        ..KeyspaceOptions::of(Mode::Leaderless, 3)
-    };
-    let (ordered, _) = store.create_keyspace("a", small()).await.unwrap();
-    let (leaderless, _) = store.create_keyspace("b", options.clone()).await.unwrap();
-    let stored = metadata.get(&part(ordered.0)).await.unwrap().unwrap();
-    assert!(!String::from_utf8_lossy(&stored.value).contains("leaderless"));
-    let map = cluster(metadata, 0).await.load_map().await.unwrap();
-    assert_eq!(map.keyspace(leaderless).unwrap().options, options);
 }
