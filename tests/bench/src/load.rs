@@ -1,4 +1,4 @@
-//! The result of a load, and the choice of its keys.
+//! The result of a load.
 
 /// The result of one round.
 #[derive(Clone, Debug, Default)]

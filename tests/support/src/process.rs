@@ -97,7 +97,7 @@ impl Process {
 
     /// Waits for the first line of the standard output, in which a service announces its addresses.
     pub fn announcement(&self, within: Duration) -> Option<String> {
-        until(within, || read(&output_file(&self.log)).split_once('\n').map(|(line, _)| line.to_owned()))
+        until(within, || read(output_file(&self.log)).split_once('\n').map(|(line, _)| line.to_owned()))
     }
 }
 
