@@ -3,8 +3,9 @@
 use crate::support::{self, TIMEOUT};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::tls::TlsConfig;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
-use rustls::pki_types::PrivateKeyDer;
+use fulcrum_test_support::certificates::{Authority, Holds};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -24,35 +25,18 @@ async fn serves_page(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
 
 #[tokio::test]
 async fn an_encrypted_console_serves_only_clients_with_a_certificate() {
-    let (authority_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "test authority");
-    let authority = params.self_signed(&authority_key).unwrap();
-    let names = CertificateParams::new(["fulcrum-service", "127.0.0.1"].map(str::to_owned)).unwrap();
-    let certificate = names.signed_by(&key, &Issuer::new(params, authority_key)).unwrap();
-
     let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str, pem: String| {
-        std::fs::write(folder.path().join(name), pem).unwrap();
-        Some(folder.path().join(name))
-    };
-    let options = LocalClusterOptions {
-        nodes: 1,
-        tls: TlsConfig {
-            ca: file("ca", authority.pem()),
-            cert: file("cert", certificate.pem()),
-            key: file("key", key.serialize_pem()),
-            ..TlsConfig::default()
-        },
-        ..LocalClusterOptions::default()
-    };
+    let authority = Authority::new(folder.path());
+    let own = authority.sign("router", &["fulcrum-service", "127.0.0.1"], Holds::Now);
+    let (ca, cert, key) = (Some(authority.file()), Some(own.certificate.clone()), Some(own.key.clone()));
+    let tls = TlsConfig { ca, cert, key, ..TlsConfig::default() };
+    let options = LocalClusterOptions { nodes: 1, tls, ..LocalClusterOptions::default() };
     let cluster = LocalCluster::start(options).await.unwrap();
     let console = support::console(&cluster, |_| {}).await;
     assert!(console.url().starts_with("https://"));
 
     let mut roots = RootCertStore::empty();
-    roots.add(authority.der().clone()).unwrap();
+    roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
@@ -66,7 +50,8 @@ async fn an_encrypted_console_serves_only_clients_with_a_certificate() {
             Err(_) => false,
         }
     };
-    let (chain, key) = (vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()));
+    let chain = vec![CertificateDer::from_pem_file(own.certificate).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(own.key).unwrap();
     assert!(serves(builder.clone().with_client_auth_cert(chain, key).unwrap()).await);
     assert!(!serves(builder.with_no_client_auth()).await);
     assert!(!serves_page(connect().await).await);

@@ -41,7 +41,7 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
     // This test does not check the scenario's time limits, because other tests run at the same time.
     assert_eq!(run.invalid, None, "{said}");
     assert_eq!(run.violations(), 0, "{said}");
-    assert!(run.measured.operations >= 5_000, "{said}");
+    assert!(run.measured.operations >= 5_000 && run.transfers > 0, "{said}");
     assert!(!run.measured.first_acks_ms.is_empty() && run.failovers > 0, "{said}");
     assert!(run.checks.iter().all(|check| check.judged > 0 || check.name.contains("certificates")), "{said}");
     let left = std::fs::read_dir(folder.path()).unwrap().flatten();

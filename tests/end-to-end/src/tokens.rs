@@ -4,6 +4,7 @@
 mod streams;
 mod world;
 
+use crate::in_process::support::attempt;
 use fulcrum_api::secret::Secret;
 use fulcrum_api::wire::batch::{PipelineRequest, TransactionPipelineRequest};
 use fulcrum_api::wire::internal;
@@ -12,27 +13,15 @@ use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::status::{error_from_status, error_from_wire};
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::pipeline_op::Op;
-use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Client, Config, KeyspaceSpec, RequestError, Right, Token};
-use fulcrum_types::{ClientId, Sequence, TransactionId};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use world::{TIMEOUT, TokenClients, World, batch, channel, commit, condition, get, put, scan, watch};
-
-fn attempt() -> TransactionId {
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    TransactionId {
-        begun_at_ms: SystemClock.now().wall_ms,
-        client: ClientId(std::process::id().into()),
-        sequence: Sequence(LAST.fetch_add(1, Ordering::Relaxed) + 1),
-    }
-}
 
 /// Returns the missing right, or `None` if the call succeeded. Panics on any other error.
 fn needs<T>(result: Result<Response<T>, Status>) -> Option<String> {

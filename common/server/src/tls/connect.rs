@@ -125,49 +125,15 @@ mod tests {
     use crate::listener::{ConnectionLimits, ConnectionsConfig, Health};
     use crate::metrics::Metrics;
     use crate::tls::{Port, TlsConfig, connections};
-    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-    use std::path::Path;
+    use fulcrum_test_support::certificates::{Authority, Holds};
     use tonic::service::Routes;
 
-    /// A test certificate authority that signs certificates for the processes of a test.
-    struct Authority {
-        folder: tempfile::TempDir,
-        issuer: Issuer<'static, KeyPair>,
-    }
-
-    impl Authority {
-        fn new() -> Self {
-            let folder = tempfile::tempdir().unwrap();
-            let mut params = CertificateParams::new(Vec::new()).unwrap();
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-            let key = KeyPair::generate().unwrap();
-            write(&folder.path().join("ca.pem"), &params.self_signed(&key).unwrap().pem());
-            let issuer = Issuer::new(params, key);
-            Self { folder, issuer }
-        }
-
-        /// Returns the `Tls` of a process whose certificate contains the DNS name `role`.
-        fn process(&self, role: &str) -> Arc<Tls> {
-            let file = |name: &str| self.folder.path().join(format!("{role}-{name}"));
-            let mut params = CertificateParams::new([role.to_owned(), "127.0.0.1".to_owned()]).unwrap();
-            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-            let key = KeyPair::generate().unwrap();
-            write(&file("cert.pem"), &params.signed_by(&key, &self.issuer).unwrap().pem());
-            write(&file("key.pem"), &key.serialize_pem());
-            let config = TlsConfig {
-                cert: Some(file("cert.pem")),
-                key: Some(file("key.pem")),
-                ca: Some(self.folder.path().join("ca.pem")),
-                service_name: role.to_owned(),
-                ..TlsConfig::default()
-            };
-            Tls::open(&config, &Metrics::new()).unwrap().unwrap()
-        }
-    }
-
-    fn write(path: &Path, text: &str) {
-        std::fs::write(path, text).unwrap();
+    /// Returns the `Tls` of a process whose certificate contains the DNS name `role`.
+    fn process(authority: &Authority, role: &str) -> Arc<Tls> {
+        let own = authority.sign(role, &[role, "127.0.0.1"], Holds::Now);
+        let (cert, key, ca) = (Some(own.certificate), Some(own.key), Some(authority.file()));
+        let config = TlsConfig { cert, key, ca, service_name: role.to_owned(), ..TlsConfig::default() };
+        Tls::open(&config, &Metrics::new()).unwrap().unwrap()
     }
 
     /// Runs a server that accepts every client with a CA-signed certificate. Returns its endpoint.
@@ -185,12 +151,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_without_the_service_name_in_its_certificate_is_rejected() {
-        let authority = Authority::new();
-        let own = authority.process("fulcrum-service");
+        let folder = tempfile::tempdir().unwrap();
+        let authority = Authority::new(folder.path());
+        let own = process(&authority, "fulcrum-service");
         let dialer = Dialer::of(Some(&own));
-        let peer = serving(&authority.process("fulcrum-service")).await;
+        let peer = serving(&process(&authority, "fulcrum-service")).await;
         dialer.now(&peer).await.unwrap();
-        let stranger = serving(&authority.process("another-service")).await;
+        let stranger = serving(&process(&authority, "another-service")).await;
         let refused = dialer.now(&stranger).await.map(drop).unwrap_err();
         assert!(refused.contains("tls.service_name"), "{refused}");
     }

@@ -1,7 +1,8 @@
 //! Consistent cuts of a real cluster. A cut stays readable after a node crash, and it is deleted after use.
 
+use crate::in_process::support::{TIMEOUT, connect, create};
 use bytes::Bytes;
-use fulcrum_client::{Client, Config, Cut, KeyspaceSpec, RequestError};
+use fulcrum_client::{Client, Cut, KeyspaceSpec, RequestError};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
@@ -9,7 +10,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const KEYS: u32 = 200;
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn write_all(client: &Client, value: &'static str) {
     let orders = client.keyspace("orders");
@@ -32,13 +32,11 @@ async fn read_all(cut: &Cut) -> Result<BTreeMap<Bytes, Bytes>, fulcrum_client::E
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
-    let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
-    let client = Client::connect(config).await.unwrap();
+    let client = connect(&cluster).await;
     let missing = client.cut(&["orders".to_owned()]).await.map(drop);
     let unknown = missing.unwrap_err();
     assert!(matches!(unknown.request_error(), Some(RequestError::UnknownKeyspace { .. })), "{unknown}");
-    let spec = KeyspaceSpec { groups: Some(4), ..KeyspaceSpec::default() };
-    client.admin().create_keyspace("orders", spec).await.unwrap();
+    create(&client, "orders", "sync", 4).await;
     write_all(&client, "before").await;
     let cut = client.cut(&[]).await.unwrap();
     assert_eq!((cut.keyspaces.len(), cut.groups.len()), (1, 4));
@@ -65,8 +63,7 @@ async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_client_does_not_retry_a_failed_cut() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
-    let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
-    let client = Client::connect(config).await.unwrap();
+    let client = connect(&cluster).await;
     let spec = KeyspaceSpec { groups: Some(8), replication_factor: Some(1), ..KeyspaceSpec::default() };
     client.admin().create_keyspace("orders", spec).await.unwrap();
     write_all(&client, "before").await;

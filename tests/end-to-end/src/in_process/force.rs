@@ -1,7 +1,8 @@
 //! Groups that have lost too many replicas: how requests fail, and how an operator starts such a group from a remaining
 //! replica.
 
-use fulcrum_client::{Client, Config, Error, GroupPrimary, GroupStatus, KeyspaceSpec, Level};
+use crate::in_process::support::{TIMEOUT, connect, create};
+use fulcrum_client::{Client, Error, GroupPrimary, GroupStatus, Level};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
 use fulcrum_test_support::eventually;
@@ -9,7 +10,6 @@ use fulcrum_types::{Mode, NodeId};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time from the loss of the majority until requests fail with an error that names this cause.
 const KNOWN_WITHIN: Duration = Duration::from_secs(8);
 /// Maximum duration of a request once the group has noticed that it lost its majority.
@@ -30,10 +30,8 @@ async fn start(mode: Mode, node_lease: Duration) -> (LocalCluster, Client) {
         ..LocalClusterOptions::default()
     };
     let cluster = LocalCluster::start(options).await.unwrap();
-    let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
-    let client = Client::connect(config).await.unwrap();
-    let spec = KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(1), ..KeyspaceSpec::default() };
-    client.admin().create_keyspace("users", spec).await.unwrap();
+    let client = connect(&cluster).await;
+    create(&client, "users", mode, 1).await;
     client.keyspace("users").put("k", "1").await.unwrap();
     until("all in sync", &client, |group| group.in_sync.len() == 3).await;
     (cluster, client)
@@ -52,8 +50,15 @@ async fn force_until(
             return result;
         }
         assert!(begun.elapsed() < TIMEOUT, "{result:?}");
-        sleep(Duration::from_millis(500)).await;
+        sleep(Duration::from_millis(200)).await;
     }
+}
+
+/// Checks that the write before the faults has survived, and that the group accepts another one.
+async fn keeps_its_data_and_serves(client: &Client) {
+    let users = client.keyspace("users");
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
+    users.put("k", "2").await.unwrap();
 }
 
 fn refused_with(reason: &'static str) -> impl Fn(&Result<GroupPrimary, Error>) -> bool {
@@ -173,9 +178,7 @@ async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
         cluster.restart_node(node).await.unwrap();
     }
     until("three voters again", &client, |group| group.in_sync.len() == 3).await;
-    let users = client.keyspace("users");
-    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
-    users.put("k", "2").await.unwrap();
+    keeps_its_data_and_serves(&client).await;
     cluster.stop().await;
 }
 
@@ -188,8 +191,6 @@ async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes
         client.admin().drain_node(node).await.unwrap();
     }
     until("two voters", &client, |group| group.in_sync.len() == 2).await;
-    let users = client.keyspace("users");
-    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
-    users.put("k", "2").await.unwrap();
+    keeps_its_data_and_serves(&client).await;
     cluster.stop().await;
 }

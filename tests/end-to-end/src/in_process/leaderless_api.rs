@@ -1,7 +1,7 @@
 //! Tests the gRPC API of `leaderless` keyspaces and of `Increment`, at a router and at a shard-node.
 
 use crate::in_process::pipeline::{Kv, error_of, kv, pipelined};
-use crate::in_process::support::{self, TIMEOUT, Transactions, start};
+use crate::in_process::support::{self, Transactions, start, timed};
 use bytes::Bytes;
 use fulcrum_api::wire::status::{error_from_status, error_from_wire};
 use fulcrum_api::wire::v1::admin_client::AdminClient;
@@ -16,7 +16,7 @@ use fulcrum_types::{
 };
 use std::fmt::Debug;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 
 const NAME: &str = "carts";
 
@@ -62,12 +62,6 @@ impl World {
     fn at(&self, node: NodeId) -> Kv {
         kv(self.cluster.node_address(node).unwrap())
     }
-}
-
-fn timed<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(TIMEOUT);
-    request
 }
 
 fn put(key: &'static str, value: &'static str, context: &Bytes) -> v1::PutRequest {

@@ -1,6 +1,7 @@
 //! Start, node crash, restart, hand-over and shutdown of a cluster.
 
-use fulcrum_client::{Client, Config, KeyspaceSpec};
+use crate::in_process::support::{connect, create};
+use fulcrum_client::KeyspaceSpec;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_metadata::error::StartError;
 use fulcrum_test_support::eventually;
@@ -17,19 +18,12 @@ fn options(nodes: u64, data_dir: &Path) -> LocalClusterOptions {
     }
 }
 
-/// Connects a client with a long deadline, because the test machine may be busy.
-async fn client(cluster: &LocalCluster) -> Client {
-    let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
-    Client::connect(config).await.unwrap()
-}
-
 #[tokio::test]
 async fn data_survives_a_node_crash_and_a_cluster_restart() {
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
-    let client_one = client(&cluster).await;
-    let spec = KeyspaceSpec { groups: Some(2), ..KeyspaceSpec::default() };
-    client_one.admin().create_keyspace("users", spec).await.unwrap();
+    let client_one = connect(&cluster).await;
+    create(&client_one, "users", "sync", 2).await;
     let users = client_one.keyspace("users");
     users.put("before", "1").await.unwrap();
 
@@ -52,7 +46,7 @@ async fn data_survives_a_node_crash_and_a_cluster_restart() {
     assert!(why.contains("contains a cluster of 3 nodes"), "{why}");
 
     let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
-    let users = client(&cluster).await.keyspace("users");
+    let users = connect(&cluster).await.keyspace("users");
     for (key, value) in [("before", "1"), ("meanwhile", "2")] {
         assert_eq!(users.get(key).await.unwrap().value.unwrap().value, value);
     }
@@ -77,7 +71,7 @@ async fn a_temporary_cluster_deletes_its_directory() {
 async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
-    let client = client(&cluster).await;
+    let client = connect(&cluster).await;
     let spec = KeyspaceSpec { groups: Some(1), ..KeyspaceSpec::default() };
     let keyspace = client.admin().create_keyspace("users", spec).await.unwrap();
     let group = keyspace.groups[0];
@@ -113,7 +107,7 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
 async fn a_planned_hand_over_reports_no_losses() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::start(options(3, folder.path())).await.unwrap();
-    let client = client(&cluster).await;
+    let client = connect(&cluster).await;
     let spec = KeyspaceSpec { mode: Some("async".to_owned()), groups: Some(1), ..KeyspaceSpec::default() };
     let admin = client.admin();
     let group = admin.create_keyspace("events", spec).await.unwrap().groups[0];

@@ -1,8 +1,8 @@
 //! A failover during an outage of the metadata store. `raft` and `paxos` groups elect a primary without the store.
 //! `sync` and `async` groups wait until the store is back.
 
-use crate::in_process::support::{GROUPS, TIMEOUT, start};
-use fulcrum_client::{Client, Config, KeyspaceSpec};
+use crate::in_process::support::{GROUPS, TIMEOUT, connect, create, start};
+use fulcrum_client::Client;
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,11 +33,9 @@ async fn common_primary(client: &Client) -> (NodeId, BTreeSet<GroupId>) {
 #[tokio::test]
 async fn only_voting_groups_fail_over_without_the_metadata_store() {
     let mut cluster = start(NODES).await;
-    let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
-    let client = Client::connect(config).await.unwrap();
+    let client = connect(&cluster).await;
     for mode in MODES {
-        let spec = KeyspaceSpec { groups: Some(GROUPS), mode: Some(mode.name().to_owned()), ..KeyspaceSpec::default() };
-        client.admin().create_keyspace(mode.name(), spec).await.unwrap();
+        create(&client, mode.name(), mode, GROUPS).await;
     }
     let (victim, led) = common_primary(&client).await;
     let map = cluster.store().load_map().await.unwrap();

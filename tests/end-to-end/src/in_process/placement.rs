@@ -1,7 +1,8 @@
 //! Rebuild after the loss of a node, and drain of another node. Groups regain all their replicas, no data is lost, and
 //! primaries are spread evenly. A new node receives its share.
 
-use fulcrum_client::{Client, Config, GroupStatus, KeyspaceSpec, Traffic};
+use crate::in_process::support::{connect, create};
+use fulcrum_client::{GroupStatus, Traffic};
 use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
@@ -31,11 +32,6 @@ async fn start(nodes: u64, zones: u64, rebalance_after: Duration) -> LocalCluste
     };
     cluster.store().set_placement_settings(&hasty).await.unwrap();
     cluster
-}
-
-async fn client(cluster: &LocalCluster) -> Client {
-    let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
-    Client::connect(config).await.unwrap()
 }
 
 async fn cluster_state(cluster: &LocalCluster) -> ClusterState {
@@ -93,9 +89,8 @@ async fn lost_voters_are_replaced_without_data_loss() {
 
 async fn lose_and_drain_nodes(mode: &str) {
     let mut cluster = start(4, 3, Duration::ZERO).await;
-    let client = client(&cluster).await;
-    let spec = KeyspaceSpec { mode: Some(mode.to_owned()), groups: Some(8), ..KeyspaceSpec::default() };
-    client.admin().create_keyspace("users", spec).await.unwrap();
+    let client = connect(&cluster).await;
+    create(&client, "users", mode, 8).await;
     let users = client.keyspace("users");
     for i in 0..KEYS {
         users.put(key(i), i.to_string()).await.unwrap();
@@ -117,16 +112,10 @@ async fn lose_and_drain_nodes(mode: &str) {
     // The node returns, learns that it is no longer a member, and receives no replicas.
     cluster.restart_node(victim).await.unwrap();
     until(&cluster, "back", |c| c.is_alive(victim)).await;
-    let began = Instant::now();
-    loop {
+    eventually!("the node is back without replicas", {
         let status = client.admin().status(None).await.unwrap();
-        let back = status.nodes.iter().find(|n| n.id == victim).unwrap();
-        if back.unreachable.is_none() && back.replicas == 0 {
-            break;
-        }
-        assert!(began.elapsed() < TIMEOUT, "{back:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        status.nodes.iter().any(|node| node.id == victim && node.unreachable.is_none() && node.replicas == 0)
+    });
     tokio::time::sleep(Duration::from_secs(1)).await;
     let settled = cluster_state(&cluster).await;
     assert!(is_whole(&settled) && holds(&settled, victim) == 0, "{settled:#?}");
@@ -146,10 +135,9 @@ async fn lose_and_drain_nodes(mode: &str) {
 async fn a_new_node_receives_its_share_in_every_mode() {
     const MODES: [&str; 4] = ["sync", "async", "raft", "paxos"];
     let mut cluster = start(3, 0, Duration::from_millis(500)).await;
-    let client = client(&cluster).await;
+    let client = connect(&cluster).await;
     for mode in MODES {
-        let spec = KeyspaceSpec { mode: Some(mode.to_owned()), groups: Some(1), ..KeyspaceSpec::default() };
-        client.admin().create_keyspace(mode, spec).await.unwrap();
+        create(&client, mode, mode, 1).await;
         for i in 0..20 {
             client.keyspace(mode).put(key(i), mode).await.unwrap();
         }
@@ -172,9 +160,8 @@ async fn a_new_node_receives_its_share_in_every_mode() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_status_names_the_hottest_slots() {
     let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
-    let client = client(&cluster).await;
-    let spec = KeyspaceSpec { groups: Some(2), ..KeyspaceSpec::default() };
-    client.admin().create_keyspace("users", spec).await.unwrap();
+    let client = connect(&cluster).await;
+    create(&client, "users", "sync", 2).await;
     let map = cluster.store().load_map().await.unwrap();
     let slot = |key: &str| Some(map.keyspace_by_name("users").unwrap().slot_of(key.as_bytes()));
     let (users, began) = (client.keyspace("users"), Instant::now());

@@ -1,8 +1,8 @@
 //! Nodes that start on older copies of their data directories, such as restored volume snapshots or reverted virtual
 //! machines.
 
-use crate::in_process::support::TIMEOUT;
-use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec};
+use crate::in_process::support::connect;
+use fulcrum_client::{Client, Keyspace, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
@@ -18,14 +18,9 @@ async fn start(data: &Path) -> LocalCluster {
     LocalCluster::start(options).await.unwrap()
 }
 
-async fn client(cluster: &LocalCluster) -> Client {
-    let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
-    Client::connect(config).await.unwrap()
-}
-
 async fn create(cluster: &LocalCluster) {
     let spec = KeyspaceSpec { groups: Some(1), ..KeyspaceSpec::default() };
-    let admin = client(cluster).await.admin();
+    let admin = connect(cluster).await.admin();
     admin.create_keyspace("users", spec).await.unwrap();
 }
 
@@ -81,16 +76,16 @@ async fn one_older_copy_causes_no_loss_when_all_nodes_restart() {
     create(&cluster).await;
     let mut written = 0;
     for node in 1..=NODES {
-        write(&client(&cluster).await.keyspace("users"), written).await;
+        write(&connect(&cluster).await.keyspace("users"), written).await;
         cluster.stop().await;
         copy(&node_dir(data, node), &node_dir(copies, node));
         cluster = start(data).await;
-        write(&client(&cluster).await.keyspace("users"), written + KEYS).await;
+        write(&connect(&cluster).await.keyspace("users"), written + KEYS).await;
         written += 2 * KEYS;
         cluster.stop().await;
         revert(data, copies, node);
         cluster = start(data).await;
-        let client = client(&cluster).await;
+        let client = connect(&cluster).await;
         until_in_sync(&client).await;
         assert_eq!(count(&client.keyspace("users"), written).await, written, "n{node}");
     }
@@ -103,7 +98,7 @@ async fn an_older_copy_of_a_backup_does_not_become_primary() {
     let (data, copies) = (data.path(), copies.path());
     let mut cluster = start(data).await;
     create(&cluster).await;
-    let client = client(&cluster).await;
+    let client = connect(&cluster).await;
     let users = client.keyspace("users");
     write(&users, 0).await;
     until_in_sync(&client).await;
@@ -133,16 +128,16 @@ async fn if_all_disks_are_older_copies_the_group_serves_them_and_reports_a_loss(
     let (data, copies) = (data.path(), copies.path());
     let cluster = start(data).await;
     create(&cluster).await;
-    write(&client(&cluster).await.keyspace("users"), 0).await;
+    write(&connect(&cluster).await.keyspace("users"), 0).await;
     cluster.stop().await;
     (1..=NODES).for_each(|node| copy(&node_dir(data, node), &node_dir(copies, node)));
     let cluster = start(data).await;
-    write(&client(&cluster).await.keyspace("users"), KEYS).await;
+    write(&connect(&cluster).await.keyspace("users"), KEYS).await;
     cluster.stop().await;
     (1..=NODES).for_each(|node| revert(data, copies, node));
 
     let cluster = start(data).await;
-    let client = client(&cluster).await;
+    let client = connect(&cluster).await;
     let users = client.keyspace("users");
     assert_eq!(count(&users, 2 * KEYS).await, KEYS);
     let report = client.admin().failover_report(None, false).await.unwrap();

@@ -1,13 +1,13 @@
 //! Several routers. One crashes together with its coordinator while it has transactions in flight.
 
-use fulcrum_client::{Client, Config, Error, KeyspaceSpec, ListInDoubt};
+use crate::in_process::support::{TIMEOUT, connect, create};
+use fulcrum_client::{Client, Config, Error, ListInDoubt};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_test_support::eventually;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// The timeout is long because the test machine may be busy.
-const TIMEOUT: Duration = Duration::from_secs(20);
 const COUNTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const CLIENTS: usize = 4;
 const EACH: usize = 15;
@@ -32,10 +32,8 @@ fn number(value: Option<&[u8]>) -> usize {
 async fn clients_switch_to_another_router_and_every_transaction_is_applied_once() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let first = cluster.router_address();
-    let admin = Client::connect(Config::new(first.to_string()).deadline(TIMEOUT)).await.unwrap();
-    let groups = Some(4);
-    let spec = KeyspaceSpec { groups, ..KeyspaceSpec::default() };
-    admin.admin().create_keyspace("k", spec).await.unwrap();
+    let admin = connect(&cluster).await;
+    create(&admin, "k", "sync", 4).await;
     let second = cluster.add_router().await.unwrap();
     assert_ne!(first, second);
 
@@ -62,17 +60,9 @@ async fn clients_switch_to_another_router_and_every_transaction_is_applied_once(
     let values = seen.values.iter().map(|found| number(found.as_ref().map(|found| found.value.as_ref())));
     let values: BTreeMap<&str, usize> = COUNTERS.into_iter().zip(values).collect();
     assert_eq!(values.values().sum::<usize>(), 2 * CLIENTS * EACH, "{values:?}");
-    tokio::time::timeout(TIMEOUT, nothing_is_pending(&admin)).await.expect("all transactions are resolved in time");
+    eventually!("all transactions are resolved", {
+        let listed = admin.admin().in_doubt(ListInDoubt { unresolved: true, ..ListInDoubt::default() }).await.unwrap();
+        listed.transactions.is_empty() && listed.silent.is_empty()
+    });
     cluster.stop().await;
-}
-
-async fn nothing_is_pending(client: &Client) {
-    loop {
-        let all = ListInDoubt { unresolved: true, ..ListInDoubt::default() };
-        let listed = client.admin().in_doubt(all).await.unwrap();
-        if listed.transactions.is_empty() && listed.silent.is_empty() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }

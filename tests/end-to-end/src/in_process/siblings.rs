@@ -1,27 +1,22 @@
 //! Tests siblings, contexts, `update` and counters in the client library, against a whole cluster.
 
-use crate::in_process::support::{TIMEOUT, start};
+use crate::in_process::support::{config, connect, start};
 use fulcrum_client::{
-    Client, Config, Error, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, RequestError, Session, Sibling,
-    WriteOp,
+    Client, Error, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, RequestError, Session, Sibling, WriteOp,
 };
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_test_support::eventually;
 use std::collections::BTreeSet;
 use tokio_stream::StreamExt;
 
-fn config(cluster: &LocalCluster) -> Config {
-    Config::new(cluster.router_address().to_string()).deadline(TIMEOUT)
-}
-
 /// Returns a handle of a new client, which knows neither the mode nor any context.
 async fn open(cluster: &LocalCluster, name: &str) -> Keyspace {
-    Client::connect(config(cluster)).await.unwrap().keyspace(name)
+    connect(cluster).await.keyspace(name)
 }
 
 /// Creates a keyspace, and waits until all replicas are in sync.
 async fn create(cluster: &LocalCluster, name: &str, mode: Mode, conflicts: Option<&str>) -> Client {
-    let client = Client::connect(config(cluster)).await.unwrap();
+    let client = connect(cluster).await;
     let spec = KeyspaceSpec {
         mode: Some(mode.to_string()),
         groups: Some(2),

@@ -15,11 +15,13 @@ use fulcrum_types::{
     ListInDoubt, Mutation, NamedKey, Observed, OutcomeRequest, OutcomeResponse, Priority, ReadCheck, RequestError,
     ResolveRequest, Sequence, TransactionId, TransactionRead, TransactionValues,
 };
+use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tonic::Request;
 use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 /// The timeout is long because the test machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
@@ -84,16 +86,36 @@ pub async fn start(nodes: u64) -> LocalCluster {
         .unwrap()
 }
 
+pub fn config(cluster: &LocalCluster) -> Config {
+    Config::new(cluster.router_address().to_string()).deadline(TIMEOUT)
+}
+
+pub async fn connect(cluster: &LocalCluster) -> Client {
+    Client::connect(config(cluster)).await.unwrap()
+}
+
+/// Creates a keyspace.
+pub async fn create(client: &Client, name: &str, mode: impl ToString, groups: u32) {
+    let spec = KeyspaceSpec { mode: Some(mode.to_string()), groups: Some(groups), ..KeyspaceSpec::default() };
+    client.admin().create_keyspace(name, spec).await.unwrap();
+}
+
 /// A minimal client of the transactions API.
 #[derive(Clone)]
 pub struct Transactions {
     pub rpc: TransactionsClient<Channel>,
 }
 
-fn timed<T>(message: T) -> Request<T> {
+pub fn timed<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(TIMEOUT);
     request
+}
+
+/// Converts the result of a call.
+fn answer<W, T: TryFrom<W, Error: Debug>>(result: Result<Response<W>, Status>) -> Result<T, RequestError> {
+    let response = result.map_err(|status| error_from_status(&status))?;
+    Ok(response.into_inner().try_into().unwrap())
 }
 
 impl Transactions {
@@ -106,9 +128,7 @@ impl Transactions {
     }
 
     pub async fn read(&self, read: TransactionRead) -> Result<TransactionValues, RequestError> {
-        let answer = self.rpc.clone().read(timed(read.into())).await;
-        let answer = answer.map_err(|status| error_from_status(&status))?;
-        Ok(answer.into_inner().try_into().unwrap())
+        answer(self.rpc.clone().read(timed(read.into())).await)
     }
 
     /// Reads a consistent snapshot of the keys.
@@ -125,9 +145,7 @@ impl Transactions {
     }
 
     pub async fn commit(&self, request: CommitRequest) -> Result<Committed, RequestError> {
-        let answer = self.rpc.clone().commit(timed(request.into())).await;
-        let answer = answer.map_err(|status| error_from_status(&status))?;
-        Ok(answer.into_inner().try_into().unwrap())
+        answer(self.rpc.clone().commit(timed(request.into())).await)
     }
 
     /// Aborts a transaction unless it is already decided. Like the client library, this method takes `first_written`
@@ -146,9 +164,7 @@ impl Transactions {
     }
 
     async fn look_up(&self, wire: v1::TransactionOutcomeRequest) -> Result<OutcomeResponse, RequestError> {
-        let answer = self.rpc.clone().get_outcome(timed(wire)).await;
-        let answer = answer.map_err(|status| error_from_status(&status))?;
-        Ok(answer.into_inner().try_into().unwrap())
+        answer(self.rpc.clone().get_outcome(timed(wire)).await)
     }
 
     pub async fn resolve(&self, id: TransactionId, home: GroupId) -> Result<OutcomeResponse, RequestError> {
@@ -157,16 +173,12 @@ impl Transactions {
 
     pub async fn end(&self, id: TransactionId, home: GroupId, commit: bool) -> Result<OutcomeResponse, RequestError> {
         let request = ResolveRequest { id, home, commit };
-        let answer = self.rpc.clone().resolve(timed(request.into())).await;
-        let answer = answer.map_err(|status| error_from_status(&status))?;
-        Ok(answer.into_inner().try_into().unwrap())
+        answer(self.rpc.clone().resolve(timed(request.into())).await)
     }
 
     pub async fn list(&self, list: ListInDoubt) -> Result<InDoubt, RequestError> {
         let wire: v1::ListInDoubtRequest = list.into();
-        let answer = self.rpc.clone().list_in_doubt(timed(wire)).await;
-        let answer = answer.map_err(|status| error_from_status(&status))?;
-        Ok(answer.into_inner().try_into().unwrap())
+        answer(self.rpc.clone().list_in_doubt(timed(wire)).await)
     }
 
     /// Lists all unfinished transactions, including unresolved commits.
@@ -186,18 +198,19 @@ pub struct World {
 impl World {
     pub async fn new() -> Self {
         let cluster = start(3).await;
-        let config = Config::new(cluster.router_address().to_string()).deadline(TIMEOUT);
-        let client = Client::connect(config).await.unwrap();
+        let client = connect(&cluster).await;
         let transactions = Transactions::at(cluster.router_address());
         let world = Self { cluster, client, transactions };
         for (name, mode) in [("accounts", "sync"), ("stock", "sync"), ("cache", "async")] {
-            let spec = KeyspaceSpec { groups: Some(GROUPS), mode: Some(mode.to_owned()), ..KeyspaceSpec::default() };
-            world.client.admin().create_keyspace(name, spec).await.unwrap();
+            create(&world.client, name, mode, GROUPS).await;
         }
         // Wait until every group has a primary that can commit.
+        let (map, mut served) = (world.map().await, BTreeSet::new());
         for name in ["accounts", "stock"] {
-            for group in 0..64 {
-                world.client.keyspace(name).put(format!("warm/{group}"), "1").await.unwrap();
+            for at in (0..64).map(|number| key(name, &format!("warm/{number}"))) {
+                if served.insert(world.group_of(&map, &at)) {
+                    world.client.keyspace(name).put(at.what, "1").await.unwrap();
+                }
             }
         }
         world

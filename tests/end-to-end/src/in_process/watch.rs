@@ -1,6 +1,7 @@
 //! Watches through a real router and real nodes, compared with the acknowledged writes.
 
-use fulcrum_client::{ChangeKind, Client, Condition, Config, KeyspaceSpec, WatchEvent, WatchEvents};
+use crate::in_process::support::{connect, create};
+use fulcrum_client::{ChangeKind, Client, Condition, WatchEvent, WatchEvents};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
@@ -11,10 +12,8 @@ const WITHIN: Duration = Duration::from_secs(60);
 
 async fn cluster(mode: &str, groups: u32) -> (LocalCluster, Client) {
     let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
-    let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
-    let client = Client::connect(config).await.unwrap();
-    let spec = KeyspaceSpec { mode: Some(mode.parse().unwrap()), groups: Some(groups), ..KeyspaceSpec::default() };
-    client.admin().create_keyspace("k", spec).await.unwrap();
+    let client = connect(&cluster).await;
+    create(&client, "k", mode, groups).await;
     (cluster, client)
 }
 
