@@ -111,16 +111,11 @@ impl Coordinator {
         }))
     }
 
-    /// Reads keys and returns their values with versions.
+    /// Reads keys and returns their values with versions. `trace` is the parent span, if the request is traced.
     ///
     /// # Errors
     /// The values could not be read. A read takes no locks, so nothing needs to be released.
-    pub async fn read(&self, read: TransactionRead, until: Instant) -> Result<TransactionValues, RequestError> {
-        self.read_traced(read, until, None).await
-    }
-
-    /// Like [`Self::read`], with `trace` as the parent span if the request is traced.
-    pub(crate) async fn read_traced(
+    pub async fn read(
         &self,
         read: TransactionRead,
         until: Instant,
@@ -157,17 +152,12 @@ impl Coordinator {
 
     /// Commits all writes of a transaction, or none.
     /// The commit continues if the caller drops this future. A client that lost its connection repeats the commit under
-    /// the same id.
+    /// the same id. `trace` is the parent span, if the request is traced.
     ///
     /// # Errors
     /// The transaction was not applied, unless the error is [`RequestError::Unknown`], which leaves the outcome
     /// unknown.
-    pub async fn commit(&self, request: CommitRequest, until: Instant) -> Result<Committed, RequestError> {
-        self.commit_traced(request, until, None).await
-    }
-
-    /// Like [`Self::commit`], with `trace` as the parent span if the request is traced.
-    pub(crate) async fn commit_traced(
+    pub async fn commit(
         &self,
         request: CommitRequest,
         until: Instant,

@@ -74,7 +74,7 @@ impl TransactionsService {
     ) -> Result<v1::TransactionReadResponse, RequestError> {
         request.check(caller)?;
         let read = TransactionRead::try_from(request)?;
-        let response = v1::TransactionReadResponse::from(self.coordinator.read_traced(read, until, trace).await?);
+        let response = v1::TransactionReadResponse::from(self.coordinator.read(read, until, trace).await?);
         // Each group limits only its own part. A larger response would end the pipeline that carries it.
         if response.encoded_len() > MAX_MESSAGE_BYTES - ENVELOPE_BYTES {
             let reason = format!("the values exceed the limit of {MAX_MESSAGE_BYTES} bytes; read fewer keys at a time");
@@ -92,7 +92,7 @@ impl TransactionsService {
     ) -> Result<v1::CommitResponse, RequestError> {
         request.check(caller)?;
         let commit = CommitRequest::try_from(request)?;
-        Ok(self.coordinator.commit_traced(commit, until, trace).await?.into())
+        Ok(self.coordinator.commit(commit, until, trace).await?.into())
     }
 }
 

@@ -191,7 +191,7 @@ fn keyspaces_of<'a>(map: &'a ClusterMap, named: &[String]) -> Result<Vec<&'a Key
 }
 
 /// Decodes the cut that a client sends with its call.
-fn cut_of(wire: Option<v1::Cut>) -> Result<Cut, Status> {
+fn cut_of(wire: Option<&v1::Cut>) -> Result<Cut, Status> {
     let wire = wire.ok_or_else(|| malformed(Malformed::missing("cut")))?;
     // Each group causes a request, even if it does not exist.
     if wire.groups.len() > MAX_CLUSTER_GROUPS {
@@ -199,7 +199,7 @@ fn cut_of(wire: Option<v1::Cut>) -> Result<Cut, Status> {
             "the cut has more than {MAX_CLUSTER_GROUPS} groups; nothing was done; send the cut that `Begin` returned"
         )));
     }
-    cut_from_wire(&wire).map_err(malformed)
+    cut_from_wire(wire).map_err(malformed)
 }
 
 #[tonic::async_trait]
@@ -224,11 +224,9 @@ impl v1::backup_server::Backup for BackupService {
     }
 
     async fn keep(&self, request: Request<v1::KeepCutRequest>) -> Result<Response<v1::KeepCutResponse>, Status> {
-        let arguments = json!({"cut": request.get_ref().cut.as_ref().map(|cut| cut.id)});
-        let call = AuditedCall::by(&request, Verb::KeepBackup, arguments)?;
-        let permitted = call.permitted(None);
+        let wire = request.get_ref().cut.as_ref();
         let work = async {
-            let cut = cut_of(request.into_inner().cut)?;
+            let cut = cut_of(wire)?;
             charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
             let requests = all_of(&cut, CutStep::Keep { id: cut.id })
                 .into_iter()
@@ -240,15 +238,13 @@ impl v1::backup_server::Backup for BackupService {
             answers.collect::<Result<Vec<_>, _>>().map_err(to_status)?;
             Ok(Response::new(v1::KeepCutResponse {}))
         };
-        self.audit.perform(call, permitted, work).await
+        self.audit.verb(&request, Verb::KeepBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
     }
 
     async fn end(&self, request: Request<v1::EndCutRequest>) -> Result<Response<v1::EndCutResponse>, Status> {
-        let arguments = json!({"cut": request.get_ref().cut.as_ref().map(|cut| cut.id)});
-        let call = AuditedCall::by(&request, Verb::EndBackup, arguments)?;
-        let permitted = call.permitted(None);
+        let wire = request.get_ref().cut.as_ref();
         let work = async {
-            let mut cut = cut_of(request.into_inner().cut)?;
+            let mut cut = cut_of(wire)?;
             if cut.points.is_empty() {
                 // The client knows only the id of the cut, so end it in all groups.
                 let map = self.newest_map().await?;
@@ -259,7 +255,7 @@ impl v1::backup_server::Backup for BackupService {
             self.end_cut(&cut);
             Ok(Response::new(v1::EndCutResponse {}))
         };
-        self.audit.perform(call, permitted, work).await
+        self.audit.verb(&request, Verb::EndBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
     }
 }
 
@@ -445,7 +441,7 @@ impl BackupService {
         &self,
         request: v1::ReadCutRequest,
     ) -> Result<Response<ReceiverStream<Result<v1::CutPage, Status>>>, Status> {
-        let cut = cut_of(request.cut)?;
+        let cut = cut_of(request.cut.as_ref())?;
         let group = GroupId(request.group);
         let found = cut.points.iter().find(|(at, _)| at.group == group);
         let (at, point) = found.ok_or_else(|| invalid(format!("group {group} is not part of the backup")))?;

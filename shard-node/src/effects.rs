@@ -38,9 +38,9 @@ pub(crate) struct Effects {
     failovers: FailoverHistory,
 }
 
-/// Sends requests to other groups. The requests fail if the node has no `GroupClient`.
+/// Sends requests to other groups.
 pub(crate) struct GroupCaller {
-    pub(crate) groups: Option<Arc<dyn GroupClient>>,
+    pub(crate) groups: Arc<dyn GroupClient>,
     /// Receives the responses.
     pub(crate) inbox: Arc<Inbox>,
 }
@@ -48,17 +48,10 @@ pub(crate) struct GroupCaller {
 impl GroupCaller {
     /// Sends the request in a background task. Exactly one response follows, at the latest at the deadline.
     fn call(&self, call: CallId, to: Participant, operation: Operation, deadline: Duration) {
-        let inbox = self.inbox.clone();
-        let answer = move |result| inbox.event(Event::Answered { call, result });
-        let Some(groups) = self.groups.clone() else {
-            let reason = "internal error: this node cannot send requests to other groups; the request was not applied"
-                .to_owned();
-            return answer(Err(RequestError::Unreachable { reason }));
-        };
+        let (groups, inbox) = (self.groups.clone(), self.inbox.clone());
         tokio::spawn(async move {
-            let asked = groups.ask(to, operation, deadline);
-            let result = tokio::time::timeout(deadline, asked).await;
-            answer(result.unwrap_or(Err(RequestError::DeadlineExceeded)));
+            let result = tokio::time::timeout(deadline, groups.ask(to, operation, deadline)).await;
+            inbox.event(Event::Answered { call, result: result.unwrap_or(Err(RequestError::DeadlineExceeded)) });
         });
     }
 }

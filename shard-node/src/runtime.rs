@@ -20,7 +20,6 @@ use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transp
 use fulcrum_api::Clock;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RoutingTable;
-use fulcrum_api::secret::Internal;
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
 use fulcrum_metadata::{Metadata, StartError};
@@ -46,26 +45,6 @@ const LEAVE_SETS_WITHIN: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// How a node sends requests to groups on other nodes.
-pub(crate) enum Others {
-    /// The node locates the groups with its own cluster map.
-    Found,
-    /// The node uses the given client. With `None`, the node cannot reach other groups.
-    Given(Option<Arc<dyn GroupClient>>),
-}
-
-impl Others {
-    fn groups(self, table: &Arc<RoutingTable>, dialer: &Dialer, shows: Internal) -> Option<Arc<dyn GroupClient>> {
-        match self {
-            Others::Found => {
-                let backends = Backends::new(dialer.clone(), shows);
-                Some(Arc::new(StreamedGroupClient::new(table.clone(), backends)))
-            }
-            Others::Given(groups) => groups,
-        }
-    }
-}
-
 /// Everything that the node runs except the event loop.
 struct NodeTasks {
     inbox: Arc<Inbox>,
@@ -73,8 +52,7 @@ struct NodeTasks {
     /// Makes the server reject new calls.
     closing: CancellationToken,
     server: AbortOnDropHandle<Result<(), String>>,
-    _tasks: [AbortOnDropHandle<()>; 2],
-    _slot_moves: Option<AbortOnDropHandle<()>>,
+    _tasks: [AbortOnDropHandle<()>; 3],
     _metrics: Option<MetricsServer>,
     _failpoints: Option<FailpointWatcher>,
 }
@@ -213,7 +191,7 @@ pub(crate) async fn start(
     metadata: Arc<dyn Metadata>,
     clock: Arc<dyn Clock>,
     network: Network,
-    others: Others,
+    groups: Option<Arc<dyn GroupClient>>,
     orders: Orders,
 ) -> Result<(Started, impl Future<Output = Result<(), String>>), StartError> {
     let cluster_id = config.cluster()?;
@@ -280,20 +258,20 @@ pub(crate) async fn start(
         dialer.clone(),
         config.limits.queued_bytes_per_peer,
     );
-    let group_caller = GroupCaller { groups: others.groups(&table, &dialer, guard.to_show()), inbox: inbox.clone() };
-    let (scales, move_metrics) = (Arc::<ScaleReports>::default(), MoveMetrics::new(metrics.served()));
-    let slot_moves = group_caller.groups.clone().map(|groups| {
-        let runner = MoveRunner {
-            node: config.node(),
-            table,
-            groups,
-            clock: clock.clone(),
-            reports: scales.clone(),
-            metrics: move_metrics,
-            min_rate: config.limits.move_rate_min.0,
-        };
-        AbortOnDropHandle::new(tokio::spawn(runner.run(cluster.store.clone())))
-    });
+    let backends = Backends::new(dialer, guard.to_show());
+    let groups = groups.unwrap_or_else(|| Arc::new(StreamedGroupClient::new(table.clone(), backends)));
+    let group_caller = GroupCaller { groups: groups.clone(), inbox: inbox.clone() };
+    let scales = Arc::<ScaleReports>::default();
+    let runner = MoveRunner {
+        node: config.node(),
+        table,
+        groups,
+        clock: clock.clone(),
+        reports: scales.clone(),
+        metrics: MoveMetrics::new(metrics.served()),
+        min_rate: config.limits.move_rate_min.0,
+    };
+    let slot_moves = tokio::spawn(runner.run(cluster.store.clone()));
     let effects = Effects::new(transport, cluster.clone(), metrics.clone(), group_caller);
     let context = ServiceContext {
         inbox: inbox.clone(),
@@ -323,19 +301,12 @@ pub(crate) async fn start(
     };
     let serving = serve(port, guard.clone(), context, peers, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
-    let tasks = [tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map, config.times.tick))];
+    let tasks =
+        [slot_moves, tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map, config.times.tick))];
     let tasks = tasks.map(AbortOnDropHandle::new);
     tracing::info!(node = %config.node(), %address, %boot, data_dir = %config.data_dir.display(), "shard-node started");
-    let tasks = NodeTasks {
-        inbox,
-        cluster,
-        closing,
-        server,
-        _tasks: tasks,
-        _slot_moves: slot_moves,
-        _metrics: metrics_server,
-        _failpoints: watcher,
-    };
+    let tasks =
+        NodeTasks { inbox, cluster, closing, server, _tasks: tasks, _metrics: metrics_server, _failpoints: watcher };
     let running = async move {
         tokio::select! {
             () = orders.crash.cancelled() => Ok(()),

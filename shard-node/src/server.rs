@@ -10,7 +10,7 @@
 //! - A node stops by itself if its storage or gRPC server has failed.
 
 use crate::config::ShardNodeConfig;
-use crate::runtime::{self, Others};
+use crate::runtime;
 use crate::transport::Network;
 use fulcrum_api::Clock;
 use fulcrum_api::config::Validate;
@@ -51,13 +51,11 @@ impl ShardNode {
         metadata: Arc<dyn Metadata>,
         clock: Arc<dyn Clock>,
     ) -> Result<RunningShardNode, StartError> {
-        Self::begin(network, config, metadata, clock, Others::Found).await
+        Self::start_asking(network, config, metadata, clock, None).await
     }
 
-    /// Starts a node that uses `groups` for its requests to other groups.
-    ///
-    /// If `groups` is `None`, the node cannot call other groups but still takes part in cross-group transactions. It
-    /// cannot resolve transactions that a coordinator abandoned, so reads that encounter their intents fail.
+    /// Starts a node that uses `groups` for its requests to other groups. Without `groups`, the node locates the groups
+    /// with its own cluster map.
     ///
     /// # Errors
     /// As [`ShardNode::start`].
@@ -68,21 +66,11 @@ impl ShardNode {
         clock: Arc<dyn Clock>,
         groups: Option<Arc<dyn GroupClient>>,
     ) -> Result<RunningShardNode, StartError> {
-        Self::begin(network, config, metadata, clock, Others::Given(groups)).await
-    }
-
-    async fn begin(
-        network: Network,
-        config: ShardNodeConfig,
-        metadata: Arc<dyn Metadata>,
-        clock: Arc<dyn Clock>,
-        others: Others,
-    ) -> Result<RunningShardNode, StartError> {
         config.validate()?;
         let node = config.node();
         let orders = Orders::default();
         let received = orders.clone();
-        let open = move || runtime::start(config, metadata, clock, network, others, received);
+        let open = move || runtime::start(config, metadata, clock, network, groups, received);
         // The thread does not wait for blocking tasks, because a disk probe may hang.
         let (started, thread) = ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
         let Started { address, metrics, registry } = started;

@@ -12,7 +12,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 const PREFIX: &str = "FULCRUM";
 const SEPARATOR: &str = "__";

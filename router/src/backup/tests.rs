@@ -160,8 +160,8 @@ async fn a_backup_fails_if_a_keyspace_is_created_while_it_begins() {
 fn a_cut_has_no_more_groups_than_a_cluster() {
     let group = v1::cut::Group { at: Some(v1::LogPosition::default()), ..Default::default() };
     let cut = |groups| v1::Cut { groups: vec![group; groups], ..Default::default() };
-    assert!(cut_of(Some(cut(MAX_CLUSTER_GROUPS))).is_ok());
-    assert!(cut_of(Some(cut(MAX_CLUSTER_GROUPS + 1))).is_err());
+    assert!(cut_of(Some(&cut(MAX_CLUSTER_GROUPS))).is_ok());
+    assert!(cut_of(Some(&cut(MAX_CLUSTER_GROUPS + 1))).is_err());
 }
 
 fn of(names: &[&str]) -> v1::BeginCutRequest {

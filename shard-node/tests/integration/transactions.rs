@@ -64,15 +64,25 @@ impl GroupClient for Committed {
     }
 }
 
+/// Groups that cannot be reached.
+struct Unreachable;
+
+#[async_trait]
+impl GroupClient for Unreachable {
+    async fn ask(&self, _: Participant, _: Operation, _: Duration) -> Result<Answered, RequestError> {
+        Err(RequestError::Unreachable { reason: "the network is down".into() })
+    }
+}
+
 /// Starts a node with one keyspace and one group. It uses `groups` for its requests to other groups.
-async fn node(groups: Option<Arc<dyn GroupClient>>) -> Cluster {
+async fn node(groups: Arc<dyn GroupClient>) -> Cluster {
     let mut cluster = Cluster::start(1).await;
     cluster.create("accounts", KeyspaceOptions::of(Mode::Sync, 1)).await;
     let before = cluster.nodes.remove(&1).unwrap();
     before.shutdown().await.unwrap();
     let metadata = Arc::new(cluster.metadata.clone());
     let network = cluster.network.clone();
-    let started = ShardNode::start_asking(network, cluster.config(1), metadata, Arc::new(SystemClock), groups);
+    let started = ShardNode::start_asking(network, cluster.config(1), metadata, Arc::new(SystemClock), Some(groups));
     cluster.nodes.insert(1, started.await.unwrap());
     cluster.write("accounts", "ready", "yes").await;
     cluster
@@ -127,7 +137,7 @@ fn begun_now() -> TransactionId {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
     let home = Arc::new(Committed::default());
-    let cluster = node(Some(home.clone())).await;
+    let cluster = node(home.clone()).await;
     let id = begun_now();
     let vote = ask(&cluster, prepare(id)).await.unwrap();
     assert!(matches!(vote, TransactionAnswer::Vote(Vote::Prepared { .. })), "{vote:?}");
@@ -151,15 +161,15 @@ async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_that_finds_an_intent_asks_the_home_group() {
-    let cluster = node(Some(Arc::new(Committed::default()))).await;
+    let cluster = node(Arc::new(Committed::default())).await;
     ask(&cluster, prepare(begun_now())).await.unwrap();
     let (_, found) = cluster.read("accounts", "order").await;
     assert_eq!(found.value.unwrap().value, "paid", "the read must return the committed intent");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_a_group_client_keeps_transactions_prepared() {
-    let cluster = node(None).await;
+async fn a_node_that_cannot_reach_the_home_group_keeps_transactions_prepared() {
+    let cluster = node(Arc::new(Unreachable)).await;
     let id = begun_now();
     ask(&cluster, prepare(id)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1500)).await;

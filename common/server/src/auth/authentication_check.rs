@@ -26,7 +26,7 @@ use tonic::codegen::Service;
 use tonic::server::NamedService;
 
 /// Wraps a gRPC service and authenticates each call before passing it on.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct AuthenticationCheck<S> {
     inner: S,
     guard: Arc<Guard>,

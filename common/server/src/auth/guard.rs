@@ -28,25 +28,15 @@ const CHECKS_BETWEEN_ERRORS: u32 = 120;
 const SCHEME: &str = "Bearer ";
 
 /// Authenticates the callers of one service.
-#[derive(Debug)]
 pub struct Guard {
     required: bool,
     root: Option<SecretHash>,
     internal: Option<InternalSecret>,
     known: RwLock<Known>,
-    clock: Clocked,
+    clock: Arc<dyn Clock>,
     rejections: Arc<RejectionLog>,
     /// Gauge that is 1 while this process cannot read the token table in the metadata store.
     unreadable: IntGauge,
-}
-
-/// A wrapper that implements `Debug` for the clock.
-struct Clocked(Arc<dyn Clock>);
-
-impl std::fmt::Debug for Clocked {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Clock")
-    }
 }
 
 /// The valid tokens. Until the first table arrives, no token is accepted.
@@ -109,7 +99,7 @@ impl Guard {
             root: root.transpose()?,
             internal: internal.transpose()?.as_ref().map(InternalSecret::new),
             known: RwLock::default(),
-            clock: Clocked(clock),
+            clock,
             rejections: Arc::new(rejections),
             unreadable: metrics.add("fulcrum_auth_tokens_unreadable", help, &[]),
         }))
@@ -207,7 +197,7 @@ impl Guard {
             if check % CHECKS_BETWEEN_ERRORS == 0 {
                 log_unreadable(&self.known.read());
             }
-            self.end_those_expired_by(self.clock.0.now().wall_ms);
+            self.end_those_expired_by(self.clock.now().wall_ms);
         }
     }
 
@@ -284,7 +274,7 @@ impl Guard {
             None if known.revision.is_none() => Err(Reason::NoTokensKnown),
             None => Err(Reason::Unknown),
             Some(_) if !right => Err(Reason::WrongSecret),
-            Some(token) if token.record.is_expired(self.clock.0.now().wall_ms) => Err(Reason::Expired),
+            Some(token) if token.record.is_expired(self.clock.now().wall_ms) => Err(Reason::Expired),
             Some(token) => Ok(Caller::with(token.clone())),
         }
     }

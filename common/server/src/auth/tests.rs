@@ -235,7 +235,7 @@ async fn internal_services_accept_only_the_secret_of_the_cluster() {
     let request = tonic::service::Interceptor::call(&mut world.guard.to_show(), tonic::Request::new(())).unwrap();
     let shown = request.metadata().get("authorization").unwrap().to_str().unwrap();
     assert_eq!(call(Some(shown.to_owned())).await, None);
-    assert!(!format!("{:?} {request:?}", world.guard).contains(&shown[shown.len() - 64..]));
+    assert!(!format!("{:?} {request:?}", world.guard.to_show()).contains(&shown[shown.len() - 64..]));
 }
 
 /// Opens a bidirectional stream to the echo service.

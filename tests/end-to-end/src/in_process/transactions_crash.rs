@@ -20,8 +20,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum time that a transaction stays in doubt (see `docs/reference/transactions.md`). It includes a margin for a busy
-/// machine.
+/// Maximum time that a transaction stays in doubt (see `docs/reference/transactions.md`). It includes a margin for a
+/// busy machine.
 const DOUBT: Duration = Duration::from_secs(5);
 
 type CommitResult = Result<Committed, RequestError>;
@@ -184,7 +184,7 @@ async fn die(cluster_view: &ClusterView, request: &CommitRequest, after: usize, 
     let coordinator = cluster_view.coordinator(crash_point.clone());
     let until = Instant::now() + TIMEOUT;
     let commit = async {
-        let _ = coordinator.commit(request.clone(), until).await;
+        let _ = coordinator.commit(request.clone(), until, None).await;
         // The coordinator responds before it has notified all participants, so wait for its remaining calls.
         tokio::time::sleep(Duration::from_secs(1)).await;
     };
@@ -259,7 +259,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
         let coordinator = cluster_view.coordinator(gate.clone());
         let commit = tokio::spawn({
             let (coordinator, request) = (coordinator.clone(), request.clone());
-            async move { coordinator.commit(request, Instant::now() + TIMEOUT).await }
+            async move { coordinator.commit(request, Instant::now() + TIMEOUT, None).await }
         });
         gate.reached.notified().await;
         let group = world.group_of(&map, &keys[victim]);
@@ -321,7 +321,7 @@ async fn held_before_the_decision(
     });
     let coordinator = cluster_view.coordinator(gate.clone());
     let request = request.clone();
-    let commit = tokio::spawn(async move { coordinator.commit(request, Instant::now() + TIMEOUT).await });
+    let commit = tokio::spawn(async move { coordinator.commit(request, Instant::now() + TIMEOUT, None).await });
     gate.reached.notified().await;
     (gate, commit)
 }
