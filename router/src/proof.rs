@@ -26,6 +26,8 @@ use std::fmt;
 
 /// How a receipt violates the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum ViolationReason {
     /// The receipt is missing or cannot be decoded.
     Missing,
@@ -47,14 +49,7 @@ impl ViolationReason {
 
     /// Returns the label value for metrics.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            ViolationReason::Missing => "missing",
-            ViolationReason::Group => "group",
-            ViolationReason::Level => "level",
-            ViolationReason::Proof => "proof",
-            ViolationReason::Session => "session",
-            ViolationReason::Acknowledgements => "acknowledgements",
-        }
+        self.into()
     }
 }
 

@@ -76,7 +76,7 @@ impl Secret {
     /// The token as a client sends it.
     #[must_use]
     pub fn to_text(&self, id: &str) -> String {
-        format!("{PREFIX}{id}_{}", to_hex(&self.0))
+        format!("{PREFIX}{id}_{}", hex::encode(self.0))
     }
 }
 
@@ -94,13 +94,13 @@ impl SecretHash {
     /// The text form for storage.
     #[must_use]
     pub fn to_hex(self) -> String {
-        to_hex(&self.0)
+        hex::encode(self.0)
     }
 
     /// Parses the text form.
     #[must_use]
     pub fn from_hex(text: &str) -> Option<Self> {
-        from_hex(text).map(Self)
+        from_digits(text).map(Self)
     }
 }
 
@@ -108,7 +108,7 @@ impl SecretHash {
 #[must_use]
 pub fn parse(text: &str) -> Option<(&str, Secret)> {
     let (id, secret) = text.strip_prefix(PREFIX)?.split_once('_')?;
-    Some((id, Secret(from_hex(secret)?)))
+    Some((id, Secret(from_digits(secret)?)))
 }
 
 /// Parses the id of a token that has a record in the metadata store.
@@ -117,30 +117,11 @@ pub fn id_of(id: &str) -> Option<TokenId> {
     from_digits::<8>(id).map(|bytes| TokenId(u64::from_be_bytes(bytes)))
 }
 
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(text: &str) -> Option<[u8; BYTES]> {
-    from_digits::<BYTES>(text)
-}
-
 /// Parses exactly `2 * N` lower-case hexadecimal digits, so that each secret has only one text form.
 fn from_digits<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digits = text.as_bytes();
-    if digits.len() != 2 * N {
-        return None;
-    }
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    };
     let mut bytes = [0; N];
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = digit(pair[0])? << 4 | digit(pair[1])?;
-    }
-    Some(bytes)
+    hex::decode_to_slice(text, &mut bytes).ok()?;
+    (!text.contains(char::is_uppercase)).then_some(bytes)
 }
 
 /// Id of a token. It is not secret and appears in all log lines about the token.
@@ -198,7 +179,7 @@ mod tests {
     #[test]
     fn debug_output_does_not_reveal_the_secret() {
         let secret = Secret::random().unwrap();
-        let digits = to_hex(&secret.0);
+        let digits = hex::encode(secret.0);
         assert!(!format!("{secret:?}").contains(&digits[..8]));
     }
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 /// Replication mode of a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_mode)]
 pub enum Mode {
     /// A write is acknowledged when it is durable on every in-sync replica. Linearizable.
     Sync,
@@ -27,7 +29,9 @@ pub enum Mode {
 
 /// What a `leaderless` keyspace does with concurrent writes of one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_conflicts)]
 pub enum Conflicts {
     /// Keeps all of them as siblings, until a write with their causal context replaces them.
     #[default]
@@ -55,7 +59,9 @@ pub enum Feature {
 
 /// When replicas flush acknowledged writes to disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_fsync)]
 pub enum Fsync {
     /// Before the acknowledgement.
     #[default]
@@ -69,7 +75,9 @@ pub enum Fsync {
 
 /// Consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Level {
     /// Sees every write that was acknowledged before the read began. Only the primary serves it.
     Linearizable,
@@ -84,13 +92,8 @@ pub enum Level {
 impl Level {
     /// The level's name without its parameter, for metrics and messages.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Level::Linearizable => "linearizable",
-            Level::Bounded(_) => "bounded",
-            Level::Session => "session",
-            Level::Eventual => "eventual",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -131,14 +134,8 @@ fn bound(text: &str) -> Option<Duration> {
 impl Mode {
     /// The mode's name in configuration, API and metrics.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Mode::Sync => "sync",
-            Mode::Async => "async",
-            Mode::Raft => "raft",
-            Mode::Paxos => "paxos",
-            Mode::Leaderless => "leaderless",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Whether a primary orders the writes of a group in a log.
@@ -187,54 +184,20 @@ impl Mode {
     }
 }
 
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for Mode {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
-        match s {
-            "sync" => Ok(Mode::Sync),
-            "async" => Ok(Mode::Async),
-            "raft" => Ok(Mode::Raft),
-            "paxos" => Ok(Mode::Paxos),
-            "leaderless" => Ok(Mode::Leaderless),
-            other => Err(format!("unknown mode '{other}'; use sync, async, raft, paxos or leaderless")),
-        }
-    }
+fn unknown_mode(text: &str) -> String {
+    format!("unknown mode '{text}'; use sync, async, raft, paxos or leaderless")
 }
 
 impl Conflicts {
     /// The setting's name in configuration and API.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Conflicts::Siblings => "siblings",
-            Conflicts::LastWriterWins => "last_writer_wins",
-            Conflicts::Counter => "counter",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
-impl fmt::Display for Conflicts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for Conflicts {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
-        match s {
-            "siblings" => Ok(Conflicts::Siblings),
-            "last_writer_wins" => Ok(Conflicts::LastWriterWins),
-            "counter" => Ok(Conflicts::Counter),
-            other => Err(format!("unknown conflicts '{other}'; use siblings, last_writer_wins or counter")),
-        }
-    }
+fn unknown_conflicts(text: &str) -> String {
+    format!("unknown conflicts '{text}'; use siblings, last_writer_wins or counter")
 }
 
 impl Feature {
@@ -264,31 +227,13 @@ impl Feature {
 impl Fsync {
     /// The setting's name in configuration, API and metrics.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Fsync::Always => "always",
-            Fsync::Interval => "interval",
-            Fsync::Never => "never",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
-impl fmt::Display for Fsync {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for Fsync {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
-        match s {
-            "always" => Ok(Fsync::Always),
-            "interval" => Ok(Fsync::Interval),
-            "never" => Ok(Fsync::Never),
-            other => Err(format!("unknown fsync '{other}'; use always, interval or never")),
-        }
-    }
+fn unknown_fsync(text: &str) -> String {
+    format!("unknown fsync '{text}'; use always, interval or never")
 }
 
 #[cfg(test)]

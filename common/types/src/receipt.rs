@@ -5,12 +5,13 @@ use crate::entry::LogPosition;
 use crate::ids::{Epoch, GroupId, Index, MapVersion, NodeId};
 use crate::mode::{Level, Mode};
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::time::Duration;
 
 /// Current role of a replica in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr, strum::Display)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Role {
     /// Orders writes.
     Primary,
@@ -25,25 +26,16 @@ pub enum Role {
 impl Role {
     /// The role's name in API and metrics.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Role::Primary => "primary",
-            Role::Backup => "backup",
-            Role::Learner => "learner",
-            Role::Peer => "peer",
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
 /// Proof of the staleness bound in a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum StalenessBasis {
     /// The primary's lease was still valid after the read was evaluated, so no other primary can have acknowledged a
     /// newer write.
@@ -66,15 +58,8 @@ pub enum StalenessBasis {
 impl StalenessBasis {
     /// The basis's name in API and metrics.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            StalenessBasis::Lease => "lease",
-            StalenessBasis::ConfirmingRound => "confirming_round",
-            StalenessBasis::HeartbeatAck => "heartbeat_ack",
-            StalenessBasis::Quorum => "quorum",
-            StalenessBasis::Repair => "repair",
-            StalenessBasis::None => "none",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -1,12 +1,12 @@
 //! Rights of a token in a keyspace.
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::str::FromStr;
 
 /// A right in one keyspace or in all keyspaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr, strum::Display, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_right)]
 pub enum Right {
     /// Read the keyspace's settings and data.
     Read,
@@ -22,12 +22,8 @@ impl Right {
 
     /// The right's name in tokens and messages.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Right::Read => "read",
-            Right::Write => "write",
-            Right::Admin => "admin",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Whether this right includes `wanted`.
@@ -37,21 +33,8 @@ impl Right {
     }
 }
 
-impl fmt::Display for Right {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for Right {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        Self::ALL
-            .into_iter()
-            .find(|right| right.name() == text)
-            .ok_or_else(|| format!("'{text}' is not a right; use read, write or admin"))
-    }
+fn unknown_right(text: &str) -> String {
+    format!("'{text}' is not a right; use read, write or admin")
 }
 
 #[cfg(test)]

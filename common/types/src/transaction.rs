@@ -209,6 +209,8 @@ impl PrepareRequest {
 
 /// Why a transaction was aborted. Nothing of it was applied in any group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum AbortCause {
     /// The transaction requested a lock that an older transaction holds (wait-die).
     Conflict {
@@ -258,19 +260,8 @@ pub enum AbortCause {
 impl AbortCause {
     /// The cause's name in API and metrics.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            AbortCause::Conflict { .. } => "conflict",
-            AbortCause::LockTimeout { .. } => "lock_timeout",
-            AbortCause::ReadInvalidated { .. } => "read_invalidated",
-            AbortCause::ConditionFailed { .. } => "condition_failed",
-            AbortCause::NotPrepared { .. } => "not_prepared",
-            AbortCause::OutOfTime => "out_of_time",
-            AbortCause::Abandoned => "abandoned",
-            AbortCause::Client => "client",
-            AbortCause::Operator => "operator",
-            AbortCause::Expired => "expired",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Whether the same transaction may commit if it runs again from its first read.

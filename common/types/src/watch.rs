@@ -184,11 +184,9 @@ impl fmt::Display for WatchToken {
                 write!(f, "+{part}")?;
             }
             for (through, slots) in &position.loading {
-                f.write_str("~")?;
-                through.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+                write!(f, "~{}", hex::encode(through))?;
                 if !slots.is_empty() {
-                    f.write_str(":")?;
-                    slots.as_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+                    write!(f, ":{}", hex::encode(slots.as_bytes()))?;
                 }
             }
         }
@@ -241,12 +239,7 @@ fn parse_loading(text: &str) -> Option<(Bytes, SlotSet)> {
 }
 
 fn from_hex(text: &str) -> Option<Bytes> {
-    let digits: Vec<u32> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
-    let bytes = digits.chunks(2).map(|pair| match pair {
-        [high, low] => u8::try_from(high * 16 + low).ok(),
-        _ => None,
-    });
-    bytes.collect()
+    hex::decode(text).ok().map(Bytes::from)
 }
 
 #[cfg(test)]

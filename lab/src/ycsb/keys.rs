@@ -4,10 +4,11 @@ use super::scramble;
 use super::zipfian::Zipfian;
 use bytes::Bytes;
 use fastrand::Rng;
-use std::str::FromStr;
 
 /// Distribution of the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(strum::IntoStaticStr, strum::EnumString)]
+#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_key_distribution)]
 pub enum KeyDistribution {
     /// A few keys are used very often. They are spread over the whole key space.
     Zipfian,
@@ -20,24 +21,13 @@ pub enum KeyDistribution {
 impl KeyDistribution {
     /// Returns the name used on the command line.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            KeyDistribution::Zipfian => "zipfian",
-            KeyDistribution::Latest => "latest",
-            KeyDistribution::Uniform => "uniform",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
-impl FromStr for KeyDistribution {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        [KeyDistribution::Zipfian, KeyDistribution::Latest, KeyDistribution::Uniform]
-            .into_iter()
-            .find(|choice| choice.name() == text)
-            .ok_or_else(|| format!("unknown distribution '{text}': use zipfian, latest or uniform"))
-    }
+fn unknown_key_distribution(text: &str) -> String {
+    format!("unknown distribution '{text}': use zipfian, latest or uniform")
 }
 
 /// Selects records, which are numbered from 0.

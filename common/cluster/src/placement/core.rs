@@ -45,6 +45,8 @@ pub enum Effect {
 
 /// Why the replicas of a group change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// Adds a replica, because another one is lost or leaving.
     Rebuild,
@@ -59,13 +61,8 @@ pub enum Reason {
 impl Reason {
     /// The reason's name in metrics and logs.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Reason::Rebuild => "rebuild",
-            Reason::Rebalance => "rebalance",
-            Reason::Remove => "remove",
-            Reason::Release => "release",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

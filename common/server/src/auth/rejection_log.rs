@@ -19,6 +19,8 @@ const PATH_SHOWN: usize = 100;
 
 /// Why a call was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(super) enum Reason {
     Missing,
     Malformed,
@@ -44,16 +46,7 @@ impl Reason {
     ];
 
     fn label(self) -> &'static str {
-        match self {
-            Reason::Missing => "missing",
-            Reason::Malformed => "malformed",
-            Reason::Unknown => "unknown",
-            Reason::WrongSecret => "wrong_secret",
-            Reason::Expired => "expired",
-            Reason::NoTokensKnown => "no_tokens_known",
-            Reason::NotInternal => "not_internal",
-            Reason::Denied => "denied",
-        }
+        self.into()
     }
 }
 

@@ -84,6 +84,8 @@ pub enum Reply {
 
 /// A phase of a transaction, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Phase {
     /// From the client's request to the last vote.
     Prepare,
@@ -98,13 +100,8 @@ pub enum Phase {
 impl Phase {
     /// The label in metrics.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Phase::Prepare => "prepare",
-            Phase::Decide => "decide",
-            Phase::Resolve => "resolve",
-            Phase::Validate => "validate",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -47,6 +47,8 @@ pub enum Effect {
 
 /// What a move is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Phase {
     /// The driver prepares both groups.
     #[default]
@@ -62,13 +64,8 @@ pub enum Phase {
 impl Phase {
     /// The name in status reports and metrics.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Phase::Starting => "starting",
-            Phase::Copying => "copying",
-            Phase::Switching => "switching",
-            Phase::Cleaning => "cleaning",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
