@@ -7,10 +7,11 @@
 //! In a leaderless keyspace, a record replaces all values of its key. [`LoadedValues`] describes siblings and counters.
 
 use crate::records::KeyValueRecord;
+use crate::render::ProgressDisplay;
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
 use fulcrum_types::{Conflicts, ErrorAction, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -30,14 +31,6 @@ pub struct NumberedRecord {
     pub line: u64,
     /// The record.
     pub record: KeyValueRecord,
-}
-
-/// One attempt to write a batch, for callers that show progress.
-pub struct BatchAttempt<'a> {
-    /// The records sent.
-    pub records: &'a [NumberedRecord],
-    /// The response.
-    pub answer: &'a Result<BatchWriteResult, Error>,
 }
 
 /// Options for loading.
@@ -105,56 +98,47 @@ pub struct LoadResult {
     pub refused: Vec<RejectedRecord>,
 }
 
-/// Writes all records from `source`. Calls `observe` for each attempt to write a batch.
+/// Writes all records from `source`, and counts them in `progress`.
 ///
-/// `stop` is called for each record that could not be written. If `stop` returns true, `load` starts no further batches
-/// and returns once the batches in flight have completed.
+/// Unless `keep_going` is true, `load` starts no further batches after a record could not be written. It returns once
+/// the batches in flight have completed.
 pub async fn load(
     keyspace: &Keyspace,
     source: mpsc::Receiver<NumberedRecord>,
     options: LoadOptions,
-    observe: impl Fn(&BatchAttempt<'_>) + Send + Sync + 'static,
-    stop: impl Fn(&RejectedRecord) -> bool,
+    progress: &ProgressDisplay,
+    keep_going: bool,
 ) -> LoadResult {
     let batches = Arc::new(Batches {
         keeps_siblings: options.values == LoadedValues::Siblings,
         ..Batches::new(source, options.batch)
     });
-    let observe: Observe = Arc::new(observe);
-    let refused: Arc<Mutex<VecDeque<RejectedRecord>>> = Arc::default();
-    let mut workers = JoinSet::new();
-    let begin = |workers: &mut JoinSet<BatchProgress>| {
-        let (keyspace, batches, observe) = (keyspace.clone(), Arc::clone(&batches), Arc::clone(&observe));
-        let refused = Arc::clone(&refused);
-        workers.spawn(async move {
+    // A worker writes one batch. It returns `None` at the end of the input.
+    let worker = || {
+        let (keyspace, batches) = (keyspace.clone(), Arc::clone(&batches));
+        async move {
             let batch = batches.next().await;
             let keys: Vec<Bytes> = batch.iter().map(|numbered| numbered.record.key.clone()).collect();
-            let (count, failed) = write_batch(&keyspace, &batch, options.values, &observe).await;
-            refused.lock().unwrap_or_else(PoisonError::into_inner).extend(failed);
-            let at_end = batch.is_empty();
+            let result = write_batch(&keyspace, &batch, options.values).await;
             batches.release(&keys);
-            BatchProgress { count, at_end }
-        });
+            (!batch.is_empty()).then_some(result)
+        }
     };
-    (0..options.parallel).for_each(|_| begin(&mut workers));
+    let mut workers: JoinSet<_> = (0..options.parallel).map(|_| worker()).collect();
     let mut loaded = LoadResult::default();
-    let mut stopped = false;
     while let Some(ended) = workers.join_next().await {
         // Workers neither panic nor are cancelled, so this is always `Ok`.
-        let Ok(written) = ended else { continue };
-        loaded.written += written.count;
-        let drained: Vec<RejectedRecord> = refused.lock().unwrap_or_else(PoisonError::into_inner).drain(..).collect();
-        stopped |= drained.iter().any(&stop);
-        loaded.refused.extend(drained);
-        if !stopped && !written.at_end {
-            begin(&mut workers);
+        let Ok(Some((written, refused))) = ended else { continue };
+        progress.add(written);
+        loaded.written += written;
+        loaded.refused.extend(refused);
+        if keep_going || loaded.refused.is_empty() {
+            workers.spawn(worker());
         }
     }
     loaded.refused.sort_by_key(|refused| refused.line);
     loaded
 }
-
-type Observe = Arc<dyn Fn(&BatchAttempt<'_>) + Send + Sync>;
 
 /// Divides the records into batches and keeps their order.
 struct Batches {
@@ -243,11 +227,6 @@ impl Batches {
     fn keys(&self) -> MutexGuard<'_, HashSet<Bytes>> {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-struct BatchProgress {
-    count: u64,
-    at_end: bool,
 }
 
 /// What a request does with its records.
@@ -349,14 +328,13 @@ async fn write_batch(
     keyspace: &Keyspace,
     batch: &[NumberedRecord],
     values: LoadedValues,
-    observe: &Observe,
 ) -> (u64, Vec<RejectedRecord>) {
     let mut round = 1;
     'again: loop {
         let (mut count, mut failed) = (0, Vec::new());
         for (kind, records) in requests(batch.to_vec(), values, &mut failed) {
             let known = failed.len();
-            count += write(keyspace, kind, records, observe, &mut failed).await;
+            count += write(keyspace, kind, records, &mut failed).await;
             let is_temporary = failed[known..].iter().any(|one| worth_repeating(&one.error));
             if kind == WriteKind::AddSiblings && is_temporary && round < ROUNDS {
                 tokio::time::sleep(PAUSE * round).await;
@@ -373,7 +351,6 @@ async fn write(
     keyspace: &Keyspace,
     kind: WriteKind,
     mut batch: Vec<NumberedRecord>,
-    observe: &Observe,
     refused: &mut Vec<RejectedRecord>,
 ) -> u64 {
     let mut count = 0;
@@ -386,7 +363,6 @@ async fn write(
             WriteKind::AddSiblings => add_siblings(keyspace, &batch).await,
             WriteKind::SetCounters => set_counters(keyspace, &batch).await,
         };
-        observe(&BatchAttempt { records: &batch, answer: &answer });
         let sent = batch.len() as u64;
         let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind == WriteKind::Replace);
         count += sent - (again.len() + lost.len()) as u64;

@@ -13,7 +13,7 @@ mod worker;
 use crate::args::BenchArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
-use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
+use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::records::KeyValueRecord;
 use crate::render::{ProgressDisplay, number_of, rate, span};
 use fulcrum_api::clock::{Clock, SystemClock};
@@ -69,15 +69,9 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
             }
         }
     });
-    let progress = Arc::new(ProgressDisplay::start("load", Some(records)));
-    let shown = Arc::clone(&progress);
-    let observe = move |attempt: &BatchAttempt<'_>| {
-        if attempt.answer.is_ok() {
-            shown.add(attempt.records.len() as u64);
-        }
-    };
+    let progress = ProgressDisplay::start("load", Some(records));
     let options = LoadOptions { batch: 256, parallel: 8, values: LoadedValues::Single };
-    let loaded = load(keyspace, source, options, observe, |_| true).await;
+    let loaded = load(keyspace, source, options, &progress, false).await;
     feeding.abort();
     let took = progress.finish();
     if let Some(refused) = loaded.refused.first() {

@@ -7,7 +7,7 @@
 use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
-use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
+use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::records::{Format, LineError, ReadError, RecordReader};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
 use fulcrum_client::{Client, Keyspace};
@@ -51,13 +51,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
         values,
     };
-    let shown = Arc::clone(&progress);
-    let observe = move |attempt: &BatchAttempt<'_>| {
-        if let Ok(written) = attempt.answer {
-            shown.add(written.items.iter().filter(|item| item.is_ok()).count() as u64);
-        }
-    };
-    let loaded = load(&keyspace, source, options, observe, |_| !keep_going).await;
+    let loaded = load(&keyspace, source, options, &progress, keep_going).await;
     let found = reading.await.map_err(|error| CliError::file("cannot read the input", error))?;
     let took = progress.finish();
     session.save()?;

@@ -14,7 +14,7 @@ use crate::backup::reader::DataFile;
 use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
-use crate::loader::{BatchAttempt, LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
+use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
 use crate::render::{ProgressDisplay, count, number_of, rate, span};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Admin, Client, Keyspace, Range, Session};
@@ -25,7 +25,6 @@ use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -283,15 +282,9 @@ async fn write(
     let (sender, source) = mpsc::channel(READ_AHEAD);
     let files = files(&args.directory, entry);
     let reading = tokio::task::spawn_blocking(move || read(files, expired_ms, &sender));
-    let progress = Arc::new(ProgressDisplay::start(&format!("restore '{name}'"), Some(entry.keys)));
-    let shown = Arc::clone(&progress);
-    let observe = move |attempt: &BatchAttempt<'_>| {
-        if let Ok(written) = attempt.answer {
-            shown.add(written.items.iter().filter(|item| item.is_ok()).count() as u64);
-        }
-    };
+    let progress = ProgressDisplay::start(&format!("restore '{name}'"), Some(entry.keys));
     let options = LoadOptions { batch: BATCH, parallel: usize::try_from(args.parallel).unwrap_or(1), values };
-    let loaded = load(keyspace, source, options, observe, |_| true).await;
+    let loaded = load(keyspace, source, options, &progress, false).await;
     progress.finish();
     let read = reading.await.map_err(|error| CliError::file("cannot read the backup", error))?;
     match read {
