@@ -9,7 +9,8 @@ use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{Client, Config, Get, Keyspace, Scan, Session, Tls, Token};
 use fulcrum_types::Receipt;
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::{Value, json};
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -111,6 +112,16 @@ impl Context {
     /// Writes a JSON document to standard output. See [`json_text`].
     pub fn print_json(&self, value: &Value) -> Result<(), CliError> {
         print(&format!("{}\n", json_text(value, true)))
+    }
+
+    /// Prints the result of a command that has succeeded: `result` with `-o json`, and otherwise `text`.
+    pub fn show(&self, result: impl Serialize, text: impl AsRef<str>) -> CommandResult {
+        if self.json() {
+            self.print_json(&json!(result))?;
+        } else {
+            print(text.as_ref())?;
+        }
+        Ok(Exit::Ok)
     }
 
     /// Prints the receipt of a read to standard error, which keeps it out of piped output. Prints only in text mode,

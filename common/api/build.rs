@@ -32,6 +32,49 @@ const BOXED: [&str; 3] = [
     ".fulcrum.v1.TransactionAnswer.answer.error",
 ];
 
+/// Messages of `fulcrum.v1` that the command line, the web console or the audit log print as JSON. An entry includes
+/// the nested messages.
+const JSON: [&str; 27] = [
+    "AlterKeyspaceRequest",
+    "CreateKeyspaceRequest",
+    "CreateTokenRequest",
+    "DiskSpace",
+    "DrainNodeRequest",
+    "DropKeyspaceRequest",
+    "Failover",
+    "FailoverPauses",
+    "FailoverReportResponse.Certificate",
+    "ForceStartRequest",
+    "KeyspaceSpec",
+    "ListMovesResponse",
+    "ListTokensRequest",
+    "LogPosition",
+    "PlacementRequest",
+    "PlacementSettings",
+    "PromoteRequest",
+    "RemoveNodeRequest",
+    "RepairMetadataRequest",
+    "RepairMetadataResponse",
+    "RevokeTokenRequest",
+    "Scale",
+    "ScaleKeyspaceRequest",
+    "SetTokenRightsRequest",
+    "StatusResponse",
+    "Token",
+    "Traffic",
+];
+
+/// The `serde` attributes of fields of these messages. The name of a message stands for all its fields.
+const JSON_FIELDS: [(&str, &str); 6] = [
+    ("FailoverReportResponse.Certificate.entries", "skip"),
+    ("KeyspaceSpec", r#"skip_serializing_if = "Option::is_none""#),
+    ("ListMovesResponse.Report.scale", "flatten"),
+    ("StatusResponse.Group.mode", r#"serialize_with = "crate::wire::admin::mode_name""#),
+    // The web console replaces this list with its own.
+    ("StatusResponse.Group.replicas", r#"skip_serializing_if = "Vec::is_empty""#),
+    ("StatusResponse.Replica.role", r#"serialize_with = "crate::wire::admin::role_name""#),
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=../proto");
     let descriptors = protox::compile(FILES, ["../proto"])?;
@@ -45,6 +88,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     for part in BOXED {
         build = build.boxed(part);
     }
+    for message in JSON {
+        build = build.message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Serialize)]");
+    }
+    for (field, attribute) in JSON_FIELDS {
+        build = build.field_attribute(format!(".fulcrum.v1.{field}"), format!("#[serde({attribute})]"));
+    }
+    // The manifest of a backup stores the options of each keyspace in this form.
+    build = build.message_attribute(".fulcrum.v1.KeyspaceSpec", "#[derive(serde::Deserialize)]");
     build.compile_fds(descriptors)?;
     Ok(())
 }

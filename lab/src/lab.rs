@@ -90,7 +90,7 @@ impl Lab {
         let setup = Config::new(cluster.router_address().to_string()).deadline(SETTLE_WITHIN);
         let admin = Client::connect(setup).await?.admin();
         // A primary that moves for load balancing would look like an effect of a fault.
-        let no_rebalancing = PlacementChange { rebalance_interval: Some(Duration::ZERO), ..PlacementChange::default() };
+        let no_rebalancing = PlacementChange { rebalance_interval_ms: Some(0), ..PlacementChange::default() };
         admin.placement(no_rebalancing).await?;
         for (name, mode) in KEYSPACES {
             admin.create_keyspace(name, spec(mode, options.groups)).await?;
@@ -185,7 +185,7 @@ impl Lab {
                 None => return Ok(status),
                 Some(group) if Instant::now() >= until => {
                     return Err(LabError(format!(
-                        "{} of '{}' is not healthy after {} s; the machine may be overloaded: try again",
+                        "g{} of '{}' is not healthy after {} s; the machine may be overloaded: try again",
                         group.id,
                         group.keyspace,
                         SETTLE_WITHIN.as_secs()
@@ -202,7 +202,7 @@ impl Lab {
     /// The node has not become primary after 30 s.
     pub async fn move_primary(&self, group: GroupId, node: NodeId) -> Result<(), LabError> {
         let until = Instant::now() + SETTLE_WITHIN;
-        let leads = |status: &GroupStatus| status.id == group && status.primary == Some(node);
+        let leads = |status: &GroupStatus| status.id == group.0 && status.primary == Some(node.0);
         while !self.settle().await?.groups.iter().any(leads) {
             let promoted = self.client().admin().promote(group, Some(node)).await;
             if Instant::now() >= until {
@@ -257,6 +257,6 @@ fn is_healthy(group: &GroupStatus) -> bool {
     // staleness bound follows the current primary. In a leaderless group, it has repaired itself from all its peers.
     group.ready
         && group.replicas.iter().all(|replica| {
-            group.in_sync.contains(&replica.node) && replica.epoch == group.epoch && replica.staleness.is_some()
+            group.in_sync.contains(&replica.node) && replica.epoch == group.epoch && replica.staleness_us.is_some()
         })
 }

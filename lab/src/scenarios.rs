@@ -156,7 +156,7 @@ mod tests {
             assert!(Instant::now() < until, "{outcome:?}");
         }
         let status = lab.settle().await.unwrap();
-        assert!(status.nodes.iter().all(|node| node.unreachable.is_none()));
+        assert!(status.nodes.iter().all(|node| node.reachable));
         lab.stop().await;
     }
 

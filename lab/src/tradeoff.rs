@@ -13,7 +13,7 @@ use crate::faults::Link;
 use crate::lab::{KEYSPACES, Lab, LabError, LabOptions};
 use crate::workload::CLIENT_RATE;
 use figures::{AVAILABLE_WITHIN, acknowledged_writes, ms};
-use fulcrum_types::NodeId;
+use fulcrum_types::{GroupId, NodeId};
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -140,8 +140,8 @@ async fn arrange(lab: &Lab) -> Result<(NodeId, NodeId), LabError> {
         return Err(LabError("the lab has no leaderless group; start it again".to_owned()));
     };
     for group in lab.settle().await?.groups {
-        if !map.is_leaderless(group.id) {
-            lab.move_primary(group.id, primary).await?;
+        if !group.is_leaderless() {
+            lab.move_primary(GroupId(group.id), primary).await?;
         }
     }
     Ok((primary, backup))

@@ -5,7 +5,7 @@
 //! answers. If a node does not answer, the response names it instead of failing. Every change is recorded in the audit
 //! log. Responses contain only what the caller may see (module `visible`).
 
-mod cluster_status;
+pub(crate) mod cluster_status;
 mod loss_reports;
 pub(crate) mod scaling;
 
@@ -14,15 +14,14 @@ use crate::drops::{DropError, KeyspaceDrops};
 use crate::losses::LossLedger;
 use crate::primary_change::{PrimaryChange, PromotionCommand, has_primary};
 use crate::service::until;
-use crate::tokens;
 use crate::visible;
-pub(crate) use cluster_status::status_response;
+use cluster_status::status_response;
 use fulcrum_api::Clock;
 use fulcrum_api::budget::{Account, Charge};
 use fulcrum_api::routing::{AttemptError, Primary, RoutingView};
 use fulcrum_api::wire::{internal, map, status, v1};
 use fulcrum_cluster::keyspace::KeyspaceSpec;
-use fulcrum_cluster::{Keyspace, MapError};
+use fulcrum_cluster::{ClusterMap, Keyspace, MapError};
 use fulcrum_metadata::{ClusterStore, MetadataError, StoreError};
 use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::{Caller, Guard, Verb};
@@ -33,8 +32,9 @@ use fulcrum_types::{Epoch, GroupId, NodeId, RequestError, Right};
 use futures::future::join_all;
 use futures::stream::BoxStream;
 use prost::Message;
+use serde::Serialize;
 use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -136,6 +136,25 @@ impl AdminService {
         let primary = view.primary(group);
         let primary = primary.ok_or_else(|| status::error_to_status(&RequestError::NotPrimary { hint: None }))?;
         Ok((view, primary))
+    }
+
+    /// Performs the request if the caller may administer `keyspace`, or else the cluster. Logs it with all its fields.
+    async fn audited<Q: Serialize + Sync, A>(
+        &self,
+        request: &Request<Q>,
+        verb: Verb,
+        keyspace: Option<&str>,
+        work: impl Future<Output = Result<A, Status>>,
+    ) -> Result<Response<A>, Status> {
+        self.audit.verb(request, verb, json!(request.get_ref()), keyspace, work).await.map(Response::new)
+    }
+
+    /// Waits until this router uses the `changed` map, and describes one of its keyspaces.
+    async fn changed_keyspace(&self, changed: &ClusterMap, name: &str, until: Instant) -> Result<v1::Keyspace, Status> {
+        self.wait_for_map(changed.version(), until).await;
+        let keyspace = changed.keyspace_by_name(name);
+        let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.to_owned()).into()))?;
+        Ok(map::keyspace_to_wire(keyspace, changed.active_groups_of(keyspace.id)))
     }
 
     /// Waits until this router uses a map of at least this version. A new keyspace can then be used immediately.
@@ -243,9 +262,8 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::CreateKeyspaceRequest>,
     ) -> Result<Response<v1::Keyspace>, Status> {
         let until = until(&request, self.default_deadline);
-        let (name, spec) = (&request.get_ref().name, request.get_ref().spec.clone());
-        let spec: KeyspaceSpec = spec.unwrap_or_default().into();
-        let arguments = json!({"name": name, "spec": chosen(request.get_ref().spec.as_ref())});
+        let v1::CreateKeyspaceRequest { name, spec } = request.get_ref();
+        let spec: KeyspaceSpec = spec.clone().unwrap_or_default().into();
         let work = async {
             let options = spec.resolve().map_err(|error| invalid(error.to_string()))?;
             let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms);
@@ -254,9 +272,9 @@ impl v1::admin_server::Admin for AdminService {
             let keyspace = created
                 .keyspace(id)
                 .ok_or_else(|| invalid("the keyspace was created, but another client has since dropped it"))?;
-            Ok(Response::new(map::keyspace_to_wire(keyspace, created.groups_of(id))))
+            Ok(map::keyspace_to_wire(keyspace, created.groups_of(id)))
         };
-        self.audit.verb(&request, Verb::CreateKeyspace, arguments, Some(name), work).await
+        self.audited(&request, Verb::CreateKeyspace, Some(name), work).await
     }
 
     async fn alter_keyspace(
@@ -265,17 +283,12 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::Keyspace>, Status> {
         let until = until(&request, self.default_deadline);
         let v1::AlterKeyspaceRequest { name, spec } = request.get_ref();
-        let arguments = json!({"name": name, "spec": chosen(spec.as_ref())});
         let work = async {
             let spec = spec.clone().unwrap_or_default().into();
             let begun = in_time(until, self.store.begin_alter(name, &spec)).await?.map_err(store_error)?;
-            self.wait_for_map(begun.version(), until).await;
-            let keyspace = begun.keyspace_by_name(name);
-            let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
-            let groups = begun.active_groups_of(keyspace.id);
-            Ok(Response::new(map::keyspace_to_wire(keyspace, groups)))
+            self.changed_keyspace(&begun, name, until).await
         };
-        self.audit.verb(&request, Verb::AlterKeyspace, arguments, Some(name), work).await
+        self.audited(&request, Verb::AlterKeyspace, Some(name), work).await
     }
 
     async fn scale_keyspace(
@@ -284,9 +297,7 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::Keyspace>, Status> {
         let until = until(&request, self.default_deadline);
         let wanted = request.get_ref();
-        let arguments = json!({"name": wanted.name, "groups": wanted.groups, "cancel": wanted.cancel});
-        let work = async { self.scale(wanted, until).await.map(Response::new) };
-        self.audit.verb(&request, Verb::ScaleKeyspace, arguments, Some(&wanted.name), work).await
+        self.audited(&request, Verb::ScaleKeyspace, Some(&wanted.name), self.scale(wanted, until)).await
     }
 
     async fn list_moves(
@@ -341,9 +352,9 @@ impl v1::admin_server::Admin for AdminService {
                 false => self.drops.finish(id, until - REPLY_MARGIN).await.map_err(|why| not_removed(name, &why))?,
             };
             self.wait_for_map(dropped.version(), until).await;
-            Ok(Response::new(v1::DropKeyspaceResponse {}))
+            Ok(v1::DropKeyspaceResponse {})
         };
-        self.audit.verb(&request, Verb::DropKeyspace, json!({"name": name, "force": force}), Some(name), work).await
+        self.audited(&request, Verb::DropKeyspace, Some(name), work).await
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
@@ -358,10 +369,10 @@ impl v1::admin_server::Admin for AdminService {
         let _reports = reserve_reports().await?;
         let view = self.dispatch.table.view();
         let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
-        let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
+        let answers = join_all(asked).await.into_iter().collect();
         let mut response = status_response(&view, only.as_deref(), &answers);
         response.placement = self.placement_status(&mut response.nodes).await;
-        response.metadata_rollback = self.store.rollback().unwrap_or_default();
+        response.metadata_rollback = self.store.rollback();
         visible::status(&caller, &view.map, &mut response);
         Ok(Response::new(response))
     }
@@ -425,8 +436,7 @@ impl v1::admin_server::Admin for AdminService {
     async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
         let until = until(&request, self.default_deadline);
         let command = *request.get_ref();
-        let arguments = json!({"group": command.group, "node": command.node});
-        let call = AuditedCall::by(&request, Verb::Promote, arguments)?;
+        let call = AuditedCall::by(&request, Verb::Promote, json!(command))?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
         self.audit.perform(call, permitted, self.hand_over(command, until)).await
     }
@@ -436,10 +446,8 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let until = until(&request, self.default_deadline);
-        let command = *request.get_ref();
-        let arguments = json!({"node": command.node, "abort": command.abort});
-        let work = async { in_time(until, self.drain(command)).await?.map(Response::new) };
-        self.audit.verb(&request, Verb::DrainNode, arguments, None, work).await
+        let work = async { in_time(until, self.drain(*request.get_ref())).await? };
+        self.audited(&request, Verb::DrainNode, None, work).await
     }
 
     async fn remove_node(
@@ -451,9 +459,9 @@ impl v1::admin_server::Admin for AdminService {
         let work = async {
             let map = in_time(until, self.store.remove_node(node)).await?.map_err(store_error)?;
             self.wait_for_map(map.version(), until).await;
-            Ok(Response::new(v1::RemoveNodeResponse {}))
+            Ok(v1::RemoveNodeResponse {})
         };
-        self.audit.verb(&request, Verb::RemoveNode, json!({"node": node.0}), None, work).await
+        self.audited(&request, Verb::RemoveNode, None, work).await
     }
 
     async fn placement(
@@ -462,19 +470,12 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::PlacementSettings>, Status> {
         let until = until(&request, self.default_deadline);
         let wanted = *request.get_ref();
-        let work = async { in_time(until, self.settings(wanted)).await?.map(Response::new) };
+        let work = async { in_time(until, self.settings(wanted)).await? };
         if wanted == v1::PlacementRequest::default() {
             visible::looking(&request)?;
-            return work.await;
+            return work.await.map(Response::new);
         }
-        let arguments = json!({
-            "rebuild_after_ms": wanted.rebuild_after_ms,
-            "rebuilds": wanted.rebuilds,
-            "rebalance_interval_ms": wanted.rebalance_interval_ms,
-            "failover_cooldown_ms": wanted.failover_cooldown_ms,
-            "rebalance_after_ms": wanted.rebalance_after_ms,
-        });
-        self.audit.verb(&request, Verb::SetPlacement, arguments, None, work).await
+        self.audited(&request, Verb::SetPlacement, None, work).await
     }
 
     async fn repair_metadata(
@@ -488,15 +489,14 @@ impl v1::admin_server::Admin for AdminService {
                 MetadataError::Invalid(reason) => invalid(reason),
                 other => store_error(other.into()),
             })?;
-            Ok(Response::new(v1::RepairMetadataResponse {
+            Ok(v1::RepairMetadataResponse {
                 was_needed: repaired.was_needed,
                 revision: repaired.revision,
                 written: repaired.written,
                 removed: repaired.removed,
-            }))
+            })
         };
-        let arguments = json!({"force": force});
-        self.audit.verb(&request, Verb::RepairMetadata, arguments, None, work).await
+        self.audited(&request, Verb::RepairMetadata, None, work).await
     }
 
     async fn force_start(
@@ -505,8 +505,7 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::ForceStartResponse>, Status> {
         let until = until(&request, self.default_deadline);
         let command = *request.get_ref();
-        let arguments = json!({"group": command.group, "node": command.node});
-        let call = AuditedCall::by(&request, Verb::ForceStart, arguments)?;
+        let call = AuditedCall::by(&request, Verb::ForceStart, json!(command))?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
         self.audit.perform(call, permitted, self.start_from(command, until)).await
     }
@@ -515,73 +514,35 @@ impl v1::admin_server::Admin for AdminService {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
-        let wanted = request.get_ref();
-        let arguments = json!({
-            "name": wanted.name,
-            "rights": tokens::shown(&wanted.rights),
-            "expires_in_ms": wanted.expires_in_ms,
-        });
-        self.audit.verb(&request, Verb::CreateToken, arguments, None, self.make_token(wanted)).await
+        self.audited(&request, Verb::CreateToken, None, self.make_token(request.get_ref())).await
     }
 
     async fn list_tokens(
         &self,
         request: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
-        self.audit.verb(&request, Verb::ListTokens, json!({}), None, self.all_tokens()).await
+        self.audited(&request, Verb::ListTokens, None, self.all_tokens()).await
     }
 
     async fn set_token_rights(
         &self,
         request: Request<v1::SetTokenRightsRequest>,
     ) -> Result<Response<v1::Token>, Status> {
-        let wanted = request.get_ref();
-        let arguments = json!({"token": wanted.token, "rights": tokens::shown(&wanted.rights)});
-        self.audit.verb(&request, Verb::SetTokenRights, arguments, None, self.give_rights(wanted)).await
+        self.audited(&request, Verb::SetTokenRights, None, self.give_rights(request.get_ref())).await
     }
 
     async fn revoke_token(
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
-        let token = &request.get_ref().token;
-        self.audit.verb(&request, Verb::RevokeToken, json!({"token": token}), None, self.take_back(token)).await
-    }
-}
-
-/// Returns the keyspace options that the request sets explicitly, as JSON for the audit log.
-fn chosen(spec: Option<&v1::KeyspaceSpec>) -> serde_json::Value {
-    let spec = spec.cloned().unwrap_or_default();
-    let all = json!({
-        "mode": spec.mode,
-        "replication_factor": spec.replication_factor,
-        "groups": spec.groups,
-        "default_level": spec.default_level,
-        "fsync": spec.fsync,
-        "min_in_sync": spec.min_in_sync,
-        "delimiter": spec.delimiter,
-        "idempotency_retention_ms": spec.idempotency_retention_ms,
-        "tombstone_retention_ms": spec.tombstone_retention_ms,
-        "heartbeat_ms": spec.heartbeat_ms,
-        "lease_ms": spec.lease_ms,
-        "grace_ms": spec.grace_ms,
-        "wait_after_restart": spec.wait_after_restart,
-        "conflicts": spec.conflicts,
-        "write_quorum": spec.write_quorum,
-        "read_quorum": spec.read_quorum,
-    });
-    match all {
-        serde_json::Value::Object(all) => all.into_iter().filter(|(_, value)| !value.is_null()).collect(),
-        other => other,
+        self.audited(&request, Verb::RevokeToken, None, self.take_back(&request.get_ref().token)).await
     }
 }
 
 /// Waits for a call to the metadata store until the deadline.
 async fn in_time<T>(until: Instant, call: impl Future<Output = T>) -> Result<T, Status> {
-    tokio::time::timeout_at(until, call).await.map_err(|_| {
-        let reason = "the metadata store did not respond before the deadline".to_owned();
-        status::error_to_status(&RequestError::Unknown { reason })
-    })
+    let reason = "the metadata store did not respond before the deadline".to_owned();
+    tokio::time::timeout_at(until, call).await.map_err(|_| status::error_to_status(&RequestError::Unknown { reason }))
 }
 
 fn known(node: u64) -> Option<NodeId> {

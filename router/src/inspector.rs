@@ -4,8 +4,9 @@
 //! may run on any thread. A method with a [`Caller`] checks rights as the gRPC API does. All other methods return the
 //! data of all keyspaces.
 
+use crate::admin::AdminService;
+use crate::admin::cluster_status::{NodeAnswers, status_response};
 use crate::admin::scaling::running_scales;
-use crate::admin::{AdminService, status_response};
 use crate::service::KvService;
 use bytes::Bytes;
 use fulcrum_api::routing::RoutingView;
@@ -21,7 +22,6 @@ use fulcrum_server::auth::{Caller, Guard};
 use fulcrum_server::tls::{Acceptor, Port, Tls};
 use fulcrum_types::{NodeId, RequestError};
 use futures::StreamExt;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -32,9 +32,6 @@ use tonic::{Request, Response, Status};
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of a list of transactions. A group without a primary delays the list by half of this time.
 const LIST_DEADLINE: Duration = Duration::from_secs(1);
-
-/// The status that each node reported, or the reason why it did not.
-pub type NodeAnswers = BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>;
 
 /// Read-only access to a router. After the router has stopped, every call fails.
 #[derive(Clone)]
@@ -84,10 +81,7 @@ impl Inspector {
     /// Merges the answers of the nodes as `Admin.Status` does. The result lacks the data of [`Self::placement`].
     #[must_use]
     pub fn merge(&self, view: &RoutingView, answers: &NodeAnswers) -> v1::StatusResponse {
-        v1::StatusResponse {
-            metadata_rollback: self.admin.store.rollback().unwrap_or_default(),
-            ..status_response(view, None, answers)
-        }
+        v1::StatusResponse { metadata_rollback: self.admin.store.rollback(), ..status_response(view, None, answers) }
     }
 
     /// Reports the scales in progress as `Admin.ListMoves` does.

@@ -55,6 +55,7 @@ mod watch;
 mod key_issuer;
 mod metrics;
 
+pub use admin::cluster_status::NodeAnswers;
 pub use config::RouterConfig;
-pub use inspector::{Inspector, NodeAnswers};
+pub use inspector::Inspector;
 pub use server::{Router, RunningRouter};

@@ -4,6 +4,7 @@
 //! metadata store alone. It therefore shows under-replicated groups even while no shard-node runs placement.
 
 use crate::admin::{AdminService, invalid, store_error};
+use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{Node, Placement, placement};
 use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
@@ -22,10 +23,10 @@ impl AdminService {
         let view = look.ok()?.ok()?;
         for node in nodes {
             let id = NodeId(node.id);
-            node.leased = view.cluster_state.is_alive(id);
+            node.leased = Some(view.cluster_state.is_alive(id));
             node.draining = view.cluster_state.is_draining(id);
         }
-        let acting = view.leader.map_or(0, |leader| leader.node.0);
+        let acting = view.leader.map(|leader| leader.node.0);
         Some(placement_to_wire(&view.cluster_state, acting))
     }
 
@@ -70,17 +71,16 @@ impl AdminService {
 }
 
 fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSettings {
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     v1::PlacementSettings {
-        rebuild_after_ms: ms(settings.rebuild_after),
+        rebuild_after_ms: millis(settings.rebuild_after),
         rebuilds: count(settings.rebuilds),
-        rebalance_interval_ms: ms(settings.rebalance_interval),
-        failover_cooldown_ms: ms(settings.failover_cooldown),
-        rebalance_after_ms: ms(settings.rebalance_after),
+        rebalance_interval_ms: millis(settings.rebalance_interval),
+        failover_cooldown_ms: millis(settings.failover_cooldown),
+        rebalance_after_ms: millis(settings.rebalance_after),
     }
 }
 
-fn placement_to_wire(cluster_state: &ClusterState, acting: u64) -> Placement {
+fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Placement {
     let found = assess(cluster_state);
     let rebuilds =
         found.rebuilds.iter().map(|rebuild| placement::Rebuild { group: rebuild.group.0, node: rebuild.node.0 });

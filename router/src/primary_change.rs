@@ -5,10 +5,11 @@
 //! ready. Meanwhile the router repeats the request, which restarts an abandoned change and does not affect one in
 //! progress.
 
+use crate::admin::cluster_status::is_from_primary;
 use crate::admin::{AdminService, ShardClient, timed};
 use fulcrum_api::routing::{Primary, RoutingView};
+use fulcrum_api::wire::internal;
 use fulcrum_api::wire::status::error_to_status;
-use fulcrum_api::wire::{internal, v1};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -114,9 +115,7 @@ impl AdminService {
         let Ok(status) = self.node_status(view, primary.node).await else {
             return false;
         };
-        status.replicas.iter().any(|replica| {
-            let leads = replica.role == i32::from(v1::Role::Primary) && replica.ready;
-            replica.group == group.0 && leads && replica.epoch >= primary.epoch.0
-        })
+        let mut reports = status.groups.iter().filter(|report| report.id == group.0);
+        reports.any(|report| is_from_primary(report) && report.ready && report.epoch >= primary.epoch.0)
     }
 }

@@ -9,13 +9,10 @@ use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::rights::Grant;
 use fulcrum_metadata::TokenRecord;
 use fulcrum_types::RequestError;
-use tonic::{Response, Status};
+use tonic::Status;
 
 impl AdminService {
-    pub(crate) async fn make_token(
-        &self,
-        request: &v1::CreateTokenRequest,
-    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+    pub(crate) async fn make_token(&self, request: &v1::CreateTokenRequest) -> Result<v1::CreateTokenResponse, Status> {
         let now = self.clock.now().wall_ms;
         let secret = Secret::random().ok_or_else(|| {
             let reason = "the router's operating system provides no random numbers".to_owned();
@@ -31,39 +28,30 @@ impl AdminService {
         };
         let made = self.store.create_token(id, record.clone(), now).await;
         self.guard.learn(&*made.map_err(store_error)?);
-        Ok(Response::new(v1::CreateTokenResponse {
-            token: Some(token_to_wire(id, &record)),
-            text: secret.to_text(&id.to_string()),
-        }))
+        Ok(v1::CreateTokenResponse { token: Some(token_to_wire(id, &record)), text: secret.to_text(&id.to_string()) })
     }
 
-    pub(crate) async fn all_tokens(&self) -> Result<Response<v1::ListTokensResponse>, Status> {
+    pub(crate) async fn all_tokens(&self) -> Result<v1::ListTokensResponse, Status> {
         let table = self.store.tokens().await.map_err(store_error)?;
         let tokens = table.tokens.iter().map(|(id, record)| token_to_wire(*id, record));
-        Ok(Response::new(v1::ListTokensResponse { tokens: tokens.collect() }))
+        Ok(v1::ListTokensResponse { tokens: tokens.collect() })
     }
 
-    pub(crate) async fn give_rights(&self, request: &v1::SetTokenRightsRequest) -> Result<Response<v1::Token>, Status> {
+    pub(crate) async fn give_rights(&self, request: &v1::SetTokenRightsRequest) -> Result<v1::Token, Status> {
         let grants = grants(&request.rights)?;
         let changed = self.store.set_token_rights(&request.token, &grants).await;
         let (id, table) = changed.map_err(store_error)?;
         self.guard.learn(&table);
         let record = table.tokens.get(&id);
         let record = record.ok_or_else(|| invalid("another client revoked the token during this request"))?;
-        Ok(Response::new(token_to_wire(id, record)))
+        Ok(token_to_wire(id, record))
     }
 
-    pub(crate) async fn take_back(&self, token: &str) -> Result<Response<v1::RevokeTokenResponse>, Status> {
+    pub(crate) async fn take_back(&self, token: &str) -> Result<v1::RevokeTokenResponse, Status> {
         let (id, table) = self.store.revoke_token(token).await.map_err(store_error)?;
         self.guard.learn(&table);
-        Ok(Response::new(v1::RevokeTokenResponse { id: id.to_string() }))
+        Ok(v1::RevokeTokenResponse { id: id.to_string() })
     }
-}
-
-/// Formats rights as `keyspace:right` for the audit log.
-pub(crate) fn shown(rights: &[v1::TokenRight]) -> Vec<String> {
-    let shown = rights.iter().map(|one| format!("{}:{}", one.keyspace, one.right));
-    shown.collect()
 }
 
 fn grants(rights: &[v1::TokenRight]) -> Result<Vec<Grant>, Status> {

@@ -17,7 +17,7 @@ use fulcrum_cluster::placement::{ClusterState, Effect, Measurements, Placement, 
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement};
 use fulcrum_server::routing::Backends;
-use fulcrum_types::{GroupId, Mono, NodeId, Traffic};
+use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -45,11 +45,12 @@ impl Survey {
     fn measurements(&self) -> Measurements {
         let mut measured = Measurements::default();
         for (node, report) in &self.reports {
-            measured.free_bytes.extend(report.disk.map(|disk| (*node, disk.free_bytes)));
-            for replica in &report.replicas {
-                let usage = measured.groups.entry(GroupId(replica.group)).or_default();
-                usage.bytes = usage.bytes.max(replica.data_bytes);
-                usage.rate = usage.rate + replica.traffic.as_ref().map(Traffic::from).unwrap_or_default().total;
+            let disk = report.node.as_ref().and_then(|node| node.disk);
+            measured.free_bytes.extend(disk.map(|disk| (*node, disk.free_bytes)));
+            for group in &report.groups {
+                let usage = measured.groups.entry(GroupId(group.id)).or_default();
+                usage.bytes = usage.bytes.max(group.data().bytes);
+                usage.rate = usage.rate + group.traffic().total;
             }
         }
         measured

@@ -3,6 +3,7 @@
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Paint, Table, span};
+use fulcrum_api::wire::types::millis;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::failover_budget::{FailoverPauses, Wait, failover_budget};
 use serde_json::{Value, json};
@@ -44,7 +45,7 @@ pub async fn run(context: &Context, keyspace: Option<&str>) -> CommandResult {
 /// returns the longest values.
 fn pauses_of(status: &ClusterStatus) -> Option<FailoverPauses> {
     let reported = status.nodes.iter().filter_map(|node| node.failover_pauses);
-    reported.reduce(FailoverPauses::or_longer)
+    reported.map(FailoverPauses::from).reduce(FailoverPauses::or_longer)
 }
 
 /// Whether groups of the keyspace back off between consecutive failovers. Only `sync` and `async` groups do.
@@ -115,12 +116,11 @@ fn render(keyspace: &KeyspaceInfo, paint: Paint) -> String {
 
 fn as_json(keyspace: &KeyspaceInfo, pauses: Option<FailoverPauses>) -> Value {
     let waits = waits_of(keyspace);
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let between = pauses.filter(|_| has_pauses(keyspace)).map(|pauses| {
         json!({
             "setting": "times.failover_pause",
-            "first_ms": ms(pauses.first),
-            "longest_ms": ms(pauses.longest),
+            "first_ms": millis(pauses.first),
+            "longest_ms": millis(pauses.longest),
         })
     });
     json!({
@@ -130,11 +130,11 @@ fn as_json(keyspace: &KeyspaceInfo, pauses: Option<FailoverPauses>) -> Value {
             "phase": wait.phase.name(),
             "what": wait.what,
             "setting": wait.setting,
-            "least_ms": ms(wait.least),
-            "most_ms": ms(wait.most),
+            "least_ms": millis(wait.least),
+            "most_ms": millis(wait.most),
         })).collect::<Vec<_>>(),
-        "least_ms": ms(total(&waits, |wait| wait.least)),
-        "most_ms": ms(total(&waits, |wait| wait.most)),
+        "least_ms": millis(total(&waits, |wait| wait.least)),
+        "most_ms": millis(total(&waits, |wait| wait.most)),
         "between_failovers": between,
     })
 }

@@ -117,26 +117,11 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
 }
 
 fn as_json(report: &FailoverReport) -> Value {
-    json!({
-        "certificates": report.certificates.iter().map(certificate_json).collect::<Vec<_>>(),
-        "unreachable": report.unreachable.iter().map(|node| node.0).collect::<Vec<_>>(),
-    })
-}
-
-fn certificate_json(certificate: &Certificate) -> Value {
-    json!({
-        "group": certificate.group.0,
-        "keyspace": certificate.keyspace,
-        "old_epoch": certificate.old_epoch.0,
-        "new_epoch": certificate.new_epoch.0,
-        "promotion": certificate.promotion.map(|at| json!({"epoch": at.epoch.0, "index": at.index.0})),
-        "extent_known": certificate.extent_known,
-        "acknowledged_lost": certificate.acknowledged_lost,
-        "never_acknowledged": certificate.never_acknowledged,
-        "closed": certificate.closed,
-        "seen_on": certificate.seen_on.map(|node| node.0),
-        "entries": certificate.entries.iter().map(entry_json).collect::<Vec<_>>(),
-    })
+    let mut all = json!(report);
+    for (at, certificate) in report.certificates.iter().enumerate() {
+        all["certificates"][at]["entries"] = certificate.entries.iter().map(entry_json).collect();
+    }
+    all
 }
 
 fn entry_json(entry: &LostEntry) -> Value {
@@ -173,8 +158,8 @@ async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandR
     let led = promoted
         .map_err(|error| CliError::change(format!("cannot change the primary of {group}"), &error, "fulcrum status"))?;
     match context.json() {
-        true => context.print_json(&json!({"group": group.0, "node": led.node.0, "epoch": led.epoch.0}))?,
-        false => print(&format!("{} is the primary of {group} now; nothing was lost\n", led.node))?,
+        true => context.print_json(&json!({"group": group.0, "node": led.node, "epoch": led.epoch}))?,
+        false => print(&format!("n{} is the primary of {group} now; nothing was lost\n", led.node))?,
     }
     Ok(Exit::Ok)
 }
@@ -193,7 +178,7 @@ async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) ->
     let led = forced
         .map_err(|error| CliError::change(format!("cannot start {group} from {node}"), &error, "fulcrum status"))?;
     match context.json() {
-        true => context.print_json(&json!({"group": group.0, "node": node.0, "epoch": led.epoch.0}))?,
+        true => context.print_json(&json!({"group": group.0, "node": node.0, "epoch": led.epoch}))?,
         false => print(&format!(
             "started {group} with the data of {node}; acknowledged writes that {node} did not have are lost; \
              `fulcrum failover report {group}` lists them when the other replicas have returned\n"

@@ -1,7 +1,7 @@
 //! The request rates and hottest slots of each keyspace, as `fulcrum status` shows them.
 
 use crate::render::{Align, Paint, Table, bytes, count};
-use fulcrum_client::ClusterStatus;
+use fulcrum_client::{ClusterStatus, v1};
 use fulcrum_types::{GroupId, Rate, Slot, Traffic};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,13 +19,11 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
         ("bytes/s", Align::Right),
     ]);
     let names: BTreeSet<&str> = status.groups.iter().map(|group| group.keyspace.as_str()).collect();
-    let mut is_idle = true;
     for name in names {
         let (traffic, groups) = of_keyspace(status, name);
         if traffic.total.requests == 0 {
             continue;
         }
-        is_idle = false;
         let mut row = |slot: String, group: String, rate: &Rate| {
             table.row([name.to_owned(), slot, group, count(rate.requests), bytes(rate.bytes)]);
         };
@@ -37,35 +35,24 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
             row(slot.0.to_string(), group.unwrap_or_default(), rate);
         }
     }
-    match is_idle {
-        true => String::new(),
-        false => format!("\n{}", table.render(paint)),
-    }
+    if table.is_empty() { String::new() } else { format!("\n{}", table.render(paint)) }
 }
 
 /// The rates of a keyspace and of its hottest slots.
 pub(super) fn as_json(status: &ClusterStatus, keyspace: &str) -> Value {
     let (traffic, groups) = of_keyspace(status, keyspace);
-    let mut all = rate_json(traffic.total);
-    let slots = traffic.hot_slots.iter().map(|(slot, rate)| {
-        let mut one = rate_json(*rate);
-        one["slot"] = json!(slot.0);
-        one["group"] = json!(groups.get(slot).map(|group| group.0));
-        one
-    });
-    all["hot_slots"] = slots.collect();
+    let mut all = json!(v1::Traffic::from(&traffic));
+    for (at, (slot, _)) in traffic.hot_slots.iter().enumerate() {
+        all["hot_slots"][at]["group"] = json!(groups.get(slot));
+    }
     all
-}
-
-pub(super) fn rate_json(rate: Rate) -> Value {
-    json!({"requests_per_second": rate.requests, "bytes_per_second": rate.bytes})
 }
 
 /// Returns the traffic of a keyspace, and the group of each hot slot. Shortly after a move, two groups report the same
 /// slot. The one with more requests then counts as its group.
 fn of_keyspace(status: &ClusterStatus, keyspace: &str) -> (Traffic, BTreeMap<Slot, GroupId>) {
     let groups = status.groups.iter().filter(|group| group.keyspace == keyspace);
-    let parts: Vec<(GroupId, Traffic)> = groups.map(|group| (group.id, group.traffic())).collect();
+    let parts: Vec<(GroupId, Traffic)> = groups.map(|group| (GroupId(group.id), group.traffic())).collect();
     let sum = Traffic::sum(parts.iter().map(|(_, traffic)| traffic));
     let owners = sum.hot_slots.iter().filter_map(|(slot, _)| {
         let rate = |traffic: &Traffic| (traffic.of_slot(*slot).requests, traffic.of_slot(*slot).bytes);

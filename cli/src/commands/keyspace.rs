@@ -4,11 +4,11 @@ use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
-use crate::render::{Align, Table, number_of};
+use crate::render::{Align, Table, number_of, words};
 use fulcrum_api::config::duration;
-use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
+use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec, v1};
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_types::{GroupId, RequestError};
+use fulcrum_types::RequestError;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -188,7 +188,7 @@ async fn show(context: &Context, name: &str) -> CommandResult {
         table.row(["state".to_owned(), scale::heading(scaling)]);
     }
     if !keyspace.retired.is_empty() {
-        table.row(["retired groups".to_owned(), names(&keyspace.retired)]);
+        table.row(["retired groups".to_owned(), words(&keyspace.retired)]);
     }
     print(&table.render(context.paint))?;
     Ok(Exit::Ok)
@@ -266,7 +266,7 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
         ("id", keyspace.id.to_string()),
         ("mode", options.mode.to_string()),
         ("replication_factor", options.replication_factor.to_string()),
-        ("groups", names(&keyspace.groups)),
+        ("groups", words(&keyspace.groups)),
         ("default_level", options.default_level.to_string()),
         ("fsync", options.fsync.to_string()),
         ("delimiter", options.delimiter.map_or("none".to_owned(), |c| c.to_string())),
@@ -291,41 +291,16 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
     rows
 }
 
-pub(super) fn names(groups: &[GroupId]) -> String {
-    groups.iter().map(GroupId::to_string).collect::<Vec<_>>().join(" ")
-}
-
+/// The options have the form of the request that would create the keyspace.
 pub(super) fn as_json(keyspace: &KeyspaceInfo) -> Value {
     json!({
-        "id": keyspace.id.0,
+        "id": keyspace.id,
         "name": keyspace.name,
         "dropping": keyspace.dropping,
-        "groups": keyspace.groups.iter().map(|group| group.0).collect::<Vec<_>>(),
-        "options": options_as_json(&keyspace.options),
-        "becoming": keyspace.becoming.as_ref().map(options_as_json),
-        "scaling": keyspace.scaling.as_ref().map(scale::scale_json),
-        "retired": keyspace.retired.iter().map(|group| group.0).collect::<Vec<_>>(),
-    })
-}
-
-fn options_as_json(options: &KeyspaceOptions) -> Value {
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let is_leaderless = !options.mode.is_ordered();
-    json!({
-        "mode": options.mode.name(),
-        "replication_factor": options.replication_factor,
-        "default_level": options.default_level.to_string(),
-        "fsync": options.fsync.name(),
-        "min_in_sync": options.min_in_sync,
-        "conflicts": is_leaderless.then(|| options.conflicts.name()),
-        "write_quorum": is_leaderless.then_some(options.write_quorum),
-        "read_quorum": is_leaderless.then_some(options.read_quorum),
-        "delimiter": options.delimiter,
-        "idempotency_retention_ms": ms(options.idempotency_retention),
-        "tombstone_retention_ms": ms(options.tombstone_retention),
-        "heartbeat_ms": ms(options.timing.heartbeat),
-        "lease_ms": ms(options.timing.lease),
-        "grace_ms": ms(options.timing.grace),
-        "wait_after_restart": options.wait_after_restart,
+        "groups": keyspace.groups,
+        "options": v1::KeyspaceSpec::from(&keyspace.options),
+        "becoming": keyspace.becoming.as_ref().map(v1::KeyspaceSpec::from),
+        "scaling": keyspace.scaling,
+        "retired": keyspace.retired,
     })
 }

@@ -1,10 +1,9 @@
 //! `fulcrum metadata`: repairs the metadata store after it was restored from a snapshot.
 
 use crate::args::MetadataCommand;
-use crate::context::{CommandResult, Context, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context};
+use crate::exit::CliError;
 use fulcrum_client::MetadataRepair;
-use serde_json::json;
 use std::time::Duration;
 
 /// Minimum deadline of a repair. A repair can need one metadata transaction for each revision that the restored store
@@ -17,16 +16,7 @@ pub async fn run(mut context: Context, command: &MetadataCommand) -> CommandResu
     context.global.deadline = context.global.deadline.max(DEADLINE);
     let repaired = context.client().await?.admin().repair_metadata(*force).await;
     let repaired = repaired.map_err(|error| CliError::client("cannot repair the metadata store", &error))?;
-    match context.json() {
-        true => context.print_json(&json!({
-            "was_needed": repaired.was_needed,
-            "revision": repaired.revision,
-            "written": repaired.written,
-            "removed": repaired.removed,
-        }))?,
-        false => print(&render(&repaired))?,
-    }
-    Ok(Exit::Ok)
+    context.show(repaired, render(&repaired))
 }
 
 fn render(repaired: &MetadataRepair) -> String {

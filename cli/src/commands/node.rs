@@ -5,7 +5,8 @@ use crate::args::NodeCommand;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::render::number_of;
-use fulcrum_client::{Admin, DrainingNode};
+use fulcrum_client::Admin;
+use fulcrum_client::v1::status_response::placement::Draining;
 use fulcrum_types::NodeId;
 use serde_json::json;
 use std::time::Duration;
@@ -91,7 +92,7 @@ async fn until_empty(context: &Context, admin: &Admin, node: NodeId) {
     let mut printed = None;
     loop {
         let status = admin.status(None).await.ok().and_then(|status| status.placement);
-        let left = status.and_then(|p| p.draining.into_iter().find(|left| left.node == node));
+        let left = status.and_then(|p| p.draining.into_iter().find(|left| left.node == node.0));
         if let Some(left) = left {
             if left.replicas == 0 {
                 return;
@@ -105,12 +106,12 @@ async fn until_empty(context: &Context, admin: &Admin, node: NodeId) {
     }
 }
 
-pub(super) fn progress(left: &DrainingNode) -> String {
+pub(super) fn progress(left: &Draining) -> String {
     if left.replicas == 0 {
-        return format!("{} is drained: no replicas left", left.node);
+        return format!("n{} is drained: no replicas left", left.node);
     }
     format!(
-        "draining {}: {} left, {} of them primary",
+        "draining n{}: {} left, {} of them primary",
         left.node,
         number_of(left.replicas.into(), "replica"),
         left.primaries

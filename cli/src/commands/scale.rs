@@ -5,11 +5,11 @@ use super::keyspace;
 use crate::args::{KeyspaceScaleArgs, MoveCommand};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
-use crate::render::{Align, Paint, Table, bytes, count, latency, number_of, span};
+use crate::render::{Align, Paint, Table, bytes, count, latency, number_of, span, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, MoveInfo, ScaleInfo, ScaleReport};
-use fulcrum_types::RequestError;
-use serde_json::{Value, json};
+use fulcrum_types::{MoveId, RequestError};
+use serde_json::json;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,8 +40,8 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
         () = stopping.asked() => return Err(stopped_waiting(name)),
     };
     let (keyspace, report) = ended.map_err(|error| CliError::client(&what, &error))?;
-    let is_superseded = report.scale.id != scale.id;
-    if args.groups.is_some_and(|groups| groups != report.scale.to_groups || report.scale.cancelled) {
+    let is_superseded = report.scale().id != scale.id;
+    if args.groups.is_some_and(|groups| groups != report.scale().to_groups || report.scale().cancelled) {
         let why = match is_superseded {
             true => "this scale has ended, and another command has started a new one".to_owned(),
             false => format!("another command has cancelled the scale; {}", totals(&report)),
@@ -54,7 +54,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
 
 fn show(context: &Context, keyspace: &KeyspaceInfo, report: Option<&ScaleReport>, text: &str) -> CommandResult {
     match context.json() {
-        true => context.print_json(&json!({"keyspace": keyspace::as_json(keyspace), "scale": report.map(as_json)}))?,
+        true => context.print_json(&json!({"keyspace": keyspace::as_json(keyspace), "scale": report}))?,
         false => print(&format!("{text}\n"))?,
     }
     Ok(Exit::Ok)
@@ -103,10 +103,10 @@ async fn wait_for_end(
 /// if the router does not know the scale yet.
 async fn poll(admin: &Admin, name: &str, id: u64) -> Result<Option<(Option<KeyspaceInfo>, ScaleReport)>, Error> {
     let reports = admin.list_moves(Some(name)).await?;
-    let Some(report) = reports.into_iter().find(|report| report.scale.id >= id) else {
+    let Some(report) = reports.into_iter().find(|report| report.scale().id >= id) else {
         return Ok(None);
     };
-    if report.scale.id == id && !report.moves.is_empty() {
+    if report.scale().id == id && !report.moves.is_empty() {
         return Ok(Some((None, report)));
     }
     let keyspace = Some(admin.show_keyspace(name).await?);
@@ -116,17 +116,17 @@ async fn poll(admin: &Admin, name: &str, id: u64) -> Result<Option<(Option<Keysp
 
 fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> String {
     let (name, groups) = (&keyspace.name, number_of(keyspace.options.groups.into(), "group"));
-    let mut text = match report.scale.cancelled {
+    let mut text = match report.scale().cancelled {
         true => format!("cancelled the scale of keyspace '{name}'; it has {groups}"),
         false => format!("scaled keyspace '{name}' to {groups} in {}", span(took)),
     };
     text += &format!("\n{}", totals(report));
-    if report.scale.cancelled && report.scale.slots_moved > 0 {
+    if report.scale().cancelled && report.scale().slots_moved > 0 {
         text +=
             &format!("\nthe groups differ in size; run `fulcrum keyspace scale {name} --groups N` to even them out");
     }
     if !keyspace.retired.is_empty() {
-        let (retired, retention) = (keyspace::names(&keyspace.retired), keyspace.options.idempotency_retention);
+        let (retired, retention) = (words(&keyspace.retired), keyspace.options.idempotency_retention);
         text += &format!("\nretired, to be removed after {}: {retired}", duration::format(retention));
     }
     text
@@ -138,7 +138,7 @@ pub async fn moves(context: &Context, command: &MoveCommand) -> CommandResult {
     let reports = context.client().await?.admin().list_moves(keyspace.as_deref()).await;
     let reports = reports.map_err(|error| CliError::client("cannot list the moves", &error))?;
     match context.json() {
-        true => context.print_json(&reports.iter().map(as_json).collect())?,
+        true => context.print_json(&json!(reports))?,
         false => print(&render(&reports, context.paint))?,
     }
     Ok(Exit::Ok)
@@ -159,11 +159,11 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
         for one in &report.moves {
             table.row([
                 report.keyspace.clone(),
-                if one.id.0 == 0 { "-".to_owned() } else { one.id.to_string() },
-                one.from.to_string(),
-                one.to.to_string(),
+                one.id.map_or("-".to_owned(), |id| MoveId(id).to_string()),
+                format!("g{}", one.from),
+                format!("g{}", one.to),
                 format!("{}/{}", one.slots_moved, one.slots),
-                one.driver.map_or("-".to_owned(), |node| node.to_string()),
+                one.driver.map_or("-".to_owned(), |node| format!("n{node}")),
                 state(one),
             ]);
         }
@@ -187,8 +187,8 @@ fn direction(scale: &ScaleInfo) -> String {
 
 /// Describes a scale in one line that names its keyspace.
 pub(super) fn summary(report: &ScaleReport) -> String {
-    let (name, direction) = (&report.keyspace, direction(&report.scale));
-    match (report.moves.is_empty(), report.scale.cancelled) {
+    let (name, direction) = (&report.keyspace, direction(&report.scale()));
+    match (report.moves.is_empty(), report.scale().cancelled) {
         (true, true) => format!("{name}: the last scale, {direction}, was cancelled"),
         (true, false) => format!("{name}: the last scale, {direction}, is complete"),
         (false, true) => format!("{name}: cancelling the scale {direction}: {}", progress(report)),
@@ -198,11 +198,11 @@ pub(super) fn summary(report: &ScaleReport) -> String {
 
 fn progress(report: &ScaleReport) -> String {
     let mut line = format!("{} % done", (report.done * 100.0).floor());
-    if let Some(left) = report.time_left {
-        line += &format!(", about {} left", whole_time(left.as_secs() + 1));
+    if let Some(left_ms) = report.time_left_ms {
+        line += &format!(", about {} left", whole_time(left_ms / 1000 + 1));
     }
     if let Some(current) = report.moves.first() {
-        line += &format!("; {} to {}: {}", current.from, current.to, state(current));
+        line += &format!("; g{} to g{}: {}", current.from, current.to, state(current));
     }
     line
 }
@@ -215,9 +215,9 @@ fn whole_time(seconds: u64) -> String {
 }
 
 fn state(one: &MoveInfo) -> String {
-    match (&one.waiting, one.rate_limit) {
-        (Some(reason), _) => match one.waiting_for {
-            Some(time) => format!("waiting for {}: {reason}", whole_time(time.as_secs())),
+    match (&one.waiting, one.rate_limit_bytes) {
+        (Some(reason), _) => match one.waiting_ms {
+            Some(ms) => format!("waiting for {}: {reason}", whole_time(ms / 1000)),
             None => format!("waiting: {reason}"),
         },
         (None, Some(limit)) => format!("{} at up to {}/s", one.phase, bytes(limit)),
@@ -226,82 +226,36 @@ fn state(one: &MoveInfo) -> String {
 }
 
 fn totals(report: &ScaleReport) -> String {
-    let ScaleReport { scale, pauses, .. } = report;
+    let (scale, pauses) = (report.scale(), report.pauses.unwrap_or_default());
     let (keys, size) = (count(report.keys), bytes(report.bytes));
     let mut text = format!("{} of {} slots moved, {keys} keys and {size} copied", scale.slots_moved, scale.slots);
     if pauses.count > 0 {
-        let [p50, p99, max] = [pauses.p50, pauses.p99, pauses.max].map(latency);
+        let [p50, p99, max] = [pauses.p50_us, pauses.p99_us, pauses.max_us].map(Duration::from_micros).map(latency);
         text += &format!("; {}: p50 {p50}, p99 {p99}, max {max}", number_of(pauses.count, "pause"));
     }
     text
 }
 
-pub(super) fn scale_json(scale: &ScaleInfo) -> Value {
-    json!({
-        "from_groups": scale.from_groups,
-        "to_groups": scale.to_groups,
-        "slots": scale.slots,
-        "slots_moved": scale.slots_moved,
-        "cancelled": scale.cancelled,
-    })
-}
-
-pub(super) fn as_json(report: &ScaleReport) -> Value {
-    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let pauses = &report.pauses;
-    let moves = report.moves.iter().map(|one| {
-        json!({
-            "id": Some(one.id.0).filter(|id| *id != 0),
-            "from": one.from.0,
-            "to": one.to.0,
-            "slots": one.slots,
-            "slots_moved": one.slots_moved,
-            "phase": one.phase,
-            "driver": one.driver.map(|node| node.0),
-            "rate_limit_bytes": one.rate_limit,
-            "waiting": one.waiting,
-            "waiting_ms": one.waiting_for.map(|time| micros(time) / 1000),
-        })
-    });
-    let mut all = scale_json(&report.scale);
-    all["keyspace"] = json!(report.keyspace);
-    all["running"] = json!(!report.moves.is_empty());
-    all["done"] = json!(report.done);
-    all["time_left_ms"] = json!(report.time_left.map(|left| micros(left) / 1000));
-    all["keys"] = json!(report.keys);
-    all["bytes"] = json!(report.bytes);
-    all["pauses"] = json!({
-        "count": pauses.count,
-        "p50_us": micros(pauses.p50),
-        "p99_us": micros(pauses.p99),
-        "max_us": micros(pauses.max),
-    });
-    all["moves"] = moves.collect();
-    all
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{GroupId, MoveId, NodeId};
 
     #[test]
     fn the_list_shows_each_move_with_the_estimate_and_the_reason_for_waiting() {
-        let queued =
-            MoveInfo { from: GroupId(1), to: GroupId(3), slots: 256, phase: "queued".into(), ..MoveInfo::default() };
+        let queued = MoveInfo { from: 1, to: 3, slots: 256, phase: "queued".into(), ..MoveInfo::default() };
         let current = MoveInfo {
-            id: MoveId(4),
+            id: Some(4),
             slots_moved: 32,
-            driver: Some(NodeId(2)),
+            driver: Some(2),
             waiting: Some("locks".into()),
-            waiting_for: Some(Duration::from_secs(12)),
+            waiting_ms: Some(12_000),
             ..queued.clone()
         };
         let report = ScaleReport {
             keyspace: "a".into(),
             moves: vec![current, queued],
             done: 0.259,
-            time_left: Some(Duration::from_secs(200)),
+            time_left_ms: Some(200_000),
             ..ScaleReport::default()
         };
         let shown = render(&[report], Paint::plain());

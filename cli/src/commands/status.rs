@@ -1,15 +1,18 @@
 //! `fulcrum status`: shows nodes and groups as the nodes report them.
 
-use super::keyspace::names;
 use super::{hot_slots, node, scale};
 use crate::args::StatusArgs;
-use crate::context::{CommandResult, Context, print};
-use crate::exit::{CliError, Exit};
-use crate::render::{Align, Paint, Table, bytes, count, latency, number_of, percent};
-use fulcrum_client::{ClusterStatus, GroupStatus, NodeStatus, PlacementStatus, ReplicaStatus};
-use fulcrum_types::{DataSize, GroupId, MapVersion, NodeId, Role};
+use crate::context::{CommandResult, Context};
+use crate::exit::CliError;
+use crate::render::{Align, Paint, Table, bytes, count, latency, names, number_of, percent};
+use fulcrum_api::wire::types::mode;
+use fulcrum_client::v1::status_response::UnreadableKeyspace;
+use fulcrum_client::v1::{self, Role};
+use fulcrum_client::{ClusterStatus, GroupStatus, NodeStatus, ReplicaStatus};
+use fulcrum_types::{DataSize, Mode};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Minimum share of free disk space. Nodes below it are shown in red. The alert `FulcrumDiskAlmostFull` uses the same
 /// limit.
@@ -19,24 +22,18 @@ const FREE_DISK_MIN: f64 = 0.15;
 pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let admin = context.client().await?.admin();
     let only = args.keyspace.as_deref();
-    let (status, scales) = tokio::join!(admin.status(only), admin.list_moves(only));
-    let status = status.map_err(|error| CliError::client("cannot show the status", &error))?;
-    // A router of an older release cannot list moves.
-    let scales = scales.iter().flatten().filter(|report| !report.moves.is_empty());
-    if context.json() {
-        let mut all = as_json(&status);
-        all["scales"] = scales.map(scale::as_json).collect();
-        context.print_json(&all)?;
-    } else {
-        let scales: String = scales.map(|report| format!("\n{}\n", scale::summary(report))).collect();
-        print(&(render(&status, context.paint) + &scales))?;
-    }
-    Ok(Exit::Ok)
+    let answers = tokio::try_join!(admin.status(only), admin.list_moves(only));
+    let (status, mut scales) = answers.map_err(|error| CliError::client("cannot show the status", &error))?;
+    scales.retain(|report| !report.moves.is_empty());
+    let mut all = as_json(&status);
+    all["scales"] = json!(scales);
+    let scales: String = scales.iter().map(|report| format!("\n{}\n", scale::summary(report))).collect();
+    context.show(all, render(&status, context.paint) + &scales)
 }
 
 fn render(status: &ClusterStatus, paint: Paint) -> String {
-    let mut text = format!("cluster {}, map {}\n\n", status.cluster_id, status.map_version);
-    let unreadable = status.unreadable_keyspaces.iter().map(|(name, reason)| {
+    let mut text = format!("cluster {}, map m{}\n\n", status.cluster_id, status.map_version);
+    let unreadable = status.unreadable_keyspaces.iter().map(|UnreadableKeyspace { name, reason }| {
         format!("keyspace {name} is unreadable: {reason}; repair that key, or run `fulcrum keyspace drop {name}`")
     });
     for problem in status.metadata_rollback.clone().into_iter().chain(unreadable) {
@@ -68,43 +65,34 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
         ("state", Align::Left),
     ]);
     for node in &status.nodes {
-        let state = node_state(node, status, paint);
-        let zone = if node.zone.is_empty() { "-" } else { &node.zone };
-        let counts = [node.primaries, node.replicas].map(|count| match node.unreachable {
-            None => count.to_string(),
-            Some(_) => "?".to_owned(),
-        });
-        let [primaries, replicas] = counts;
+        let if_reachable = |text: String| if node.reachable { text } else { "?".to_owned() };
         table.row([
-            node.id.to_string(),
+            format!("n{}", node.id),
             node.address.clone(),
-            zone.to_owned(),
-            primaries,
-            replicas,
-            node.unreachable.as_ref().map_or_else(|| bytes(on_node(status, node.id).bytes), |_| "?".to_owned()),
+            if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
+            if_reachable(node.primaries.to_string()),
+            if_reachable(node.replicas.to_string()),
+            if_reachable(bytes(on_node(status, node.id).bytes)),
             free_disk(node, paint),
-            state,
+            node_state(node, status, paint),
         ]);
     }
     table.render(paint)
 }
 
 /// Total data size of a node's replicas. Includes only keyspaces that the caller may see.
-fn on_node(status: &ClusterStatus, node: NodeId) -> DataSize {
+fn on_node(status: &ClusterStatus, node: u64) -> DataSize {
     let replicas = status.groups.iter().flat_map(|group| &group.replicas);
-    replicas.filter(|replica| replica.node == node).map(|replica| replica.data).sum()
+    replicas.filter(|replica| replica.node == node).map(ReplicaStatus::data).sum()
 }
 
 fn free_disk(node: &NodeStatus, paint: Paint) -> String {
     let Some(disk) = &node.disk else {
         return "?".to_owned();
     };
-    let share = disk.free as f64 / disk.size.max(1) as f64;
-    let text = format!("{} ({})", bytes(disk.free), percent(share));
-    match share < FREE_DISK_MIN {
-        true => paint.red(&text),
-        false => text,
-    }
+    let share = disk.free_bytes as f64 / disk.size_bytes.max(1) as f64;
+    let text = format!("{} ({})", bytes(disk.free_bytes), percent(share));
+    if share < FREE_DISK_MIN { paint.red(&text) } else { text }
 }
 
 /// Table of keyspaces with their number of groups and data size.
@@ -133,17 +121,16 @@ fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, (usize, DataSize)> {
 }
 
 fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String {
-    if let Some(why) = &node.unreachable {
+    if let Some(why) = &node.error {
         return paint.red(&format!("unreachable: {why}"));
     }
-    let has_no_lease = status.placement.is_some() && !node.leased;
     let remarks = [
         node.draining.then(|| "draining".to_owned()),
         node.metadata_problem.clone(),
-        has_no_lease.then(|| "no lease in the metadata store".to_owned()),
+        (node.leased == Some(false)).then(|| "no lease in the metadata store".to_owned()),
         (node.map_version < status.map_version).then(|| match node.map_version {
-            MapVersion::ZERO => "no cluster map".to_owned(),
-            version => format!("old cluster map {version}"),
+            0 => "no cluster map".to_owned(),
+            version => format!("old cluster map m{version}"),
         }),
     ];
     match remarks.into_iter().flatten().collect::<Vec<_>>().join(", ").as_str() {
@@ -160,34 +147,23 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
     };
     let mut lines = Vec::new();
     if !placement.under_replicated.is_empty() {
-        let short = names(&placement.under_replicated);
+        let short = names('g', &placement.under_replicated);
         lines.push(paint.yellow(&format!("under-replicated: {short}")));
     }
-    for (group, node) in &placement.rebuilds {
-        lines.push(format!("{group} is being rebuilt on {node}"));
-    }
+    lines.extend(placement.rebuilds.iter().map(|one| format!("g{} is being rebuilt on n{}", one.group, one.node)));
     lines.extend(placement.draining.iter().map(node::progress));
-    lines.extend(zones(placement));
+    if placement.zones > 0 && placement.zones < placement.wanted {
+        let (zones, wanted) =
+            (number_of(placement.zones.into(), "zone"), number_of(placement.wanted.into(), "replica"));
+        lines.push(format!("only {zones} for {wanted}: some replicas of a group share a zone"));
+    }
+    if !placement.narrow.is_empty() {
+        lines.push(format!("could use more zones: {}", names('g', &placement.narrow)));
+    }
     if placement.acting.is_none() {
         lines.push(paint.yellow("placement is not active on any node"));
     }
     lines.iter().map(|line| format!("\n{line}")).collect::<String>() + if lines.is_empty() { "" } else { "\n" }
-}
-
-fn zones(placement: &PlacementStatus) -> Vec<String> {
-    let mut lines = Vec::new();
-    if placement.zones > 0 && placement.zones < placement.wanted {
-        lines.push(format!(
-            "only {} for {}: some replicas of a group share a zone",
-            number_of(placement.zones.into(), "zone"),
-            number_of(placement.wanted.into(), "replica")
-        ));
-    }
-    if !placement.narrow.is_empty() {
-        let narrow = names(&placement.narrow);
-        lines.push(format!("could use more zones: {narrow}"));
-    }
-    lines
 }
 
 fn groups(status: &ClusterStatus, paint: Paint) -> String {
@@ -206,19 +182,19 @@ fn groups(status: &ClusterStatus, paint: Paint) -> String {
         ("state", Align::Left),
     ]);
     for group in &status.groups {
-        let commit = group.replicas.iter().map(|replica| replica.commit_index.0).max();
+        let commit = group.replicas.iter().map(|replica| replica.commit_index).max();
         // A leaderless group has no epoch, primary or log.
-        let if_ordered = |text: String| if group.mode.is_ordered() { text } else { "-".to_owned() };
+        let if_ordered = |text: String| if group.is_leaderless() { "-".to_owned() } else { text };
         table.row([
-            group.id.to_string(),
+            format!("g{}", group.id),
             group.keyspace.clone(),
-            group.mode.to_string(),
+            mode(group.mode).map_or("?", Mode::name).to_owned(),
             group.slots.to_string(),
             count(group.data().keys),
             bytes(group.data().bytes),
-            if_ordered(group.epoch.0.to_string()),
-            if_ordered(group.primary.map_or("none".to_owned(), |node| node.to_string())),
-            nodes_in_line(&group.in_sync),
+            if_ordered(group.epoch.to_string()),
+            if_ordered(group.primary.map_or("none".to_owned(), |node| format!("n{node}"))),
+            names('n', &group.in_sync),
             if_ordered(commit.unwrap_or(0).to_string()),
             lag(group),
             state(group, paint),
@@ -227,19 +203,15 @@ fn groups(status: &ClusterStatus, paint: Paint) -> String {
     table.render(paint)
 }
 
-fn nodes_in_line(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ")
-}
-
 fn lag(group: &GroupStatus) -> String {
-    let followers = group.replicas.iter().filter(|replica| replica.role != Some(Role::Primary));
-    match followers.max_by_key(|replica| (replica.lag_entries, replica.lag)) {
-        Some(worst) if worst.lag_entries > 0 && !group.mode.is_ordered() => {
-            format!("{}: {}", worst.node, number_of(worst.lag_entries, "write"))
+    let followers = group.replicas.iter().filter(|replica| replica.role() != Role::Primary);
+    match followers.max_by_key(|replica| (replica.lag_entries, replica.lag_ms)) {
+        Some(worst) if worst.lag_entries > 0 && group.is_leaderless() => {
+            format!("n{}: {}", worst.node, number_of(worst.lag_entries, "write"))
         }
         Some(worst) if worst.lag_entries > 0 => {
             let unit = if worst.lag_entries == 1 { "entry" } else { "entries" };
-            format!("{}: {} {unit}, {}", worst.node, worst.lag_entries, latency(worst.lag))
+            format!("n{}: {} {unit}, {}", worst.node, worst.lag_entries, latency(Duration::from_millis(worst.lag_ms)))
         }
         _ => "none".to_owned(),
     }
@@ -253,16 +225,16 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
         return paint.red("no in-sync replica has data: run `fulcrum failover force`");
     }
     if !group.missing_voters.is_empty() {
-        let missing = nodes_in_line(&group.missing_voters);
+        let missing = names('n', &group.missing_voters);
         return paint.red(&format!("no majority: no answer from {missing}; start them or repair their network"));
     }
     if !group.ready && !group.waits_for.is_empty() {
-        let awaited = nodes_in_line(&group.waits_for);
+        let awaited = names('n', &group.waits_for);
         return paint.red(&format!(
             "a restarted replica waits for {awaited}; start them or see docs/runbooks/group-without-primary.md"
         ));
     }
-    if !group.ready && group.mode.is_ordered() {
+    if !group.ready && !group.is_leaderless() {
         return paint.yellow("no serving primary");
     }
     let missing: Vec<String> = group
@@ -270,191 +242,112 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
         .iter()
         // A voter stays in the in-sync set while it is down, so also check that the replica is reachable.
         .filter(|replica| !group.in_sync.contains(&replica.node) || !replica.reachable)
-        .map(|replica| format!("{} {}", replica.node, doing(replica)))
+        .map(|replica| format!("n{} {}", replica.node, doing(replica)))
         .collect();
-    match missing.is_empty() {
-        _ if !group.ready => paint.red(format!("no quorum: {}", missing.join(", ")).trim_end_matches([':', ' '])),
-        true => paint.green("ok"),
-        false => paint.yellow(&missing.join(", ")),
+    if !group.ready {
+        return paint.red(format!("no quorum: {}", missing.join(", ")).trim_end_matches([':', ' ']));
     }
+    if missing.is_empty() { paint.green("ok") } else { paint.yellow(&missing.join(", ")) }
 }
 
 fn doing(replica: &ReplicaStatus) -> &'static str {
-    match (replica.reachable, replica.role) {
+    match (replica.reachable, replica.role()) {
         (false, _) => "unreachable",
-        (true, Some(Role::Learner)) => "catching up",
+        (true, Role::Learner) => "catching up",
         (true, _) => "not in sync",
     }
 }
 
+/// The JSON of the response, with the sums of each node, group and keyspace.
 fn as_json(status: &ClusterStatus) -> Value {
-    json!({
-        "cluster_id": status.cluster_id,
-        "map_version": status.map_version.0,
-        "nodes": status.nodes.iter().map(|node| json!({
-            "id": node.id.0,
-            "address": node.address,
-            "zone": node.zone,
-            "reachable": node.unreachable.is_none(),
-            "error": node.unreachable,
-            "primaries": node.primaries,
-            "replicas": node.replicas,
-            "data": data_json(on_node(status, node.id)),
-            "disk": node.disk.map(|disk| json!({"free_bytes": disk.free, "size_bytes": disk.size})),
-            "leased": node.leased,
-            "map_version": node.map_version.0,
-            "metadata_problem": node.metadata_problem,
-            "draining": node.draining,
-        })).collect::<Vec<_>>(),
-        "keyspaces": by_keyspace(status).into_iter().map(|(name, (groups, data))| json!({
-            "name": name,
-            "groups": groups,
-            "data": data_json(data),
-            "traffic": hot_slots::as_json(status, name),
-        })).collect::<Vec<_>>(),
-        "groups": status.groups.iter().map(group_json).collect::<Vec<_>>(),
-        "placement": status.placement.as_ref().map(placement_json),
-        "metadata_rollback": status.metadata_rollback,
-        "unreadable_keyspaces": status.unreadable_keyspaces.iter().map(|(name, reason)| json!({
-            "name": name,
-            "reason": reason,
-        })).collect::<Vec<_>>(),
-    })
-}
-
-fn data_json(data: DataSize) -> Value {
-    json!({"keys": data.keys, "bytes": data.bytes})
-}
-
-fn placement_json(placement: &PlacementStatus) -> Value {
-    let ids = |groups: &[GroupId]| groups.iter().map(|group| group.0).collect::<Vec<_>>();
-    json!({
-        "acting": placement.acting.map(|node| node.0),
-        "under_replicated": ids(&placement.under_replicated),
-        "rebuilds": placement.rebuilds.iter().map(|(group, node)| json!({"group": group.0, "node": node.0})).collect::<Vec<_>>(),
-        "narrow": ids(&placement.narrow),
-        "zones": placement.zones,
-        "wanted": placement.wanted,
-        "draining": placement.draining.iter().map(|left| json!({
-            "node": left.node.0,
-            "replicas": left.replicas,
-            "primaries": left.primaries,
-        })).collect::<Vec<_>>(),
-    })
-}
-
-fn group_json(group: &GroupStatus) -> Value {
-    json!({
-        "id": group.id.0,
-        "keyspace": group.keyspace,
-        "mode": group.mode.name(),
-        "slots": group.slots,
-        "data": data_json(group.data()),
-        "traffic": hot_slots::rate_json(group.traffic().total),
-        "epoch": group.epoch.0,
-        "config_version": group.config_version.0,
-        "primary": group.primary.map(|node| node.0),
-        "in_sync": group.in_sync.iter().map(|node| node.0).collect::<Vec<_>>(),
-        "ready": group.ready,
-        "retired": group.retired,
-        "needs_forced_start": group.needs_forced_start,
-        "missing_voters": group.missing_voters.iter().map(|node| node.0).collect::<Vec<_>>(),
-        "waits_for": group.waits_for.iter().map(|node| node.0).collect::<Vec<_>>(),
-        "replicas": group.replicas.iter().map(|replica| json!({
-            "node": replica.node.0,
-            "role": replica.role.map(Role::name),
-            "epoch": replica.epoch.0,
-            "last_index": replica.last_index.0,
-            "commit_index": replica.commit_index.0,
-            "applied_index": replica.applied_index.0,
-            "lag_entries": replica.lag_entries,
-            "lag_ms": u64::try_from(replica.lag.as_millis()).unwrap_or(u64::MAX),
-            "staleness_us": replica.staleness.map(|bound| u64::try_from(bound.as_micros()).unwrap_or(u64::MAX)),
-            "reachable": replica.reachable,
-            "data": data_json(replica.data),
-        })).collect::<Vec<_>>(),
-    })
+    let mut all = json!(status);
+    for (at, node) in status.nodes.iter().enumerate() {
+        all["nodes"][at]["data"] = json!(on_node(status, node.id));
+    }
+    for (at, group) in status.groups.iter().enumerate() {
+        all["groups"][at]["data"] = json!(group.data());
+        all["groups"][at]["traffic"] = json!(v1::Traffic::from(&group.traffic()));
+    }
+    let keyspaces = by_keyspace(status).into_iter().map(|(name, (groups, data))| {
+        json!({"name": name, "groups": groups, "data": data, "traffic": hot_slots::as_json(status, name)})
+    });
+    all["keyspaces"] = keyspaces.collect();
+    all
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_client::{DiskSpace, DrainingNode};
-    use fulcrum_types::{ConfigVersion, Epoch, GroupId, Index, MapVersion, Mode, Rate, Slot, Traffic};
-    use std::time::Duration;
+    use fulcrum_client::v1::DiskSpace;
+    use fulcrum_client::v1::status_response::Placement;
+    use fulcrum_client::v1::status_response::placement::{Draining, Rebuild};
+    use fulcrum_types::{Rate, Slot, Traffic};
 
-    fn replica(node: u64, role: Option<Role>, behind: u64) -> ReplicaStatus {
+    fn replica(node: u64, role: Role, behind: u64) -> ReplicaStatus {
         ReplicaStatus {
-            node: NodeId(node),
-            role,
-            epoch: Epoch(2),
-            last_index: Index(40),
-            commit_index: Index(40 - behind),
-            applied_index: Index(40 - behind),
+            node,
+            role: role.into(),
+            commit_index: 40 - behind,
+            applied_index: 40 - behind,
             lag_entries: behind,
-            lag: Duration::from_millis(behind * 10),
-            staleness: None,
-            reachable: role.is_some(),
-            data: DataSize { keys: 1200 - behind, bytes: 3 << 20 },
-            traffic: Traffic::default(),
+            lag_ms: behind * 10,
+            reachable: role != Role::Unspecified,
+            keys: 1200 - behind,
+            data_bytes: 3 << 20,
+            ..ReplicaStatus::default()
         }
     }
 
     fn sample() -> ClusterStatus {
-        let node = |id: u64, unreachable: Option<&str>| NodeStatus {
-            id: NodeId(id),
-            address: format!("127.0.0.1:740{id}"),
-            zone: String::new(),
-            unreachable: unreachable.map(str::to_owned),
-            primaries: 1,
-            replicas: 2,
-            leased: unreachable.is_none(),
-            map_version: MapVersion(5),
-            metadata_problem: None,
-            draining: false,
-            failover_pauses: None,
-            disk: unreachable.is_none().then_some(DiskSpace { free: 40 << 30, size: 100 << 30 }),
-        };
+        let node = |id: u64| NodeStatus { id, address: format!("127.0.0.1:740{id}"), ..NodeStatus::default() };
+        let disk = Some(DiskSpace { free_bytes: 40 << 30, size_bytes: 100 << 30 });
         let group = GroupStatus {
-            id: GroupId(1),
+            id: 1,
             keyspace: "users".into(),
-            mode: Mode::Sync,
+            mode: v1::Mode::Sync.into(),
             slots: 1024,
-            epoch: Epoch(2),
-            config_version: ConfigVersion(7),
-            primary: Some(NodeId(1)),
-            in_sync: vec![NodeId(1), NodeId(2)],
-            replicas: vec![replica(1, Some(Role::Primary), 0), replica(2, Some(Role::Backup), 3), replica(3, None, 0)],
+            epoch: 2,
+            primary: Some(1),
+            in_sync: vec![1, 2],
+            replicas: vec![replica(1, Role::Primary, 0), replica(2, Role::Backup, 3), replica(3, Role::Unspecified, 0)],
             ready: true,
-            needs_forced_start: false,
-            missing_voters: Vec::new(),
-            waits_for: Vec::new(),
-            retired: false,
+            ..GroupStatus::default()
         };
         ClusterStatus {
             cluster_id: "c".into(),
-            map_version: MapVersion(5),
-            nodes: vec![node(1, None), node(3, Some("refused"))],
+            map_version: 5,
+            nodes: vec![
+                NodeStatus { reachable: true, primaries: 1, replicas: 2, map_version: 5, disk, ..node(1) },
+                NodeStatus { error: Some("refused".into()), ..node(3) },
+            ],
             groups: vec![group],
-            placement: Some(PlacementStatus {
-                acting: Some(NodeId(1)),
-                under_replicated: vec![GroupId(1)],
-                rebuilds: vec![(GroupId(1), NodeId(4))],
+            placement: Some(Placement {
+                acting: Some(1),
+                under_replicated: vec![1],
+                rebuilds: vec![Rebuild { group: 1, node: 4 }],
                 zones: 2,
                 wanted: 3,
-                draining: vec![DrainingNode { node: NodeId(2), replicas: 3, primaries: 1 }],
-                ..PlacementStatus::default()
+                draining: vec![Draining { node: 2, replicas: 3, primaries: 1 }],
+                ..Placement::default()
             }),
-            metadata_rollback: None,
-            unreadable_keyspaces: Vec::new(),
+            ..ClusterStatus::default()
         }
+    }
+
+    #[test]
+    fn the_json_names_modes_and_roles_and_has_null_for_what_is_unknown() {
+        let json = as_json(&sample());
+        let (group, node) = (&json["groups"][0], &json["nodes"][0]);
+        assert_eq!(json!([group["mode"], group["primary"], group["in_sync"]]), json!(["sync", 1, [1, 2]]));
+        assert_eq!(json!([group["replicas"][0]["role"], group["replicas"][2]["role"]]), json!(["primary", null]));
+        assert_eq!(json!([node["reachable"], node["error"], node["metadata_problem"]]), json!([true, null, null]));
     }
 
     #[test]
     fn a_node_without_etcd_or_with_an_old_map_is_marked() {
         let mut status = sample();
         status.nodes[0].metadata_problem = Some("no connection to etcd".to_owned());
-        status.nodes[0].map_version = MapVersion(4);
+        status.nodes[0].map_version = 4;
         let state = node_state(&status.nodes[0], &status, Paint::plain());
         assert_eq!(state, "up, no connection to etcd, old cluster map m4");
     }
@@ -490,7 +383,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     #[test]
     fn free_disk_space_and_data_sizes_are_shown() {
         let mut status = sample();
-        status.nodes[0].disk = Some(DiskSpace { free: 10, size: 100 });
+        status.nodes[0].disk = Some(DiskSpace { free_bytes: 10, size_bytes: 100 });
         let paint = Paint::plain();
         assert_eq!(free_disk(&status.nodes[0], paint), "10 B (10.00 %)");
         let json = as_json(&status);
@@ -505,8 +398,8 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let mut status = sample();
         let rate = |requests, bytes| Rate { requests, bytes };
         let slots = (1..=7).map(|n| (Slot(n), rate(u64::from(n) * 100, u64::from(8 - n))));
-        status.groups[0].replicas[0].traffic = Traffic::new(rate(3000, 50), slots);
-        status.groups[0].replicas[1].traffic = Traffic::new(rate(50, 0), [(Slot(7), rate(50, 0))]);
+        status.groups[0].replicas[0].traffic = Some((&Traffic::new(rate(3000, 50), slots)).into());
+        status.groups[0].replicas[1].traffic = Some((&Traffic::new(rate(50, 0), [(Slot(7), rate(50, 0))])).into());
         let shown = render(&status, Paint::plain());
         let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
         let rows = "users all - 3,050 50 B users 7 g1 750 1 B users 6 g1 600 2 B users 5 g1 500 3 B users 3 g1 300 5 B";
@@ -529,7 +422,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     #[test]
     fn an_unreadable_keyspace_is_shown_with_its_reason() {
         let mut status = sample();
-        status.unreadable_keyspaces = vec![("orders".into(), "no JSON".into())];
+        status.unreadable_keyspaces = vec![UnreadableKeyspace { name: "orders".into(), reason: "no JSON".into() }];
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("keyspace orders is unreadable: no JSON"), "{shown}");
         assert_eq!(as_json(&status)["unreadable_keyspaces"][0]["name"], "orders");
@@ -539,9 +432,9 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     fn a_group_without_a_majority_names_the_missing_voters() {
         let mut status = sample();
         let group = &mut status.groups[0];
-        (group.mode, group.ready, group.primary) = (Mode::Raft, false, None);
-        group.in_sync = [1, 2, 3].map(NodeId).to_vec();
-        group.missing_voters = [2, 3].map(NodeId).to_vec();
+        (group.mode, group.ready, group.primary) = (v1::Mode::Raft.into(), false, None);
+        group.in_sync = vec![1, 2, 3];
+        group.missing_voters = vec![2, 3];
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("no majority: no answer from n2 n3"), "{shown}");
         assert_eq!(as_json(&status)["groups"][0]["missing_voters"], json!([2, 3]));
@@ -551,7 +444,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     fn a_group_that_waits_after_a_restart_names_the_awaited_members() {
         let mut status = sample();
         let group = &mut status.groups[0];
-        (group.ready, group.primary, group.waits_for) = (false, None, vec![NodeId(3)]);
+        (group.ready, group.primary, group.waits_for) = (false, None, vec![3]);
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("a restarted replica waits for n3; start"), "{shown}");
         assert_eq!(as_json(&status)["groups"][0]["waits_for"], json!([3]));
@@ -561,7 +454,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     fn a_leaderless_group_needs_a_quorum_but_no_primary() {
         let mut status = sample();
         let group = &mut status.groups[0];
-        (group.mode, group.primary) = (Mode::Leaderless, None);
+        (group.mode, group.primary) = (v1::Mode::Leaderless.into(), None);
         let row = |status: &ClusterStatus| {
             let table = groups(status, Paint::plain());
             table.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -577,7 +470,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     fn a_voter_that_is_down_is_shown() {
         let mut status = sample();
         let group = &mut status.groups[0];
-        (group.mode, group.in_sync) = (Mode::Raft, [1, 2, 3].map(NodeId).to_vec());
+        (group.mode, group.in_sync) = (v1::Mode::Raft.into(), vec![1, 2, 3]);
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("n3 unreachable"), "{shown}");
     }

@@ -3,11 +3,11 @@
 use crate::args::{Generated, TokenCommand, TokenCreateArgs};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
-use crate::render::{Align, Table, span, visible};
+use crate::render::{Align, Table, span, visible, words};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
 use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Error, Grant, TokenInfo};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::Duration;
 
 const LIST: &str = "fulcrum token list";
@@ -28,7 +28,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> CommandResult {
     let made = admin.create_token(&args.name, &args.rights, args.expires).await;
     let made = made.map_err(|error| not_created(&args.name, &error))?;
     if context.json() {
-        let mut shown = as_json(&made.info);
+        let mut shown = json!(made.info);
         shown["text"] = json!(made.text);
         context.print_json(&shown)?;
         return Ok(Exit::Ok);
@@ -55,14 +55,14 @@ async fn list(context: &Context) -> CommandResult {
     let tokens = admin.list_tokens().await;
     let tokens = tokens.map_err(|error| CliError::client("cannot list tokens", &error))?;
     if context.json() {
-        context.print_json(&Value::Array(tokens.iter().map(as_json).collect()))?;
+        context.print_json(&json!(tokens))?;
         return Ok(Exit::Ok);
     }
     let mut table =
         Table::new(&[("id", Align::Left), ("name", Align::Left), ("rights", Align::Left), ("expires", Align::Left)]);
     let now_ms = SystemClock.now().wall_ms;
     for token in &tokens {
-        table.row([token.id.clone(), visible(token.name.as_bytes()), joined(&token.rights), expiry(token, now_ms)]);
+        table.row([token.id.clone(), visible(token.name.as_bytes()), words(&token.rights), expiry(token, now_ms)]);
     }
     match table.is_empty() {
         true => print("no tokens; create one with `fulcrum token create NAME --right KEYSPACE:RIGHT`\n")?,
@@ -77,8 +77,8 @@ async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResu
     let changed = changed
         .map_err(|error| CliError::change(format!("cannot change the rights of token '{token}'"), &error, LIST))?;
     match context.json() {
-        true => context.print_json(&as_json(&changed))?,
-        false => print(&format!("token '{}' now has these rights: {}\n", changed.name, joined(&changed.rights)))?,
+        true => context.print_json(&json!(changed))?,
+        false => print(&format!("token '{}' now has these rights: {}\n", changed.name, words(&changed.rights)))?,
     }
     Ok(Exit::Ok)
 }
@@ -115,27 +115,12 @@ fn generate(context: &Context, what: Generated) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-fn joined(rights: &[Grant]) -> String {
-    let rights: Vec<String> = rights.iter().map(Grant::to_string).collect();
-    rights.join(" ")
-}
-
 fn expiry(token: &TokenInfo, now_ms: u64) -> String {
     match token.expires_ms {
         None => "never".to_owned(),
         Some(at) if at <= now_ms => "expired".to_owned(),
         Some(at) => format!("in {}", span(Duration::from_millis(at - now_ms))),
     }
-}
-
-fn as_json(token: &TokenInfo) -> Value {
-    json!({
-        "id": token.id,
-        "name": token.name,
-        "rights": token.rights.iter().map(Grant::to_string).collect::<Vec<_>>(),
-        "created_ms": token.created_ms,
-        "expires_ms": token.expires_ms,
-    })
 }
 
 #[cfg(test)]

@@ -47,7 +47,9 @@ impl World {
         for _ in 0..TRIES {
             let status = self.client.admin().status(Some("carts")).await;
             let led = status.ok().and_then(|status| status.groups.into_iter().find(|group| group.ready));
-            if let Some(primary) = led.and_then(|group| group.primary).filter(|primary| Some(*primary) != not) {
+            if let Some(primary) =
+                led.and_then(|group| group.primary.map(NodeId)).filter(|primary| Some(*primary) != not)
+            {
                 return primary;
             }
             tokio::time::sleep(POLL).await;

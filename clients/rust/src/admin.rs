@@ -1,19 +1,19 @@
-//! Operator requests: keyspaces, status, failover reports, planned and forced changes of primary.
+//! Operator requests: keyspaces, scales, status, placement, failover reports, planned and forced changes of primary.
+//!
+//! Most requests return the message of the gRPC API. Keyspaces and loss certificates have their own types, because
+//! their options and writes need validation.
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::placement::{self, PlacementStatus};
 use crate::rpc::Unary;
-use crate::scaling::{self, ScaleInfo};
-use fulcrum_api::wire::{Malformed, types, v1};
-use fulcrum_cluster::failover_budget::FailoverPauses;
+use crate::{ClusterStatus, GroupPrimary, MetadataRepair, PlacementChange, PlacementSettings, ScaleInfo, ScaleReport};
+use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec};
 use fulcrum_types::{
-    ConfigVersion, DataSize, Epoch, GroupId, IdempotencyKey, InDoubt, Index, KeyspaceId, ListInDoubt, LogPosition,
-    MapVersion, Mode, NodeId, OutcomeResponse, ResolveRequest, Role, Traffic, TransactionId, TransactionOutcome,
-    WriteOp,
+    Epoch, GroupId, IdempotencyKey, InDoubt, KeyspaceId, ListInDoubt, LogPosition, NodeId, OutcomeResponse,
+    ResolveRequest, TransactionId, TransactionOutcome, WriteOp,
 };
-use std::time::Duration;
+use serde::Serialize;
 
 /// Operator requests. Obtained from [`Client::admin`].
 ///
@@ -31,15 +31,6 @@ use std::time::Duration;
 #[derive(Clone)]
 pub struct Admin {
     client: Client,
-}
-
-/// The primary of a group and its epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GroupPrimary {
-    /// The primary.
-    pub node: NodeId,
-    /// Epoch of the group.
-    pub epoch: Epoch,
 }
 
 /// A keyspace and its options.
@@ -63,157 +54,8 @@ pub struct KeyspaceInfo {
     pub retired: Vec<GroupId>,
 }
 
-/// The state of the cluster, as its nodes report it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterStatus {
-    /// Name of the cluster.
-    pub cluster_id: String,
-    /// Version of the cluster map that the router uses.
-    pub map_version: MapVersion,
-    /// All nodes of the map.
-    pub nodes: Vec<NodeStatus>,
-    /// The groups of the requested keyspaces.
-    pub groups: Vec<GroupStatus>,
-    /// Placement status. `None` if the metadata store does not answer.
-    pub placement: Option<PlacementStatus>,
-    /// Description of the rollback, if the metadata store was restored from an older state.
-    pub metadata_rollback: Option<String>,
-    /// The name of each keyspace whose metadata cannot be decoded, with the reason. It serves no request.
-    pub unreadable_keyspaces: Vec<(String, String)>,
-}
-
-/// What a repair of the metadata store did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MetadataRepair {
-    /// Whether the store had been rolled back to an older state. If not, the repair changed nothing.
-    pub was_needed: bool,
-    /// Revision of the restored state.
-    pub revision: u64,
-    /// Number of keys that were written back.
-    pub written: u64,
-    /// Number of keys that were removed.
-    pub removed: u64,
-}
-
-/// A shard-node and its load.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeStatus {
-    /// Id of the node.
-    pub id: NodeId,
-    /// Address of the node, as `host:port`.
-    pub address: String,
-    /// Failure zone of the node. Empty if the node has none.
-    pub zone: String,
-    /// Why the router could not query the node. `None` if the node answered.
-    pub unreachable: Option<String>,
-    /// Number of groups that the node leads.
-    pub primaries: u32,
-    /// Number of groups of which the node holds a replica.
-    pub replicas: u32,
-    /// Whether the node holds a valid lease in the metadata store, as far as the router can tell.
-    pub leased: bool,
-    /// Version of the node's cluster map. Zero if the node has none, or is unreachable.
-    pub map_version: MapVersion,
-    /// Describes the problem if the node has no connection of its own to the metadata store.
-    pub metadata_problem: Option<String>,
-    /// Whether the node is being drained.
-    pub draining: bool,
-    /// Minimum time between two failovers of one group. `None` if the node did not report it.
-    pub failover_pauses: Option<FailoverPauses>,
-    /// Free and total space on the node's data disk. `None` if the node did not report it.
-    pub disk: Option<DiskSpace>,
-}
-
-/// Disk space, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskSpace {
-    /// Free space.
-    pub free: u64,
-    /// Total space.
-    pub size: u64,
-}
-
-/// A shard group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupStatus {
-    /// Id of the group.
-    pub id: GroupId,
-    /// Name of the keyspace.
-    pub keyspace: String,
-    /// Replication mode of the keyspace.
-    pub mode: Mode,
-    /// Number of slots that the group owns.
-    pub slots: u32,
-    /// Current epoch.
-    pub epoch: Epoch,
-    /// Version of the group's configuration.
-    pub config_version: ConfigVersion,
-    /// The primary, if known.
-    pub primary: Option<NodeId>,
-    /// The replicas that hold every committed entry. In `raft` and `paxos` keyspaces, the voters.
-    pub in_sync: Vec<NodeId>,
-    /// Replicas of the group.
-    pub replicas: Vec<ReplicaStatus>,
-    /// Whether the primary has completed its takeover and serves requests.
-    pub ready: bool,
-    /// Whether the group needs a forced start by an operator, because no listed replica has the group's data.
-    pub needs_forced_start: bool,
-    /// The unresponsive voters, if a `raft` or `paxos` group has lost its majority. Otherwise empty.
-    pub missing_voters: Vec<NodeId>,
-    /// The members that restarted replicas wait for before they take part in an election.
-    pub waits_for: Vec<NodeId>,
-    /// Whether a scale has left the group without slots. The cluster will remove it.
-    pub retired: bool,
-}
-
-impl GroupStatus {
-    /// Amount of data in the group, as applied by its primary. If the primary did not answer, this method uses the
-    /// reachable replica with the highest applied index.
-    #[must_use]
-    pub fn data(&self) -> DataSize {
-        let order = |replica: &&ReplicaStatus| (Some(replica.node) == self.primary, replica.applied_index);
-        let newest = self.replicas.iter().filter(|replica| replica.reachable).max_by_key(order);
-        newest.map_or(DataSize::default(), |replica| replica.data)
-    }
-
-    /// The requests that the reachable replicas have served recently.
-    #[must_use]
-    pub fn traffic(&self) -> Traffic {
-        Traffic::sum(self.replicas.iter().map(|replica| &replica.traffic))
-    }
-}
-
-/// One replica of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaStatus {
-    /// The node that holds the replica.
-    pub node: NodeId,
-    /// Role in the group. `None` if the node could not be queried.
-    pub role: Option<Role>,
-    /// Epoch that the replica knows.
-    pub epoch: Epoch,
-    /// Index of the last entry in its log.
-    pub last_index: Index,
-    /// Highest index that the replica knows to be committed.
-    pub commit_index: Index,
-    /// Highest index that the replica has applied.
-    pub applied_index: Index,
-    /// Number of entries by which the replica lags behind the primary, as measured by the primary.
-    pub lag_entries: u64,
-    /// How long the replica has been behind the primary, as measured by the primary.
-    pub lag: Duration,
-    /// Staleness bound that the replica can currently prove, if any.
-    pub staleness: Option<Duration>,
-    /// Whether the replica's node answered the status request.
-    pub reachable: bool,
-    /// Amount of data that the replica holds, as of its applied index.
-    pub data: DataSize,
-    /// The requests that the replica has served recently.
-    pub traffic: Traffic,
-}
-
 /// Loss certificates of past failovers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FailoverReport {
     /// One certificate per failover.
     pub certificates: Vec<Certificate>,
@@ -222,7 +64,7 @@ pub struct FailoverReport {
 }
 
 /// What one failover lost or may have lost.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Certificate {
     /// The group.
     pub group: GroupId,
@@ -247,6 +89,7 @@ pub struct Certificate {
     /// slots. It can be too low in a report without entries, or if no replica of the group answers.
     pub version_base: u64,
     /// The lost entries, if requested.
+    #[serde(skip)]
     pub entries: Vec<LostEntry>,
     /// The node whose log held the lost entries. `None` until that log has been compared with the surviving log.
     pub seen_on: Option<NodeId>,
@@ -302,6 +145,35 @@ impl Admin {
         keyspace(self.call(request).await?)
     }
 
+    /// Starts to change the number of groups of a keyspace. The cluster moves the slots in the background.
+    /// [`KeyspaceInfo::scaling`] is `None` once the scale has ended. Repeating the call changes nothing.
+    ///
+    /// # Errors
+    /// Another change of the keyspace is in progress, too few nodes are running, or a limit is exceeded.
+    pub async fn scale_keyspace(&self, name: &str, groups: u32) -> Result<KeyspaceInfo, Error> {
+        let (name, cancel) = (name.to_owned(), false);
+        keyspace(self.call(v1::ScaleKeyspaceRequest { name, groups, cancel }).await?)
+    }
+
+    /// Cancels the scale of a keyspace, if one is in progress. Slots that have moved stay in their new groups.
+    /// [`KeyspaceInfo::scaling`] is `None` once the groups have deleted the unused copies.
+    ///
+    /// # Errors
+    /// No keyspace has this name.
+    pub async fn cancel_scale(&self, name: &str) -> Result<KeyspaceInfo, Error> {
+        let (name, groups, cancel) = (name.to_owned(), 0, true);
+        keyspace(self.call(v1::ScaleKeyspaceRequest { name, groups, cancel }).await?)
+    }
+
+    /// Returns the scale in progress, or else the last scale, of one keyspace or of all keyspaces.
+    ///
+    /// # Errors
+    /// No keyspace has this name.
+    pub async fn list_moves(&self, keyspace: Option<&str>) -> Result<Vec<ScaleReport>, Error> {
+        let keyspace = keyspace.unwrap_or_default().to_owned();
+        Ok(self.call(v1::ListMovesRequest { keyspace }).await?.scales)
+    }
+
     /// Lists the keyspaces that the client's token gives access to, in order of their ids.
     ///
     /// # Errors
@@ -351,7 +223,40 @@ impl Admin {
     /// No router can be reached. Unreachable nodes are not an error: the response lists them.
     pub async fn status(&self, keyspace: Option<&str>) -> Result<ClusterStatus, Error> {
         let request = v1::StatusRequest { keyspace: keyspace.unwrap_or_default().to_owned() };
-        status(self.call(request).await?)
+        self.call(request).await
+    }
+
+    /// Drains a node: moves its primaries and replicas to other nodes, a few at a time. [`Admin::status`] shows the
+    /// progress.
+    ///
+    /// # Errors
+    /// The node does not exist, or there are too few other nodes for its replicas.
+    pub async fn drain_node(&self, node: NodeId) -> Result<(), Error> {
+        self.call(v1::DrainNodeRequest { node: node.0, abort: false }).await.map(drop)
+    }
+
+    /// Cancels a drain. Replicas that have already moved stay where they are.
+    ///
+    /// # Errors
+    /// The node does not exist.
+    pub async fn abort_drain(&self, node: NodeId) -> Result<(), Error> {
+        self.call(v1::DrainNodeRequest { node: node.0, abort: true }).await.map(drop)
+    }
+
+    /// Removes a node from the cluster map. The node must be stopped and must hold no replicas.
+    ///
+    /// # Errors
+    /// The node does not exist, is alive or still holds replicas. Nothing was changed.
+    pub async fn remove_node(&self, node: NodeId) -> Result<(), Error> {
+        self.call(v1::RemoveNodeRequest { node: node.0 }).await.map(drop)
+    }
+
+    /// Changes the given settings, if any, and returns the settings in force.
+    ///
+    /// # Errors
+    /// A value is invalid, or the metadata store cannot be reached.
+    pub async fn placement(&self, change: PlacementChange) -> Result<PlacementSettings, Error> {
+        self.call(change).await
     }
 
     /// Repairs a metadata store that was restored from an older state, by writing back the newest state that any
@@ -360,13 +265,7 @@ impl Admin {
     /// # Errors
     /// Some nodes did not report, or the store does not answer. The repair can be repeated.
     pub async fn repair_metadata(&self, force: bool) -> Result<MetadataRepair, Error> {
-        let done = self.call(v1::RepairMetadataRequest { force }).await?;
-        Ok(MetadataRepair {
-            was_needed: done.was_needed,
-            revision: done.revision,
-            written: done.written,
-            removed: done.removed,
-        })
+        self.call(v1::RepairMetadataRequest { force }).await
     }
 
     /// Returns the loss certificates of one group or of all groups. `with_entries` includes the lost entries.
@@ -399,9 +298,7 @@ impl Admin {
     /// # Errors
     /// The replica is not in sync, the group has no primary, or the change did not complete before the deadline.
     pub async fn promote(&self, group: GroupId, node: Option<NodeId>) -> Result<GroupPrimary, Error> {
-        let request = v1::PromoteRequest { group: group.0, node: node.map_or(0, |node| node.0) };
-        let led = self.call(request).await?;
-        Ok(GroupPrimary { node: NodeId(led.node), epoch: Epoch(led.epoch) })
+        self.call(v1::PromoteRequest { group: group.0, node: node.map_or(0, |node| node.0) }).await
     }
 
     /// Starts a group from the data of one node. Every member of the in-sync set must have lost its data or be on a
@@ -412,8 +309,7 @@ impl Admin {
     /// The group still has data, the node cannot be reached, or the node did not become primary before the deadline.
     pub async fn force_start(&self, group: GroupId, node: NodeId) -> Result<GroupPrimary, Error> {
         let request = v1::ForceStartRequest { group: group.0, node: node.0 };
-        let epoch = Epoch(self.call(request).await?.epoch);
-        Ok(GroupPrimary { node, epoch })
+        Ok(GroupPrimary { node: node.0, epoch: self.call(request).await?.epoch })
     }
 
     /// Lists transactions that some group has prepared without knowing the decision. The oldest comes first.
@@ -462,72 +358,8 @@ pub(crate) fn keyspace(wire: v1::Keyspace) -> Result<KeyspaceInfo, Error> {
         groups: wire.groups.into_iter().map(GroupId).collect(),
         dropping: wire.dropping,
         becoming: wire.becoming.map(TryInto::try_into).transpose()?,
-        scaling: wire.scaling.map(scaling::scale),
+        scaling: wire.scaling,
         retired: wire.retired.into_iter().map(GroupId).collect(),
-    })
-}
-
-pub(crate) fn known_node(id: u64) -> Option<NodeId> {
-    (id != 0).then_some(NodeId(id))
-}
-
-fn status(wire: v1::StatusResponse) -> Result<ClusterStatus, Error> {
-    let nodes = wire.nodes.into_iter().map(|node| NodeStatus {
-        id: NodeId(node.id),
-        address: node.address,
-        zone: node.zone,
-        unreachable: (!node.reachable).then_some(node.error),
-        primaries: node.primaries,
-        replicas: node.replicas,
-        leased: node.leased,
-        map_version: MapVersion(node.map_version),
-        metadata_problem: Some(node.metadata_problem).filter(|problem| !problem.is_empty()),
-        draining: node.draining,
-        failover_pauses: node.failover_pauses.map(Into::into),
-        disk: node.disk.map(|disk| DiskSpace { free: disk.free_bytes, size: disk.size_bytes }),
-    });
-    let unreadable = wire.unreadable_keyspaces.into_iter();
-    Ok(ClusterStatus {
-        cluster_id: wire.cluster_id,
-        map_version: MapVersion(wire.map_version),
-        nodes: nodes.collect(),
-        groups: wire.groups.into_iter().map(group).collect::<Result<_, _>>()?,
-        placement: wire.placement.map(placement::status),
-        metadata_rollback: Some(wire.metadata_rollback).filter(|reason| !reason.is_empty()),
-        unreadable_keyspaces: unreadable.map(|one| (one.name, one.reason)).collect(),
-    })
-}
-
-fn group(wire: v1::status_response::Group) -> Result<GroupStatus, Error> {
-    let replicas = wire.replicas.into_iter().map(|replica| ReplicaStatus {
-        node: NodeId(replica.node),
-        role: types::role(replica.role).ok(),
-        epoch: Epoch(replica.epoch),
-        last_index: Index(replica.last_index),
-        commit_index: Index(replica.commit_index),
-        applied_index: Index(replica.applied_index),
-        lag_entries: replica.lag_entries,
-        lag: Duration::from_millis(replica.lag_ms),
-        staleness: replica.staleness_us.map(Duration::from_micros),
-        reachable: replica.reachable,
-        data: DataSize { keys: replica.keys, bytes: replica.data_bytes },
-        traffic: replica.traffic.as_ref().map(Traffic::from).unwrap_or_default(),
-    });
-    Ok(GroupStatus {
-        id: GroupId(wire.id),
-        keyspace: wire.keyspace,
-        mode: types::mode(wire.mode)?,
-        slots: wire.slots,
-        epoch: Epoch(wire.epoch),
-        config_version: ConfigVersion(wire.config_version),
-        primary: known_node(wire.primary),
-        in_sync: wire.in_sync.into_iter().map(NodeId).collect(),
-        replicas: replicas.collect(),
-        ready: wire.ready,
-        needs_forced_start: wire.needs_forced_start,
-        missing_voters: wire.missing_voters.into_iter().map(NodeId).collect(),
-        waits_for: wire.waits_for.into_iter().map(NodeId).collect(),
-        retired: wire.retired,
     })
 }
 
@@ -542,7 +374,7 @@ fn certificate(wire: v1::failover_report_response::Certificate) -> Result<Certif
         acknowledged_lost: wire.acknowledged_lost,
         never_acknowledged: wire.never_acknowledged,
         entries: wire.entries.into_iter().map(lost_entry).collect::<Result<_, _>>()?,
-        seen_on: known_node(wire.seen_on),
+        seen_on: (wire.seen_on != 0).then_some(NodeId(wire.seen_on)),
         common: wire.common.map(Into::into),
         version_base: wire.version_base,
         loss_id: wire.loss_id,

@@ -77,15 +77,10 @@ mod config;
 #[cfg(feature = "tracing-opentelemetry")]
 mod current_span;
 mod error;
-mod placement;
-mod scaling;
 mod token;
 mod tokens;
 
-pub use admin::{
-    Admin, Certificate, ClusterStatus, DiskSpace, FailoverReport, GroupPrimary, GroupStatus, KeyspaceInfo, LostEntry,
-    MetadataRepair, NodeStatus, ReplicaStatus,
-};
+pub use admin::{Admin, Certificate, FailoverReport, KeyspaceInfo, LostEntry};
 pub use answer::{
     BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, SiblingsResult, WriteResult,
 };
@@ -97,12 +92,10 @@ pub use current_span::current_span;
 pub use error::{Error, UnfinishedWrite};
 pub use keyspace::{BatchGet, BatchGetSiblings, Get, GetSiblings, IntoBytes, Keyspace};
 pub use pipeline::{PendingResponse, Pipeline};
-pub use placement::{DrainingNode, PlacementChange, PlacementSettings, PlacementStatus};
-pub use scaling::{MoveInfo, ScaleInfo, ScaleReport, SlotPauses};
 pub use scan::{Page, Range, Row, Scan};
 pub use session::{NotASession, Session};
 pub use token::Token;
-pub use tokens::{NewToken, TokenInfo};
+pub use tokens::NewToken;
 pub use transaction::{
     Commit, ConditionFailed, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
     Transactions, UnfinishedTransaction,
@@ -110,6 +103,12 @@ pub use transaction::{
 pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
 pub use write::{BatchWrite, Write};
 
+pub use fulcrum_api::wire::v1::list_moves_response::{Move as MoveInfo, Report as ScaleReport};
+pub use fulcrum_api::wire::v1::status_response::{Group as GroupStatus, Node as NodeStatus, Replica as ReplicaStatus};
+pub use fulcrum_api::wire::v1::{
+    self, PlacementRequest as PlacementChange, PlacementSettings, PromoteResponse as GroupPrimary,
+    RepairMetadataResponse as MetadataRepair, Scale as ScaleInfo, StatusResponse as ClusterStatus, Token as TokenInfo,
+};
 pub use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
 pub use fulcrum_cluster::rights::{Grant, Scope};
 pub use fulcrum_types::{

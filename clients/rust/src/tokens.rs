@@ -1,29 +1,16 @@
 //! Management of access tokens by operators.
 
+use crate::TokenInfo;
 use crate::admin::Admin;
 use crate::error::Error;
+use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_cluster::rights::Grant;
 use std::fmt;
 use std::time::Duration;
 
-/// Everything that the cluster stores about a token.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TokenInfo {
-    /// Public id of the token. It is not secret and appears in every log line about the token.
-    pub id: String,
-    /// Name of the token, for humans. Names are unique.
-    pub name: String,
-    /// Rights of the token.
-    pub rights: Vec<Grant>,
-    /// Creation time, in milliseconds since the Unix epoch.
-    pub created_ms: u64,
-    /// Expiry time, in milliseconds since the Unix epoch. `None` if the token does not expire.
-    pub expires_ms: Option<u64>,
-}
-
 /// A newly created token.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq)]
 pub struct NewToken {
     /// What the cluster stores about the token.
     pub info: TokenInfo,
@@ -61,11 +48,11 @@ impl Admin {
         let request = v1::CreateTokenRequest {
             name: name.to_owned(),
             rights: rights.iter().map(Into::into).collect(),
-            expires_in_ms: expires_in.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+            expires_in_ms: expires_in.map(millis),
         };
         let made = self.call(request).await?;
-        let token = made.token.ok_or_else(|| Malformed::missing("token"))?;
-        Ok(NewToken { info: token.try_into()?, text: made.text })
+        let info = made.token.ok_or_else(|| Malformed::missing("token"))?;
+        Ok(NewToken { info, text: made.text })
     }
 
     /// Lists all tokens.
@@ -73,9 +60,7 @@ impl Admin {
     /// # Errors
     /// The caller lacks the right `admin` in all keyspaces.
     pub async fn list_tokens(&self) -> Result<Vec<TokenInfo>, Error> {
-        let listed = self.call(v1::ListTokensRequest {}).await?;
-        let tokens = listed.tokens.into_iter().map(TryInto::try_into);
-        Ok(tokens.collect::<Result<_, Malformed>>()?)
+        Ok(self.call(v1::ListTokensRequest {}).await?.tokens)
     }
 
     /// Replaces the rights of a token, given by id or name. This change ends all streams that were opened with the
@@ -86,7 +71,7 @@ impl Admin {
     pub async fn set_token_rights(&self, token: &str, rights: &[Grant]) -> Result<TokenInfo, Error> {
         let request =
             v1::SetTokenRightsRequest { token: token.to_owned(), rights: rights.iter().map(Into::into).collect() };
-        Ok(self.call(request).await?.try_into()?)
+        self.call(request).await
     }
 
     /// Revokes a token, given by id or name, and returns its id. The revocation ends all streams that were opened with
@@ -97,20 +82,5 @@ impl Admin {
     pub async fn revoke_token(&self, token: &str) -> Result<String, Error> {
         let token = token.to_owned();
         Ok(self.call(v1::RevokeTokenRequest { token }).await?.id)
-    }
-}
-
-impl TryFrom<v1::Token> for TokenInfo {
-    type Error = Malformed;
-
-    fn try_from(wire: v1::Token) -> Result<Self, Malformed> {
-        let grant = |one: &v1::TokenRight| Grant::try_from(one).map_err(Malformed);
-        Ok(Self {
-            id: wire.id,
-            name: wire.name,
-            rights: wire.rights.iter().map(grant).collect::<Result<_, Malformed>>()?,
-            created_ms: wire.created_ms,
-            expires_ms: wire.expires_ms,
-        })
     }
 }

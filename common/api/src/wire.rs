@@ -19,6 +19,7 @@
 //! - [`timeout`] - client deadlines.
 //! - [`status`] - conversion of errors to gRPC statuses with typed details, and back.
 
+mod admin;
 pub mod backup;
 pub mod batch;
 pub mod batch_get;

@@ -81,6 +81,17 @@ pub fn percent(share: f64) -> String {
     format!("{:.2} %", (share.max(0.0) * 10_000.0).floor() / 100.0)
 }
 
+/// Lists the ids of nodes or groups, each with its letter: `n1 n3`.
+#[must_use]
+pub fn names(letter: char, ids: &[u64]) -> String {
+    words(ids.iter().map(|id| format!("{letter}{id}")))
+}
+
+/// Joins items with spaces.
+pub fn words(items: impl IntoIterator<Item = impl ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -129,7 +129,7 @@ impl Demo<'_> {
         let mut led: BTreeMap<NodeId, LedGroups> = BTreeMap::new();
         for group in status.groups {
             if let Some(primary) = group.primary {
-                led.entry(primary).or_default().insert(group.id, group.keyspace);
+                led.entry(NodeId(primary)).or_default().insert(GroupId(group.id), group.keyspace);
             }
         }
         most_typical(led, average).context("cannot select a node to crash: no group has a primary")

@@ -85,8 +85,8 @@ async fn look(client: &Client, keyspaces: &[String], extents: bool) -> Result<Cl
 }
 
 pub(super) fn problem_of(status: &ClusterStatus) -> Option<String> {
-    if let Some(node) = status.nodes.iter().find(|node| node.unreachable.is_some()) {
-        return Some(format!("node {} cannot be reached", node.id));
+    if let Some(node) = status.nodes.iter().find(|node| !node.reachable) {
+        return Some(format!("node n{} cannot be reached", node.id));
     }
     status.groups.iter().find_map(|group| {
         let end = group.replicas.iter().map(|replica| replica.last_index).max();
@@ -99,7 +99,7 @@ pub(super) fn problem_of(status: &ClusterStatus) -> Option<String> {
         } else {
             return None;
         };
-        Some(format!("{} of {} has {problem}", group.id, group.keyspace))
+        Some(format!("g{} of {} has {problem}", group.id, group.keyspace))
     })
 }
 

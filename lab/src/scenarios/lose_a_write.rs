@@ -152,7 +152,7 @@ async fn check_certified_are_missing(
 async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTreeSet<String>, Failure> {
     let is_new = |certificate: &Certificate| {
         let mut groups = before.iter().filter(|group| group.keyspace == "feed");
-        groups.any(|group| group.id == certificate.group && group.epoch < certificate.new_epoch)
+        groups.any(|group| group.id == certificate.group.0 && group.epoch < certificate.new_epoch.0)
     };
     let wait = Wait::new("complete loss certificates");
     let certificates = loop {

@@ -10,7 +10,7 @@ use crate::direct::put_request;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_client::{Error, SiblingsResult};
-use fulcrum_types::{Level, NodeId, Receipt};
+use fulcrum_types::{GroupId, Level, NodeId, Receipt};
 
 /// The replicas of a leaderless group, and a key of the group that only this run uses.
 pub(super) struct Peers<'a> {
@@ -34,15 +34,15 @@ impl<'a> Peers<'a> {
         let (status, map) = (stage.lab.settle().await?, stage.lab.map().await?);
         let mut groups = status.groups.iter().filter(|group| group.keyspace == keyspace);
         let found = groups.find_map(|group| {
-            let replicas = &group.in_sync;
+            let replicas: Vec<NodeId> = group.in_sync.iter().copied().map(NodeId).collect();
             let chosen = *replicas.iter().find(|node| chosen.is_none_or(|chosen| chosen == **node))?;
-            Some((group, chosen, *replicas.iter().find(|node| **node != chosen)?))
+            let other = *replicas.iter().find(|node| **node != chosen)?;
+            Some((GroupId(group.id), replicas, chosen, other))
         });
-        let (group, chosen, other) = found
+        let (id, replicas, chosen, other) = found
             .ok_or_else(|| Failure::not_shown(format!("no group of {keyspace} fits; start the lab with 5 nodes")))?;
-        let (id, replicas) = (group.id, list(&group.in_sync));
-        stage.note(format!("{keyspace}/{id} (leaderless, W = R = 1) has replicas on {replicas}"));
-        Ok(Self { chosen, other, key: new_key(&map, group.id), replicas: group.in_sync.clone(), keyspace, stage })
+        stage.note(format!("{keyspace}/{id} (leaderless, W = R = 1) has replicas on {}", list(&replicas)));
+        Ok(Self { chosen, other, key: new_key(&map, id), replicas, keyspace, stage })
     }
 
     /// Writes the key at one replica, and adds a note. The write replaces the values that `context` covers.

@@ -4,7 +4,7 @@ use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{list, span};
 use super::{Chapter, Scenario};
-use fulcrum_types::Role;
+use fulcrum_types::{NodeId, Role};
 use tokio::time::Instant;
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -58,11 +58,11 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 /// Reports each new epoch until enough epochs have ended without a primary. Returns their number.
 async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) -> Result<u64, Failure> {
     let wait = Wait::new(format!("{FAILED_ELECTIONS} failed elections in {ledger}"));
-    let mut newest = ledger.epoch;
-    while newest.0 <= ledger.epoch.0 + FAILED_ELECTIONS {
+    let mut newest = ledger.epoch.0;
+    while newest <= ledger.epoch.0 + FAILED_ELECTIONS {
         wait.pause().await?;
         let status = stage.lab.status().await?;
-        let Some(group) = status.groups.iter().find(|group| group.id == ledger.group) else {
+        let Some(group) = status.groups.iter().find(|group| group.id == ledger.group.0) else {
             continue;
         };
         if group.ready {
@@ -71,9 +71,9 @@ async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) ->
         if group.epoch > newest {
             newest = group.epoch;
             let candidates = group.replicas.iter().filter(|replica| replica.epoch == newest);
-            let (at, candidates) = (span(killed.elapsed()), list(candidates.map(|replica| replica.node)));
-            stage.note(format!("after {at}: election for epoch {}, begun by {candidates}", newest.0));
+            let (at, candidates) = (span(killed.elapsed()), list(candidates.map(|replica| NodeId(replica.node))));
+            stage.note(format!("after {at}: election for epoch {}, begun by {candidates}", newest));
         }
     }
-    Ok(newest.0 - ledger.epoch.0 - 1)
+    Ok(newest - ledger.epoch.0 - 1)
 }

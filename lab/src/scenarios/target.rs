@@ -53,9 +53,9 @@ impl Stage<'_> {
         let (node, groups) = select(&status, &wanted)
             .ok_or_else(|| Failure::not_shown("no node has a replica of each keyspace; start the lab with 5 nodes"))?;
         for (group, (_, role)) in groups.iter().zip(wanted) {
-            let fits = |replica: &&NodeId| (**replica == node) == (role == Role::Primary);
+            let fits = |replica: &&u64| (**replica == node.0) == (role == Role::Primary);
             if let Some(primary) = group.primary.iter().chain(&group.in_sync).find(fits) {
-                self.lab.move_primary(group.id, *primary).await?;
+                self.lab.move_primary(GroupId(group.id), NodeId(*primary)).await?;
             }
         }
         let (moved, map) = (self.lab.settle().await?, self.lab.map().await?);
@@ -83,7 +83,7 @@ fn select<'a>(status: &'a ClusterStatus, wanted: &[(&str, Role)]) -> Option<(Nod
             let must_move = |group: &GroupStatus| (group.primary == Some(node.id)) != (*role == Role::Primary);
             hosted.map(|group| (must_move(group), group)).min_by_key(|(moves, _)| *moves)
         });
-        Some((node.id, groups.collect::<Option<Vec<_>>>()?))
+        Some((NodeId(node.id), groups.collect::<Option<Vec<_>>>()?))
     });
     let (node, groups) = choices.min_by_key(|(_, groups)| groups.iter().filter(|(moves, _)| *moves).count())?;
     Some((node, groups.into_iter().map(|(_, group)| group).collect()))
@@ -102,15 +102,16 @@ pub(super) fn new_key(map: &ClusterMap, group: GroupId) -> String {
 
 impl Target {
     fn new(lab: &Lab, map: &Arc<ClusterMap>, group: &GroupStatus) -> Result<Self, Failure> {
-        let primary = group.primary.filter(|_| map.keyspace_of(group.id).is_some());
-        let primary = primary.ok_or_else(|| Failure::not_shown(format!("{} has no primary", group.id)))?;
+        let id = GroupId(group.id);
+        let primary = group.primary.map(NodeId).filter(|_| map.keyspace_of(id).is_some());
+        let primary = primary.ok_or_else(|| Failure::not_shown(format!("{id} has no primary")))?;
         Ok(Self {
             keyspace: group.keyspace.clone(),
-            group: group.id,
-            epoch: group.epoch,
+            group: id,
+            epoch: Epoch(group.epoch),
             primary,
-            backups: group.in_sync.iter().copied().filter(|node| *node != primary).collect(),
-            key: new_key(map, group.id),
+            backups: group.in_sync.iter().copied().map(NodeId).filter(|node| *node != primary).collect(),
+            key: new_key(map, id),
             lab: lab.clone(),
             map: Arc::clone(map),
         })

@@ -1,15 +1,16 @@
 //! Starts and cancels scales, and reports their progress from the cluster map and the reports of the shard-nodes.
 
+use super::cluster_status::NodeAnswers;
 use super::{AdminService, in_time, invalid, store_error};
 use fulcrum_api::routing::RoutingView;
+use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::list_moves_response::{Move, Pauses, Report};
-use fulcrum_api::wire::{internal, map, v1};
+use fulcrum_api::wire::v1::status_response::Group;
+use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::keyspace::{PlannedMove, Scale};
-use fulcrum_cluster::{Keyspace, MapError};
 use fulcrum_types::{GroupId, NodeId, SlotMove, Traffic};
 use futures::future::join_all;
-use internal::node_status_response::Replica;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
@@ -19,8 +20,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Estimated shares of the copy and of the batches in the time of a move. The rest is for deleting the old keys.
 const COPY_SHARE: f64 = 0.6;
 const SWITCH_SHARE: f64 = 0.2;
-
-type Answers = BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>;
 
 impl AdminService {
     pub(super) async fn scale(
@@ -40,14 +39,11 @@ impl AdminService {
             self.store.begin_scale(name, *groups, traffic, now_ms).await
         };
         let changed = in_time(until, change).await?.map_err(store_error)?;
-        self.wait_for_map(changed.version(), until).await;
-        let keyspace = changed.keyspace_by_name(name);
-        let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
-        Ok(map::keyspace_to_wire(keyspace, changed.active_groups_of(keyspace.id)))
+        self.changed_keyspace(&changed, name, until).await
     }
 
     /// Asks the nodes that hold groups of these keyspaces for their status.
-    async fn ask_nodes(&self, view: &RoutingView, keyspaces: &[&Keyspace]) -> Answers {
+    async fn ask_nodes(&self, view: &RoutingView, keyspaces: &[&Keyspace]) -> NodeAnswers {
         let groups = keyspaces.iter().flat_map(|keyspace| view.map.groups_of(keyspace.id));
         let nodes: BTreeSet<NodeId> = groups.flat_map(|group| view.map.replicas(group)).copied().collect();
         let asked = nodes.into_iter().map(|node| async move {
@@ -65,8 +61,7 @@ impl AdminService {
         };
         let answers = self.ask_nodes(&view, &[&keyspace]).await;
         for group in view.map.groups_of(keyspace.id) {
-            let reported = replicas_of(&answers, group).filter_map(|replica| replica.traffic.as_ref());
-            let traffic = Traffic::sum(&reported.map(Traffic::from).collect::<Vec<_>>());
+            let traffic = Traffic::sum(&reports_of(&answers, group).map(Group::traffic).collect::<Vec<_>>());
             all.total = all.total + traffic.total;
             all.hot_slots.extend(traffic.hot_slots);
         }
@@ -87,18 +82,18 @@ impl AdminService {
 }
 
 /// Reports the scales in progress.
-pub(crate) fn running_scales(view: &RoutingView, answers: &Answers, now_ms: u64) -> Vec<Report> {
+pub(crate) fn running_scales(view: &RoutingView, answers: &NodeAnswers, now_ms: u64) -> Vec<Report> {
     let scaling = view.map.keyspaces().values().filter(|one| one.scaling.current.is_some());
     scaling.filter_map(|keyspace| report(view, keyspace, answers, now_ms)).collect()
 }
 
-fn replicas_of(answers: &Answers, group: GroupId) -> impl Iterator<Item = &Replica> {
-    let replicas = answers.values().flatten().flat_map(|status| &status.replicas);
-    replicas.filter(move |replica| replica.group == group.0)
+fn reports_of(answers: &NodeAnswers, group: GroupId) -> impl Iterator<Item = &Group> {
+    let reports = answers.values().flatten().flat_map(|status| &status.groups);
+    reports.filter(move |report| report.id == group.0)
 }
 
 /// Reports the last scale of a keyspace. `None` if it has none or was dropped.
-fn report(view: &RoutingView, keyspace: &Keyspace, answers: &Answers, now_ms: u64) -> Option<Report> {
+fn report(view: &RoutingView, keyspace: &Keyspace, answers: &NodeAnswers, now_ms: u64) -> Option<Report> {
     let scale = keyspace.scaling.scale.as_ref().filter(|_| !keyspace.dropping)?;
     let shares = answers.values().flatten().flat_map(|status| &status.scales);
     let shares = shares.filter(|share| (share.keyspace, share.first_move) == (keyspace.id.0, scale.first_move.0));
@@ -115,7 +110,7 @@ fn report(view: &RoutingView, keyspace: &Keyspace, answers: &Answers, now_ms: u6
     if let (Some(record), Some(current)) = (&keyspace.scaling.current, report.moves.first_mut()) {
         let copied = describe_current(current, record, view, keyspace, answers);
         report.done = share_done(scale, current, copied);
-        if report.done >= 0.01 && current.waiting.is_empty() && !scale.cancelled {
+        if report.done >= 0.01 && current.waiting.is_none() && !scale.cancelled {
             let elapsed_ms = now_ms.saturating_sub(scale.started_ms) as f64;
             report.time_left_ms = Some((elapsed_ms * (1.0 - report.done) / report.done) as u64);
         }
@@ -139,43 +134,44 @@ fn describe_current(
     record: &SlotMove,
     view: &RoutingView,
     keyspace: &Keyspace,
-    answers: &Answers,
+    answers: &NodeAnswers,
 ) -> f64 {
-    line.id = record.id.0;
+    line.id = Some(record.id.0);
     line.slots_moved = line.slots.saturating_sub(record.remaining.len() as u32);
     "starting".clone_into(&mut line.phase);
     let Some((node, Ok(status))) = view.driver_of(keyspace).and_then(|node| answers.get_key_value(&node)) else {
-        line.waiting = match keyspace.is_leaderless() {
-            true => format!("the first replica of the source {} does not respond", record.from),
-            false => format!("the source {} has no primary that responds", record.from),
-        };
+        line.waiting = Some(if keyspace.is_leaderless() {
+            format!("the first replica of the source {} does not respond", record.from)
+        } else {
+            format!("the source {} has no primary that responds", record.from)
+        });
         line.waiting_ms = driver_silence_ms(view, keyspace, record.from, answers);
         return 0.0;
     };
     let share = status.scales.iter().find(|share| share.keyspace == keyspace.id.0);
     let driver = share.and_then(|share| share.driver.as_ref());
     let Some(driver) = driver.filter(|driver| driver.move_id == record.id.0) else {
-        line.waiting = format!("{node} has not started the driver; it needs the current map and the metadata store");
+        line.waiting =
+            Some(format!("{node} has not started the driver; it needs the current map and the metadata store"));
         return 0.0;
     };
-    line.driver = node.0;
+    line.driver = Some(node.0);
     line.phase.clone_from(&driver.phase);
-    line.rate_limit = driver.rate_limit;
+    line.rate_limit_bytes = driver.rate_limit;
     line.waiting.clone_from(&driver.waiting);
     line.waiting_ms = driver.waiting_ms;
-    let keys = replicas_of(answers, record.from).map(|replica| replica.keys).max();
+    let keys = reports_of(answers, record.from).map(|report| report.data().keys).max();
     (driver.examined as f64 / keys.unwrap_or(0).max(1) as f64).min(1.0)
 }
 
 /// For how long the replicas of the source have not heard from the node that must drive the move.
-fn driver_silence_ms(view: &RoutingView, keyspace: &Keyspace, source: GroupId, answers: &Answers) -> Option<u64> {
-    let replicas = replicas_of(answers, source);
+fn driver_silence_ms(view: &RoutingView, keyspace: &Keyspace, source: GroupId, answers: &NodeAnswers) -> Option<u64> {
+    let replicas = reports_of(answers, source).flat_map(|report| &report.replicas);
     if !keyspace.is_leaderless() {
         return replicas.filter_map(|replica| Some(replica.staleness_us? / 1000)).min();
     }
     let driver = view.driver_of(keyspace)?;
-    let peers = replicas.flat_map(|replica| &replica.peers);
-    peers.filter(|peer| peer.node == driver.0).map(|peer| peer.silent_ms).min()
+    replicas.filter(|peer| peer.node == driver.0 && !peer.reachable).map(|peer| peer.silent_ms).min()
 }
 
 /// Estimates the share of a scale's work that is done. Each move counts in proportion to its slots.
@@ -199,11 +195,12 @@ fn pauses(mut micros: Vec<u64>) -> Pauses {
 mod tests {
     use super::*;
     use fulcrum_api::routing::Primary;
+    use fulcrum_api::wire::internal::{NodeStatusResponse, node_status_response as node};
     use fulcrum_cluster::map::ScaleRequest;
     use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
     use fulcrum_types::{Epoch, Mode};
-    use internal::node_status_response as node;
     use std::sync::Arc;
+    use v1::status_response::Replica;
 
     #[test]
     fn a_report_merges_the_nodes_and_estimates_the_time_from_the_copy() {
@@ -216,8 +213,9 @@ mod tests {
         map.begin_scale(id, &request).unwrap();
         let (node, epoch) = (NodeId(1), Epoch(1));
         let view = RoutingView::with_primaries(Arc::new(map), [(GroupId(1), Primary { node, epoch })]);
-        let status = |first_move, pauses_us: &[u64]| internal::NodeStatusResponse {
-            replicas: vec![Replica { group: 1, keys: 1000, staleness_us: Some(8_000_000), ..Replica::default() }],
+        let replica = Replica { reachable: true, keys: 1000, staleness_us: Some(8_000_000), ..Replica::default() };
+        let status = |first_move, pauses_us: &[u64]| NodeStatusResponse {
+            groups: vec![Group { id: 1, replicas: vec![replica.clone()], ..Group::default() }],
             scales: vec![node::Scale {
                 keyspace: id.0,
                 first_move,
@@ -229,7 +227,7 @@ mod tests {
             ..Default::default()
         };
         let reports = [status(1, &[30, 10]), status(1, &[20]), status(7, &[99])];
-        let mut answers: Answers = (1..).map(NodeId).zip(reports.map(Ok)).collect();
+        let mut answers: NodeAnswers = (1..).map(NodeId).zip(reports.map(Ok)).collect();
         let keyspace = view.map.keyspace(id).unwrap();
 
         let shown = report(&view, keyspace, &answers, 3000).unwrap();
@@ -239,7 +237,7 @@ mod tests {
 
         answers.insert(node, Err("refused".into()));
         let shown = report(&view, keyspace, &answers, 3000).unwrap();
-        assert!(shown.moves[0].waiting.contains("g1 has no primary") && shown.time_left_ms.is_none());
+        assert!(shown.moves[0].waiting().contains("g1 has no primary") && shown.time_left_ms.is_none());
         assert_eq!(shown.moves[0].waiting_ms, Some(8_000));
     }
 }

@@ -208,7 +208,7 @@ mod tests {
         };
         snapshot.in_doubt = vec![in_doubt(1, "orders"), in_doubt(2, "feed")];
         let mut dropped = snapshot.certificates[0].clone();
-        dropped.keyspace.clear();
+        dropped.status.keyspace.clear();
         snapshot.certificates.push(dropped);
         let events = |sees: fn(&str) -> bool| PageState::of(&View::of(&snapshot, sees)).events_after(None);
         assert!(events(|_| true).contains("feed") && events(|_| true).contains("g2"));

@@ -1,9 +1,13 @@
 //! The result of one poll. The serialized fields are the JSON that pages receive.
 //!
+//! Nodes, groups, scales and certificates are messages of the API, with the fields that the console computes.
 //! Fields that end with `_ms` and name a moment are milliseconds since the Unix epoch, on the router's clock.
 
+use fulcrum_api::wire::v1::{failover_report_response, list_moves_response, status_response};
+use fulcrum_types::DataSize;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::ops::Deref;
 
 /// Everything that one poll found, for all keyspaces.
 #[derive(Clone, Debug, Default)]
@@ -12,8 +16,8 @@ pub(crate) struct Snapshot {
     pub(crate) number: u64,
     pub(crate) time_ms: u64,
     pub(crate) cluster: Cluster,
-    /// Says that the metadata store was restored to an older state. Empty if it was not.
-    pub(crate) metadata_rollback: String,
+    /// Says that the metadata store was restored to an older state. `None` if it was not.
+    pub(crate) metadata_rollback: Option<String>,
     /// The names of the keyspaces whose metadata cannot be decoded.
     pub(crate) unreadable: Vec<String>,
     pub(crate) nodes: Vec<Node>,
@@ -44,29 +48,17 @@ pub(crate) struct Cluster {
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Node {
-    pub(crate) id: u64,
-    pub(crate) address: String,
-    pub(crate) zone: String,
-    pub(crate) reachable: bool,
-    pub(crate) error: String,
-    /// `None` while the metadata store does not answer.
-    pub(crate) leased: Option<bool>,
-    /// Empty while the node has its own connection to the metadata store.
-    pub(crate) metadata_problem: String,
-    pub(crate) draining: bool,
-    pub(crate) primaries: u32,
-    pub(crate) replicas: u32,
-    pub(crate) disk: Option<Disk>,
-    pub(crate) disk_healthy: Option<bool>,
-    pub(crate) commit_waits: u64,
-    pub(crate) invalid_aborts: u64,
+    #[serde(flatten)]
+    pub(crate) status: status_response::Node,
     pub(crate) down_since_ms: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Disk {
-    pub(crate) free_bytes: u64,
-    pub(crate) size_bytes: u64,
+impl Deref for Node {
+    type Target = status_response::Node;
+
+    fn deref(&self) -> &Self::Target {
+        &self.status
+    }
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -95,12 +87,8 @@ pub(crate) struct Keyspace {
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Scale {
-    pub(crate) from_groups: u32,
-    pub(crate) to_groups: u32,
-    pub(crate) cancelled: bool,
-    /// Estimated share of the work that is done, from 0 to 1.
-    pub(crate) done: f64,
-    pub(crate) time_left_ms: Option<u64>,
+    #[serde(flatten)]
+    pub(crate) report: list_moves_response::Report,
     /// Why the current move makes no progress. Empty while it does.
     pub(crate) waiting: String,
     /// How long the polls have seen the move wait.
@@ -135,28 +123,42 @@ pub(crate) enum GroupState {
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Group {
-    pub(crate) id: u64,
-    pub(crate) keyspace: String,
-    pub(crate) mode: &'static str,
-    pub(crate) epoch: u64,
-    pub(crate) primary: Option<u64>,
-    pub(crate) ready: bool,
-    pub(crate) in_sync: Vec<u64>,
-    pub(crate) missing_voters: Vec<u64>,
-    pub(crate) needs_forced_start: bool,
+    /// Its list of replicas is empty. The field `replicas` replaces it.
+    #[serde(flatten)]
+    pub(crate) status: status_response::Group,
+    pub(crate) replicas: Vec<Replica>,
+    #[serde(flatten)]
+    pub(crate) data: DataSize,
     /// `None` in a group with a primary.
     pub(crate) quorums: Option<Quorums>,
     pub(crate) writable: bool,
     pub(crate) state: GroupState,
-    /// In the state `Waiting`: the silent replicas.
-    pub(crate) waits_for: Vec<u64>,
+    /// In the state `Waiting`: the replicas that writes wait for.
+    pub(crate) blocked_by: Vec<u64>,
     pub(crate) paused_since_ms: Option<u64>,
-    pub(crate) keys: u64,
-    pub(crate) bytes: u64,
-    pub(crate) replicas: Vec<Replica>,
     /// The replication factor of the keyspace.
     #[serde(skip)]
     pub(crate) wanted: usize,
+}
+
+impl Deref for Group {
+    type Target = status_response::Group;
+
+    fn deref(&self) -> &Self::Target {
+        &self.status
+    }
+}
+
+impl Group {
+    /// Number of in-sync replicas that answer both the router and the primary, or a peer in a leaderless group.
+    pub(crate) fn live_in_sync(&self) -> usize {
+        let live = self.replicas.iter().filter(|one| one.status.reachable && !one.silent);
+        live.filter(|one| self.in_sync.contains(&one.status.node)).count()
+    }
+
+    pub(crate) fn replica(&self, node: u64) -> Option<&status_response::Replica> {
+        self.replicas.iter().map(|replica| &replica.status).find(|replica| replica.node == node)
+    }
 }
 
 /// The number of replicas that a request to a leaderless group waits for.
@@ -166,28 +168,11 @@ pub(crate) struct Quorums {
     pub(crate) read: u32,
 }
 
-impl Group {
-    /// Number of in-sync replicas that answer both the router and the primary, or a peer in a leaderless group.
-    pub(crate) fn live_in_sync(&self) -> usize {
-        let live = self.replicas.iter().filter(|one| one.reachable && !one.silent);
-        live.filter(|one| self.in_sync.contains(&one.node)).count()
-    }
-
-    pub(crate) fn replica(&self, node: u64) -> Option<&Replica> {
-        self.replicas.iter().find(|replica| replica.node == node)
-    }
-}
-
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Replica {
-    pub(crate) node: u64,
-    pub(crate) reachable: bool,
-    pub(crate) role: Option<&'static str>,
-    pub(crate) epoch: u64,
-    pub(crate) commit_index: u64,
-    /// In a leaderless group: the repair backlog, in writes.
-    pub(crate) lag_entries: u64,
-    pub(crate) lag_ms: u64,
+    /// Lacks the fields that change in every poll, so that a page receives no events for idle groups.
+    #[serde(flatten)]
+    pub(crate) status: status_response::Replica,
     /// The primary has not heard this replica for half a lease. In a leaderless group, no peer has heard it for 5 s.
     pub(crate) silent: bool,
 }
@@ -277,22 +262,23 @@ pub(crate) struct Failover {
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Certificate {
-    pub(crate) group: u64,
-    /// Empty if the keyspace no longer exists.
-    pub(crate) keyspace: String,
-    pub(crate) old_epoch: u64,
-    pub(crate) new_epoch: u64,
+    /// The field `keyspace` is empty if the keyspace no longer exists.
+    #[serde(flatten)]
+    pub(crate) status: failover_report_response::Certificate,
     /// Time of the failover. `None` if the new primary no longer has it in its history.
     pub(crate) at_ms: Option<u64>,
-    pub(crate) extent_known: bool,
     /// The old primary, while the extent is unknown.
     pub(crate) waits_for: Option<u64>,
-    pub(crate) acknowledged_lost: u64,
-    pub(crate) never_acknowledged: u64,
-    /// Whether an operator has replayed or dismissed the lost writes.
-    pub(crate) closed: bool,
     /// The command that replays the lost writes, unless they are closed.
     pub(crate) command: Option<String>,
+}
+
+impl Deref for Certificate {
+    type Target = failover_report_response::Certificate;
+
+    fn deref(&self) -> &Self::Target {
+        &self.status
+    }
 }
 
 #[derive(Clone, Debug, Serialize)]

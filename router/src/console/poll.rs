@@ -190,8 +190,7 @@ impl Poller {
 
     /// Asks for transactions if a node reports one in doubt, and waits for the slower sources.
     async fn ask_details(&mut self, inspector: &Inspector, answers: &NodeAnswers, until: Instant) {
-        let mut replicas = answers.values().flatten().flat_map(|status| &status.replicas);
-        if replicas.any(|replica| replica.in_doubt_ms >= IN_DOUBT_FROM_MS) {
+        if answers.values().flatten().any(|status| status.in_doubt_ms >= IN_DOUBT_FROM_MS) {
             let inspector = inspector.clone();
             let list = async move { inspector.in_doubt().await.ok() };
             self.in_doubt.ask(Duration::ZERO, list);

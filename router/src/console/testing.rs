@@ -29,7 +29,7 @@ impl Recording {
         for (id, name, mode) in [(1, "orders", Mode::Sync), (2, "feed", Mode::Async)] {
             let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(mode, 3) };
             map.add_keyspace(name, options).unwrap();
-            status.groups.push(group(id, name));
+            status.groups.push(group(id, name, mode));
         }
         let history = History::default();
         Self { map, status, history }
@@ -39,8 +39,8 @@ impl Recording {
     pub(crate) fn with_leaderless(mut self) -> Self {
         let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
         self.map.add_keyspace("carts", options).unwrap();
-        let mut carts = group(3, "carts");
-        (carts.epoch, carts.primary) = (0, 0);
+        let mut carts = group(3, "carts", Mode::Leaderless);
+        (carts.epoch, carts.primary, carts.write_quorum) = (0, None, 2);
         for replica in &mut carts.replicas {
             // These times are normal between two rounds of repair.
             (replica.role, replica.silent_ms, replica.lag_ms) = (v1::Role::Peer.into(), 3_000, 6_000);
@@ -55,7 +55,7 @@ impl Recording {
         self.status.nodes[index].reachable = false;
         for group in &mut self.status.groups {
             group.replicas[index].reachable = false;
-            group.ready &= group.primary != node;
+            group.ready &= group.primary != Some(node);
         }
         self
     }
@@ -77,7 +77,7 @@ impl Recording {
     }
 }
 
-fn group(id: u64, keyspace: &str) -> wire::Group {
+fn group(id: u64, keyspace: &str, mode: Mode) -> wire::Group {
     let replica = |node| wire::Replica {
         node,
         role: if node == 1 { v1::Role::Primary } else { v1::Role::Backup }.into(),
@@ -87,8 +87,9 @@ fn group(id: u64, keyspace: &str) -> wire::Group {
     wire::Group {
         id,
         keyspace: keyspace.to_owned(),
+        mode: v1::Mode::from(mode).into(),
         epoch: 1,
-        primary: 1,
+        primary: Some(1),
         in_sync: vec![1, 2, 3],
         replicas: (1..=3).map(replica).collect(),
         ready: true,

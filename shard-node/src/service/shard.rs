@@ -20,14 +20,13 @@ use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::trace;
 use fulcrum_api::wire::types::{micros, millis};
 use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::status_response::{Group, Node, Replica};
 use fulcrum_cluster::limits::LARGE_BYTES;
-use fulcrum_replication::PeerStatus;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_types::{
     Answer, Answered, GroupId, GroupRequest, KeyspaceId, Mono, NodeId, RequestError, Role, WriteOutcome,
 };
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -109,10 +108,21 @@ impl internal::shard_server::Shard for ShardService {
         let status = self.context.inquire(Inquiry::Status);
         let ((node, groups), health) = tokio::try_join!(status, self.context.inquire(Inquiry::Health))?;
         let scales = self.context.scales.lock().iter().map(scale_to_wire).collect();
-        let mut status = status_to_wire(node, groups, &health, scales);
-        let problem = self.context.metadata.as_ref().and_then(|own| own.connection_problem());
-        status.metadata_problem = problem.unwrap_or_default();
-        Ok(Response::new(status))
+        let metadata_problem = self.context.metadata.as_ref().and_then(|own| own.connection_problem());
+        let failovers = health.failovers.iter().map(|failover| failover_to_wire(failover, node.node, health.now));
+        let stopped = node.stopped.keys().map(|group| Group {
+            id: group.0,
+            replicas: vec![Replica { node: node.node.0, reachable: true, ..Replica::default() }],
+            ..Group::default()
+        });
+        Ok(Response::new(internal::NodeStatusResponse {
+            node: Some(Node { metadata_problem, ..node_to_wire(&node, &groups, &health) }),
+            groups: groups.iter().map(|group| group_to_wire(group, node.node)).chain(stopped).collect(),
+            failovers: failovers.collect(),
+            commit_waits: health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits)).collect(),
+            scales,
+            in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
+        }))
     }
 
     async fn group_times(
@@ -281,34 +291,17 @@ impl Outbox<internal::Response> {
     }
 }
 
-fn status_to_wire(
-    node: NodeStatus,
-    groups: Vec<GroupStatus>,
-    health: &NodeHealth,
-    scales: Vec<internal::node_status_response::Scale>,
-) -> internal::NodeStatusResponse {
-    let failovers = health.failovers.iter();
-    let failovers = failovers.map(|failover| failover_to_wire(failover, node.node, health.now));
-    let commit_waits = health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits));
-    let working = groups.into_iter().map(replica_to_wire);
-    let stopped = node.stopped.into_iter().map(|(group, stopped)| internal::node_status_response::Replica {
-        group: group.0,
-        stopped,
-        ..Default::default()
-    });
-    internal::NodeStatusResponse {
-        node: node.node.0,
-        boot: node.boot.0,
+fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) -> Node {
+    Node {
+        reachable: true,
+        primaries: groups.iter().filter(|group| group.core.role == Role::Primary).count() as u32,
+        replicas: (groups.len() + node.stopped.len()) as u32,
         map_version: node.map_version.0,
-        replicas: working.chain(stopped).collect(),
         failover_pauses: Some(node.failover_pauses.into()),
         disk: node.disk.map(|disk| v1::DiskSpace { free_bytes: disk.free, size_bytes: disk.size }),
-        failovers: failovers.collect(),
         disk_healthy: Some(health.disk_healthy),
         invalid_aborts: health.invalid_aborts,
-        commit_waits: commit_waits.collect(),
-        scales,
-        metadata_problem: String::new(),
+        ..Node::default()
     }
 }
 
@@ -325,7 +318,7 @@ fn scale_to_wire((keyspace, scale): (&KeyspaceId, &ScaleProgress)) -> internal::
             phase: progress.phase.name().to_owned(),
             examined: progress.examined,
             rate_limit: progress.rate_limit,
-            waiting: progress.waiting.clone().unwrap_or_default(),
+            waiting: progress.waiting.clone(),
             waiting_ms: progress.waiting.as_ref().map(|_| micros(progress.waiting_for) / 1000),
         }),
     }
@@ -345,40 +338,41 @@ fn failover_to_wire(failover: &PastFailover, node: NodeId, now: Mono) -> v1::Fai
     }
 }
 
-fn replica_to_wire(status: GroupStatus) -> internal::node_status_response::Replica {
-    let core = status.core;
-    internal::node_status_response::Replica {
-        group: status.group.0,
+/// Describes a group as its replica on `node` sees it.
+fn group_to_wire(status: &GroupStatus, node: NodeId) -> Group {
+    let core = &status.core;
+    let own = Replica {
+        node: node.0,
+        reachable: true,
         role: v1::Role::from(core.role).into(),
         epoch: core.epoch.0,
-        config_version: core.version.0,
-        primary: core.primary.map_or(0, |node| node.0),
-        ready: core.ready,
-        needs_forced_start: core.needs_forced_start,
         last_index: core.last.index.0,
         commit_index: core.commit.0,
         applied_index: core.applied.0,
         staleness_us: core.staleness.map(micros),
-        in_sync: core.configuration.in_sync.iter().map(|member| member.node.0).collect(),
-        peers: core.peers.iter().map(peer_to_wire).collect(),
-        lease_left_us: micros(core.lease_left.unwrap_or(Duration::ZERO)),
-        stopped: String::new(),
         keys: status.size.keys,
         data_bytes: status.size.bytes,
         traffic: (status.traffic != Default::default()).then(|| (&status.traffic).into()),
-        missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
-        waits_for: core.waits_for.iter().map(|node| node.0).collect(),
-        in_doubt_ms: millis(status.transactions.oldest),
-    }
-}
-
-fn peer_to_wire(peer: &PeerStatus) -> internal::node_status_response::Peer {
-    internal::node_status_response::Peer {
+        ..Replica::default()
+    };
+    let peers = core.peers.iter().map(|peer| Replica {
         node: peer.node.0,
         lag_entries: peer.lag_entries,
         lag_ms: millis(peer.lag),
         silent_ms: millis(peer.silent_for),
-        in_sync: peer.in_sync,
-        snapshot: peer.snapshot,
+        ..Replica::default()
+    });
+    Group {
+        id: status.group.0,
+        epoch: core.epoch.0,
+        config_version: core.version.0,
+        primary: core.primary.map(|node| node.0),
+        in_sync: core.configuration.in_sync.iter().map(|member| member.node.0).collect(),
+        replicas: peers.chain([own]).collect(),
+        ready: core.ready,
+        needs_forced_start: core.needs_forced_start,
+        missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
+        waits_for: core.waits_for.iter().map(|node| node.0).collect(),
+        ..Group::default()
     }
 }

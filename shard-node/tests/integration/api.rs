@@ -187,8 +187,7 @@ async fn an_async_failover_records_the_lost_writes() {
     let mut kv = cluster.kv(primary).await;
     eventually!("replication has caught up", {
         let status = cluster.status(primary).await;
-        let replica = status.replicas.first()?;
-        replica.peers.iter().all(|peer| peer.lag_entries == 0).then_some(())
+        status.groups.first()?.replicas.iter().all(|replica| replica.lag_entries == 0).then_some(())
     });
     for other in &others {
         cluster.network.partition_between(primary.into(), (*other).into());

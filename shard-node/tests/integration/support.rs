@@ -113,7 +113,7 @@ impl Cluster {
         eventually!("all replicas are in sync", {
             for node in self.nodes.keys() {
                 let status = self.status(*node).await;
-                if status.replicas.iter().any(|replica| replica.ready && replica.in_sync == all) {
+                if status.groups.iter().any(|group| group.ready && group.in_sync == all) {
                     return Some(());
                 }
             }

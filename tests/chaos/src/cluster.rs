@@ -49,7 +49,7 @@ impl Cluster {
     /// # Errors
     /// The cluster rejects the setting.
     pub async fn keep_primaries(&self) -> Result<()> {
-        let change = PlacementChange { rebalance_interval: Some(Duration::ZERO), ..PlacementChange::default() };
+        let change = PlacementChange { rebalance_interval_ms: Some(0), ..PlacementChange::default() };
         let changed = self.client.admin().placement(change).await;
         changed.context("cannot disable load balancing of primaries")?;
         Ok(())

@@ -298,7 +298,7 @@ impl FaultInjector<'_> {
         let status = self.admin.status(None).await.context("cannot read the cluster status")?;
         let ours = status.groups.iter().filter(|group| self.keyspaces.contains(&group.keyspace));
         let ours: Vec<_> = ours.collect();
-        let led = |node: NodeId| ours.iter().filter(move |group| group.primary == Some(node));
+        let led = |node: NodeId| ours.iter().filter(move |group| group.primary == Some(node.0));
         let modes = |node| led(node).map(|group| group.mode).collect::<BTreeSet<_>>().len();
         let mut up = Vec::new();
         for member in self.backend.members() {
@@ -316,8 +316,8 @@ impl FaultInjector<'_> {
         };
         let node = node.with_context(|| format!("no running node can be the target: {target}"))?;
         let groups: BTreeSet<GroupId> = match target {
-            FaultTarget::Nodes => ours.iter().map(|group| group.id).collect(),
-            _ => led(node).map(|group| group.id).collect(),
+            FaultTarget::Nodes => ours.iter().map(|group| GroupId(group.id)).collect(),
+            _ => led(node).map(|group| GroupId(group.id)).collect(),
         };
         if target == FaultTarget::Primary && groups.is_empty() {
             bail!("no running node leads a group");

@@ -178,7 +178,7 @@ pub async fn run(
     if let Ok(health) = &health {
         outcome.whole_after_ms = millis(health.took);
         outcome.certified = health.certificates.iter().map(|one| one.acknowledged_lost).sum();
-        let after: BTreeMap<GroupId, u64> = health.status.groups.iter().map(|g| (g.id, g.epoch.0)).collect();
+        let after: BTreeMap<GroupId, u64> = health.status.groups.iter().map(|g| (GroupId(g.id), g.epoch)).collect();
         let changes = after.iter().map(|(group, epoch)| epoch - epochs_before.get(group).copied().unwrap_or(*epoch));
         outcome.failovers = changes.sum();
         for ground in &grounds.all {
@@ -220,7 +220,7 @@ fn prefixed(prefix: &str, check: Check) -> Check {
 async fn epochs(cluster: &Cluster, keyspaces: &[String]) -> Result<BTreeMap<GroupId, u64>> {
     let status = cluster.client.admin().status(None).await.context("cannot read the cluster status")?;
     let ours = status.groups.iter().filter(|group| keyspaces.contains(&group.keyspace));
-    Ok(ours.map(|group| (group.id, group.epoch.0)).collect())
+    Ok(ours.map(|group| (GroupId(group.id), group.epoch)).collect())
 }
 
 #[derive(Default)]
@@ -384,7 +384,7 @@ async fn judge_keyspace(
 /// Returns the groups of keyspace `name` in which the primary has lost its disk.
 fn gone(injected: &[InjectedFault], health: &ClusterHealth, name: &str) -> BTreeSet<GroupId> {
     let ours = health.status.groups.iter().filter(|group| group.keyspace == name);
-    let ours: BTreeSet<GroupId> = ours.map(|group| group.id).collect();
+    let ours: BTreeSet<GroupId> = ours.map(|group| GroupId(group.id)).collect();
     let lost = injected.iter().filter(|injected| injected.fault == Fault::LoseDisk);
     lost.flat_map(|injected| injected.led.intersection(&ours).copied()).collect()
 }

@@ -87,6 +87,31 @@ impl From<KeyspaceSpec> for v1::KeyspaceSpec {
     }
 }
 
+/// Sets every option that applies to the mode.
+impl From<&KeyspaceOptions> for v1::KeyspaceSpec {
+    fn from(options: &KeyspaceOptions) -> Self {
+        let is_leaderless = !options.mode.is_ordered();
+        Self {
+            mode: Some(options.mode.to_string()),
+            replication_factor: Some(options.replication_factor),
+            groups: Some(options.groups),
+            default_level: Some(options.default_level.to_string()),
+            fsync: Some(options.fsync.to_string()),
+            min_in_sync: (!is_leaderless).then_some(options.min_in_sync),
+            delimiter: options.delimiter.map(String::from),
+            idempotency_retention_ms: Some(millis(options.idempotency_retention)),
+            tombstone_retention_ms: Some(millis(options.tombstone_retention)),
+            heartbeat_ms: Some(millis(options.timing.heartbeat)),
+            lease_ms: Some(millis(options.timing.lease)),
+            grace_ms: Some(millis(options.timing.grace)),
+            wait_after_restart: Some(options.wait_after_restart),
+            conflicts: is_leaderless.then(|| options.conflicts.to_string()),
+            write_quorum: is_leaderless.then_some(options.write_quorum),
+            read_quorum: is_leaderless.then_some(options.read_quorum),
+        }
+    }
+}
+
 impl From<v1::KeyspaceSpec> for KeyspaceSpec {
     fn from(wire: v1::KeyspaceSpec) -> Self {
         let ms = |value: Option<u64>| value.map(Duration::from_millis);

@@ -40,13 +40,14 @@ pub(super) fn surviving_logs(
     }
     let mut logs = BTreeMap::new();
     for group in status.groups.iter().filter(|group| group.keyspace == keyspace) {
-        let mut starts = first_seen.remove(&group.id).unwrap_or_default();
+        let id = GroupId(group.id);
+        let mut starts = first_seen.remove(&id).unwrap_or_default();
         starts.remove(&Epoch::ZERO);
         // The first known epoch starts at the beginning of the log.
         if let Some(mut first) = starts.first_entry() {
             *first.get_mut() = Index(1);
         }
-        for certificate in certificates.iter().filter(|c| c.group == group.id) {
+        for certificate in certificates.iter().filter(|c| c.group == id) {
             // After an unverified election, only the holder of the lost entries writes a certificate.
             let common = certificate.common.filter(|_| certificate.acknowledged_lost > 0);
             if let Some(end) = certificate.promotion.or(common) {
@@ -54,8 +55,8 @@ pub(super) fn surviving_logs(
             }
         }
         let last = group.replicas.iter().map(|replica| replica.last_index).max();
-        let log = SurvivingLog { starts, last: last.unwrap_or_default() };
-        logs.insert(group.id, log);
+        let log = SurvivingLog { starts, last: Index(last.unwrap_or(0)) };
+        logs.insert(id, log);
     }
     logs
 }

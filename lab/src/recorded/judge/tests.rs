@@ -4,53 +4,22 @@ use super::*;
 use crate::recorded::health::problem_of;
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
 use fulcrum_client::{ClusterStatus, GroupStatus, ReplicaStatus};
-use fulcrum_types::{
-    ConfigVersion, DataSize, Epoch, GroupId, Index, LogPosition, MapVersion, NodeId, Role, StalenessBasis,
-};
+use fulcrum_types::{GroupId, Index, LogPosition, NodeId, Role, StalenessBasis};
 use std::time::Duration;
 
 const GROUP: GroupId = GroupId(1);
 
-fn status(mode: Mode) -> ClusterStatus {
-    let replica = |node| ReplicaStatus {
-        node: NodeId(node),
-        role: Some(Role::Backup),
-        epoch: Epoch(2),
-        last_index: Index(9),
-        commit_index: Index(9),
-        applied_index: Index(9),
-        lag_entries: 0,
-        lag: Duration::ZERO,
-        staleness: None,
-        reachable: true,
-        data: DataSize::default(),
-        traffic: fulcrum_client::Traffic::default(),
-    };
+fn status() -> ClusterStatus {
+    let replica = |node| ReplicaStatus { node, last_index: 9, applied_index: 9, ..ReplicaStatus::default() };
     let group = GroupStatus {
-        id: GROUP,
+        id: GROUP.0,
         keyspace: "k".to_owned(),
-        mode,
-        slots: 1024,
-        epoch: Epoch(2),
-        config_version: ConfigVersion(2),
-        primary: Some(NodeId(2)),
-        in_sync: vec![NodeId(1), NodeId(2)],
+        in_sync: vec![1, 2],
         replicas: vec![replica(1), replica(2)],
         ready: true,
-        needs_forced_start: false,
-        missing_voters: Vec::new(),
-        waits_for: Vec::new(),
-        retired: false,
+        ..GroupStatus::default()
     };
-    ClusterStatus {
-        cluster_id: "c".to_owned(),
-        map_version: MapVersion(1),
-        nodes: Vec::new(),
-        groups: vec![group],
-        placement: None,
-        metadata_rollback: None,
-        unreadable_keyspaces: Vec::new(),
-    }
+    ClusterStatus { groups: vec![group], ..ClusterStatus::default() }
 }
 
 fn facts(epoch: u64, index: u64) -> Facts {
@@ -90,8 +59,7 @@ fn finals(of: &[u64]) -> BTreeMap<Bytes, Seen> {
 }
 
 fn judged(history: &History, finals: BTreeMap<Bytes, Seen>) -> KeyspaceChecks {
-    let health =
-        ClusterHealth { status: status(Mode::Sync), certificates: Vec::new(), problem: None, took: Duration::ZERO };
+    let health = ClusterHealth { status: status(), certificates: Vec::new(), problem: None, took: Duration::ZERO };
     keyspace("k", Mode::Sync, history, &finals, &health)
 }
 
@@ -132,9 +100,9 @@ fn a_stale_read_is_not_linearizable() {
 
 #[test]
 fn a_group_without_a_primary_or_with_a_lagging_replica_is_not_healthy() {
-    let mut status = status(Mode::Sync);
+    let mut status = status();
     assert_eq!(problem_of(&status), None);
-    status.groups[0].replicas[0].applied_index = Index(8);
+    status.groups[0].replicas[0].applied_index = 8;
     assert!(problem_of(&status).unwrap().contains("behind"));
     status.groups[0].ready = false;
     assert!(problem_of(&status).unwrap().contains("no serving primary"));

@@ -1,10 +1,10 @@
-//! Converts a status response to nodes, groups and keyspaces, and decides which groups accept writes.
+//! Decides which groups of a status response accept writes, and sums the groups of each keyspace.
 
-use crate::console::model::{Certificate, Disk, Group, GroupState, Keyspace, Node, Quorums, Replica};
-use fulcrum_api::wire::types::{millis, role};
-use fulcrum_api::wire::v1::{StatusResponse, status_response as wire};
+use crate::console::model::{Certificate, Group, GroupState, Keyspace, Node, Quorums, Replica};
+use fulcrum_api::wire::types::millis;
+use fulcrum_api::wire::v1::{Role, StatusResponse, status_response as wire};
 use fulcrum_cluster::{ClusterMap, KeyspaceOptions};
-use fulcrum_types::{GroupId, Mode, Role};
+use fulcrum_types::{GroupId, Mode};
 use std::collections::BTreeMap;
 
 /// The read levels that the key browser offers, strongest first.
@@ -25,23 +25,8 @@ impl ClusterTracker {
     pub(crate) fn nodes(&mut self, status: &StatusResponse, now_ms: u64) -> Vec<Node> {
         let down = status.nodes.iter().filter(|node| !node.reachable);
         self.down_since = since(&self.down_since, down.map(|node| node.id), now_ms);
-        let node = |node: &wire::Node| Node {
-            id: node.id,
-            address: node.address.clone(),
-            zone: node.zone.clone(),
-            reachable: node.reachable,
-            error: node.error.clone(),
-            leased: status.placement.is_some().then_some(node.leased),
-            metadata_problem: node.metadata_problem.clone(),
-            draining: node.draining,
-            primaries: node.primaries,
-            replicas: node.replicas,
-            disk: node.disk.map(|disk| Disk { free_bytes: disk.free_bytes, size_bytes: disk.size_bytes }),
-            disk_healthy: node.disk_healthy,
-            commit_waits: node.commit_waits,
-            invalid_aborts: node.invalid_aborts,
-            down_since_ms: self.down_since.get(&node.id).copied(),
-        };
+        let node =
+            |node: &wire::Node| Node { status: node.clone(), down_since_ms: self.down_since.get(&node.id).copied() };
         status.nodes.iter().map(node).collect()
     }
 
@@ -67,41 +52,21 @@ fn since(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64
 }
 
 fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
-    let quorums =
-        (!options.mode.is_ordered()).then_some(Quorums { write: options.write_quorum, read: options.read_quorum });
-    let silent_from = quorums.map_or(millis(options.timing.lease / 2), |_| PEER_SILENT_MS);
+    let silent_from = if wire.is_leaderless() { PEER_SILENT_MS } else { millis(options.timing.lease / 2) };
+    let (state, blocked_by) = state(wire, options);
     let replica = |replica: &wire::Replica| Replica {
-        node: replica.node,
-        reachable: replica.reachable,
-        role: role(replica.role).ok().filter(|_| replica.reachable).map(Role::name),
-        epoch: replica.epoch,
-        commit_index: replica.commit_index,
-        lag_entries: replica.lag_entries,
-        lag_ms: replica.lag_ms,
+        status: wire::Replica { silent_ms: 0, staleness_us: None, traffic: None, ..*replica },
         silent: replica.silent_ms >= silent_from,
     };
-    // As in `fulcrum status`, the size is that of the primary, or else of the most advanced replica.
-    let reachable = wire.replicas.iter().filter(|replica| replica.reachable);
-    let newest = reachable.max_by_key(|replica| (replica.node == wire.primary, replica.applied_index, replica.keys));
-    let (state, waits_for) = state(wire, options);
     Group {
-        id: wire.id,
-        keyspace: wire.keyspace.clone(),
-        mode: options.mode.name(),
-        epoch: wire.epoch,
-        primary: (wire.primary != 0).then_some(wire.primary),
-        ready: wire.ready,
-        in_sync: wire.in_sync.clone(),
-        missing_voters: wire.missing_voters.clone(),
-        needs_forced_start: wire.needs_forced_start,
-        quorums,
+        status: wire::Group { replicas: Vec::new(), ..wire.clone() },
+        replicas: wire.replicas.iter().map(replica).collect(),
+        data: wire.data(),
+        quorums: wire.is_leaderless().then_some(Quorums { write: wire.write_quorum, read: wire.read_quorum }),
         writable: state == GroupState::Ok,
         state,
-        waits_for,
+        blocked_by,
         paused_since_ms: None,
-        keys: newest.map_or(0, |replica| replica.keys),
-        bytes: newest.map_or(0, |replica| replica.data_bytes),
-        replicas: wire.replicas.iter().map(replica).collect(),
         wanted: options.replication_factor as usize,
     }
 }
@@ -115,8 +80,7 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
     let lease = millis(options.timing.lease);
     let blocks_from = if options.mode.may_lose_writes() { lease } else { lease / 2 };
     let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= blocks_from);
-    let silent = silent.map(|replica| replica.node);
-    let silent: Vec<u64> = silent.filter(|node| group.in_sync.contains(node)).collect();
+    let silent: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
     let tolerated = match options.mode.is_voting() {
         true => group.in_sync.len().saturating_sub(1) / 2,
         false => 0,
@@ -141,7 +105,7 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
 fn leaderless_state(group: &wire::Group, write_quorum: u32) -> GroupState {
     let serving = group.replicas.iter().filter(|replica| {
         let is_heard = write_quorum == 1 || replica.silent_ms < PEER_SILENT_MS;
-        replica.reachable && role(replica.role).is_ok_and(|role| role == Role::Peer) && is_heard
+        replica.reachable && replica.role() == Role::Peer && is_heard
     });
     match serving.count() >= write_quorum as usize {
         true => GroupState::Ok,
@@ -172,8 +136,8 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
                     Mode::Leaderless => LEADERLESS_LEVELS,
                     mode => &LEVELS[usize::from(!mode.is_strict())..],
                 },
-                keys: groups.iter().map(|group| group.keys).sum(),
-                bytes: groups.iter().map(|group| group.bytes).sum(),
+                keys: groups.iter().map(|group| group.data.keys).sum(),
+                bytes: groups.iter().map(|group| group.data.bytes).sum(),
                 lost: losses().map(|one| one.acknowledged_lost).sum(),
                 lost_unknown: losses().any(|one| !one.extent_known),
                 scale: None,

@@ -80,18 +80,11 @@ impl History {
                 let failover = self.failovers.get(&(wire.group, wire.new_epoch));
                 let unreported = failover.filter(|_| !wire.extent_known);
                 Certificate {
-                    group: wire.group,
-                    keyspace: wire.keyspace.clone(),
-                    old_epoch: wire.old_epoch,
-                    new_epoch: wire.new_epoch,
+                    status: wire.clone(),
                     at_ms: failover.map(|(at_ms, _)| *at_ms),
-                    extent_known: wire.extent_known,
                     waits_for: unreported.and_then(|(_, failover)| old_primary(failover)),
-                    acknowledged_lost: wire.acknowledged_lost,
-                    never_acknowledged: wire.never_acknowledged,
                     command: (wire.acknowledged_lost > 0 && !wire.closed)
                         .then(|| format!("fulcrum failover replay g{}", wire.group)),
-                    closed: wire.closed,
                 }
             })
             .collect();

@@ -24,13 +24,18 @@ impl SlotTracker {
         let known = std::mem::take(&mut self.waiting_since);
         let mut traffic: BTreeMap<&str, Vec<Traffic>> = BTreeMap::new();
         for group in &status.groups {
-            let reported = group.replicas.iter().filter_map(|replica| replica.traffic.as_ref());
-            traffic.entry(&group.keyspace).or_default().extend(reported.map(Traffic::from));
+            traffic.entry(&group.keyspace).or_default().push(group.traffic());
         }
         for keyspace in keyspaces {
             let name = &keyspace.name;
             keyspace.hot_slots = hot_slots(&Traffic::sum(traffic.get(name.as_str()).into_iter().flatten()));
-            keyspace.scale = scales.iter().find(|report| report.keyspace == *name).and_then(scale);
+            keyspace.scale = scales.iter().find(|report| report.keyspace == *name).and_then(|report| {
+                Some(Scale {
+                    report: report.clone(),
+                    waiting: report.moves.first()?.waiting().to_owned(),
+                    waiting_ms: 0,
+                })
+            });
             if let Some(scale) = keyspace.scale.as_mut().filter(|scale| !scale.waiting.is_empty()) {
                 let since = known.get(name).copied().unwrap_or(now_ms);
                 scale.waiting_ms = now_ms.saturating_sub(since);
@@ -38,19 +43,6 @@ impl SlotTracker {
             }
         }
     }
-}
-
-fn scale(report: &Report) -> Option<Scale> {
-    let plan = report.scale.as_ref()?;
-    Some(Scale {
-        from_groups: plan.from_groups,
-        to_groups: plan.to_groups,
-        cancelled: plan.cancelled,
-        done: report.done,
-        time_left_ms: report.time_left_ms,
-        waiting: report.moves.first()?.waiting.clone(),
-        waiting_ms: 0,
-    })
 }
 
 fn hot_slots(traffic: &Traffic) -> Vec<HotSlot> {

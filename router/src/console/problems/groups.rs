@@ -4,6 +4,7 @@ use super::Severity::{Critical, Warning};
 use super::{Problem, counted, names};
 use crate::console::model::{Group, GroupState, Keyspace};
 use crate::console::view::View;
+use fulcrum_api::wire::v1::Mode;
 
 /// Lag from which a replica counts as behind.
 const LAG_MS: u64 = 5_000;
@@ -62,7 +63,7 @@ fn no_majority(_: &View<'_>, groups: &[&Group]) -> Problem {
 }
 
 fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
-    let needs_store = groups.iter().any(|group| matches!(group.mode, "sync" | "async"));
+    let needs_store = groups.iter().any(|group| matches!(group.mode(), Mode::Sync | Mode::Async));
     let effect = if groups.iter().any(|group| group.epoch > 0 && group.live_in_sync() == 0) {
         "Writes and linearizable reads wait until an in-sync replica is back."
     } else if needs_store && !view.snapshot.cluster.metadata {
@@ -87,7 +88,7 @@ fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
 }
 
 fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
-    let silent = names('n', groups.iter().flat_map(|group| group.waits_for.clone()));
+    let silent = names('n', groups.iter().flat_map(|group| group.blocked_by.clone()));
     let what = format!("Writes to {} wait for {silent}.", group_names(groups));
     let effect = match view.snapshot.cluster.metadata {
         true => {
@@ -108,7 +109,7 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
     let same = |group: &&Group| (group.live_in_sync(), group.wanted) == (live, wanted);
     let least = if groups.iter().all(same) { "" } else { "as few as " };
     let what = format!("{} {least}{live} of {wanted} replicas in sync.", have(&groups));
-    let has_spare = |group: &&Group| group.quorums.is_some_and(|of| group.live_in_sync() > of.write as usize);
+    let has_spare = |group: &&Group| group.is_leaderless() && group.live_in_sync() > group.write_quorum as usize;
     let effect = match groups.iter().all(has_spare) {
         true => "Writes continue, with fewer copies.",
         false => "Writes continue, but one more failure can stop them.",
@@ -120,7 +121,7 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
 pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
     let problem = |node: u64| {
         let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
-        let groups = matching(view, |group| group.quorums.is_none() && lag(group) > LAG_MS)?;
+        let groups = matching(view, |group| !group.is_leaderless() && lag(group) > LAG_MS)?;
         let seconds = groups.iter().map(|group| lag(group)).max()? / 1000;
         let what = format!("n{node} is {seconds} s behind in {}.", counted(groups.len() as u64, "group"));
         let effect = "Reads from these replicas can return old values until they have caught up.";
@@ -135,7 +136,7 @@ pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
 pub(super) fn repair_backlogs(view: &View<'_>) -> Vec<Problem> {
     let problem = |node: u64| {
         let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
-        let groups = matching(view, |group| group.quorums.is_some() && lag(group) > BACKLOG_MS)?;
+        let groups = matching(view, |group| group.is_leaderless() && lag(group) > BACKLOG_MS)?;
         let replicas = groups.iter().filter_map(|group| group.replica(node));
         let writes = counted(replicas.map(|replica| replica.lag_entries).sum(), "write");
         let what = format!("n{node} lacks {writes} of {}.", group_names(&groups));
@@ -169,7 +170,7 @@ pub(super) fn slow_replica(view: &View<'_>) -> Option<Problem> {
     };
     let follows = |group: &Group| group.primary != Some(node) && group.in_sync.contains(&node);
     let groups = matching(view, |group| {
-        group.mode == "sync" && group.writable && follows(group) && write_ms(group) >= SLOW_WRITE_MS
+        group.mode() == Mode::Sync && group.writable && follows(group) && write_ms(group) >= SLOW_WRITE_MS
     })?;
     let median = groups.iter().map(|group| write_ms(group)).fold(0.0, f64::max);
     let what = format!("Writes to sync keyspaces wait for the slow node n{node}.");

@@ -79,7 +79,7 @@ pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
             false => problem,
         });
     }
-    if !view.snapshot.metadata_rollback.is_empty() {
+    if view.snapshot.metadata_rollback.is_some() {
         let what = "The metadata store was restored from an older state.";
         let effect = "Keyspaces, tokens and placement cannot change until it is repaired.";
         problems.push(Problem::new("metadata-rolled-back", Critical, what, effect).command("fulcrum metadata repair"));
@@ -96,7 +96,7 @@ pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
 
 /// One problem for all nodes without their own connection to a metadata store that answers this router.
 fn disconnected(view: &View<'_>) -> Option<Problem> {
-    let affected = view.snapshot.nodes.iter().filter(|node| !node.metadata_problem.is_empty());
+    let affected = view.snapshot.nodes.iter().filter(|node| node.metadata_problem.is_some());
     let nodes: Vec<u64> = affected.map(|node| node.id).collect();
     (view.snapshot.cluster.metadata && !nodes.is_empty()).then(|| {
         let what = format!("{} cannot reach the metadata store.", names('n', nodes.clone()));

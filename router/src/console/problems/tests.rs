@@ -1,7 +1,7 @@
 //! Tests of the problems and the headline.
 
 use super::*;
-use crate::console::model::{Buckets, Cost, Disk, Outcomes, Rejections, Snapshot};
+use crate::console::model::{Buckets, Cost, Outcomes, Rejections, Snapshot};
 use crate::console::poll::slots::SlotTracker;
 use crate::console::runbooks;
 use crate::console::testing::{Recording, certificate, failover};
@@ -42,7 +42,7 @@ fn a_dead_primary_is_reported_before_its_node_and_the_effect_names_a_missing_sto
 #[test]
 fn a_relayed_node_is_a_problem_unless_the_store_is_down() {
     let mut recording = Recording::healthy();
-    recording.status.nodes[1].metadata_problem = "no connection to etcd (relayed by 127.0.0.1:7401)".to_owned();
+    recording.status.nodes[1].metadata_problem = Some("no connection to etcd (relayed by 127.0.0.1:7401)".to_owned());
     let mut snapshot = recording.snapshot();
     assert_eq!(look(&snapshot).1[0].what, "n2 cannot reach the metadata store.");
     snapshot.cluster.metadata = false;
@@ -156,10 +156,10 @@ fn the_slowest_node_is_a_problem_only_if_sync_writes_are_slow() {
 #[test]
 fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
     let mut snapshot = Recording::healthy().snapshot();
-    snapshot.metadata_rollback = "restored".to_owned();
-    let node = &mut snapshot.nodes[1];
+    snapshot.metadata_rollback = Some("restored".to_owned());
+    let node = &mut snapshot.nodes[1].status;
     (node.disk_healthy, node.invalid_aborts) = (Some(false), 1);
-    node.disk = Some(Disk { free_bytes: 14, size_bytes: 100 });
+    node.disk = Some(fulcrum_api::wire::v1::DiskSpace { free_bytes: 14, size_bytes: 100 });
     let traffic = &mut snapshot.traffic;
     (traffic.receipts_violated, traffic.tokens_unreadable) = (1, true);
     traffic.tls_expires = Some(Recording::NOW_MS / 1000 + 13 * 86_400);
@@ -184,7 +184,7 @@ fn a_move_is_a_problem_once_it_has_waited_for_5_seconds_without_a_break() {
         let report = Report {
             keyspace: "orders".to_owned(),
             scale: Some(Default::default()),
-            moves: vec![Move { waiting: waiting.to_owned(), ..Move::default() }],
+            moves: vec![Move { waiting: (!waiting.is_empty()).then(|| waiting.to_owned()), ..Move::default() }],
             ..Report::default()
         };
         let mut snapshot = recording.snapshot();

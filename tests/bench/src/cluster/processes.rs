@@ -67,7 +67,7 @@ impl Processes {
 async fn connect_to_complete_cluster(config: &Config, count: u32) -> Result<Client> {
     let client = Client::connect(config.clone()).await?;
     let nodes = client.admin().status(None).await?.nodes;
-    let ready = nodes.iter().filter(|node| node.leased && node.unreachable.is_none()).count();
+    let ready = nodes.iter().filter(|node| node.leased() && node.reachable).count();
     ensure!(ready == count as usize, "{ready} of {count} shard-nodes are ready");
     Ok(client)
 }

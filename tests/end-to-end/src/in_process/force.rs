@@ -6,7 +6,7 @@ use fulcrum_client::{Client, Error, GroupPrimary, GroupStatus, Level};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
 use fulcrum_test_support::eventually;
-use fulcrum_types::{Mode, NodeId};
+use fulcrum_types::{GroupId, Mode, NodeId};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -43,7 +43,7 @@ async fn force_until(
     node: NodeId,
     expected: impl Fn(&Result<GroupPrimary, Error>) -> bool,
 ) -> Result<GroupPrimary, Error> {
-    let (id, begun) = (group(client).await.id, Instant::now());
+    let (id, begun) = (GroupId(group(client).await.id), Instant::now());
     loop {
         let result = client.admin().force_start(id, node).await;
         if expected(&result) {
@@ -69,26 +69,26 @@ fn refused_with(reason: &'static str) -> impl Fn(&Result<GroupPrimary, Error>) -
 async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
     let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(3)).await;
     let users = client.keyspace("users");
-    let primary = group(&client).await.primary.unwrap();
+    let primary = NodeId(group(&client).await.primary.unwrap());
     let others: Vec<NodeId> = cluster.nodes().filter(|node| *node != primary).collect();
     for node in &others {
         cluster.crash_node(*node).await;
     }
-    until("only the primary in sync", &client, |group| group.in_sync == [primary]).await;
+    until("only the primary in sync", &client, |group| group.in_sync == [primary.0]).await;
     cluster.crash_node(primary).await;
     for node in &others {
         cluster.restart_node(*node).await.unwrap();
     }
 
-    let id = group(&client).await.id;
+    let id = GroupId(group(&client).await.id);
     let early = client.admin().force_start(id, others[0]).await.unwrap_err().to_string();
     assert!(early.contains("was not started") && early.contains("can elect a primary"), "{early}");
     let led = force_until(&client, others[0], Result::is_ok).await.unwrap();
-    assert_eq!(led.node, others[0]);
+    assert_eq!(NodeId(led.node), others[0]);
     assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
     users.put("k", "2").await.unwrap();
     let report = client.admin().failover_report(None, false).await.unwrap();
-    assert!(report.certificates.iter().any(|loss| loss.new_epoch == led.epoch), "{report:?}");
+    assert!(report.certificates.iter().any(|loss| loss.new_epoch.0 == led.epoch), "{report:?}");
 
     cluster.restart_node(primary).await.unwrap();
     until("all in sync again", &client, |group| group.in_sync.len() == 3).await;
@@ -101,14 +101,14 @@ async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
     // The node lease is long, because a live node on a busy machine could fail to renew a shorter one.
     let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(8)).await;
     let users = client.keyspace("users");
-    let primary = group(&client).await.primary.unwrap();
+    let primary = NodeId(group(&client).await.primary.unwrap());
     let others: Vec<NodeId> = cluster.nodes().filter(|node| *node != primary).collect();
     let (behind, ahead) = (others[0], others[1]);
     cluster.crash_node(behind).await;
     until("two in sync", &client, |group| group.in_sync.len() == 2).await;
     users.put("k", "2").await.unwrap();
     cluster.crash_node(ahead).await;
-    until("only the primary in sync", &client, |group| group.in_sync == [primary]).await;
+    until("only the primary in sync", &client, |group| group.in_sync == [primary.0]).await;
     cluster.crash_node(primary).await;
     cluster.silence_node(ahead);
     cluster.restart_node(ahead).await.unwrap();
@@ -121,14 +121,14 @@ async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
     force_until(&client, behind, longer_log).await.unwrap_err();
     cluster.crash_node(ahead).await;
     let led = force_until(&client, behind, Result::is_ok).await.unwrap();
-    assert_eq!(led.node, behind);
+    assert_eq!(NodeId(led.node), behind);
     cluster.stop().await;
 }
 
 /// Starts a `raft` group and crashes all nodes except the primary. Returns the primary and the crashed nodes.
 async fn without_majority() -> (LocalCluster, Client, NodeId, Vec<NodeId>) {
     let (mut cluster, client) = start(Mode::Raft, Duration::from_secs(3)).await;
-    let left = group(&client).await.primary.unwrap();
+    let left = NodeId(group(&client).await.primary.unwrap());
     let gone: Vec<NodeId> = cluster.nodes().filter(|node| *node != left).collect();
     for node in &gone {
         cluster.crash_node(*node).await;
@@ -155,7 +155,7 @@ async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
     assert!(read.to_string().contains("no majority of the voters"), "{read}");
     assert!(begun.elapsed() < FAILS_WITHIN, "{:?}", begun.elapsed());
     assert!(users.clone().at(Level::Eventual).get("k").await.unwrap().value.is_some());
-    until("missing voters", &client, |group| group.missing_voters == gone).await;
+    until("missing voters", &client, |group| group.missing_voters.iter().eq(gone.iter().map(|node| &node.0))).await;
 
     cluster.restart_node(gone[0]).await.unwrap();
     until("a majority again", &client, |group| group.ready).await;
@@ -170,9 +170,9 @@ async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
     // The forced start succeeds only after the crashed nodes' leases have expired and the primary has noticed that it
     // lost its majority.
     let led = force_until(&client, left, Result::is_ok).await.unwrap();
-    assert_eq!(led.node, left);
+    assert_eq!(NodeId(led.node), left);
     let report = client.admin().failover_report(None, false).await.unwrap();
-    assert!(report.certificates.iter().any(|loss| loss.new_epoch == led.epoch), "{report:?}");
+    assert!(report.certificates.iter().any(|loss| loss.new_epoch.0 == led.epoch), "{report:?}");
 
     for node in gone {
         cluster.restart_node(node).await.unwrap();

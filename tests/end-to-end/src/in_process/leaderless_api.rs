@@ -284,7 +284,7 @@ async fn the_router_avoids_a_silent_node_and_reports_a_missing_quorum() {
     world.cluster.crash_node(preferred).await;
     assert_eq!(texts(&ok(world.kv.get(timed(get("n"))).await).value), ["4"]);
     let status = world.status().await;
-    assert_eq!((status.ready, status.primary, status.write_quorum), (true, 0, 2));
+    assert_eq!((status.ready, status.primary, status.write_quorum), (true, None, 2));
     world.cluster.crash_node(second).await;
     let (reachable, required) = (1, 2);
     let no_quorum = RequestError::NoQuorum { reachable, required };

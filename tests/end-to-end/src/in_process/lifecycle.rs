@@ -28,7 +28,7 @@ async fn data_survives_a_node_crash_and_a_cluster_restart() {
     users.put("before", "1").await.unwrap();
 
     let status = client_one.admin().status(None).await.unwrap();
-    let victim = status.groups[0].primary.unwrap();
+    let victim = NodeId(status.groups[0].primary.unwrap());
     assert!(cluster.crash_node(victim).await);
     assert!(!cluster.crash_node(victim).await, "the node is already down");
     assert!(cluster.node_address(victim).is_none());
@@ -96,7 +96,7 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
         assert!(after.ready, "the new primary serves requests");
         led = Some(now);
     }
-    let same = client.admin().promote(group, led.map(|led| led.node)).await.unwrap();
+    let same = client.admin().promote(group, led.map(|led| NodeId(led.node))).await.unwrap();
     assert_eq!(Some(same), led, "the node is already the primary");
     assert_eq!(cluster.stop().await, []);
 }

@@ -19,11 +19,11 @@ async fn common_primary(client: &Client) -> (NodeId, BTreeSet<GroupId>) {
     loop {
         let groups = client.admin().status(None).await.unwrap().groups;
         let in_sync = groups.iter().all(|group| group.in_sync.len() as u64 == NODES);
-        let led_by = |node: NodeId| groups.iter().filter(move |group| group.primary == Some(node));
-        let modes_of = |node: NodeId| led_by(node).map(|group| group.mode).collect::<BTreeSet<Mode>>();
+        let led_by = |node: NodeId| groups.iter().filter(move |group| group.primary == Some(node.0));
+        let modes_of = |node: NodeId| led_by(node).map(|group| group.mode).collect::<BTreeSet<_>>();
         let common = (1..=NODES).map(NodeId).find(|node| modes_of(*node).len() == MODES.len());
         if let Some(node) = common.filter(|_| in_sync) {
-            return (node, led_by(node).map(|group| group.id).collect());
+            return (node, led_by(node).map(|group| GroupId(group.id)).collect());
         }
         assert!(began.elapsed() < TIMEOUT, "no node leads groups of all modes: {groups:?}");
         sleep(Duration::from_millis(50)).await;

@@ -127,7 +127,7 @@ impl Ledger {
 
 /// The primary of the first group of `cache`.
 async fn first_primary(world: &World) -> Option<NodeId> {
-    world.client.admin().status(Some("cache")).await.unwrap().groups[0].primary
+    world.client.admin().status(Some("cache")).await.unwrap().groups[0].primary.map(NodeId)
 }
 
 #[tokio::test]

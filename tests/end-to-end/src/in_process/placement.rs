@@ -114,7 +114,7 @@ async fn lose_and_drain_nodes(mode: &str) {
     until(&cluster, "back", |c| c.is_alive(victim)).await;
     eventually!("the node is back without replicas", {
         let status = client.admin().status(None).await.unwrap();
-        status.nodes.iter().any(|node| node.id == victim && node.unreachable.is_none() && node.replicas == 0)
+        status.nodes.iter().any(|node| node.id == victim.0 && node.reachable && node.replicas == 0)
     });
     tokio::time::sleep(Duration::from_secs(1)).await;
     let settled = cluster_state(&cluster).await;

@@ -102,7 +102,7 @@ async fn an_older_copy_of_a_backup_does_not_become_primary() {
     let users = client.keyspace("users");
     write(&users, 0).await;
     until_in_sync(&client).await;
-    let primary = client.admin().status(None).await.unwrap().groups[0].primary.unwrap();
+    let primary = client.admin().status(None).await.unwrap().groups[0].primary.map(NodeId).unwrap();
     // Pick the backup that would take over first in a failover.
     let backup = (1..=NODES).map(NodeId).find(|node| *node != primary).unwrap();
     cluster.crash_node(backup).await;

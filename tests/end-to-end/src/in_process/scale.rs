@@ -229,7 +229,7 @@ async fn an_emptied_group_is_removed_and_its_sessions_continue() {
     admin.scale_keyspace("brief", 3).await.unwrap();
     eventually!("the group is removed", {
         let groups = admin.status(Some("brief")).await.unwrap().groups;
-        groups.iter().all(|group| group.id != last)
+        groups.iter().all(|group| group.id != last.0)
     });
     let shown = admin.show_keyspace("brief").await.unwrap();
     assert_eq!((shown.options.groups, shown.groups.len(), shown.retired.len()), (3, 3, 0));

@@ -89,7 +89,7 @@ impl Scene {
     pub async fn primary(&self, group: GroupId) -> NodeId {
         eventually!("the group has a primary", {
             let groups = self.client.admin().status(Some(NAME)).await.unwrap().groups;
-            groups.iter().find(|status| status.id == group && status.ready)?.primary
+            groups.iter().find(|status| status.id == group.0 && status.ready)?.primary.map(NodeId)
         })
     }
 
@@ -141,7 +141,7 @@ impl Scene {
         });
         eventually!("the router has the map", {
             let status = self.client.admin().status(Some(NAME)).await.unwrap();
-            status.map_version >= version
+            status.map_version >= version.0
         });
     }
 

@@ -43,13 +43,13 @@ async fn a_scale_needs_enough_live_nodes_but_not_all_of_them() {
     rejected(admin.scale_keyspace("missing", 2).await, &["missing"]);
 
     let group = admin.status(Some(NAME)).await.unwrap().groups.remove(0);
-    let away = *group.in_sync.iter().find(|node| Some(**node) != group.primary).unwrap();
-    let holds_none = |node: &NodeId| !group.in_sync.contains(node);
+    let away = NodeId(*group.in_sync.iter().find(|node| Some(**node) != group.primary).unwrap());
+    let holds_none = |node: &NodeId| !group.in_sync.contains(&node.0);
     let spare = scene.cluster.nodes().find(holds_none).unwrap();
     assert!(scene.cluster.crash_node(away).await && scene.cluster.crash_node(spare).await);
     eventually!("the leases of both nodes have expired", {
         let nodes = admin.status(None).await.unwrap().nodes;
-        nodes.iter().filter(|node| node.leased).count() == 2
+        nodes.iter().filter(|node| node.leased()).count() == 2
     });
     rejected(admin.scale_keyspace(NAME, 2).await, &["needs 3 nodes", "only 2", "start more nodes"]);
     assert_eq!((scene.map().await.groups().len(), scene.slots().await), (1, before));
@@ -79,7 +79,7 @@ async fn a_second_scale_is_rejected_and_a_cancel_keeps_the_moved_slots() {
     partition(&scene, false);
     scene.scaled(2).await;
     assert!(scene.slots().await == at_cancel, "slots have moved after the cancel");
-    let report = admin.list_moves(Some(NAME)).await.unwrap().remove(0).scale;
+    let report = admin.list_moves(Some(NAME)).await.unwrap().remove(0).scale();
     assert!(report.cancelled && report.slots_moved < planned, "{report:?}");
     assert_eq!(report.slots_moved as usize, moved(&before, &at_cancel).len());
 

@@ -1,7 +1,7 @@
 //! Watches through a real router and real nodes, compared with the acknowledged writes.
 
 use crate::in_process::support::{connect, create};
-use fulcrum_client::{ChangeKind, Client, Condition, WatchEvent, WatchEvents};
+use fulcrum_client::{ChangeKind, Client, Condition, NodeId, WatchEvent, WatchEvents};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
@@ -216,7 +216,7 @@ async fn a_watch_continues_without_gaps_after_failovers() {
             acknowledged.push((key, written.version().unwrap().0));
         }
         let status = client.admin().status(None).await.unwrap();
-        let victim = status.groups[round % 2].primary.unwrap();
+        let victim = NodeId(status.groups[round % 2].primary.unwrap());
         assert!(cluster.crash_node(victim).await);
         let key = format!("after{round}");
         let written = keys.put(key.as_str(), "x").await.unwrap();

@@ -55,15 +55,15 @@ pub(super) async fn run(
     let until_copied = format!("{megabytes:.0} MB in {copied:.1} s, from the first page to the first decided batch");
     let whole = format!("all slots moved after {switched:.1} s, old keys deleted after {cleaned:.1} s");
     let shared = format!("{REPLICAS} replicas share the disk, and each writes a byte at least twice");
-    let pauses = &scaled.report.pauses;
-    let others = format!("p50 {:.1} ms, max {:.1} ms", ms(pauses.p50), ms(pauses.max));
+    let pauses = scaled.report.pauses.unwrap_or_default();
+    let others = format!("p50 {:.1} ms, max {:.1} ms", ms(pauses.p50_us), ms(pauses.max_us));
     let goal = Bar::AtLeast(GOAL_MB_PER_SECOND.min(limit.floor()));
     let mut rows = vec![
         Row::new("disk", disk, "MB/s", "sequential writes, fdatasync every 2 MiB".into()),
         Row::new("limit of the disk", limit, "MB/s", shared),
         Row::new("copy", megabytes / copied, "MB/s", until_copied).bar(goal),
         Row::new("whole scale", megabytes / cleaned, "MB/s", whole),
-        Row::new("slot pause, p99", ms(pauses.p99), "ms", others).bar(Bar::AtMost(50.0)),
+        Row::new("slot pause, p99", ms(pauses.p99_us), "ms", others).bar(Bar::AtMost(50.0)),
         Row::new("wrong rows", wrong as f64, "", format!("{keys} keys of {size} bytes")).bar(Bar::AtMost(0.0)),
     ];
     rows.extend(written.map(|written| {

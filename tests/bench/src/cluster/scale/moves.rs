@@ -3,7 +3,7 @@
 use crate::cluster::processes::Processes;
 use anyhow::{Context, Result, bail, ensure};
 use fulcrum_api::wire::{map, v1};
-use fulcrum_client::{GroupId, GroupStatus, NodeId, ScaleReport};
+use fulcrum_client::{GroupStatus, NodeId, ScaleReport};
 use fulcrum_cluster::SlotTable;
 use fulcrum_types::{SLOTS, Slot, SlotSet};
 use std::time::Duration;
@@ -133,7 +133,7 @@ async fn supervise(processes: &mut Processes, request: ScaleRequest, begun: Inst
             // Every third kill hits the destination.
             let group = if kills % 3 == 2 { current.to } else { current.from };
             if let Some(node) = victim(&groups, group) {
-                eprintln!("  killing {node}, the primary of {group}");
+                eprintln!("  killing {node}, the primary of g{group}");
                 processes.kill_and_restart(node)?;
                 kills += 1;
                 next_kill = request.kill_every.map(|every| now + every);
@@ -144,8 +144,8 @@ async fn supervise(processes: &mut Processes, request: ScaleRequest, begun: Inst
 
 /// Returns the primary of a group. Returns `None` while any replica is recovering, because a second failure could then
 /// exceed what the replication tolerates.
-fn victim(groups: &[GroupStatus], of: GroupId) -> Option<NodeId> {
-    let primary = groups.iter().find(|group| group.id == of)?.primary;
+fn victim(groups: &[GroupStatus], of: u64) -> Option<NodeId> {
+    let primary = groups.iter().find(|group| group.id == of)?.primary.map(NodeId);
     primary.filter(|_| groups.iter().all(is_healthy))
 }
 

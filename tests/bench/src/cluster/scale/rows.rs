@@ -7,7 +7,7 @@ use crate::load::{Load, with_latencies};
 use crate::report::{Bar, Row};
 use fulcrum_types::Slot;
 use std::ops::Range;
-use std::time::Duration;
+
 use tokio::time::Instant;
 
 /// The rows of one scale. `around` contains the baselines before and after it. Goals for latency apply only if no
@@ -20,17 +20,17 @@ pub(super) fn of_scale(name: &str, scaled: &Scaled, around: &[Range<Instant>], o
     };
     let (seconds, report) = ((scaled.ended - scaled.begun).as_secs_f64(), &scaled.report);
     let moved = format!("{} slots, {} primaries killed", scaled.slots().len(), scaled.kills);
-    let (megabytes, pauses) = (report.bytes as f64 / 1e6, &report.pauses);
+    let (megabytes, pauses) = (report.bytes as f64 / 1e6, report.pauses.unwrap_or_default());
     let copied = format!("{} keys, {:.1} MB/s", report.keys, megabytes / seconds);
-    let (batches, longest) = (format!("{} batches", pauses.count), format!("max {:.0} ms", ms(pauses.max)));
+    let (batches, longest) = (format!("{} batches", pauses.count), format!("max {:.0} ms", ms(pauses.max_us)));
     let held = summary(held_writes(scaled, &observed.writes));
     let mut rows = vec![row("time", seconds, "s", moved)];
     // A killed node loses the figures of its drivers.
     if scaled.kills == 0 {
         rows.extend([
             row("copied", megabytes, "MB", copied),
-            goal(row("slot pause, p50", ms(pauses.p50), "ms", batches), 50.0),
-            goal(row("slot pause, p99", ms(pauses.p99), "ms", longest), 150.0),
+            goal(row("slot pause, p50", ms(pauses.p50_us), "ms", batches), 50.0),
+            goal(row("slot pause, p99", ms(pauses.p99_us), "ms", longest), 150.0),
         ]);
     }
     rows.push(goal(row("held writes, p99", held.p99_us / 1e3, "ms", describe(&held)), 150.0));
@@ -62,9 +62,9 @@ fn held_writes<'a>(scaled: &'a Scaled, writes: &'a [(Slot, Sample)]) -> impl Ite
     held.map(|(_, write)| write)
 }
 
-/// Converts a duration to milliseconds.
-pub(super) fn ms(time: Duration) -> f64 {
-    time.as_secs_f64() * 1e3
+/// Converts microseconds to milliseconds.
+pub(super) fn ms(micros: u64) -> f64 {
+    micros as f64 / 1e3
 }
 
 fn summary<'a>(samples: impl Iterator<Item = &'a Sample>) -> Load {

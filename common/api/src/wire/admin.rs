@@ -1,0 +1,69 @@
+//! Methods of the messages for operators, and the parts of their JSON that `build.rs` cannot derive.
+
+use super::v1::list_moves_response::Report;
+use super::v1::status_response::{Group, Replica};
+use super::{types, v1};
+use fulcrum_types::{DataSize, Mode, Role, Traffic};
+use serde::{Serialize, Serializer};
+use std::fmt;
+
+impl Group {
+    /// Whether the group has neither a primary nor a log.
+    #[must_use]
+    pub fn is_leaderless(&self) -> bool {
+        self.mode() == v1::Mode::Leaderless
+    }
+
+    /// The amount of data that the primary has applied. If the primary did not answer, the most advanced reachable
+    /// replica counts instead.
+    #[must_use]
+    pub fn data(&self) -> DataSize {
+        let order = |replica: &&Replica| (Some(replica.node) == self.primary, replica.applied_index, replica.keys);
+        let newest = self.replicas.iter().filter(|replica| replica.reachable).max_by_key(order);
+        newest.map(Replica::data).unwrap_or_default()
+    }
+
+    /// The requests that the reachable replicas have served recently.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        let reported = self.replicas.iter().flat_map(|replica| &replica.traffic);
+        Traffic::sum(&reported.map(Traffic::from).collect::<Vec<_>>())
+    }
+}
+
+impl Replica {
+    /// The amount of data that the replica has applied.
+    #[must_use]
+    pub fn data(&self) -> DataSize {
+        DataSize { keys: self.keys, bytes: self.data_bytes }
+    }
+}
+
+impl Report {
+    /// The scale whose progress this is.
+    #[must_use]
+    pub fn scale(&self) -> v1::Scale {
+        self.scale.unwrap_or_default()
+    }
+}
+
+/// Formats a right as `keyspace:right`.
+impl fmt::Display for v1::TokenRight {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.keyspace, self.right)
+    }
+}
+
+impl Serialize for v1::TokenRight {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+pub(crate) fn mode_name<S: Serializer>(mode: &i32, serializer: S) -> Result<S::Ok, S::Error> {
+    types::mode(*mode).ok().map(Mode::name).serialize(serializer)
+}
+
+pub(crate) fn role_name<S: Serializer>(role: &i32, serializer: S) -> Result<S::Ok, S::Error> {
+    types::role(*role).ok().map(Role::name).serialize(serializer)
+}
