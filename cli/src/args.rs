@@ -15,20 +15,17 @@ mod scenarios;
 mod token;
 mod txn;
 
-pub use backup::{BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
-pub use cert::{CertCommand, CertDevArgs};
-pub use cluster::{
-    FailoverCommand, KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceScaleArgs, MetadataCommand,
-    MoveCommand, ReplayArgs, StatusArgs,
-};
-pub use files::{ExportArgs, ImportArgs};
-pub use keys::{CasArgs, CausalArgs, DeleteArgs, GetArgs, IncrementArgs, OutcomeArgs, PutArgs, ScanArgs, WatchArgs};
-pub use lab::{LabArgs, TradeoffArgs};
-pub use placement::{NodeCommand, PlacementCommand, PlacementSetArgs};
-pub use processes::{BenchArgs, DemoArgs, DevArgs};
-pub use scenarios::{LabCommand, LabRunArgs};
-pub use token::{Generated, TokenCommand, TokenCreateArgs};
-pub use txn::{TxnCommand, TxnListArgs, TxnResolveArgs, TxnRunArgs, TxnShowArgs, TxnState};
+pub use backup::*;
+pub use cert::*;
+pub use cluster::*;
+pub use files::*;
+pub use keys::*;
+pub use lab::*;
+pub use placement::*;
+pub use processes::*;
+pub use scenarios::*;
+pub use token::*;
+pub use txn::*;
 
 use crate::exit::EXIT_CODES;
 use crate::value::Encoding;

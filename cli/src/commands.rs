@@ -18,12 +18,8 @@ pub mod status;
 pub mod token;
 pub mod tradeoff;
 
-pub mod cas;
-pub mod delete;
 pub mod get;
-pub mod increment;
 pub mod outcome;
-pub mod put;
 pub mod scan;
 pub mod txn;
 pub mod watch;
@@ -33,4 +29,4 @@ pub mod export;
 pub mod import;
 
 mod hot_slots;
-mod written;
+pub mod write;

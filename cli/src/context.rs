@@ -1,17 +1,17 @@
 //! State shared by all commands: global options, client, session file and output functions.
 
 use crate::args::{CausalArgs, Global, KeyArgs, Output, ReadArgs};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::follow;
 use crate::output_file;
 use crate::render::{Paint, json_text, read_receipt_line, write_receipt_line};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{Client, Config, Get, Keyspace, Scan, Session, Tls, Token};
+use fulcrum_client::{Client, Config, Get, Keyspace, Scan, Session, Tls, Token, Write};
 use fulcrum_types::Receipt;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Read, Write as _};
 use std::path::{Path, PathBuf};
 
 /// Result of a command.
@@ -49,11 +49,8 @@ impl Context {
             .encrypted(config.deadline(self.global.deadline))?
             .trace_parent(follow::current)
             .token_in_clear(self.global.token_in_clear);
-        let config = match self.token()? {
-            Some(token) => config.token(token),
-            None => config,
-        };
-        Client::connect(config).await.map_err(|error| CliError::client("cannot connect", &error))
+        let config = self.token()?.into_iter().fold(config, Config::token);
+        Client::connect(config).await.or_fail("cannot connect")
     }
 
     /// Returns the authentication token from the token file, if one is configured, else from the environment.
@@ -62,7 +59,7 @@ impl Context {
             Some(path) => Token::from_file(path).map(Some),
             None => Token::from_env(),
         };
-        token.map_err(|error| CliError::client("cannot use the token", &error))
+        token.or_fail("cannot use the token")
     }
 
     /// Applies the encryption options.
@@ -88,18 +85,14 @@ impl Context {
         if let Some(name) = &global.tls_server_name {
             tls = tls.server_name(name);
         }
-        config.tls(tls).map_err(|error| CliError::client("cannot set up encryption", &error))
+        config.tls(tls).or_fail("cannot set up encryption")
     }
 
     /// Returns a client handle for the keyspace `name`, and the session file. If a session file is configured, the
     /// handle uses the session stored in that file.
     pub async fn keyspace(&self, name: &str) -> Result<(Keyspace, SessionFile), CliError> {
         let (client, file) = self.client_in_session().await?;
-        let keyspace = client.keyspace(name);
-        let keyspace = match &file.session {
-            Some(session) => keyspace.in_session(session),
-            None => keyspace,
-        };
+        let keyspace = file.session.iter().fold(client.keyspace(name), Keyspace::in_session);
         Ok((keyspace, file))
     }
 
@@ -111,15 +104,15 @@ impl Context {
 
     /// Writes a JSON document to standard output. See [`json_text`].
     pub fn print_json(&self, value: &Value) -> Result<(), CliError> {
-        print(&format!("{}\n", json_text(value, true)))
+        print(format!("{}\n", json_text(value, true)))
     }
 
     /// Prints the result of a command that has succeeded: `result` with `-o json`, and otherwise `text`.
-    pub fn show(&self, result: impl Serialize, text: impl AsRef<str>) -> CommandResult {
+    pub fn show(&self, result: impl Serialize, text: impl AsRef<[u8]>) -> CommandResult {
         if self.json() {
             self.print_json(&json!(result))?;
         } else {
-            print(text.as_ref())?;
+            print(text)?;
         }
         Ok(Exit::Ok)
     }
@@ -146,11 +139,13 @@ impl Context {
 }
 
 /// Writes to standard output. A closed pipe is not an error, as in `fulcrum scan | head`.
-pub fn print(text: &str) -> Result<(), CliError> {
+pub fn print(text: impl AsRef<[u8]>) -> Result<(), CliError> {
     let mut output = io::stdout().lock();
-    let written = output.write_all(text.as_bytes()).and_then(|()| output.flush());
+    let written = output.write_all(text.as_ref()).and_then(|()| output.flush());
     match written {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(output_failed(error)),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(CliError::file("cannot write to standard output", error))
+        }
         _ => Ok(()),
     }
 }
@@ -161,16 +156,9 @@ pub fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-fn output_failed(error: impl ToString) -> CliError {
-    CliError::file("cannot write to standard output", error)
-}
-
 /// Applies the consistency levels from the command line to a read.
 pub fn at_levels<'a>(get: Get<'a>, read: &ReadArgs) -> Get<'a> {
-    let get = match read.level {
-        Some(level) => get.at(level),
-        None => get,
-    };
+    let get = read.level.into_iter().fold(get, Get::at);
     let get = read.read_quorum.into_iter().fold(get, Get::quorum);
     read.accept.iter().fold(get, |get, level| get.or_at(*level))
 }
@@ -184,8 +172,8 @@ pub fn scan_at_levels(scan: Scan, read: &ReadArgs) -> Scan {
 
 impl CausalArgs {
     /// Applies these options to a put or delete.
-    pub fn apply<'a>(&self, write: fulcrum_client::Write<'a>) -> fulcrum_client::Write<'a> {
-        let write = self.write_quorum.into_iter().fold(write, fulcrum_client::Write::quorum);
+    pub fn apply<'a>(&self, write: Write<'a>) -> Write<'a> {
+        let write = self.write_quorum.into_iter().fold(write, Write::quorum);
         match &self.context {
             Some(context) => write.context(context.clone()),
             None if self.blind => write.blind(),
@@ -197,9 +185,7 @@ impl CausalArgs {
 impl KeyArgs {
     /// Decodes the key.
     pub fn bytes(&self) -> Result<Bytes, CliError> {
-        let encoding = if self.hex_key { Encoding::Hex } else { Encoding::Text };
-        let key = encoding.decode(&self.key);
-        key.map(Bytes::from).map_err(|why| CliError::usage(format!("invalid key '{}'", self.key), why))
+        key_from(&self.key, self.hex_key)
     }
 
     /// Describes the key and its keyspace, for messages.
@@ -207,6 +193,12 @@ impl KeyArgs {
     pub fn named(&self) -> String {
         format!("'{}' in '{}'", self.key, self.keyspace)
     }
+}
+
+/// Decodes a key from the command line.
+pub fn key_from(text: &str, is_hex: bool) -> Result<Bytes, CliError> {
+    let encoding = if is_hex { Encoding::Hex } else { Encoding::Text };
+    encoding.decode(text).map(Bytes::from).map_err(|why| CliError::usage(format!("invalid key '{text}'"), why))
 }
 
 /// Decodes a value from the command line, or reads it from standard input if the argument is `-`.
@@ -217,8 +209,7 @@ pub fn value_from(text: &str, encoding: Encoding) -> Result<Bytes, CliError> {
     }
     let mut read = Vec::new();
     let limit = 4 * fulcrum_cluster::limits::MAX_VALUE_BYTES as u64;
-    let result = io::stdin().lock().take(limit).read_to_end(&mut read);
-    result.map_err(|error| CliError::file("cannot read standard input", error))?;
+    io::stdin().lock().take(limit).read_to_end(&mut read).or_fail("cannot read standard input")?;
     if encoding == Encoding::Text {
         return Ok(read.into());
     }
@@ -264,7 +255,7 @@ impl SessionFile {
             return Ok(());
         };
         output_file::write(path, (session.export() + "\n").as_bytes(), None)
-            .map_err(|error| CliError::file(format!("cannot write the session file {}", path.display()), error))
+            .or_fail(format!("cannot write the session file {}", path.display()))
     }
 }
 

@@ -4,7 +4,8 @@ use fulcrum_client::Error;
 use fulcrum_metadata::error::StartError;
 use fulcrum_types::{AbortCause, ErrorAction, RequestError};
 use serde_json::{Value, json};
-use std::fmt;
+use std::{fmt, io};
+use tokio::task::JoinError;
 
 /// Exit codes. Their meaning does not change between releases.
 ///
@@ -102,8 +103,7 @@ impl CliError {
         }
     }
 
-    /// Creates the error for a failed request to change the cluster. If the outcome is unknown, the remedy suggests the
-    /// command `shown_by`, which shows whether the change was applied.
+    /// Creates the error for a failed request to change the cluster. See [`OrFailChange`].
     #[must_use]
     pub fn change(what: impl Into<String>, error: &Error, shown_by: &str) -> Self {
         let failure = Self::client(what, error);
@@ -154,6 +154,43 @@ impl fmt::Display for CliError {
 }
 
 impl std::error::Error for CliError {}
+
+/// Turns the error of a request, a file operation or a task into a [`CliError`].
+pub trait OrFail<T> {
+    /// `what` says what failed, for example "cannot list keyspaces".
+    fn or_fail(self, what: impl Into<String>) -> Result<T, CliError>;
+}
+
+impl<T> OrFail<T> for Result<T, Error> {
+    fn or_fail(self, what: impl Into<String>) -> Result<T, CliError> {
+        self.map_err(|error| CliError::client(what, &error))
+    }
+}
+
+impl<T> OrFail<T> for io::Result<T> {
+    fn or_fail(self, what: impl Into<String>) -> Result<T, CliError> {
+        self.map_err(|error| CliError::file(what, error))
+    }
+}
+
+impl<T> OrFail<T> for Result<T, JoinError> {
+    fn or_fail(self, what: impl Into<String>) -> Result<T, CliError> {
+        self.map_err(|error| CliError::file(what, error))
+    }
+}
+
+/// Turns the error of a request that changes the cluster into a [`CliError`].
+pub trait OrFailChange<T> {
+    /// If the outcome is unknown, the remedy suggests the command `shown_by`, which shows whether the change was
+    /// applied.
+    fn or_fail_change(self, what: impl Into<String>, shown_by: &str) -> Result<T, CliError>;
+}
+
+impl<T> OrFailChange<T> for Result<T, Error> {
+    fn or_fail_change(self, what: impl Into<String>, shown_by: &str) -> Result<T, CliError> {
+        self.map_err(|error| CliError::change(what, &error, shown_by))
+    }
+}
 
 fn exit_of(error: &Error) -> Exit {
     match error {

@@ -36,7 +36,7 @@ pub mod value;
 use args::{Cli, Command, Global, Output};
 use clap::Parser;
 use context::{CommandResult, Context, note};
-use exit::{CliError, Exit};
+use exit::{CliError, Exit, OrFail};
 use fulcrum_server::telemetry::{self, TelemetryConfig};
 use render::Paint;
 use std::process::ExitCode;
@@ -74,10 +74,7 @@ fn report(global: &Global, failure: &CliError) {
 /// Runs the command on a single-threaded runtime. In a gRPC benchmark, this halved the CPU time per request, because
 /// requests never move between threads. The services of `dev` and `demo` have their own threads.
 fn run(cli: Cli) -> CommandResult {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::file("cannot start", error))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().or_fail("cannot start")?;
     let ending = runtime.block_on(dispatch(cli));
     // Do not wait for a thread that is blocked on standard input.
     runtime.shutdown_background();
@@ -104,10 +101,10 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Lab(args) => commands::lab::run(&context, &args).await,
         Command::Tradeoff(args) => commands::tradeoff::run(&context, &args).await,
         Command::Get(args) => commands::get::run(&context, &args).await,
-        Command::Put(args) => commands::put::run(&context, &args).await,
-        Command::Delete(args) => commands::delete::run(&context, &args).await,
-        Command::Cas(args) => commands::cas::run(&context, &args).await,
-        Command::Increment(args) => commands::increment::run(&context, &args).await,
+        Command::Put(args) => commands::write::put(&context, &args).await,
+        Command::Delete(args) => commands::write::delete(&context, &args).await,
+        Command::Cas(args) => commands::write::cas(&context, &args).await,
+        Command::Increment(args) => commands::write::increment(&context, &args).await,
         Command::Scan(args) => commands::scan::run(&context, &args).await,
         Command::Watch(args) => commands::watch::run(&context, &args).await,
         Command::Txn(command) => commands::txn::run(&context, &command).await,

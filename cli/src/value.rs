@@ -1,5 +1,7 @@
 //! Encodings for bytes on the command line and in output: text, hexadecimal, or base64 (RFC 4648).
 
+use crate::render::visible;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use std::fmt::Write;
 
 /// Encoding of bytes as text.
@@ -20,7 +22,7 @@ impl Encoding {
         match self {
             Encoding::Text => Ok(text.as_bytes().to_vec()),
             Encoding::Hex => from_hex(text),
-            Encoding::Base64 => from_base64(text),
+            Encoding::Base64 => BASE64_STANDARD.decode(text).map_err(|error| format!("not base64: {error}")),
         }
     }
 
@@ -30,8 +32,14 @@ impl Encoding {
         match self {
             Encoding::Text => String::from_utf8_lossy(bytes).into_owned(),
             Encoding::Hex => to_hex(bytes),
-            Encoding::Base64 => to_base64(bytes),
+            Encoding::Base64 => BASE64_STANDARD.encode(bytes),
         }
+    }
+
+    /// Like [`Self::encode`], but text has escape sequences for all that could disturb a terminal.
+    #[must_use]
+    pub fn visible(self, bytes: &[u8]) -> String {
+        if self == Encoding::Text { visible(bytes) } else { self.encode(bytes) }
     }
 }
 
@@ -54,45 +62,6 @@ fn from_hex(text: &str) -> Result<Vec<u8>, String> {
     }
     let bytes = digits.chunks_exact(2).map(|pair| (pair[0] * 16 + pair[1]) as u8);
     Ok(bytes.collect())
-}
-
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-
-pub(crate) fn to_base64(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let byte = |at: usize| u32::from(chunk.get(at).copied().unwrap_or(0));
-        let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for place in 0..4 {
-            let letter = ALPHABET[(bits >> (18 - 6 * place)) as usize & 63] as char;
-            text.push(if place <= chunk.len() { letter } else { '=' });
-        }
-    }
-    text
-}
-
-pub(crate) fn from_base64(text: &str) -> Result<Vec<u8>, String> {
-    let body = text.trim_end_matches('=');
-    if text.len() - body.len() > 2 || !text.len().is_multiple_of(4) || body.len() % 4 == 1 {
-        return Err("not base64: the length must be a multiple of 4, with at most two '=' at the end".to_owned());
-    }
-    let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
-    for chunk in body.as_bytes().chunks(4) {
-        let mut bits: u32 = 0;
-        for place in 0..4 {
-            let value = match chunk.get(place) {
-                None => 0,
-                Some(letter) => ALPHABET
-                    .iter()
-                    .position(|known| known == letter)
-                    .ok_or_else(|| format!("not base64: invalid character '{}'", letter.escape_ascii()))?,
-            };
-            bits = bits << 6 | value as u32;
-        }
-        let whole = [(bits >> 16) as u8, (bits >> 8) as u8, bits as u8];
-        bytes.extend_from_slice(&whole[..chunk.len() - 1]);
-    }
-    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -114,7 +114,7 @@ pub fn check(folder: &Path, manifest: Manifest, mut seen: impl FnMut(u64)) -> Re
     }
     for keyspace in &manifest.keyspaces {
         for group in &keyspace.groups {
-            problems.extend(check_group(folder, group, keyspace.settings.is_leaderless(), &mut seen));
+            problems.extend(check_group(folder, group, keyspace.is_leaderless(), &mut seen));
         }
     }
     problems.extend(unlisted_files(folder, &manifest));

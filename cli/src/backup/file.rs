@@ -151,7 +151,7 @@ pub enum Block {
 /// Reads a block. `number` counts from 1 and is used in errors.
 pub fn read(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
     let mut head = [0; BLOCK_HEAD];
-    fill(input, &mut head)?;
+    input.read_exact(&mut head)?;
     let mut fields = &head[..];
     let kind = fields.get_u8();
     let length = fields.get_u32_le() as usize;
@@ -163,7 +163,7 @@ pub fn read(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
         return Err(Damage::Block(number));
     }
     let mut content = vec![0; length];
-    fill(input, &mut content)?;
+    input.read_exact(&mut content)?;
     if checksum(&head[..BLOCK_HEAD - 4], &content) != stored {
         return Err(Damage::Block(number));
     }
@@ -177,11 +177,13 @@ pub fn read(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
     }
 }
 
-fn fill(input: &mut impl Read, buffer: &mut [u8]) -> Result<(), Damage> {
-    input.read_exact(buffer).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => Damage::Short,
-        _ => Damage::Io(error.to_string()),
-    })
+impl From<io::Error> for Damage {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => Damage::Short,
+            _ => Damage::Io(error.to_string()),
+        }
+    }
 }
 
 fn unpack(content: &[u8], records_bytes: usize, count: u32) -> Option<Vec<KeyValueRecord>> {

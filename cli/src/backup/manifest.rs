@@ -1,10 +1,8 @@
 //! The manifest of a backup. It describes the backup and lists all its data files.
 
-use fulcrum_api::config::duration;
-use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec};
+use fulcrum_client::{KeyspaceSpec, v1};
 use fulcrum_types::Mode;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// File name of the manifest.
@@ -12,7 +10,7 @@ pub const MANIFEST: &str = "MANIFEST.json";
 /// File name of the manifest's checksum.
 pub const MANIFEST_SUM: &str = "MANIFEST.sum";
 /// Version of the backup format that this program reads and writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// Description of a backup, stored as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +45,7 @@ pub struct KeyspaceEntry {
     /// Consistency guarantee of the backup for this keyspace, in words.
     pub receipt: String,
     /// Settings of the keyspace.
-    pub settings: KeyspaceSettings,
+    pub settings: v1::KeyspaceSpec,
     /// Number of keys. In all totals of the manifest, a key counts once for each of its siblings.
     pub keys: u64,
     /// Total size of keys and values in bytes.
@@ -92,98 +90,31 @@ pub struct FileEntry {
     pub checksum: String,
 }
 
-/// Settings of a keyspace, in the same text form as on the command line.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[expect(
-    missing_docs,
-    reason = "the fields match the options of `fulcrum keyspace create`, and its help describes them"
-)]
-pub struct KeyspaceSettings {
-    pub mode: String,
-    pub replication_factor: u32,
-    pub groups: u32,
-    pub default_level: String,
-    pub fsync: String,
-    pub min_in_sync: u32,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub conflicts: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub write_quorum: Option<u32>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub read_quorum: Option<u32>,
-    pub delimiter: Option<String>,
-    #[serde(with = "duration")]
-    pub idempotency_retention: Duration,
-    #[serde(with = "duration")]
-    pub tombstone_retention: Duration,
-    #[serde(with = "duration")]
-    pub heartbeat: Duration,
-    #[serde(with = "duration")]
-    pub lease: Duration,
-    #[serde(with = "duration")]
-    pub grace: Duration,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub wait_after_restart: bool,
-}
-
-impl From<&KeyspaceOptions> for KeyspaceSettings {
-    fn from(options: &KeyspaceOptions) -> Self {
-        let is_leaderless = !options.mode.is_ordered();
-        KeyspaceSettings {
-            mode: options.mode.to_string(),
-            replication_factor: options.replication_factor,
-            groups: options.groups,
-            default_level: options.default_level.to_string(),
-            fsync: options.fsync.to_string(),
-            min_in_sync: options.min_in_sync,
-            conflicts: is_leaderless.then(|| options.conflicts.to_string()),
-            write_quorum: is_leaderless.then_some(options.write_quorum),
-            read_quorum: is_leaderless.then_some(options.read_quorum),
-            delimiter: options.delimiter.map(String::from),
-            idempotency_retention: options.idempotency_retention,
-            tombstone_retention: options.tombstone_retention,
-            heartbeat: options.timing.heartbeat,
-            lease: options.timing.lease,
-            grace: options.timing.grace,
-            wait_after_restart: options.wait_after_restart,
-        }
-    }
-}
-
-impl KeyspaceSettings {
+impl KeyspaceEntry {
     /// Whether the keyspace is leaderless. Its data files can then contain several records with the same key.
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
-        self.mode == Mode::Leaderless.name()
+        self.settings.mode() == Mode::Leaderless.name()
     }
 
     /// Returns the specification of a keyspace with these settings. `groups` and `replication_factor` override the
     /// backup's values.
     #[must_use]
     pub fn spec(&self, groups: Option<u32>, replication_factor: Option<u32>) -> KeyspaceSpec {
-        let replicas = replication_factor.unwrap_or(self.replication_factor);
+        let mut spec = KeyspaceSpec::from(self.settings.clone());
+        spec.groups = groups.or(spec.groups);
         // The saved `min_in_sync` and quorums are valid only for the saved replication factor. With another factor, the
         // defaults apply.
-        let is_unchanged = replicas == self.replication_factor;
-        KeyspaceSpec {
-            mode: Some(self.mode.clone()),
-            replication_factor: Some(replicas),
-            groups: Some(groups.unwrap_or(self.groups)),
-            default_level: Some(self.default_level.clone()),
-            fsync: Some(self.fsync.clone()),
-            min_in_sync: (is_unchanged && !self.is_leaderless()).then_some(self.min_in_sync),
-            conflicts: self.conflicts.clone(),
-            write_quorum: self.write_quorum.filter(|_| is_unchanged),
-            read_quorum: self.read_quorum.filter(|_| is_unchanged),
-            delimiter: self.delimiter.clone(),
-            idempotency_retention: Some(self.idempotency_retention),
-            tombstone_retention: Some(self.tombstone_retention),
-            heartbeat: Some(self.heartbeat),
-            lease: Some(self.lease),
-            grace: Some(self.grace),
-            wait_after_restart: Some(self.wait_after_restart),
+        if replication_factor.is_some() && replication_factor != spec.replication_factor {
+            return KeyspaceSpec {
+                replication_factor,
+                min_in_sync: None,
+                write_quorum: None,
+                read_quorum: None,
+                ..spec
+            };
         }
+        spec
     }
 }
 

@@ -43,19 +43,12 @@ impl Read for ChecksummedReader {
     }
 }
 
-fn io_damage(error: &io::Error) -> Damage {
-    match error.kind() {
-        io::ErrorKind::UnexpectedEof => Damage::Short,
-        _ => Damage::Io(error.to_string()),
-    }
-}
-
 impl DataFile {
     /// Opens a data file and checks that its header names this group and file number.
     pub fn open(path: &Path, group: u64, number: u32) -> Result<Self, Damage> {
         let mut input = ChecksummedReader { path: path.to_owned(), file: None, read: 0, hasher: Xxh3::new() };
         let mut head = [0; HEAD];
-        input.read_exact(&mut head).map_err(|error| io_damage(&error))?;
+        input.read_exact(&mut head)?;
         file::check_head(&head, group, number)?;
         Ok(DataFile { input, block: 0, keys: 0, ended: false })
     }
@@ -73,12 +66,7 @@ impl DataFile {
             }
             Block::End(total) if total == self.keys => {
                 self.ended = true;
-                let mut more = [0];
-                match self.input.read(&mut more) {
-                    Ok(0) => Ok(None),
-                    Ok(_) => Err(Damage::Long),
-                    Err(error) => Err(io_damage(&error)),
-                }
+                if self.input.read(&mut [0])? == 0 { Ok(None) } else { Err(Damage::Long) }
             }
             Block::End(_) => Err(Damage::Content(self.block)),
         }

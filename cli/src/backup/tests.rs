@@ -2,9 +2,7 @@
 //! file.
 
 use super::check::{self, Problem};
-use super::manifest::{
-    FORMAT, GroupEntry, KeyspaceEntry, KeyspaceSettings, MANIFEST, MANIFEST_SUM, Manifest, checksum,
-};
+use super::manifest::{FORMAT, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::reader::DataFile;
 use super::writer::{BackupWriter, GroupWriter};
 use super::{KeyValueRecord, file};
@@ -46,7 +44,7 @@ fn manifest(groups: Vec<GroupEntry>) -> Manifest {
         name: "orders".into(),
         id: 1,
         receipt: "one moment".into(),
-        settings: KeyspaceSettings::from(&KeyspaceOptions::default()),
+        settings: (&KeyspaceOptions::default()).into(),
         keys: groups.iter().map(|group| group.keys).sum(),
         bytes: groups.iter().map(|group| group.bytes).sum(),
         groups,

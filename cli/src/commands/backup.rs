@@ -11,7 +11,7 @@ mod versions;
 
 use crate::args::BackupCommand;
 use crate::backup::{Manifest, Problem};
-use crate::context::{CommandResult, Context, print};
+use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
 use fulcrum_client::{Error, Keyspace, Level, Range, Row};
 use futures::{Stream, TryStreamExt};
@@ -55,25 +55,8 @@ fn damaged(folder: &Path, problems: &[Problem]) -> CliError {
     CliError::new(Exit::Failed, "DAMAGED", format!("{} is damaged or not a backup", folder.display()), why)
 }
 
-/// Prints a summary of a backup. The JSON output includes the duration `took`. The closure `words` produces the text
-/// output.
-fn print_summary(
-    context: &Context,
-    manifest: &Manifest,
-    took: Duration,
-    words: impl FnOnce() -> String,
-) -> CommandResult {
-    if context.json() {
-        let mut json = as_json(manifest);
-        json["seconds"] = took.as_secs_f64().into();
-        context.print_json(&json)?;
-    } else {
-        print(&words())?;
-    }
-    Ok(Exit::Ok)
-}
-
-fn as_json(manifest: &Manifest) -> Value {
+/// Prints a summary of a backup: `text`, or JSON that includes the duration `took`.
+fn print_summary(context: &Context, manifest: &Manifest, took: Duration, text: String) -> CommandResult {
     let keyspaces = manifest.keyspaces.iter().map(|keyspace| {
         json!({
             "name": keyspace.name, "keys": keyspace.keys, "bytes": keyspace.bytes,
@@ -81,9 +64,10 @@ fn as_json(manifest: &Manifest) -> Value {
         })
     });
     let size: u64 = manifest.files().map(|(_, _, file)| file.size).sum();
-    json!({
+    let summary = json!({
         "cluster": manifest.cluster_id, "cut": manifest.cut, "begun_at_ms": manifest.begun_at_ms,
         "keys": manifest.keys(), "bytes": manifest.bytes(), "size": size,
-        "keyspaces": keyspaces.collect::<Vec<Value>>(),
-    })
+        "keyspaces": keyspaces.collect::<Vec<Value>>(), "seconds": took.as_secs_f64(),
+    });
+    context.show(summary, text)
 }

@@ -11,8 +11,8 @@ mod report;
 mod worker;
 
 use crate::args::BenchArgs;
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::records::KeyValueRecord;
 use crate::render::{ProgressDisplay, number_of, rate, span};
@@ -35,10 +35,7 @@ pub async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
         fill(&keyspace, args).await?;
     }
     let report = measure(&client, args, args.read.level.unwrap_or(default_level)).await?;
-    match context.json() {
-        true => context.print_json(&report.as_json(args))?,
-        false => print(&report.render(args, context.paint))?,
-    }
+    context.show(report.as_json(args), report.render(args, context.paint))?;
     Ok(if report.answered() == 0 { Exit::Failed } else { Exit::Ok })
 }
 
@@ -53,7 +50,7 @@ async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
         }
         other => other,
     };
-    let info = info.map_err(|error| CliError::client(format!("cannot use keyspace '{}'", args.keyspace), &error))?;
+    let info = info.or_fail(format!("cannot use keyspace '{}'", args.keyspace))?;
     Ok(info.options.default_level)
 }
 
@@ -113,7 +110,7 @@ async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<Benc
     }
     let mut total = Measurements::new();
     while let Some(ended) = workers.join_next().await {
-        let measurements = ended.map_err(|error| CliError::file("a benchmark client failed", error))?;
+        let measurements = ended.or_fail("a benchmark client failed")?;
         progress.add(measurements.operations());
         total.merge(&measurements);
     }

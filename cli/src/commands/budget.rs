@@ -1,7 +1,7 @@
 //! `fulcrum failover budget`: shows the timers that determine how long a failover takes.
 
 use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::exit::{Exit, OrFail};
 use crate::render::{Align, Paint, Table, span};
 use fulcrum_api::wire::types::millis;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
@@ -16,22 +16,22 @@ pub async fn run(context: &Context, keyspace: Option<&str>) -> CommandResult {
         Some(name) => admin.show_keyspace(name).await.map(|one| vec![one]),
         None => admin.list_keyspaces().await,
     };
-    let failed = |error| CliError::client("cannot read the failover budget", &error);
-    let keyspaces = keyspaces.map_err(failed)?;
-    let pauses = pauses_of(&admin.status(keyspace).await.map_err(failed)?);
+    let what = "cannot read the failover budget";
+    let keyspaces = keyspaces.or_fail(what)?;
+    let pauses = pauses_of(&admin.status(keyspace).await.or_fail(what)?);
     if context.json() {
         let budgets = keyspaces.iter().map(|one| as_json(one, pauses));
         context.print_json(&Value::Array(budgets.collect()))?;
         return Ok(Exit::Ok);
     }
     if keyspaces.is_empty() {
-        print("no keyspaces; create one with `fulcrum keyspace create NAME`\n")?;
+        print(super::keyspace::NO_KEYSPACES)?;
         return Ok(Exit::Ok);
     }
     let texts: Vec<String> = keyspaces.iter().map(|one| render(one, context.paint)).collect();
-    print(&texts.join("\n"))?;
+    print(texts.join("\n"))?;
     if keyspaces.iter().any(has_pauses) {
-        print(&format!("\n{}\n", between(pauses)))?;
+        print(format!("\n{}\n", between(pauses)))?;
     }
     note(
         "these times exclude network round trips, fsyncs and compare-and-swaps. The metric \

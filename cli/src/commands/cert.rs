@@ -4,8 +4,8 @@
 //! owner can read the key files. Existing files are overwritten only with `--force`.
 
 use crate::args::{CertCommand, CertDevArgs};
-use crate::context::{CommandResult, Context, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context};
+use crate::exit::{CliError, OrFail};
 use crate::output_file;
 use fulcrum_api::tls::check_server_name;
 use fulcrum_api::{Clock, SystemClock};
@@ -17,7 +17,7 @@ use rcgen::{
 use serde_json::json;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 const OPEN_TO_ALL: u32 = 0o644;
@@ -32,81 +32,72 @@ const HERE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Creates the certificates.
 pub fn run(context: &Context, command: &CertCommand) -> CommandResult {
     let CertCommand::Dev(args) = command;
-    let files = CertificatePaths::of(&args.dir);
-    let made = make(args)?;
-    files.write(&made, args.force)?;
-    match context.json() {
-        true => context.print_json(&json!({
-            "ca": shown(&files.ca.0), "service": shown(&files.service.0), "client": shown(&files.client.0), "names": made.names,
-        }))?,
-        false => print(&usage(&files, &made, args.days))?,
+    let remedy = "use a DNS name or an IP address, without a port";
+    for host in &args.host {
+        check_server_name("--host", Some(host)).map_err(|error| CliError::usage("--host", error).remedy(remedy))?;
     }
-    Ok(Exit::Ok)
+    let mut names = vec![TlsConfig::default().service_name];
+    names.extend(HERE.map(str::to_owned));
+    names.extend(args.host.iter().cloned());
+    let signed =
+        sign_all(&names, args.days).map_err(|error| CliError::usage("cannot create the certificates", error))?;
+    write(args, signed)?;
+    let [ca, service, key, client] =
+        ["ca.pem", "service.pem", "service.key", "client.pem"].map(|file| shown(&args.dir, file));
+    let text = format!(
+        "created 3 certificates in {}, valid for {} days: 'ca' for the authority, 'client' for clients, \
+         'service' for all processes (names: {})\n  \
+         processes: --tls-ca {ca} --tls-cert {service} --tls-key {key}\n  clients:   {}\n",
+        args.dir.display(),
+        args.days,
+        names.join(", "),
+        exports(&args.dir),
+    );
+    context.show(json!({"ca": ca, "service": service, "client": client, "names": names}), text)
 }
 
 /// Returns the TLS configuration for a cluster that uses the files of `fulcrum cert dev` in this directory.
 #[must_use]
 pub fn config_of(dir: &Path) -> TlsConfig {
-    let CertificatePaths { ca, service, .. } = CertificatePaths::of(dir);
-    TlsConfig { cert: Some(service.0), key: Some(service.1), ca: Some(ca.0), ..TlsConfig::default() }
+    let [cert, key, ca] = ["service.pem", "service.key", "ca.pem"].map(|file| Some(dir.join(file)));
+    TlsConfig { cert, key, ca, ..TlsConfig::default() }
 }
 
 /// Returns the shell command that sets the TLS variables for a client.
 #[must_use]
 pub fn exports(dir: &Path) -> String {
-    let CertificatePaths { ca, client, .. } = CertificatePaths::of(dir);
-    let [ca, cert, key] = [&ca.0, &client.0, &client.1].map(|file| shown(file));
+    let [ca, cert, key] = ["ca.pem", "client.pem", "client.key"].map(|file| shown(dir, file));
     format!("export FULCRUM_TLS_CA={ca} FULCRUM_TLS_CERT={cert} FULCRUM_TLS_KEY={key}")
 }
 
-fn shown(file: &Path) -> String {
-    file.display().to_string()
+fn shown(dir: &Path, file: &str) -> String {
+    dir.join(file).display().to_string()
 }
 
-/// Paths of the certificates and their private keys.
-struct CertificatePaths {
-    ca: (PathBuf, PathBuf),
-    service: (PathBuf, PathBuf),
-    client: (PathBuf, PathBuf),
-}
+/// A certificate and its private key, as PEM.
+type PemPair = (String, String);
 
-/// PEM contents of the certificates and their private keys.
-struct CertificateTexts {
-    ca: (String, String),
-    service: (String, String),
-    client: (String, String),
-    names: Vec<String>,
-}
-
-impl CertificatePaths {
-    fn of(dir: &Path) -> Self {
-        let pair = |name: &str| (dir.join(format!("{name}.pem")), dir.join(format!("{name}.key")));
-        Self { ca: pair("ca"), service: pair("service"), client: pair("client") }
+/// Writes the pairs that [`sign_all`] returns.
+fn write(args: &CertDevArgs, signed: [PemPair; 3]) -> Result<(), CliError> {
+    let mut files = Vec::new();
+    for (name, (certificate, key)) in ["ca", "service", "client"].into_iter().zip(signed) {
+        files.push((args.dir.join(format!("{name}.pem")), certificate, OPEN_TO_ALL));
+        files.push((args.dir.join(format!("{name}.key")), key, OWNER_ONLY));
     }
-
-    fn write(&self, made: &CertificateTexts, force: bool) -> Result<(), CliError> {
-        let pairs = [(&self.ca, &made.ca), (&self.service, &made.service), (&self.client, &made.client)];
-        let files = pairs
-            .into_iter()
-            .flat_map(|(files, texts)| [(&files.0, &texts.0, OPEN_TO_ALL), (&files.1, &texts.1, OWNER_ONLY)]);
-        let files: Vec<_> = files.collect();
-        let existing = files.iter().find(|(file, ..)| file.exists());
-        if let Some((file, ..)) = existing.filter(|_| !force) {
-            let what = format!("{} already exists", shown(file));
-            let why =
-                "processes and clients that use the existing certificates would reject new ones; no file was written";
-            return Err(CliError::file(what, why).remedy("use another --dir, or --force to replace the certificates"));
-        }
-        if let Some(dir) = self.ca.0.parent() {
-            let made = DirBuilder::new().recursive(true).mode(FOLDER_OF_OWNER).create(dir);
-            made.map_err(|error| CliError::file(format!("cannot create {}", dir.display()), error))?;
-        }
-        for (file, text, mode) in files {
-            output_file::write(file, text.as_bytes(), Some(mode))
-                .map_err(|error| CliError::file(format!("cannot write {}", shown(file)), error))?;
-        }
-        Ok(())
+    if let Some((file, ..)) = files.iter().find(|(file, ..)| file.exists() && !args.force) {
+        let what = format!("{} already exists", file.display());
+        let why = "processes and clients that use the existing certificates would reject new ones; no file was written";
+        return Err(CliError::file(what, why).remedy("use another --dir, or --force to replace the certificates"));
     }
+    DirBuilder::new()
+        .recursive(true)
+        .mode(FOLDER_OF_OWNER)
+        .create(&args.dir)
+        .or_fail(format!("cannot create {}", args.dir.display()))?;
+    for (file, text, mode) in files {
+        output_file::write(&file, text.as_bytes(), Some(mode)).or_fail(format!("cannot write {}", file.display()))?;
+    }
+    Ok(())
 }
 
 /// Returns certificate parameters with this common name and these alternative names, valid for `days` days.
@@ -119,22 +110,8 @@ fn params(name: &str, names: &[String], days: u64) -> Result<CertificateParams, 
     Ok(params)
 }
 
-fn make(args: &CertDevArgs) -> Result<CertificateTexts, CliError> {
-    let remedy = "use a DNS name or an IP address, without a port";
-    for host in &args.host {
-        check_server_name("--host", Some(host)).map_err(|error| CliError::usage("--host", error).remedy(remedy))?;
-    }
-    let role = TlsConfig::default().service_name;
-    let mut names: Vec<String> = std::iter::once(role).chain(HERE.map(str::to_owned)).collect();
-    names.extend(args.host.iter().cloned());
-    let made = sign_all(&names, args.days);
-    let (ca, service, client) = made.map_err(|error| CliError::usage("cannot create the certificates", error))?;
-    Ok(CertificateTexts { ca, service, client, names })
-}
-
-type PemPair = (String, String);
-
-fn sign_all(names: &[String], days: u64) -> Result<(PemPair, PemPair, PemPair), rcgen::Error> {
+/// Creates the certificates of the authority, of the processes and of the clients.
+fn sign_all(names: &[String], days: u64) -> Result<[PemPair; 3], rcgen::Error> {
     let mut authority = params("Fulcrum development authority", &[], days)?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -152,17 +129,5 @@ fn sign_all(names: &[String], days: u64) -> Result<(PemPair, PemPair, PemPair), 
     let both = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let service = sign("Fulcrum process", names, &both)?;
     let client = sign("Fulcrum client", &["fulcrum-client".to_owned()], &both[1..])?;
-    Ok((ca, service, client))
-}
-
-fn usage(files: &CertificatePaths, made: &CertificateTexts, days: u64) -> String {
-    let dir = files.ca.0.parent().unwrap_or(Path::new(".")).display();
-    let [ca, cert, key] = [&files.ca.0, &files.service.0, &files.service.1].map(|file| shown(file));
-    format!(
-        "created 3 certificates in {dir}, valid for {days} days: 'ca' for the authority, 'client' for clients, \
-         'service' for all processes (names: {})\n  \
-         processes: --tls-ca {ca} --tls-cert {cert} --tls-key {key}\n  clients:   {}\n",
-        made.names.join(", "),
-        exports(files.ca.0.parent().unwrap_or(Path::new("."))),
-    )
+    Ok([ca, service, client])
 }

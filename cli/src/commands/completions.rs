@@ -10,6 +10,6 @@ use clap_complete::{Shell, generate};
 pub fn run(shell: Shell) -> CommandResult {
     let mut script = Vec::new();
     generate(shell, &mut Cli::command(), "fulcrum", &mut script);
-    print(&String::from_utf8_lossy(&script))?;
+    print(script)?;
     Ok(Exit::Ok)
 }

@@ -34,7 +34,7 @@ pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
         note(&format!("\n{report}"));
         context.print_json(&results.as_json())?;
     } else {
-        print(&format!("\n{report}\n"))?;
+        print(format!("\n{report}\n"))?;
     }
     if args.keep {
         story.say(&format!(

@@ -3,14 +3,13 @@
 use crate::args::DevArgs;
 use crate::commands::cert::{config_of, exports};
 use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_metadata::StartError;
 use fulcrum_router::console::{Console, ConsoleOptions, RunningConsole};
 use fulcrum_server::config::check_listen;
 use fulcrum_types::NodeId;
 use serde_json::{Value, json};
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -49,8 +48,8 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
         .await
         .map_err(|error| CliError::start("cannot start the web console", &error))?;
     match context.json() {
-        true => print(&format!("{}\n", as_json(&cluster, &console)))?,
-        false => print(&welcome(context, &cluster, &console, args))?,
+        true => print(format!("{}\n", as_json(&cluster, &console)))?,
+        false => print(welcome(context, &cluster, &console, args))?,
     }
     let result = serve(&mut cluster, &mut stopping).await;
     note("stopping the cluster");
@@ -96,7 +95,7 @@ pub(crate) struct StopSignals {
 
 impl StopSignals {
     pub(crate) fn listen() -> Result<Self, CliError> {
-        let listen = |kind| signal(kind).map_err(|error: io::Error| CliError::file("cannot handle signals", error));
+        let listen = |kind| signal(kind).or_fail("cannot handle signals");
         Ok(StopSignals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 

@@ -7,7 +7,7 @@
 use super::dev::StopSignals;
 use crate::args::ExportArgs;
 use crate::context::{CommandResult, Context, note, scan_at_levels};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
 use crate::render::{ProgressDisplay, number_of, span};
@@ -76,8 +76,8 @@ async fn copy(
 ) -> Result<(u64, u64), CliError> {
     let (mut records, mut siblings) = (0, 0);
     let mut pages = std::pin::pin!(scan.pages());
-    let refused = |error| CliError::client(format!("cannot export '{keyspace}'"), &error);
-    while let Some(page) = pages.try_next().await.map_err(refused)? {
+    let what = format!("cannot export '{keyspace}'");
+    while let Some(page) = pages.try_next().await.or_fail(&what)? {
         let rows = page.rows.len() as u64;
         for row in page.rows {
             siblings += u64::from(row.siblings > 1);
@@ -108,7 +108,7 @@ impl ExportWriter {
         let gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         let name = path.display().to_string();
         let opened = OutputFile::create(path, None).and_then(|file| Ok((file.writer()?, file)));
-        let (output, file) = opened.map_err(|error| CliError::file(format!("cannot write {name}"), error))?;
+        let (output, file) = opened.or_fail(format!("cannot write {name}"))?;
         Ok(ExportWriter { writer: RecordWriter::new(Box::new(output), format, gzip), name, file: Some(file) })
     }
 

@@ -1,13 +1,13 @@
 //! `fulcrum failover`: shows how long failovers take and what they lost, and changes primaries by hand.
 
 use crate::args::FailoverCommand;
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
-use crate::render::{Align, Table, bytes_field};
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::render::{Align, Table, bytes_field, words};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
 use fulcrum_types::{GroupId, Mutation, NodeId};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// Runs a `fulcrum failover` subcommand.
 pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult {
@@ -21,29 +21,28 @@ pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult 
     }
 }
 
-/// Parses the number of a group or node, with or without its letter: `g3` or `3`.
-pub(super) fn number(text: &str, letter: char, what: &str) -> Result<u64, CliError> {
-    let digits = text.strip_prefix(letter).unwrap_or(text);
-    digits
-        .parse()
-        .ok()
-        .filter(|number| *number > 0)
-        .ok_or_else(|| CliError::usage(format!("invalid {what} '{text}'"), format!("use a form such as {letter}3")))
+/// Parses a group, with or without its letter: `g3` or `3`.
+pub(super) fn group_id(text: &str) -> Result<GroupId, CliError> {
+    number(text, 'g', "group").map(GroupId)
+}
+
+/// Parses a node, with or without its letter: `n3` or `3`.
+pub(super) fn node_id(text: &str) -> Result<NodeId, CliError> {
+    number(text, 'n', "node").map(NodeId)
+}
+
+fn number(text: &str, letter: char, what: &str) -> Result<u64, CliError> {
+    let number = text.strip_prefix(letter).unwrap_or(text).parse().ok().filter(|number| *number > 0);
+    number.ok_or_else(|| CliError::usage(format!("invalid {what} '{text}'"), format!("use a form such as {letter}3")))
 }
 
 async fn report(context: &Context, group: Option<&str>, entries: bool) -> CommandResult {
-    let group = group.map(|text| number(text, 'g', "group")).transpose()?.map(GroupId);
+    let group = group.map(group_id).transpose()?;
     let admin = context.client().await?.admin();
-    let report = admin.failover_report(group, entries).await;
-    let report = report.map_err(|error| CliError::client("cannot report failovers", &error))?;
-    if context.json() {
-        context.print_json(&as_json(&report))?;
-    } else {
-        print(&render(context, &report, entries))?;
-    }
+    let report = admin.failover_report(group, entries).await.or_fail("cannot report failovers")?;
+    context.show(as_json(&report), render(context, &report, entries))?;
     if !report.unreachable.is_empty() && !context.json() {
-        let nodes: Vec<String> = report.unreachable.iter().map(NodeId::to_string).collect();
-        note(&format!("these nodes did not respond, so the report can be incomplete: {}", nodes.join(" ")));
+        note(&format!("these nodes did not respond, so the report can be incomplete: {}", words(&report.unreachable)));
     }
     Ok(Exit::Ok)
 }
@@ -126,20 +125,16 @@ fn as_json(report: &FailoverReport) -> Value {
 
 fn entry_json(entry: &LostEntry) -> Value {
     let writes = entry.writes.iter().map(|write| {
-        let mut object = Map::new();
+        let mut object = json!({});
         bytes_field(&mut object, "key", &write.key, Encoding::Text);
         match &write.mutation {
             Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
                 bytes_field(&mut object, "put", value, Encoding::Text);
             }
-            Mutation::Delete => {
-                object.insert("delete".to_owned(), true.into());
-            }
-            Mutation::Increment { by } => {
-                object.insert("increment".to_owned(), (*by).into());
-            }
+            Mutation::Delete => object["delete"] = true.into(),
+            Mutation::Increment { by } => object["increment"] = json!(by),
         }
-        Value::Object(object)
+        object
     });
     json!({
         "epoch": entry.position.epoch.0,
@@ -151,22 +146,22 @@ fn entry_json(entry: &LostEntry) -> Value {
 }
 
 async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandResult {
-    let group = GroupId(number(group, 'g', "group")?);
-    let node = node.map(|text| number(text, 'n', "node")).transpose()?.map(NodeId);
+    let group = group_id(group)?;
+    let node = node.map(node_id).transpose()?;
     let admin = context.client().await?.admin();
-    let promoted = admin.promote(group, node).await;
-    let led = promoted
-        .map_err(|error| CliError::change(format!("cannot change the primary of {group}"), &error, "fulcrum status"))?;
-    match context.json() {
-        true => context.print_json(&json!({"group": group.0, "node": led.node, "epoch": led.epoch}))?,
-        false => print(&format!("n{} is the primary of {group} now; nothing was lost\n", led.node))?,
-    }
-    Ok(Exit::Ok)
+    let led = admin
+        .promote(group, node)
+        .await
+        .or_fail_change(format!("cannot change the primary of {group}"), "fulcrum status")?;
+    context.show(
+        json!({"group": group.0, "node": led.node, "epoch": led.epoch}),
+        format!("n{} is the primary of {group} now; nothing was lost\n", led.node),
+    )
 }
 
 async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) -> CommandResult {
-    let group = GroupId(number(group, 'g', "group")?);
-    let node = NodeId(number(node, 'n', "node")?);
+    let group = group_id(group)?;
+    let node = node_id(node)?;
     if !accept_loss {
         let why = format!("acknowledged writes that {node} does not have would be lost");
         return Err(
@@ -174,17 +169,17 @@ async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) ->
         );
     }
     let admin = context.client().await?.admin();
-    let forced = admin.force_start(group, node).await;
-    let led = forced
-        .map_err(|error| CliError::change(format!("cannot start {group} from {node}"), &error, "fulcrum status"))?;
-    match context.json() {
-        true => context.print_json(&json!({"group": group.0, "node": node.0, "epoch": led.epoch}))?,
-        false => print(&format!(
+    let led = admin
+        .force_start(group, node)
+        .await
+        .or_fail_change(format!("cannot start {group} from {node}"), "fulcrum status")?;
+    context.show(
+        json!({"group": group.0, "node": node.0, "epoch": led.epoch}),
+        format!(
             "started {group} with the data of {node}; acknowledged writes that {node} did not have are lost; \
              `fulcrum failover report {group}` lists them when the other replicas have returned\n"
-        ))?,
-    }
-    Ok(Exit::Ok)
+        ),
+    )
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::records::{Format, LineError, ReadError, RecordReader};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
@@ -52,7 +52,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         values,
     };
     let loaded = load(&keyspace, source, options, &progress, keep_going).await;
-    let found = reading.await.map_err(|error| CliError::file("cannot read the input", error))?;
+    let found = reading.await.or_fail("cannot read the input")?;
     let took = progress.finish();
     session.save()?;
 
@@ -143,7 +143,7 @@ fn open(path: &Path) -> Result<ImportInput, CliError> {
         return Ok(ImportInput { bytes: Box::new(std::io::stdin()), name: "standard input".to_owned(), size: None });
     }
     let name = path.display().to_string();
-    let file = File::open(path).map_err(|error| CliError::file(format!("cannot open {name}"), error))?;
+    let file = File::open(path).or_fail(format!("cannot open {name}"))?;
     let metadata = file.metadata().ok().filter(std::fs::Metadata::is_file);
     Ok(ImportInput { bytes: Box::new(file), name, size: metadata.map(|metadata| metadata.len()) })
 }

@@ -2,8 +2,8 @@
 
 use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, OrFail, OrFailChange};
 use crate::render::{Align, Table, number_of, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec, v1};
@@ -12,6 +12,7 @@ use fulcrum_types::RequestError;
 use serde_json::{Value, json};
 use std::time::Duration;
 
+pub(super) const NO_KEYSPACES: &str = "no keyspaces; create one with `fulcrum keyspace create NAME`\n";
 const LIST: &str = "fulcrum keyspace list";
 /// Interval between checks for the completion of a keyspace change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,15 +34,9 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     // Validate the options on the client too, so that conflicting options are reported without contacting the cluster.
     spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
     let admin = context.client().await?.admin();
-    let created = admin.create_keyspace(&args.name, spec).await;
     let what = format!("cannot create keyspace '{}'", args.name);
-    let created = created.map_err(|error| CliError::change(what, &error, LIST))?;
-    if context.json() {
-        context.print_json(&as_json(&created))?;
-        return Ok(Exit::Ok);
-    }
-    print(&format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))?;
-    Ok(Exit::Ok)
+    let created = admin.create_keyspace(&args.name, spec).await.or_fail_change(what, LIST)?;
+    context.show(as_json(&created), format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))
 }
 
 fn spec(args: &KeyspaceCreateArgs) -> KeyspaceSpec {
@@ -77,21 +72,15 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     };
     let admin = context.client().await?.admin();
     let what = format!("cannot change keyspace '{name}'");
-    let before = admin.show_keyspace(name).await;
-    let before = before.map_err(|error| CliError::client(&what, &error))?.options;
-    let begun = admin.alter_keyspace(name, spec).await;
-    let mut keyspace = begun.map_err(|error| CliError::change(&what, &error, LIST))?;
+    let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
+    let mut keyspace = admin.alter_keyspace(name, spec).await.or_fail_change(&what, LIST)?;
     warn_of(&before, keyspace.becoming.as_ref().unwrap_or(&keyspace.options));
     if let Some(target) = keyspace.becoming.take() {
         let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
         let changed = changed.map_err(|_| unfinished(name, args.wait))?;
-        keyspace = changed.map_err(|error| CliError::client(&what, &error))?;
+        keyspace = changed.or_fail(&what)?;
     }
-    match context.json() {
-        true => context.print_json(&as_json(&keyspace))?,
-        false => print(&format!("changed keyspace '{name}': {}\n", changeable(&keyspace.options)))?,
-    }
-    Ok(Exit::Ok)
+    context.show(as_json(&keyspace), format!("changed keyspace '{name}': {}\n", changeable(&keyspace.options)))
 }
 
 fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
@@ -135,12 +124,7 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
 
 async fn list(context: &Context) -> CommandResult {
     let admin = context.client().await?.admin();
-    let keyspaces = admin.list_keyspaces().await;
-    let keyspaces = keyspaces.map_err(|error| CliError::client("cannot list keyspaces", &error))?;
-    if context.json() {
-        context.print_json(&Value::Array(keyspaces.iter().map(as_json).collect()))?;
-        return Ok(Exit::Ok);
-    }
+    let keyspaces = admin.list_keyspaces().await.or_fail("cannot list keyspaces")?;
     let mut table = Table::new(&[
         ("keyspace", Align::Left),
         ("mode", Align::Left),
@@ -162,21 +146,13 @@ async fn list(context: &Context) -> CommandResult {
             state(keyspace),
         ]);
     }
-    match table.is_empty() {
-        true => print("no keyspaces; create one with `fulcrum keyspace create NAME`\n")?,
-        false => print(&table.render(context.paint))?,
-    }
-    Ok(Exit::Ok)
+    let text = if table.is_empty() { NO_KEYSPACES.to_owned() } else { table.render(context.paint) };
+    context.show(keyspaces.iter().map(as_json).collect::<Value>(), text)
 }
 
 async fn show(context: &Context, name: &str) -> CommandResult {
     let admin = context.client().await?.admin();
-    let keyspace = admin.show_keyspace(name).await;
-    let keyspace = keyspace.map_err(|error| CliError::client(format!("cannot show keyspace '{name}'"), &error))?;
-    if context.json() {
-        context.print_json(&as_json(&keyspace))?;
-        return Ok(Exit::Ok);
-    }
+    let keyspace = admin.show_keyspace(name).await.or_fail(format!("cannot show keyspace '{name}'"))?;
     let mut table = Table::new(&[("option", Align::Left), ("value", Align::Left)]);
     for (option, value) in options_of(&keyspace) {
         table.row([option.to_owned(), value]);
@@ -190,8 +166,7 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     if !keyspace.retired.is_empty() {
         table.row(["retired groups".to_owned(), words(&keyspace.retired)]);
     }
-    print(&table.render(context.paint))?;
-    Ok(Exit::Ok)
+    context.show(as_json(&keyspace), table.render(context.paint))
 }
 
 async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) -> CommandResult {
@@ -204,12 +179,8 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
         true => admin.force_drop_keyspace(name).await,
         false => admin.drop_keyspace(name).await,
     };
-    dropped.map_err(|error| CliError::change(format!("cannot drop keyspace '{name}'"), &error, LIST))?;
-    match context.json() {
-        true => context.print_json(&json!({"dropped": name}))?,
-        false => print(&format!("dropped keyspace '{name}'\n"))?,
-    }
-    Ok(Exit::Ok)
+    dropped.or_fail_change(format!("cannot drop keyspace '{name}'"), LIST)?;
+    context.show(json!({"dropped": name}), format!("dropped keyspace '{name}'\n"))
 }
 
 fn state(keyspace: &KeyspaceInfo) -> String {

@@ -42,8 +42,8 @@ async fn serve(context: &Context, lab: &Lab, args: &LabArgs, stopping: &mut Stop
     let page = LabPage::start(lab, listen).await.map_err(cannot_start)?;
     lab.set_load(CLIENTS);
     match context.json() {
-        true => print(&format!("{}\n", json!({ "page": page.url(), "router": lab.router_address() })))?,
-        false => print(&welcome(context, lab, &page))?,
+        true => print(format!("{}\n", json!({ "page": page.url(), "router": lab.router_address() })))?,
+        false => print(welcome(context, lab, &page))?,
     }
     stopping.asked().await;
     Ok(Exit::Ok)

@@ -2,7 +2,7 @@
 
 use crate::args::MetadataCommand;
 use crate::context::{CommandResult, Context};
-use crate::exit::CliError;
+use crate::exit::OrFail;
 use fulcrum_client::MetadataRepair;
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ const DEADLINE: Duration = Duration::from_secs(600);
 pub async fn run(mut context: Context, command: &MetadataCommand) -> CommandResult {
     let MetadataCommand::Repair { force } = command;
     context.global.deadline = context.global.deadline.max(DEADLINE);
-    let repaired = context.client().await?.admin().repair_metadata(*force).await;
-    let repaired = repaired.map_err(|error| CliError::client("cannot repair the metadata store", &error))?;
+    let repaired =
+        context.client().await?.admin().repair_metadata(*force).await.or_fail("cannot repair the metadata store")?;
     context.show(repaired, render(&repaired))
 }
 

@@ -1,9 +1,9 @@
 //! `fulcrum node`: drains nodes, shows the progress, and removes an empty node.
 
-use super::failover::number;
+use super::failover::node_id;
 use crate::args::NodeCommand;
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFailChange};
 use crate::render::number_of;
 use fulcrum_client::Admin;
 use fulcrum_client::v1::status_response::placement::Draining;
@@ -21,14 +21,12 @@ pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
         NodeCommand::Drain { nodes, .. } => nodes.as_slice(),
         NodeCommand::Remove { node } => std::slice::from_ref(node),
     };
-    let nodes = names.iter().map(|name| number(name, 'n', "node").map(NodeId));
-    let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
+    let nodes = names.iter().map(|name| node_id(name)).collect::<Result<Vec<_>, _>>()?;
     let admin = context.client().await?.admin();
     // Start all drains before waiting for one. A dead node keeps a replica until its whole group is rebuilt.
     if matches!(command, NodeCommand::Drain { abort: false, .. }) {
         for node in &nodes {
-            let started = admin.drain_node(*node).await;
-            started.map_err(|error| CliError::change(format!("cannot drain {node}"), &error, STATUS))?;
+            admin.drain_node(*node).await.or_fail_change(format!("cannot drain {node}"), STATUS)?;
         }
     }
     let began = Instant::now();
@@ -43,23 +41,16 @@ pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
 }
 
 async fn remove(context: &Context, admin: &Admin, node: NodeId) -> CommandResult {
-    let removed = admin.remove_node(node).await;
-    removed.map_err(|error| CliError::change(format!("cannot remove {node}"), &error, STATUS))?;
-    match context.json() {
-        true => context.print_json(&json!({"node": node.0, "removed": true}))?,
-        false => print(&format!("removed {node} from the cluster map\n"))?,
-    }
-    Ok(Exit::Ok)
+    admin.remove_node(node).await.or_fail_change(format!("cannot remove {node}"), STATUS)?;
+    context.show(json!({"node": node.0, "removed": true}), format!("removed {node} from the cluster map\n"))
 }
 
 async fn cancel_drain(context: &Context, admin: &Admin, node: NodeId) -> CommandResult {
-    let cancelled = admin.abort_drain(node).await;
-    cancelled.map_err(|error| CliError::change(format!("cannot cancel the drain of {node}"), &error, STATUS))?;
-    match context.json() {
-        true => context.print_json(&json!({"node": node.0, "draining": false}))?,
-        false => print(&format!("drain of {node} cancelled; it keeps its replicas and can receive new ones\n"))?,
-    }
-    Ok(Exit::Ok)
+    admin.abort_drain(node).await.or_fail_change(format!("cannot cancel the drain of {node}"), STATUS)?;
+    context.show(
+        json!({"node": node.0, "draining": false}),
+        format!("drain of {node} cancelled; it keeps its replicas and can receive new ones\n"),
+    )
 }
 
 async fn await_drain(
@@ -77,14 +68,13 @@ async fn await_drain(
              or `fulcrum node drain {node} --abort` to cancel"
         )));
     }
-    match context.json() {
-        true => context.print_json(&json!({"node": node.0, "draining": true, "replicas": 0}))?,
-        false => print(&format!(
+    context.show(
+        json!({"node": node.0, "draining": true, "replicas": 0}),
+        format!(
             "{node} is empty. To remove it, stop its process and run `fulcrum node remove {node}`. \
              To keep it, run `fulcrum node drain {node} --abort`\n"
-        ))?,
-    }
-    Ok(Exit::Ok)
+        ),
+    )
 }
 
 /// Polls the cluster status until no replicas are left on the node. Failed requests are ignored.

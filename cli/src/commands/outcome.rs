@@ -2,8 +2,8 @@
 //! outcome) prints the options to pass to this command.
 
 use crate::args::OutcomeArgs;
-use crate::context::{CommandResult, Context, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context};
+use crate::exit::{Exit, OrFail};
 use fulcrum_client::{IdempotencyKey, Outcome, UnfinishedWrite, WriteOutcome};
 use fulcrum_types::{ClientId, Sequence};
 use serde_json::{Value, json};
@@ -15,9 +15,12 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
     let idempotency =
         IdempotencyKey { client: ClientId(args.client), sequence, issued_at_ms: args.issued_at, low_water: sequence };
     let write = UnfinishedWrite::of(&args.key.keyspace, key, idempotency);
-    let outcome = context.client().await?.outcome(&write).await;
-    let outcome = outcome
-        .map_err(|error| CliError::client(format!("cannot look up the write to {}", args.key.named()), &error))?;
+    let outcome = context
+        .client()
+        .await?
+        .outcome(&write)
+        .await
+        .or_fail(format!("cannot look up the write to {}", args.key.named()))?;
     let (state, text) = match &outcome {
         Outcome::Known(outcomes) if outcomes.iter().any(is_applied) => ("applied", "the write was applied"),
         Outcome::Known(outcomes) if matches!(outcomes[..], [WriteOutcome::NotIncremented { .. }]) => {
@@ -29,10 +32,7 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
         }
         Outcome::Expired => ("expired", "the outcome is no longer stored; read the key to see its value"),
     };
-    match context.json() {
-        true => context.print_json(&json!({"state": state, "outcomes": outcomes_json(&outcome)}))?,
-        false => print(&format!("{text}\n"))?,
-    }
+    context.show(json!({"state": state, "outcomes": outcomes_json(&outcome)}), format!("{text}\n"))?;
     Ok(match outcome {
         Outcome::Known(_) => Exit::Ok,
         Outcome::NotSeen => Exit::NotFound,
@@ -53,7 +53,7 @@ fn outcomes_json(outcome: &Outcome) -> Vec<Value> {
             json!({"applied": true, "version": version.0, "existed": existed})
         }
         WriteOutcome::ConditionFailed { current } => {
-            json!({"applied": false, "version": current.map(|version| version.0)})
+            json!({"applied": false, "version": current})
         }
         WriteOutcome::Incremented { version, value } => {
             json!({"applied": true, "version": version.0, "value": value.to_string()})

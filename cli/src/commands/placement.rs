@@ -2,7 +2,7 @@
 
 use crate::args::PlacementCommand;
 use crate::context::{CommandResult, Context};
-use crate::exit::CliError;
+use crate::exit::OrFailChange;
 use fulcrum_api::config::duration;
 use fulcrum_api::wire::types::millis;
 use fulcrum_client::{PlacementChange, PlacementSettings};
@@ -21,8 +21,8 @@ pub async fn run(context: &Context, command: &PlacementCommand) -> CommandResult
         },
     };
     let what = "cannot show or change the placement timeouts";
-    let settings = context.client().await?.admin().placement(change).await;
-    let settings = settings.map_err(|error| CliError::change(what, &error, "fulcrum placement show"))?;
+    let settings =
+        context.client().await?.admin().placement(change).await.or_fail_change(what, "fulcrum placement show")?;
     context.show(settings, render(&settings))
 }
 

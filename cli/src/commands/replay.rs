@@ -1,14 +1,14 @@
 //! `fulcrum failover replay`: reapplies the writes that a failover lost, except to keys that have been written since.
 //! A complete replay closes the loss. `fulcrum failover dismiss` closes it without a replay.
 
-use super::failover::number;
+use super::failover::group_id;
 use crate::args::ReplayArgs;
 use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
-use crate::render::{ProgressDisplay, count, number_of, visible};
+use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::render::{ProgressDisplay, count, number_of, visible, words};
 use crate::replay::{LostKey, LostWrite, ReplayAction, lost_keys, replay_start};
 use fulcrum_client::{Certificate, Client, Error, Keyspace, Outcome, UnfinishedWrite};
-use fulcrum_types::{Condition, GroupId, Level};
+use fulcrum_types::{Condition, Level};
 use futures::{StreamExt, stream};
 use serde_json::json;
 use std::time::Duration;
@@ -122,11 +122,7 @@ pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -
             dismissed += certificate.acknowledged_lost;
         }
     }
-    match context.json() {
-        true => context.print_json(&json!({"dismissed": dismissed}))?,
-        false => print(&format!("dismissed {}\n", number_of(dismissed, "lost write")))?,
-    }
-    Ok(Exit::Ok)
+    context.show(json!({"dismissed": dismissed}), format!("dismissed {}\n", number_of(dismissed, "lost write")))
 }
 
 fn is_open(certificate: &Certificate) -> bool {
@@ -135,10 +131,10 @@ fn is_open(certificate: &Certificate) -> bool {
 
 async fn close(context: &Context, certificate: &Certificate) -> Result<(), CliError> {
     let (admin, group) = (context.client().await?.admin(), certificate.group);
-    let closed = admin.close_losses(group, vec![certificate.loss_id]).await;
-    closed.map_err(|error| {
-        CliError::change(format!("cannot close the loss of {group}"), &error, "fulcrum failover report")
-    })
+    admin
+        .close_losses(group, vec![certificate.loss_id])
+        .await
+        .or_fail_change(format!("cannot close the loss of {group}"), "fulcrum failover report")
 }
 
 /// Returns a group's loss certificates, newest first. Omits closed ones unless `epoch` names them, so that a replay does
@@ -149,15 +145,13 @@ async fn of_group(
     epoch: Option<u64>,
     with_entries: bool,
 ) -> Result<Vec<Certificate>, CliError> {
-    let group = GroupId(number(group, 'g', "group")?);
+    let group = group_id(group)?;
     let admin = context.client().await?.admin();
-    let report = admin.failover_report(Some(group), with_entries).await;
-    let report = report.map_err(|error| CliError::client("cannot read the loss certificates", &error))?;
+    let report = admin.failover_report(Some(group), with_entries).await.or_fail("cannot read the loss certificates")?;
     if with_entries && !report.unreachable.is_empty() {
-        let nodes: Vec<String> = report.unreachable.iter().map(ToString::to_string).collect();
         note(&format!(
             "cannot restore lost writes that are stored only on these nodes, which did not respond: {}",
-            nodes.join(" ")
+            words(&report.unreachable)
         ));
     }
     let mut certificates = report.certificates;
@@ -184,8 +178,7 @@ async fn of_group(
 }
 
 async fn tombstones(client: &Client, keyspace: &str) -> Result<Duration, CliError> {
-    let keyspaces = client.admin().list_keyspaces().await;
-    let keyspaces = keyspaces.map_err(|error| CliError::client("cannot read the keyspaces", &error))?;
+    let keyspaces = client.admin().list_keyspaces().await.or_fail("cannot read the keyspaces")?;
     let found = keyspaces.into_iter().find(|found| found.name == keyspace);
     // If the keyspace was dropped, each write fails with an error that says so.
     Ok(found.map_or(Duration::ZERO, |found| found.options.tombstone_retention))
@@ -314,7 +307,7 @@ fn show(context: &Context, args: &ReplayArgs, tally: &ReplayCounts) -> Result<()
     };
     left(&tally.written_since, "written or deleted since the failover");
     left(&tally.absent, "absent and possibly deleted since the failover (restore them with --absent)");
-    print(&text)?;
+    print(text)?;
     if tally.undetermined > 0 {
         note(&format!(
             "{} may have survived the failover through another attempt; this cannot be checked, because the stored \

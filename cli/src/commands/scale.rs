@@ -3,8 +3,8 @@
 use super::dev::StopSignals;
 use super::keyspace;
 use crate::args::{KeyspaceScaleArgs, MoveCommand};
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::render::{Align, Paint, Table, bytes, count, latency, number_of, span, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, MoveInfo, ScaleInfo, ScaleReport};
@@ -27,7 +27,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
         None => ("cannot cancel the scale of", admin.cancel_scale(name).await),
     };
     let what = format!("{what} keyspace '{name}'");
-    let begun = begun.map_err(|error| CliError::change(&what, &error, MOVE_LIST))?;
+    let begun = begun.or_fail_change(&what, MOVE_LIST)?;
     let Some(scale) = begun.scaling.filter(|_| !args.no_wait) else {
         return show(context, &begun, None, &not_awaited(&begun));
     };
@@ -39,7 +39,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
         ended = wait_for_end(context, &admin, name, scale.id) => ended,
         () = stopping.asked() => return Err(stopped_waiting(name)),
     };
-    let (keyspace, report) = ended.map_err(|error| CliError::client(&what, &error))?;
+    let (keyspace, report) = ended.or_fail(&what)?;
     let is_superseded = report.scale().id != scale.id;
     if args.groups.is_some_and(|groups| groups != report.scale().to_groups || report.scale().cancelled) {
         let why = match is_superseded {
@@ -53,11 +53,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
 }
 
 fn show(context: &Context, keyspace: &KeyspaceInfo, report: Option<&ScaleReport>, text: &str) -> CommandResult {
-    match context.json() {
-        true => context.print_json(&json!({"keyspace": keyspace::as_json(keyspace), "scale": report}))?,
-        false => print(&format!("{text}\n"))?,
-    }
-    Ok(Exit::Ok)
+    context.show(json!({"keyspace": keyspace::as_json(keyspace), "scale": report}), format!("{text}\n"))
 }
 
 fn not_awaited(keyspace: &KeyspaceInfo) -> String {
@@ -135,13 +131,9 @@ fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> 
 /// Runs a `fulcrum move` subcommand.
 pub async fn moves(context: &Context, command: &MoveCommand) -> CommandResult {
     let MoveCommand::List { keyspace } = command;
-    let reports = context.client().await?.admin().list_moves(keyspace.as_deref()).await;
-    let reports = reports.map_err(|error| CliError::client("cannot list the moves", &error))?;
-    match context.json() {
-        true => context.print_json(&json!(reports))?,
-        false => print(&render(&reports, context.paint))?,
-    }
-    Ok(Exit::Ok)
+    let reports =
+        context.client().await?.admin().list_moves(keyspace.as_deref()).await.or_fail("cannot list the moves")?;
+    context.show(&reports, render(&reports, context.paint))
 }
 
 fn render(reports: &[ScaleReport], paint: Paint) -> String {

@@ -4,14 +4,14 @@
 
 use crate::args::ScanArgs;
 use crate::context::{CommandResult, Context, note, print, scan_at_levels};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Align, Table, bytes_field, number_of, receipt_json, visible};
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{Range, Receipt, Row, Scan};
 use fulcrum_types::GroupId;
 use futures::TryStreamExt;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 struct ScanResult {
@@ -28,8 +28,7 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
         Some(token) => scan.after(resume_token(token)?),
         None => scan,
     };
-    let result = read(scan).await;
-    let result = result.map_err(|error| CliError::client(format!("cannot scan '{}'", args.keyspace), &error))?;
+    let result = read(scan).await.or_fail(format!("cannot scan '{}'", args.keyspace))?;
     session.save()?;
     match context.json() {
         true => context.print_json(&as_json(&result, args.encoding.encoding()))?,
@@ -67,19 +66,19 @@ async fn read(scan: Scan) -> Result<ScanResult, fulcrum_client::Error> {
 
 fn as_json(result: &ScanResult, encoding: Encoding) -> Value {
     let rows = result.rows.iter().map(|row| {
-        let mut object = Map::new();
+        let mut object = json!({});
         bytes_field(&mut object, "key", &row.key, Encoding::Text);
         bytes_field(&mut object, "value", &row.value.value, encoding);
         if row.context.is_empty() {
-            object.insert("version".to_owned(), row.value.version.0.into());
+            object["version"] = row.value.version.0.into();
         } else {
-            object.insert("siblings".to_owned(), row.siblings.into());
-            object.insert("context".to_owned(), Encoding::Hex.encode(&row.context).into());
+            object["siblings"] = row.siblings.into();
+            object["context"] = Encoding::Hex.encode(&row.context).into();
         }
         if row.value.expires_at_ms > 0 {
-            object.insert("expires_at_ms".to_owned(), row.value.expires_at_ms.into());
+            object["expires_at_ms"] = row.value.expires_at_ms.into();
         }
-        Value::Object(object)
+        object
     });
     json!({
         "rows": rows.collect::<Vec<_>>(),
@@ -91,19 +90,15 @@ fn as_json(result: &ScanResult, encoding: Encoding) -> Value {
 fn show(context: &Context, result: &ScanResult, encoding: Encoding) -> Result<(), CliError> {
     let mut table = Table::new(&[("key", Align::Left), ("version", Align::Right), ("value", Align::Left)]);
     for row in &result.rows {
-        let value = match encoding {
-            Encoding::Text => visible(&row.value.value),
-            other => other.encode(&row.value.value),
-        };
         let version = match row.siblings {
             _ if row.context.is_empty() => row.value.version.0.to_string(),
             1 => "-".to_owned(),
             siblings => format!("{siblings} siblings"),
         };
-        table.row([visible(&row.key), version, value]);
+        table.row([visible(&row.key), version, encoding.visible(&row.value.value)]);
     }
     if !table.is_empty() {
-        print(&table.render(context.paint))?;
+        print(table.render(context.paint))?;
     }
     let rows = number_of(result.rows.len() as u64, "row");
     match &result.resume {

@@ -3,7 +3,7 @@
 use super::{hot_slots, node, scale};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
-use crate::exit::CliError;
+use crate::exit::OrFail;
 use crate::render::{Align, Paint, Table, bytes, count, latency, names, number_of, percent};
 use fulcrum_api::wire::types::mode;
 use fulcrum_client::v1::status_response::UnreadableKeyspace;
@@ -23,7 +23,7 @@ pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let admin = context.client().await?.admin();
     let only = args.keyspace.as_deref();
     let answers = tokio::try_join!(admin.status(only), admin.list_moves(only));
-    let (status, mut scales) = answers.map_err(|error| CliError::client("cannot show the status", &error))?;
+    let (status, mut scales) = answers.or_fail("cannot show the status")?;
     scales.retain(|report| !report.moves.is_empty());
     let mut all = as_json(&status);
     all["scales"] = json!(scales);

@@ -1,8 +1,8 @@
 //! `fulcrum token`: creates, lists, changes and revokes tokens.
 
 use crate::args::{Generated, TokenCommand, TokenCreateArgs};
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::render::{Align, Table, span, visible, words};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
 use fulcrum_api::{Clock, SystemClock};
@@ -27,15 +27,12 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> CommandResult {
     let admin = context.client().await?.admin();
     let made = admin.create_token(&args.name, &args.rights, args.expires).await;
     let made = made.map_err(|error| not_created(&args.name, &error))?;
-    if context.json() {
-        let mut shown = json!(made.info);
-        shown["text"] = json!(made.text);
-        context.print_json(&shown)?;
-        return Ok(Exit::Ok);
+    if !context.json() {
+        note("save this token now: it is not stored and cannot be shown again");
     }
-    note("save this token now: it is not stored and cannot be shown again");
-    print(&format!("{}\n", made.text))?;
-    Ok(Exit::Ok)
+    let mut shown = json!(made.info);
+    shown["text"] = json!(made.text);
+    context.show(shown, made.text + "\n")
 }
 
 /// Builds the error for a failed token creation. If the response was lost, the new token's secret is lost too, and
@@ -52,46 +49,30 @@ fn not_created(name: &str, error: &Error) -> CliError {
 
 async fn list(context: &Context) -> CommandResult {
     let admin = context.client().await?.admin();
-    let tokens = admin.list_tokens().await;
-    let tokens = tokens.map_err(|error| CliError::client("cannot list tokens", &error))?;
-    if context.json() {
-        context.print_json(&json!(tokens))?;
-        return Ok(Exit::Ok);
-    }
+    let tokens = admin.list_tokens().await.or_fail("cannot list tokens")?;
     let mut table =
         Table::new(&[("id", Align::Left), ("name", Align::Left), ("rights", Align::Left), ("expires", Align::Left)]);
     let now_ms = SystemClock.now().wall_ms;
     for token in &tokens {
         table.row([token.id.clone(), visible(token.name.as_bytes()), words(&token.rights), expiry(token, now_ms)]);
     }
-    match table.is_empty() {
-        true => print("no tokens; create one with `fulcrum token create NAME --right KEYSPACE:RIGHT`\n")?,
-        false => print(&table.render(context.paint))?,
-    }
-    Ok(Exit::Ok)
+    let none = "no tokens; create one with `fulcrum token create NAME --right KEYSPACE:RIGHT`\n";
+    context.show(tokens, if table.is_empty() { none.to_owned() } else { table.render(context.paint) })
 }
 
 async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResult {
     let admin = context.client().await?.admin();
-    let changed = admin.set_token_rights(token, rights).await;
-    let changed = changed
-        .map_err(|error| CliError::change(format!("cannot change the rights of token '{token}'"), &error, LIST))?;
-    match context.json() {
-        true => context.print_json(&json!(changed))?,
-        false => print(&format!("token '{}' now has these rights: {}\n", changed.name, words(&changed.rights)))?,
-    }
-    Ok(Exit::Ok)
+    let changed = admin
+        .set_token_rights(token, rights)
+        .await
+        .or_fail_change(format!("cannot change the rights of token '{token}'"), LIST)?;
+    context.show(&changed, format!("token '{}' now has these rights: {}\n", changed.name, words(&changed.rights)))
 }
 
 async fn revoke(context: &Context, token: &str) -> CommandResult {
     let admin = context.client().await?.admin();
-    let revoked = admin.revoke_token(token).await;
-    let id = revoked.map_err(|error| CliError::change(format!("cannot revoke token '{token}'"), &error, LIST))?;
-    match context.json() {
-        true => context.print_json(&json!({"id": id, "revoked": true}))?,
-        false => print(&format!("revoked token {id}\n"))?,
-    }
-    Ok(Exit::Ok)
+    let id = admin.revoke_token(token).await.or_fail_change(format!("cannot revoke token '{token}'"), LIST)?;
+    context.show(json!({"id": id, "revoked": true}), format!("revoked token {id}\n"))
 }
 
 fn generate(context: &Context, what: Generated) -> CommandResult {
@@ -104,15 +85,10 @@ fn generate(context: &Context, what: Generated) -> CommandResult {
         CliError::new(Exit::Failed, "RANDOM", "cannot generate a secret", why)
     })?;
     let (text, hash) = (secret.to_text(id), format!("sha256:{}", secret.hash().to_hex()));
-    if context.json() {
-        context.print_json(&json!({"text": text, "hash": hash}))?;
-        return Ok(Exit::Ok);
-    }
-    if what == Generated::Root {
+    if what == Generated::Root && !context.json() {
         note(&format!("services need only the hash of this token: {hash}"));
     }
-    print(&format!("{text}\n"))?;
-    Ok(Exit::Ok)
+    context.show(json!({"text": text, "hash": hash}), format!("{text}\n"))
 }
 
 fn expiry(token: &TokenInfo, now_ms: u64) -> String {

@@ -3,11 +3,10 @@
 use crate::args::TradeoffArgs;
 use crate::commands::dev::StopSignals;
 use crate::commands::lab::cannot_start;
-use crate::context::{CommandResult, Context, print};
+use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Paint, ProgressDisplay, Table};
 use fulcrum_lab::tradeoff::{self, Condition, Matrix, ModeFigures};
-use serde_json::json;
 
 /// Measures and prints the matrix. Exits with [`Exit::Violation`] if a mode other than `async` lost a write.
 pub async fn run(context: &Context, args: &TradeoffArgs) -> CommandResult {
@@ -25,10 +24,7 @@ pub async fn run(context: &Context, args: &TradeoffArgs) -> CommandResult {
     progress.finish();
     lab.stop().await;
     let matrix = measured?;
-    match context.json() {
-        true => context.print_json(&json!(matrix))?,
-        false => print(&render(&matrix, context.paint))?,
-    }
+    context.show(&matrix, render(&matrix, context.paint))?;
     if matrix.breaks_a_guarantee() {
         let why = "a mode other than async lost an acknowledged write";
         let broken = CliError::new(Exit::Violation, "VIOLATION", "a guarantee is broken", why);

@@ -2,14 +2,14 @@
 
 use super::dev::StopSignals;
 use crate::args::WatchArgs;
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context, key_from, note, print};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Paint, bytes_field, json_text, latency, shorten, visible, width};
 use crate::value::Encoding;
-use bytes::Bytes;
-use fulcrum_client::{ChangeKind, Watch, WatchEvent, WatchEvents, WatchProgress, WatchToken};
+use fulcrum_api::wire::types::micros;
+use fulcrum_client::{ChangeKind, Versioned, Watch, WatchEvent, WatchEvents, WatchProgress, WatchToken};
 use futures::TryStreamExt;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// Minimum number of terminal columns for the key and value, even on a narrow terminal.
 const VALUE_COLUMNS: usize = 16;
@@ -37,14 +37,9 @@ pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
 }
 
 fn narrowed(watch: Watch, args: &WatchArgs) -> Result<Watch, CliError> {
-    let encoding = if args.hex_key { Encoding::Hex } else { Encoding::Text };
-    let decoded = |text: &str| match encoding.decode(text) {
-        Ok(bytes) => Ok(Bytes::from(bytes)),
-        Err(why) => Err(CliError::usage(format!("invalid key or prefix '{text}'"), why)),
-    };
     let watch = match (&args.key, &args.prefix) {
-        (Some(key), _) => watch.key(decoded(key)?),
-        (None, Some(prefix)) => watch.prefix(decoded(prefix)?),
+        (Some(key), _) => watch.key(key_from(key, args.hex_key)?),
+        (None, Some(prefix)) => watch.prefix(key_from(prefix, args.hex_key)?),
         (None, None) => watch,
     };
     Ok(match (&args.from, args.include_current) {
@@ -57,14 +52,14 @@ fn narrowed(watch: Watch, args: &WatchArgs) -> Result<Watch, CliError> {
 async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents) -> Result<(), CliError> {
     let encoding = args.encoding.encoding();
     let mut left = args.count;
-    let failed = |error| CliError::client(format!("cannot watch '{}'", args.keyspace), &error);
-    while let Some(event) = events.try_next().await.map_err(failed)? {
+    let what = format!("cannot watch '{}'", args.keyspace);
+    while let Some(event) = events.try_next().await.or_fail(&what)? {
         let progress = matches!(event, WatchEvent::Progress(_));
         if progress && !args.progress {
             continue;
         }
         let token = progress.then(|| events.token()).flatten();
-        print(&match context.json() {
+        print(match context.json() {
             true => json_text(&as_json(&event, token.as_ref(), encoding), false) + "\n",
             false => line(&event, token.as_ref(), encoding, context.paint),
         })?;
@@ -81,54 +76,52 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
 
 fn print_resume_hint(context: &Context, token: &WatchToken) -> Result<(), CliError> {
     if context.json() {
-        return print(&format!("{}\n", json!({"event": "end", "token": token.to_string()})));
+        return print(format!("{}\n", json!({"event": "end", "token": token.to_string()})));
     }
     note(&format!("continue with --from '{token}'"));
     Ok(())
 }
 
 fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -> Value {
-    let mut object = Map::new();
-    let mut set = |name: &str, value: Value| object.insert(name.to_owned(), value);
-    set("group", event.group().0.into());
+    let add_value = |object: &mut Value, value: &Versioned| {
+        object["version"] = json!(value.version);
+        object["expires_at_ms"] = json!(value.expires_at_ms);
+        bytes_field(object, "value", &value.value, encoding);
+    };
     match event {
         WatchEvent::Current { row, .. } => {
-            set("event", "current".into());
-            set("version", row.value.version.0.into());
-            set("expires_at_ms", row.value.expires_at_ms.into());
+            let mut object = json!({"event": "current", "group": event.group()});
             bytes_field(&mut object, "key", &row.key, Encoding::Text);
-            bytes_field(&mut object, "value", &row.value.value, encoding);
+            add_value(&mut object, &row.value);
+            object
         }
         WatchEvent::Change { change, .. } => {
-            set("event", name_of(&change.kind).into());
-            set("epoch", change.position.epoch.0.into());
-            set("index", change.position.index.0.into());
-            set("ordinal", change.ordinal.into());
-            set("time_ms", change.time.0.into());
-            match &change.kind {
-                ChangeKind::Put(value) => {
-                    set("version", value.version.0.into());
-                    set("expires_at_ms", value.expires_at_ms.into());
-                    bytes_field(&mut object, "value", &value.value, encoding);
-                }
-                ChangeKind::Delete { version } | ChangeKind::Expire { version } => {
-                    set("version", version.0.into());
-                }
-            }
+            let mut object = json!({
+                "event": name_of(&change.kind),
+                "group": event.group(),
+                "epoch": change.position.epoch,
+                "index": change.position.index,
+                "ordinal": change.ordinal,
+                "time_ms": change.time.0,
+            });
             bytes_field(&mut object, "key", &change.key, Encoding::Text);
+            match &change.kind {
+                ChangeKind::Put(value) => add_value(&mut object, value),
+                ChangeKind::Delete { version } | ChangeKind::Expire { version } => object["version"] = json!(version),
+            }
+            object
         }
-        WatchEvent::Progress(progress) => {
-            set("event", "progress".into());
-            set("epoch", progress.position.cursor.position.epoch.0.into());
-            set("index", progress.position.cursor.position.index.0.into());
-            set("time_ms", progress.time.0.into());
-            let staleness = progress.staleness.map(|bound| bound.as_micros());
-            set("staleness_us", json!(staleness.and_then(|us| u64::try_from(us).ok())));
-            set("replica", progress.replica.0.into());
-            set("token", token.map(ToString::to_string).into());
-        }
+        WatchEvent::Progress(progress) => json!({
+            "event": "progress",
+            "group": event.group(),
+            "epoch": progress.position.cursor.position.epoch,
+            "index": progress.position.cursor.position.index,
+            "time_ms": progress.time.0,
+            "staleness_us": progress.staleness.map(micros),
+            "replica": progress.replica,
+            "token": token.map(ToString::to_string),
+        }),
     }
-    Value::Object(object)
 }
 
 fn name_of(kind: &ChangeKind) -> &'static str {
@@ -141,19 +134,15 @@ fn name_of(kind: &ChangeKind) -> &'static str {
 
 /// Formats an event as one line. On a terminal, the line is shortened to the screen width.
 fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, paint: Paint) -> String {
-    let value = |bytes: &[u8]| match encoding {
-        Encoding::Text => visible(bytes),
-        other => other.encode(bytes),
-    };
     let (index, name, what, version) = match event {
         WatchEvent::Current { row, .. } => {
-            let what = format!("{} = {}", visible(&row.key), value(&row.value.value));
+            let what = format!("{} = {}", visible(&row.key), encoding.visible(&row.value.value));
             (String::new(), "current", what, row.value.version.0)
         }
         WatchEvent::Change { change, .. } => {
             let key = visible(&change.key);
             let (what, version) = match &change.kind {
-                ChangeKind::Put(put) => (format!("{key} = {}", value(&put.value)), put.version.0),
+                ChangeKind::Put(put) => (format!("{key} = {}", encoding.visible(&put.value)), put.version.0),
                 ChangeKind::Delete { version } | ChangeKind::Expire { version } => (key, version.0),
             };
             (change.position.index.0.to_string(), name_of(&change.kind), what, version)
@@ -184,7 +173,7 @@ fn progress_line(event: &WatchEvent, progress: &WatchProgress, token: Option<&Wa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_client::{Change, GroupId, Version, Versioned};
+    use fulcrum_client::{Change, GroupId, Version};
     use fulcrum_types::{Epoch, Index, LogPosition, ReplicatedTime};
 
     fn event(kind: ChangeKind) -> WatchEvent {

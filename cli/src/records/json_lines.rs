@@ -4,10 +4,11 @@
 //! expires has `expires_at_ms`. If `value` is a number, an object or `null`, its JSON text is stored verbatim.
 
 use super::KeyValueRecord;
-use crate::value::{from_base64, to_base64};
+use crate::render::bytes_field;
+use crate::value::Encoding;
 use serde::{Deserialize, Deserializer};
+use serde_json::json;
 use serde_json::value::RawValue;
-use serde_json::{Map, Value};
 
 /// The fields of a line. Duplicate and unknown fields are errors.
 #[derive(Deserialize)]
@@ -48,22 +49,18 @@ fn either(name: &str, plain: Option<String>, coded: Option<String>) -> Result<Ve
         (None, None) => Err(format!("missing field: set \"{name}\" or \"{name}_base64\"")),
         (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}_base64\" are set; use only one of them")),
         (Some(text), None) => Ok(text.into_bytes()),
-        (None, Some(text)) => from_base64(&text).map_err(|why| format!("\"{name}_base64\": {why}")),
+        (None, Some(text)) => Encoding::Base64.decode(&text).map_err(|why| format!("\"{name}_base64\": {why}")),
     }
 }
 
 pub(super) fn write(record: &KeyValueRecord, line: &mut Vec<u8>) {
-    let mut fields = Map::new();
-    let mut add = |plain: &str, coded: &str, bytes: &[u8]| match std::str::from_utf8(bytes) {
-        Ok(text) => fields.insert(plain.to_owned(), text.into()),
-        Err(_) => fields.insert(coded.to_owned(), to_base64(bytes).into()),
-    };
-    add("key", "key_base64", &record.key);
-    add("value", "value_base64", &record.value);
+    let mut fields = json!({});
+    bytes_field(&mut fields, "key", &record.key, Encoding::Text);
+    bytes_field(&mut fields, "value", &record.value, Encoding::Text);
     if record.expires_at_ms != 0 {
-        fields.insert("expires_at_ms".to_owned(), record.expires_at_ms.into());
+        fields["expires_at_ms"] = record.expires_at_ms.into();
     }
-    line.extend_from_slice(Value::Object(fields).to_string().as_bytes());
+    line.extend_from_slice(fields.to_string().as_bytes());
 }
 
 #[cfg(test)]

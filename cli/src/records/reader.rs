@@ -102,13 +102,8 @@ impl RecordReader {
         if line.len() <= MAX_LINE_BYTES {
             return Ok(true);
         }
-        let mut ended = line.ends_with(b"\n");
-        while !ended {
-            let buffered = self.input.fill_buf()?;
-            let end = buffered.iter().position(|byte| *byte == b'\n');
-            let used = end.map_or(buffered.len(), |at| at + 1);
-            ended = end.is_some() || used == 0;
-            self.input.consume(used);
+        if !line.ends_with(b"\n") {
+            self.input.skip_until(b'\n')?;
         }
         Ok(false)
     }

@@ -3,7 +3,7 @@
 use super::{is_harmful, latency};
 use crate::value::Encoding;
 use fulcrum_types::{NodeId, Receipt, StalenessBasis};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::borrow::Cow;
 use std::time::Duration;
 
@@ -108,20 +108,20 @@ fn nodes(nodes: &[NodeId]) -> String {
 
 /// Adds bytes to an object. UTF-8 text is stored under `name`. Encoded bytes are stored under `name` with the suffix
 /// `_hex` or `_base64`.
-pub fn bytes_field(object: &mut Map<String, Value>, name: &str, bytes: &[u8], encoding: Encoding) {
+pub fn bytes_field(object: &mut Value, name: &str, bytes: &[u8], encoding: Encoding) {
     let (name, text) = match (encoding, std::str::from_utf8(bytes)) {
         (Encoding::Text, Ok(text)) => (name.to_owned(), text.to_owned()),
         (Encoding::Hex, _) => (format!("{name}_hex"), Encoding::Hex.encode(bytes)),
         (Encoding::Base64, _) | (Encoding::Text, Err(_)) => (format!("{name}_base64"), Encoding::Base64.encode(bytes)),
     };
-    object.insert(name, text.into());
+    object[name] = text.into();
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use fulcrum_types::{Epoch, GroupId, Index, Level, MapVersion, Mode, QuorumReceipt, Role};
-    use serde_json::json;
+    use serde_json::{Map, json};
 
     fn read() -> Receipt {
         Receipt {
@@ -223,10 +223,10 @@ mod tests {
 
     #[test]
     fn the_field_name_shows_the_encoding() {
-        let mut object = Map::new();
+        let mut object = json!({});
         bytes_field(&mut object, "a", b"text", Encoding::Text);
         bytes_field(&mut object, "b", b"\xff", Encoding::Text);
         bytes_field(&mut object, "c", b"text", Encoding::Hex);
-        assert_eq!(Value::Object(object), json!({"a": "text", "b_base64": "/w==", "c_hex": "74657874"}));
+        assert_eq!(object, json!({"a": "text", "b_base64": "/w==", "c_hex": "74657874"}));
     }
 }

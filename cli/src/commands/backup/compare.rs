@@ -14,7 +14,7 @@ use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
 use fulcrum_client::{Client, Keyspace, Versioned};
 use futures::{TryStreamExt, stream};
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 /// Maximum number of differences that are listed individually.
 const NAMED: usize = 20;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Differences {
     /// Number of keys that are identical in the backup and the keyspace.
     pub(super) same: u64,
@@ -33,6 +33,7 @@ pub(super) struct Differences {
     /// Number of keys that only the keyspace has.
     pub(super) more: u64,
     /// The first differences in readable form, at most `NAMED`.
+    #[serde(skip)]
     pub(super) named: Vec<String>,
 }
 
@@ -41,10 +42,6 @@ impl Differences {
     /// that are not in the backup.
     pub(super) fn agree(&self, may_have_more: bool) -> bool {
         self.missing == 0 && self.changed == 0 && (self.more == 0 || may_have_more)
-    }
-
-    pub(super) fn as_json(&self) -> Value {
-        json!({"same": self.same, "missing": self.missing, "changed": self.changed, "more": self.more})
     }
 
     pub(super) fn in_words(&self) -> String {
@@ -109,7 +106,7 @@ pub(super) async fn compare(
     let mut merged = MergedRecords::open(files(folder, entry)).map_err(damaged)?;
     let pages = sorted_pages(keyspace).map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
     let mut rows = std::pin::pin!(pages.try_flatten());
-    let has_siblings = entry.settings.is_leaderless();
+    let has_siblings = entry.is_leaderless();
     let mut differences = Differences::default();
     let mut expected = merged.next().map_err(damaged)?;
     let mut found = rows.try_next().await.map_err(refused)?;

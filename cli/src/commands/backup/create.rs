@@ -8,12 +8,12 @@
 
 use super::{print_summary, sorted_pages};
 use crate::args::BackupCreateArgs;
-use crate::backup::manifest::{FORMAT, FileEntry, GroupEntry, KeyspaceEntry, KeyspaceSettings};
+use crate::backup::manifest::{FORMAT, GroupEntry, KeyspaceEntry};
 use crate::backup::writer::{BackupWriter, GroupWriter};
 use crate::backup::{KeyValueRecord, Manifest};
 use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, note};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{ProgressDisplay, number_of, span};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_api::entropy::random_u64;
@@ -71,22 +71,25 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
     };
     target.finish(&manifest).map_err(|error| of_file(&what, &error))?;
     let took = SystemClock.now().mono.since(began.mono);
-    print_summary(context, &manifest, took, || {
+    print_summary(
+        context,
+        &manifest,
+        took,
         format!(
             "{} contains {} from {}; the backup took {}\n",
             args.directory.display(),
             number_of(manifest.keys(), "key"),
             number_of(manifest.keyspaces.len() as u64, "keyspace"),
             span(took)
-        )
-    })
+        ),
+    )
 }
 
 /// Makes writes beyond the file size limit (`ulimit -f`) fail with an error, like writes to a full disk. Without a
 /// handler, SIGXFSZ would kill the process.
 fn limits_are_errors() -> Result<Signal, CliError> {
     let limit = SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw());
-    signal(limit).map_err(|error| CliError::file("cannot handle signals", error))
+    signal(limit).or_fail("cannot handle signals")
 }
 
 /// Turns an I/O error in the backup directory into a failure with a remedy.
@@ -321,19 +324,11 @@ fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
         name: keyspace.name.clone(),
         id: keyspace.id.0,
         receipt: receipt.to_owned(),
-        settings: KeyspaceSettings::from(&keyspace.options),
+        settings: (&keyspace.options).into(),
         keys: groups.iter().map(|group| group.keys).sum(),
         bytes: groups.iter().map(|group| group.bytes).sum(),
         groups,
     }
-}
-
-/// The totals and data files that a `GroupWriter` wrote for one group.
-struct GroupOutput {
-    keys: u64,
-    bytes: u64,
-    highest_version: u64,
-    files: Vec<FileEntry>,
 }
 
 /// Copies the data of each shard group in a consistent cut to backup files.
@@ -388,25 +383,16 @@ impl CutCopier<'_> {
     ) -> Result<GroupEntry, BackupError> {
         let (pages, source) = mpsc::channel(PAGES_AHEAD);
         let writer = GroupWriter::new(self.folder, group.group.0);
-        let writing = self.writers.spawn_blocking(move || write(writer, source));
+        let writing = self.writers.spawn_blocking(move || write(group, writer, source));
         let read = self.read(what, rows, pages).await;
         let written = writing.await;
         read?;
         let what = format!("cannot write to {}", self.folder.display());
-        let written = written.map_err(|error| CliError::file(&what, error))?;
-        let GroupOutput { keys, bytes, highest_version, files } = written.map_err(|error| of_file(&what, &error))?;
+        let written = written.or_fail(&what)?;
+        let entry = written.map_err(|error| of_file(&what, &error))?;
         self.done += 1;
         self.progress.read_so_far(self.done);
-        Ok(GroupEntry {
-            id: group.group.0,
-            epoch: group.position.epoch.0,
-            index: group.position.index.0,
-            time_ms: group.time_ms,
-            keys,
-            bytes,
-            highest_version,
-            files,
-        })
+        Ok(entry)
     }
 
     /// Reads all pages of a group and passes them to the writer. If the writer has failed, this returns `Ok`, because
@@ -433,7 +419,7 @@ impl CutCopier<'_> {
     }
 }
 
-fn write(mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Result<GroupOutput> {
+fn write(group: CutGroup, mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Result<GroupEntry> {
     let mut highest_version = 0;
     loop {
         let Some(page) = pages.blocking_recv() else {
@@ -449,9 +435,16 @@ fn write(mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Re
             })?;
         }
     }
-    let (keys, bytes) = (writer.keys, writer.bytes);
-    let files = writer.finish()?;
-    Ok(GroupOutput { keys, bytes, highest_version, files })
+    Ok(GroupEntry {
+        id: group.group.0,
+        epoch: group.position.epoch.0,
+        index: group.position.index.0,
+        time_ms: group.time_ms,
+        keys: writer.keys,
+        bytes: writer.bytes,
+        highest_version,
+        files: writer.finish()?,
+    })
 }
 
 /// Limits the read rate in bytes per second.

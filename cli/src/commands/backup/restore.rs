@@ -13,7 +13,7 @@ use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::DataFile;
 use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
 use crate::render::{ProgressDisplay, count, number_of, rate, span};
 use fulcrum_api::clock::{Clock, SystemClock};
@@ -177,12 +177,9 @@ async fn make_ready(
             }
         },
         Err(error) if matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })) => {
-            let spec = entry.settings.spec(args.groups, args.replication_factor);
+            let spec = entry.spec(args.groups, args.replication_factor);
             spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?;
-            let created = admin.create_keyspace(name, spec).await;
-            created
-                .map(|created| created.options)
-                .map_err(|error| CliError::client(format!("cannot create keyspace '{name}'"), &error))
+            Ok(admin.create_keyspace(name, spec).await.or_fail(format!("cannot create keyspace '{name}'"))?.options)
         }
         Err(error) => Err(CliError::client(format!("cannot read the options of keyspace '{name}'"), &error)),
     }
@@ -192,8 +189,8 @@ async fn make_ready(
 /// replication mode recorded in the backup, because the backup's guarantees depend on the mode.
 fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOptions) -> Option<(String, &'static str)> {
     let (mode, groups, replicas) = (found.mode, found.groups, found.replication_factor);
-    if mode.to_string() != entry.settings.mode {
-        let why = format!("its mode is {mode}, but the mode in the backup is {}", entry.settings.mode);
+    if mode.name() != entry.settings.mode() {
+        let why = format!("its mode is {mode}, but the mode in the backup is {}", entry.settings.mode());
         return Some((why, "restore under another name with --as"));
     }
     let conflicts = found.conflicts.to_string();
@@ -223,8 +220,7 @@ fn newest(keyspace: Keyspace, mode: Mode) -> Keyspace {
 
 async fn must_be_empty(keyspace: &Keyspace, name: &str) -> Result<(), CliError> {
     let mut rows = std::pin::pin!(keyspace.scan(Range::all()).limit(1).rows());
-    let first = rows.try_next().await;
-    let first = first.map_err(|error| CliError::client(format!("cannot read keyspace '{name}'"), &error))?;
+    let first = rows.try_next().await.or_fail(format!("cannot read keyspace '{name}'"))?;
     if first.is_none() {
         return Ok(());
     }
@@ -243,8 +239,7 @@ async fn restore(
 ) -> Result<RestoreResult, CliError> {
     let (name, began) = (keyspace.name(), SystemClock.now());
     stage.replace(RestoreStage::Writing(name.to_owned()));
-    let now_ms = client.time_ms().await;
-    let now_ms = now_ms.map_err(|error| CliError::client(format!("keyspace '{name}' is not restored"), &error))?;
+    let now_ms = client.time_ms().await.or_fail(format!("keyspace '{name}' is not restored"))?;
     // Either time can be ahead of the target's groups. They expire a value themselves if it is written needlessly.
     let expired_ms = now_ms.min(began.wall_ms);
     if options.mode.is_ordered() {
@@ -286,7 +281,7 @@ async fn write(
     let options = LoadOptions { batch: BATCH, parallel: usize::try_from(args.parallel).unwrap_or(1), values };
     let loaded = load(keyspace, source, options, &progress, false).await;
     progress.finish();
-    let read = reading.await.map_err(|error| CliError::file("cannot read the backup", error))?;
+    let read = reading.await.or_fail("cannot read the backup")?;
     match read {
         Ok(over) => Ok((loaded, over)),
         Err(why) => {
@@ -337,7 +332,7 @@ fn print_result(context: &Context, restored: &[RestoreResult]) -> Result<(), Cli
         let one = |one: &RestoreResult| {
             json!({
                 "name": one.name, "written": one.written, "over": one.over, "seconds": one.took.as_secs_f64(),
-                "verified": one.differences.as_ref().map(Differences::as_json),
+                "verified": one.differences,
             })
         };
         let keyspaces: Vec<Value> = restored.iter().map(one).collect();
@@ -376,14 +371,14 @@ fn in_words(restored: &[RestoreResult]) -> Result<(), CliError> {
             over => format!(", {} skipped because they had expired", count(over)),
         };
         let speed = rate(one.written, one.took);
-        print(&format!(
+        print(format!(
             "restored '{}': {} in {} ({speed}/s){over}\n",
             one.name,
             number_of(one.written, "key"),
             span(one.took)
         ))?;
         if let Some(differences) = &one.differences {
-            print(&format!("  {}\n", differences.in_words()))?;
+            print(format!("  {}\n", differences.in_words()))?;
         }
     }
     Ok(())

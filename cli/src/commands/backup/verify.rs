@@ -4,7 +4,7 @@ use super::{damaged, print_summary};
 use crate::args::BackupVerifyArgs;
 use crate::backup::{Manifest, check, check::manifest};
 use crate::context::{CommandResult, Context};
-use crate::exit::CliError;
+use crate::exit::{CliError, OrFail};
 use crate::render::{ProgressDisplay, number_of, span};
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,10 @@ use std::time::Duration;
 /// Verifies a backup.
 pub async fn run(context: &Context, args: &BackupVerifyArgs) -> CommandResult {
     let (manifest, took) = whole(&args.directory).await?;
-    print_summary(context, &manifest, took, || {
+    print_summary(
+        context,
+        &manifest,
+        took,
         format!(
             "{} is complete and undamaged: {} from {} in {}; the check took {}\n",
             args.directory.display(),
@@ -21,8 +24,8 @@ pub async fn run(context: &Context, args: &BackupVerifyArgs) -> CommandResult {
             number_of(manifest.keyspaces.len() as u64, "keyspace"),
             number_of(manifest.files().count() as u64, "file"),
             span(took)
-        )
-    })
+        ),
+    )
 }
 
 /// Checks a whole backup. Returns its manifest and the duration of the check.
@@ -30,11 +33,9 @@ pub(super) async fn whole(folder: &Path) -> Result<(Manifest, Duration), CliErro
     let manifest = manifest(folder).map_err(|problem| damaged(folder, &[problem]))?;
     let progress = Arc::new(ProgressDisplay::start("verify", Some(manifest.keys())));
     let (shown, of) = (Arc::clone(&progress), folder.to_owned());
-    let checked = tokio::task::spawn_blocking(move || check(&of, manifest, |keys| shown.add(keys))).await;
-    let checked = checked.map_err(|error| CliError::file("cannot check the backup", error))?;
+    let checked = tokio::task::spawn_blocking(move || check(&of, manifest, |keys| shown.add(keys)))
+        .await
+        .or_fail("cannot check the backup")?;
     let took = progress.finish();
-    match checked {
-        Ok(manifest) => Ok((manifest, took)),
-        Err(problems) => Err(damaged(folder, &problems)),
-    }
+    Ok((checked.map_err(|problems| damaged(folder, &problems))?, took))
 }

@@ -3,6 +3,7 @@
 use super::worker::{Latency, Measurements};
 use crate::args::BenchArgs;
 use crate::render::{Align, Paint, Table, count, latency, number_of, rate, span};
+use fulcrum_api::wire::types::micros;
 use fulcrum_lab::ycsb::KeyDistribution;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -112,10 +113,9 @@ impl BenchReport {
 }
 
 fn quantiles(latencies: &Latency) -> Value {
-    let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let mut object: serde_json::Map<String, Value> =
-        QUANTILES.iter().map(|(name, quantile)| ((*name).to_owned(), us(latencies.at(*quantile)).into())).collect();
-    object.insert("max".to_owned(), us(latencies.max()).into());
-    object.insert("count".to_owned(), latencies.count().into());
-    Value::Object(object)
+    let mut object = json!({"max": micros(latencies.max()), "count": latencies.count()});
+    for (name, quantile) in QUANTILES {
+        object[name] = micros(latencies.at(quantile)).into();
+    }
+    object
 }

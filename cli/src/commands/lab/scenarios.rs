@@ -22,7 +22,7 @@ const MARGIN: usize = 10;
 pub async fn run(context: &Context, command: &LabCommand, nodes: u64) -> CommandResult {
     match command {
         LabCommand::List if context.json() => context.print_json(&json!({ "scenarios": scenarios::all() }))?,
-        LabCommand::List => print(&list(context.paint))?,
+        LabCommand::List => print(list(context.paint))?,
         LabCommand::Run(args) => return start_and_play(context, &select(args)?, nodes).await,
     }
     Ok(Exit::Ok)
@@ -70,7 +70,7 @@ async fn start_and_play(context: &Context, selected: &[&Scenario], nodes: u64) -
     if context.json() {
         context.print_json(&json!({ "runs": reports }))?;
     } else if reports.len() > 1 {
-        print(&summary(context.paint, &reports))?;
+        print(summary(context.paint, &reports))?;
     }
     Ok(exit_code(&reports))
 }
@@ -81,7 +81,7 @@ async fn play(context: &Context, lab: &Lab, selected: &[&Scenario]) -> Result<Ve
     for scenario in selected {
         if !context.json() {
             let separator = if reports.is_empty() { "" } else { "\n" };
-            print(&format!("{separator}{}", heading(context.paint, scenario)))?;
+            print(format!("{separator}{}", heading(context.paint, scenario)))?;
         }
         let printed = AtomicUsize::new(0);
         let (paint, is_silent) = (context.paint, context.json());

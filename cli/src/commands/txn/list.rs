@@ -2,27 +2,26 @@
 
 use crate::args::{TxnListArgs, TxnState};
 use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
-use crate::render::{Align, Table, span};
+use crate::exit::{Exit, OrFail};
+use crate::render::{Align, Table, span, words};
+use fulcrum_api::wire::types::millis;
 use fulcrum_client::{GroupId, InDoubt, ListInDoubt, PendingTransaction, TransactionInfo};
 use serde_json::{Value, json};
 
 pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult {
     let which =
         ListInDoubt { keyspace: args.keyspace.clone(), limit: args.limit, unresolved: args.state != TxnState::InDoubt };
-    let listed = context.client().await?.admin().in_doubt(which).await;
-    let mut listed = listed.map_err(|error| CliError::client("cannot list transactions", &error))?;
+    let mut listed = context.client().await?.admin().in_doubt(which).await.or_fail("cannot list transactions")?;
     listed.transactions.retain(|(_, info)| is_wanted(info, args.state));
     if context.json() {
         context.print_json(&as_json(&listed))?;
         return Ok(Exit::Ok);
     }
-    print(&render(context, &listed))?;
+    print(render(context, &listed))?;
     if !listed.silent.is_empty() {
-        let groups: Vec<String> = listed.silent.iter().map(GroupId::to_string).collect();
         note(&format!(
             "these groups did not respond, so their transactions are missing from the list: {}",
-            groups.join(" ")
+            words(&listed.silent)
         ));
     }
     Ok(Exit::Ok)
@@ -58,7 +57,6 @@ fn render(context: &Context, listed: &InDoubt) -> String {
         ("participants", Align::Left),
     ]);
     for (group, info) in &listed.transactions {
-        let participants: Vec<String> = info.participants.iter().map(|one| one.group.to_string()).collect();
         table.row([
             info.id.to_string(),
             group.to_string(),
@@ -67,21 +65,20 @@ fn render(context: &Context, listed: &InDoubt) -> String {
             info.silent.map_or("-".to_owned(), span),
             info.keys.to_string(),
             info.home.group.to_string(),
-            participants.join(" "),
+            words(info.participants.iter().map(|one| one.group)),
         ]);
     }
     table.render(context.paint)
 }
 
 fn as_json(listed: &InDoubt) -> Value {
-    let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let one = |(group, info): &(GroupId, TransactionInfo)| {
         json!({
             "id": info.id.to_string(),
             "group": group.0,
             "state": name_of(info.pending),
-            "age_ms": ms(info.age),
-            "silent_ms": info.silent.map(ms),
+            "age_ms": millis(info.age),
+            "silent_ms": info.silent.map(millis),
             "locked_keys": info.keys,
             "home": info.home.group.0,
             "participants": info.participants.iter().map(|one| one.group.0).collect::<Vec<_>>(),
@@ -89,6 +86,6 @@ fn as_json(listed: &InDoubt) -> Value {
     };
     json!({
         "transactions": listed.transactions.iter().map(one).collect::<Vec<_>>(),
-        "silent_groups": listed.silent.iter().map(|group| group.0).collect::<Vec<_>>(),
+        "silent_groups": listed.silent,
     })
 }

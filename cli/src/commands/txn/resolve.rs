@@ -2,9 +2,9 @@
 
 use super::{outcome_in_words, outcome_json};
 use crate::args::TxnResolveArgs;
-use crate::commands::failover::number;
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::commands::failover::group_id;
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use fulcrum_client::{Client, GroupId, ListInDoubt, TransactionId, TransactionOutcome};
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -15,8 +15,7 @@ const LISTED_MAX: u32 = 100_000;
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResult {
-    let named = args.home.as_deref().map(|text| number(text, 'g', "group"));
-    let named = named.transpose()?.map(GroupId);
+    let named = args.home.as_deref().map(group_id).transpose()?;
     if !args.yes && !io::stdin().is_terminal() {
         let why = "the decision is final, and the client may still be waiting for the outcome";
         return Err(
@@ -40,9 +39,12 @@ pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResu
         note(&format!("transaction {} was not changed", args.id));
         return Ok(Exit::Failed);
     }
-    let outcome = client.admin().end_transaction(args.id, home, args.commit).await;
     let what = format!("cannot resolve transaction {}", args.id);
-    let outcome = outcome.map_err(|error| CliError::change(what, &error, &format!("fulcrum txn show {}", args.id)))?;
+    let outcome = client
+        .admin()
+        .end_transaction(args.id, home, args.commit)
+        .await
+        .or_fail_change(what, &format!("fulcrum txn show {}", args.id))?;
     match (args.commit, &outcome) {
         (true, TransactionOutcome::Committed(_)) => show(context, &outcome).map(|_| Exit::Ok),
         _ => show(context, &outcome),
@@ -50,10 +52,7 @@ pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResu
 }
 
 fn show(context: &Context, outcome: &TransactionOutcome) -> CommandResult {
-    match context.json() {
-        true => context.print_json(&outcome_json(outcome))?,
-        false => print(&format!("{}\n", outcome_in_words(outcome).1))?,
-    }
+    context.show(outcome_json(outcome), format!("{}\n", outcome_in_words(outcome).1))?;
     Ok(match outcome {
         TransactionOutcome::Aborted(_) => Exit::Ok,
         TransactionOutcome::Expired => Exit::Unknown,
@@ -70,8 +69,7 @@ enum HomeGroup {
 async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, CliError> {
     let what = format!("cannot resolve transaction {id}");
     let which = ListInDoubt { limit: LISTED_MAX, ..ListInDoubt::default() };
-    let listed = client.admin().in_doubt(which).await;
-    let listed = listed.map_err(|error| CliError::client(&what, &error))?;
+    let listed = client.admin().in_doubt(which).await.or_fail(&what)?;
     if let Some((_, info)) = listed.transactions.iter().find(|(_, info)| info.id == id) {
         return Ok(HomeGroup::At(info.home.group));
     }
@@ -95,11 +93,11 @@ async fn decided(client: &Client, id: TransactionId) -> Option<TransactionOutcom
 }
 
 fn confirmed(args: &TxnResolveArgs, home: GroupId) -> Result<bool, CliError> {
-    let failed = |error| CliError::file("cannot ask for confirmation", error);
+    let what = "cannot ask for confirmation";
     let (verdict, id) = (if args.commit { "Commit" } else { "Abort" }, args.id);
     let question = format!("{verdict} transaction {id} (home group {home})? This is final. [y/N] ");
-    io::stderr().write_all(question.as_bytes()).map_err(failed)?;
+    io::stderr().write_all(question.as_bytes()).or_fail(what)?;
     let mut answer = String::new();
-    io::stdin().read_line(&mut answer).map_err(failed)?;
+    io::stdin().read_line(&mut answer).or_fail(what)?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

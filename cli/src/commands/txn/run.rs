@@ -2,14 +2,14 @@
 
 use crate::args::TxnRunArgs;
 use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Align, Table, bytes_field, latency, number_of, receipt_json, visible};
 use crate::script::{ScriptCommand, ScriptEncodings, Verb, parse};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{ConditionFailed, Error, Transaction, TransactionResult};
+use fulcrum_client::{ConditionFailed, Error, Transaction, TransactionResult, Transactions};
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use std::io::Read;
 
 /// Maximum size of a script in bytes. It exceeds the transaction size limit, because hexadecimal encoding, quotes and
@@ -29,12 +29,8 @@ pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
     }
     let (client, session) = context.client_in_session().await?;
     let transactions = client.transactions().attempts(args.attempts);
-    let transactions = match session.session() {
-        Some(session) => transactions.in_session(session),
-        None => transactions,
-    };
-    let done = transactions.run(async |t| perform(&t, &commands).await).await;
-    let done = done.map_err(|error| CliError::client("cannot run the transaction", &error))?;
+    let transactions = session.session().into_iter().fold(transactions, Transactions::in_session);
+    let done = transactions.run(async |t| perform(&t, &commands).await).await.or_fail("cannot run the transaction")?;
     session.save()?;
     let exit = if done.committed() { Exit::Ok } else { Exit::ConditionFailed };
     match context.json() {
@@ -52,10 +48,9 @@ fn source(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
     let mut source = Vec::new();
     let input: Box<dyn Read> = match path.as_os_str() == "-" {
         true => Box::new(std::io::stdin().lock()),
-        false => Box::new(std::fs::File::open(path).map_err(|error| CliError::file(&what, error))?),
+        false => Box::new(std::fs::File::open(path).or_fail(&what)?),
     };
-    let read = input.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source);
-    read.map_err(|error| CliError::file(&what, error))?;
+    input.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source).or_fail(&what)?;
     if source.len() as u64 > MAX_SCRIPT_BYTES {
         return Err(CliError::usage(what, format!("the script is larger than {MAX_SCRIPT_BYTES} bytes")));
     }
@@ -86,16 +81,15 @@ fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> Comman
     let reads = number(|verb| matches!(verb, Verb::Get));
     let conditions = number(|verb| matches!(verb, Verb::If(_)));
     let writes = commands.len() as u64 - reads - conditions;
-    match context.json() {
-        true => context.print_json(&json!({"reads": reads, "conditions": conditions, "writes": writes}))?,
-        false => print(&format!(
+    context.show(
+        json!({"reads": reads, "conditions": conditions, "writes": writes}),
+        format!(
             "the script is valid: {}, {}, {}; nothing was sent\n",
             number_of(reads, "read"),
             number_of(conditions, "condition"),
             number_of(writes, "write")
-        ))?,
-    }
-    Ok(Exit::Ok)
+        ),
+    )
 }
 
 fn gets(commands: &[ScriptCommand]) -> impl Iterator<Item = &ScriptCommand> {
@@ -118,14 +112,10 @@ fn show(
     if !seen.is_empty() {
         let mut table = Table::new(&[("keyspace", Align::Left), ("key", Align::Left), ("value", Align::Left)]);
         for (get, value) in gets(commands).zip(seen) {
-            let value = match (value, values) {
-                (None, _) => "(none)".to_owned(),
-                (Some(value), Encoding::Text) => visible(value),
-                (Some(value), other) => other.encode(value),
-            };
+            let value = value.as_ref().map_or("(none)".to_owned(), |value| values.visible(value));
             table.row([get.keyspace.clone(), visible(&get.key), value]);
         }
-        print(&table.render(context.paint))?;
+        print(table.render(context.paint))?;
     }
     let attempts = match done.attempts {
         1 => "at the first attempt".to_owned(),
@@ -155,23 +145,23 @@ fn as_json(commands: &[ScriptCommand], done: &TransactionResult<ReadValues>, val
     let seen = done.outcome.as_ref().map(Vec::as_slice).unwrap_or_default();
     let read = |(get, value): (&ScriptCommand, &Option<Bytes>)| {
         let mut object = named(&get.keyspace, &get.key);
-        object.insert("found".to_owned(), value.is_some().into());
+        object["found"] = value.is_some().into();
         if let Some(value) = value {
             bytes_field(&mut object, "value", value, values);
         }
-        Value::Object(object)
+        object
     };
     let failed = done.outcome.as_ref().err().map(|failed| {
         let mut object = named(&failed.keyspace, &failed.key);
-        object.insert("version".to_owned(), failed.current.map(|version| version.0).into());
-        Value::Object(object)
+        object["version"] = json!(failed.current);
+        object
     });
     json!({
         "committed": done.committed(),
         "id": done.id.to_string(),
         "reads": gets(commands).zip(seen).map(read).collect::<Vec<_>>(),
         "condition_failed": failed,
-        "versions": done.versions.iter().map(|version| version.0).collect::<Vec<_>>(),
+        "versions": done.versions,
         "attempts": done.attempts,
         "retries": done.retries,
         "rounds": done.rounds,
@@ -179,9 +169,8 @@ fn as_json(commands: &[ScriptCommand], done: &TransactionResult<ReadValues>, val
     })
 }
 
-fn named(keyspace: &str, key: &[u8]) -> Map<String, Value> {
-    let mut object = Map::new();
-    object.insert("keyspace".to_owned(), keyspace.into());
+fn named(keyspace: &str, key: &[u8]) -> Value {
+    let mut object = json!({"keyspace": keyspace});
     bytes_field(&mut object, "key", key, Encoding::Text);
     object
 }
