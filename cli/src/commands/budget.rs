@@ -2,7 +2,7 @@
 
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{Exit, OrFail};
-use crate::render::{Align, Paint, Table, span};
+use crate::render::{Paint, Table, span};
 use fulcrum_api::wire::types::millis;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::failover_budget::{FailoverPauses, Wait, failover_budget};
@@ -87,13 +87,7 @@ fn render(keyspace: &KeyspaceInfo, paint: Paint) -> String {
     if waits.is_empty() {
         return format!("{}, leaderless\nno failovers: every replica accepts writes\n", keyspace.name);
     }
-    let mut table = Table::new(&[
-        ("phase", Align::Left),
-        ("wait", Align::Left),
-        ("set by", Align::Left),
-        ("least", Align::Right),
-        ("most", Align::Right),
-    ]);
+    let mut table = Table::new(&["phase", "wait", "set by"]).right(&["least", "most"]);
     for wait in &waits {
         table.row([
             wait.phase.name().to_owned(),

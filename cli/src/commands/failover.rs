@@ -3,7 +3,7 @@
 use crate::args::FailoverCommand;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
-use crate::render::{Align, Table, bytes_field, words};
+use crate::render::{Table, bytes_field, words};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
 use fulcrum_types::{GroupId, Mutation, NodeId};
@@ -51,16 +51,9 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
     if report.certificates.is_empty() {
         return "no loss certificates: no failover has put an acknowledged write at risk\n".to_owned();
     }
-    let mut table = Table::new(&[
-        ("group", Align::Left),
-        ("keyspace", Align::Left),
-        ("epochs", Align::Left),
-        ("promoted at", Align::Left),
-        ("acknowledged lost", Align::Right),
-        ("never acknowledged", Align::Right),
-        ("loss", Align::Left),
-        ("extent", Align::Left),
-    ]);
+    let mut table = Table::new(&["group", "keyspace", "epochs", "promoted at"])
+        .right(&["acknowledged lost", "never acknowledged"])
+        .left(&["loss", "extent"]);
     for certificate in &report.certificates {
         table.row([
             certificate.group.to_string(),

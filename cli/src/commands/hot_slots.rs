@@ -1,6 +1,6 @@
 //! The request rates and hottest slots of each keyspace, as `fulcrum status` shows them.
 
-use crate::render::{Align, Paint, Table, bytes, count};
+use crate::render::{Paint, Table, bytes, count};
 use fulcrum_client::{ClusterStatus, v1};
 use fulcrum_types::{GroupId, Rate, Slot, Traffic};
 use serde_json::{Value, json};
@@ -11,13 +11,7 @@ const SLOTS_SHOWN: usize = 3;
 
 /// Table of the keyspaces that have requests, each with its hottest slots. Empty if all keyspaces are idle.
 pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
-    let mut table = Table::new(&[
-        ("keyspace", Align::Left),
-        ("hot slot", Align::Right),
-        ("group", Align::Left),
-        ("requests/s", Align::Right),
-        ("bytes/s", Align::Right),
-    ]);
+    let mut table = Table::new(&["keyspace"]).right(&["hot slot"]).left(&["group"]).right(&["requests/s", "bytes/s"]);
     let names: BTreeSet<&str> = status.groups.iter().map(|group| group.keyspace.as_str()).collect();
     for name in names {
         let (traffic, groups) = of_keyspace(status, name);

@@ -4,7 +4,7 @@ use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, OrFail, OrFailChange};
-use crate::render::{Align, Table, number_of, words};
+use crate::render::{Table, number_of, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec, v1};
 use fulcrum_cluster::KeyspaceOptions;
@@ -125,15 +125,8 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
 async fn list(context: &Context) -> CommandResult {
     let admin = context.client().await?.admin();
     let keyspaces = admin.list_keyspaces().await.or_fail("cannot list keyspaces")?;
-    let mut table = Table::new(&[
-        ("keyspace", Align::Left),
-        ("mode", Align::Left),
-        ("replicas", Align::Right),
-        ("groups", Align::Right),
-        ("default level", Align::Left),
-        ("fsync", Align::Left),
-        ("state", Align::Left),
-    ]);
+    let mut table =
+        Table::new(&["keyspace", "mode"]).right(&["replicas", "groups"]).left(&["default level", "fsync", "state"]);
     for keyspace in &keyspaces {
         let options = &keyspace.options;
         table.row([
@@ -153,7 +146,7 @@ async fn list(context: &Context) -> CommandResult {
 async fn show(context: &Context, name: &str) -> CommandResult {
     let admin = context.client().await?.admin();
     let keyspace = admin.show_keyspace(name).await.or_fail(format!("cannot show keyspace '{name}'"))?;
-    let mut table = Table::new(&[("option", Align::Left), ("value", Align::Left)]);
+    let mut table = Table::new(&["option", "value"]);
     for (option, value) in options_of(&keyspace) {
         table.row([option.to_owned(), value]);
     }

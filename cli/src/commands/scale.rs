@@ -5,7 +5,7 @@ use super::keyspace;
 use crate::args::{KeyspaceScaleArgs, MoveCommand};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
-use crate::render::{Align, Paint, Table, bytes, count, latency, number_of, span, words};
+use crate::render::{Paint, Table, bytes, count, latency, number_of, span, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, MoveInfo, ScaleInfo, ScaleReport};
 use fulcrum_types::{MoveId, RequestError};
@@ -137,15 +137,7 @@ pub async fn moves(context: &Context, command: &MoveCommand) -> CommandResult {
 }
 
 fn render(reports: &[ScaleReport], paint: Paint) -> String {
-    let mut table = Table::new(&[
-        ("keyspace", Align::Left),
-        ("move", Align::Left),
-        ("from", Align::Left),
-        ("to", Align::Left),
-        ("slots", Align::Right),
-        ("driver", Align::Left),
-        ("state", Align::Left),
-    ]);
+    let mut table = Table::new(&["keyspace", "move", "from", "to"]).right(&["slots"]).left(&["driver", "state"]);
     let mut summaries = String::new();
     for report in reports {
         for one in &report.moves {

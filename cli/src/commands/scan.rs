@@ -5,7 +5,7 @@
 use crate::args::ScanArgs;
 use crate::context::{CommandResult, Context, note, print, scan_at_levels};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{Align, Table, bytes_field, number_of, receipt_json, visible};
+use crate::render::{Table, bytes_field, number_of, receipt_json, visible};
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{Range, Receipt, Row, Scan};
@@ -88,7 +88,7 @@ fn as_json(result: &ScanResult, encoding: Encoding) -> Value {
 }
 
 fn show(context: &Context, result: &ScanResult, encoding: Encoding) -> Result<(), CliError> {
-    let mut table = Table::new(&[("key", Align::Left), ("version", Align::Right), ("value", Align::Left)]);
+    let mut table = Table::new(&["key"]).right(&["version"]).left(&["value"]);
     for row in &result.rows {
         let version = match row.siblings {
             _ if row.context.is_empty() => row.value.version.0.to_string(),

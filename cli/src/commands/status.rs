@@ -4,7 +4,7 @@ use super::{hot_slots, node, scale};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
 use crate::exit::OrFail;
-use crate::render::{Align, Paint, Table, bytes, count, latency, names, number_of, percent};
+use crate::render::{Paint, Table, bytes, count, latency, names, number_of, percent};
 use fulcrum_api::wire::types::mode;
 use fulcrum_client::v1::status_response::UnreadableKeyspace;
 use fulcrum_client::v1::{self, Role};
@@ -54,16 +54,9 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
 }
 
 fn nodes(status: &ClusterStatus, paint: Paint) -> String {
-    let mut table = Table::new(&[
-        ("node", Align::Left),
-        ("address", Align::Left),
-        ("zone", Align::Left),
-        ("primaries", Align::Right),
-        ("replicas", Align::Right),
-        ("data", Align::Right),
-        ("free disk", Align::Right),
-        ("state", Align::Left),
-    ]);
+    let mut table = Table::new(&["node", "address", "zone"])
+        .right(&["primaries", "replicas", "data", "free disk"])
+        .left(&["state"]);
     for node in &status.nodes {
         let if_reachable = |text: String| if node.reachable { text } else { "?".to_owned() };
         table.row([
@@ -97,12 +90,7 @@ fn free_disk(node: &NodeStatus, paint: Paint) -> String {
 
 /// Table of keyspaces with their number of groups and data size.
 fn keyspaces(status: &ClusterStatus, paint: Paint) -> String {
-    let mut table = Table::new(&[
-        ("keyspace", Align::Left),
-        ("groups", Align::Right),
-        ("keys", Align::Right),
-        ("data", Align::Right),
-    ]);
+    let mut table = Table::new(&["keyspace"]).right(&["groups", "keys", "data"]);
     for (name, (groups, data)) in by_keyspace(status) {
         table.row([name.to_owned(), groups.to_string(), count(data.keys), bytes(data.bytes)]);
     }
@@ -167,20 +155,11 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
 }
 
 fn groups(status: &ClusterStatus, paint: Paint) -> String {
-    let mut table = Table::new(&[
-        ("group", Align::Left),
-        ("keyspace", Align::Left),
-        ("mode", Align::Left),
-        ("slots", Align::Right),
-        ("keys", Align::Right),
-        ("data", Align::Right),
-        ("epoch", Align::Right),
-        ("primary", Align::Left),
-        ("in sync", Align::Left),
-        ("commit", Align::Right),
-        ("worst lag", Align::Left),
-        ("state", Align::Left),
-    ]);
+    let mut table = Table::new(&["group", "keyspace", "mode"])
+        .right(&["slots", "keys", "data", "epoch"])
+        .left(&["primary", "in sync"])
+        .right(&["commit"])
+        .left(&["worst lag", "state"]);
     for group in &status.groups {
         let commit = group.replicas.iter().map(|replica| replica.commit_index).max();
         // A leaderless group has no epoch, primary or log.

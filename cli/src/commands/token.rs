@@ -3,7 +3,7 @@
 use crate::args::{Generated, TokenCommand, TokenCreateArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
-use crate::render::{Align, Table, span, visible, words};
+use crate::render::{Table, span, visible, words};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
 use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Error, Grant, TokenInfo};
@@ -50,8 +50,7 @@ fn not_created(name: &str, error: &Error) -> CliError {
 async fn list(context: &Context) -> CommandResult {
     let admin = context.client().await?.admin();
     let tokens = admin.list_tokens().await.or_fail("cannot list tokens")?;
-    let mut table =
-        Table::new(&[("id", Align::Left), ("name", Align::Left), ("rights", Align::Left), ("expires", Align::Left)]);
+    let mut table = Table::new(&["id", "name", "rights", "expires"]);
     let now_ms = SystemClock.now().wall_ms;
     for token in &tokens {
         table.row([token.id.clone(), visible(token.name.as_bytes()), words(&token.rights), expiry(token, now_ms)]);

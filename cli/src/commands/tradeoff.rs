@@ -5,7 +5,7 @@ use crate::commands::dev::StopSignals;
 use crate::commands::lab::cannot_start;
 use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
-use crate::render::{Align, Paint, ProgressDisplay, Table};
+use crate::render::{Paint, ProgressDisplay, Table};
 use fulcrum_lab::tradeoff::{self, Condition, Matrix, ModeFigures};
 
 /// Measures and prints the matrix. Exits with [`Exit::Violation`] if a mode other than `async` lost a write.
@@ -34,9 +34,7 @@ pub async fn run(context: &Context, args: &TradeoffArgs) -> CommandResult {
 }
 
 fn render(matrix: &Matrix, paint: Paint) -> String {
-    let mut columns = vec![("", Align::Left), ("mode", Align::Left)];
-    columns.extend(["p50", "p99", "writes", "reads", "pause", "stale", "lost"].map(|name| (name, Align::Right)));
-    let mut table = Table::new(&columns);
+    let mut table = Table::new(&["", "mode"]).right(&["p50", "p99", "writes", "reads", "pause", "stale", "lost"]);
     for condition in &matrix.conditions {
         if !table.is_empty() {
             table.rule();

@@ -10,6 +10,6 @@ mod units;
 
 pub use paint::Paint;
 pub use progress::ProgressDisplay;
-pub use table::{Align, Table};
+pub use table::Table;
 pub use text::{is_harmful, shorten, visible, visible_lines, width, wrap};
 pub use units::{bytes, count, latency, names, number_of, percent, rate, span, words};

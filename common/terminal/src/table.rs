@@ -12,10 +12,8 @@ const GAP: usize = 2;
 
 /// Alignment of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Align {
-    /// For text.
+enum Align {
     Left,
-    /// For numbers.
     Right,
 }
 
@@ -33,10 +31,27 @@ enum Row {
 }
 
 impl Table {
-    /// Creates a table with these columns.
+    /// Creates a table that begins with these left-aligned columns.
     #[must_use]
-    pub fn new(columns: &[(&str, Align)]) -> Self {
-        Table { columns: columns.iter().map(|(name, align)| ((*name).to_owned(), *align)).collect(), rows: Vec::new() }
+    pub fn new(headings: &[&str]) -> Self {
+        Table { columns: Vec::new(), rows: Vec::new() }.left(headings)
+    }
+
+    /// Adds left-aligned columns, for text.
+    #[must_use]
+    pub fn left(self, headings: &[&str]) -> Self {
+        self.with_columns(headings, Align::Left)
+    }
+
+    /// Adds right-aligned columns, for numbers.
+    #[must_use]
+    pub fn right(self, headings: &[&str]) -> Self {
+        self.with_columns(headings, Align::Right)
+    }
+
+    fn with_columns(mut self, headings: &[&str], align: Align) -> Self {
+        self.columns.extend(headings.iter().map(|heading| (heading.to_string(), align)));
+        self
     }
 
     /// Adds a row. Missing cells stay empty. The caller must escape user-supplied text with [`super::visible`].
@@ -117,7 +132,7 @@ mod tests {
     use super::*;
 
     fn sample() -> Table {
-        let mut table = Table::new(&[("group", Align::Left), ("lag", Align::Right), ("note", Align::Left)]);
+        let mut table = Table::new(&["group"]).right(&["lag"]).left(&["note"]);
         table.row(["g1".into(), "7".into(), "half\nway".into()]);
         table.rule();
         table.row(["g12345".into(), "12".into()]);
@@ -138,7 +153,7 @@ g12345   12
 
     #[test]
     fn colours_do_not_shift_columns() {
-        let mut table = Table::new(&[("a", Align::Right), ("b", Align::Left)]);
+        let mut table = Table::new(&[]).right(&["a"]).left(&["b"]);
         table.row([Paint::colour().red("1"), "x".into()]);
         table.row(["22".into(), "y".into()]);
         let text = table.render(Paint::plain());
@@ -148,7 +163,7 @@ g12345   12
 
     #[test]
     fn a_table_fits_the_terminal() {
-        let mut table = Table::new(&[("key", Align::Left), ("version", Align::Right), ("value", Align::Left)]);
+        let mut table = Table::new(&["key"]).right(&["version"]).left(&["value"]);
         table.row(["k".into(), "1234567".into(), "x".repeat(1_000_000)]);
         let text = table.render(Paint::colour().fitting(40));
         let columns: Vec<usize> = text.lines().map(width).collect();

@@ -4,7 +4,7 @@
 use super::results::{DemoResults, KeyspaceResults, PHASES, scope};
 use super::series::{AFTER_CRASH, SLOW, SeriesResults};
 use super::story::{COLUMNS, Story};
-use fulcrum_terminal::{Align, Paint, Table, count, latency, percent, span, wrap};
+use fulcrum_terminal::{Paint, Table, count, latency, percent, span, wrap};
 use fulcrum_types::Level;
 
 impl DemoResults {
@@ -110,9 +110,7 @@ impl DemoResults {
 
     /// Creates a table with a row for each mode and read level.
     fn by_series(&self, columns: &[&str], cells: impl Fn(&SeriesResults) -> Vec<String>) -> Table {
-        let names = [("mode", Align::Left), ("reads at", Align::Left)];
-        let values = columns.iter().map(|name| (*name, Align::Right));
-        let mut table = Table::new(&names.into_iter().chain(values).collect::<Vec<_>>());
+        let mut table = Table::new(&["mode", "reads at"]).right(columns);
         for row in &self.series {
             let names = [row.series.mode.to_string(), level_name(row.series.level)];
             table.row(names.into_iter().chain(cells(row)));
@@ -123,7 +121,7 @@ impl DemoResults {
     fn bank(&self, paint: Paint) -> String {
         let bank = &self.bank;
         let title = "bank: a primary and the coordinator are killed";
-        let mut table = Table::new(&[(title, Align::Left), ("result", Align::Right)]);
+        let mut table = Table::new(&[title]).right(&["result"]);
         let wrong = count(bank.wrong_totals as u64);
         for (name, value) in [
             ("total balance of all accounts", count(bank.total)),
@@ -162,9 +160,7 @@ impl DemoResults {
 
     /// Creates a table with one column per mode. `title` heads the first column, which holds the row labels.
     fn by_mode(&self, title: &str) -> Table {
-        let mut columns = vec![(title, Align::Left)];
-        columns.extend(self.keyspaces.iter().map(|keyspace| (keyspace.mode.name(), Align::Right)));
-        Table::new(&columns)
+        self.keyspaces.iter().fold(Table::new(&[title]), |table, keyspace| table.right(&[keyspace.mode.name()]))
     }
 
     fn add_row(&self, table: &mut Table, name: &str, value: impl Fn(&KeyspaceResults) -> String) {

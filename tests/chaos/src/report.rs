@@ -9,7 +9,7 @@ use crate::measure::{Availability, Share};
 use crate::run::{Evidence, RunResult};
 use crate::scenario::{ALL, Scenario};
 use anyhow::{Context, Result};
-use fulcrum_terminal::{Align, Paint, Table, percent, span};
+use fulcrum_terminal::{Paint, Table, percent, span};
 use serde::{Deserialize, Serialize};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -225,9 +225,7 @@ const LEGEND: &str = "failover: time from a fault to the first write that anothe
 /// Formats the table for the terminal.
 #[must_use]
 pub fn table(summaries: &[Summary], paint: Paint) -> String {
-    let align = |place| if place == 0 { Align::Left } else { Align::Right };
-    let columns: Vec<(&str, Align)> = COLUMNS.iter().enumerate().map(|(at, name)| (*name, align(at))).collect();
-    let mut table = Table::new(&columns);
+    let mut table = Table::new(&COLUMNS[..1]).right(&COLUMNS[1..]);
     for summary in summaries {
         table.row(cells(summary));
     }

@@ -2,7 +2,7 @@
 
 use super::worker::{Latency, Measurements};
 use crate::args::BenchArgs;
-use crate::render::{Align, Paint, Table, count, latency, number_of, rate, span};
+use crate::render::{Paint, Table, count, latency, number_of, rate, span};
 use fulcrum_api::wire::types::micros;
 use fulcrum_lab::ycsb::KeyDistribution;
 use serde_json::{Value, json};
@@ -61,10 +61,9 @@ impl BenchReport {
     }
 
     fn table(&self, paint: Paint) -> String {
-        let mut columns = vec![("operation", Align::Left), ("answered", Align::Right), ("op/s", Align::Right)];
-        columns.extend(QUANTILES.map(|(name, _)| (name, Align::Right)));
-        columns.extend([("max", Align::Right), ("failed", Align::Right)]);
-        let mut table = Table::new(&columns);
+        let quantiles = QUANTILES.map(|(name, _)| name);
+        let mut table =
+            Table::new(&["operation"]).right(&["answered", "op/s"]).right(&quantiles).right(&["max", "failed"]);
         for (step, latencies) in &self.measurements.latencies {
             let failed = self.measurements.errors.iter().filter(|((of, _), _)| of == step);
             let mut cells = vec![step.name().to_owned(), count(latencies.count()), rate(latencies.count(), self.took)];

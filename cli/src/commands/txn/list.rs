@@ -3,7 +3,7 @@
 use crate::args::{TxnListArgs, TxnState};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{Exit, OrFail};
-use crate::render::{Align, Table, span, words};
+use crate::render::{Table, span, words};
 use fulcrum_api::wire::types::millis;
 use fulcrum_client::{GroupId, InDoubt, ListInDoubt, PendingTransaction, TransactionInfo};
 use serde_json::{Value, json};
@@ -46,16 +46,9 @@ fn render(context: &Context, listed: &InDoubt) -> String {
     if listed.transactions.is_empty() {
         return "none\n".to_owned();
     }
-    let mut table = Table::new(&[
-        ("transaction", Align::Left),
-        ("group", Align::Left),
-        ("state", Align::Left),
-        ("age", Align::Right),
-        ("last heartbeat", Align::Right),
-        ("locked keys", Align::Right),
-        ("home", Align::Left),
-        ("participants", Align::Left),
-    ]);
+    let mut table = Table::new(&["transaction", "group", "state"])
+        .right(&["age", "last heartbeat", "locked keys"])
+        .left(&["home", "participants"]);
     for (group, info) in &listed.transactions {
         table.row([
             info.id.to_string(),

@@ -3,7 +3,7 @@
 use crate::args::TxnRunArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{Align, Table, bytes_field, latency, number_of, receipt_json, visible};
+use crate::render::{Table, bytes_field, latency, number_of, receipt_json, visible};
 use crate::script::{ScriptCommand, ScriptEncodings, Verb, parse};
 use crate::value::Encoding;
 use bytes::Bytes;
@@ -110,7 +110,7 @@ fn show(
         }
     };
     if !seen.is_empty() {
-        let mut table = Table::new(&[("keyspace", Align::Left), ("key", Align::Left), ("value", Align::Left)]);
+        let mut table = Table::new(&["keyspace", "key", "value"]);
         for (get, value) in gets(commands).zip(seen) {
             let value = value.as_ref().map_or("(none)".to_owned(), |value| values.visible(value));
             table.row([get.keyspace.clone(), visible(&get.key), value]);
