@@ -29,7 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 const INBOX: usize = 1024;
 
 /// Average number of concurrent group calls allowed per transaction. Most transactions touch few groups. The limit on
-/// all calls in flight is this value times [`Bounds::transactions_max`]. Calls beyond the limit fail as overloaded, and
+/// all calls in flight is this value times `transactions_max`. Calls beyond the limit fail as overloaded, and
 /// the core retries them after a pause.
 const CALLS_PER_TRANSACTION: usize = 8;
 
@@ -38,19 +38,6 @@ const LISTS: usize = 4;
 
 /// Longest wait for a newer cluster map before a request that met a moved slot is planned again.
 const MAP_WAIT: Duration = Duration::from_millis(10);
-
-/// Limits on a coordinator's load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
-    /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
-    pub transactions_max: usize,
-}
-
-impl Default for Bounds {
-    fn default() -> Self {
-        Self { transactions_max: 4_000 }
-    }
-}
 
 /// A running coordinator. Clones share the same instance.
 /// It stops when the last clone is dropped. The groups then finish the transactions in flight.
@@ -85,18 +72,19 @@ impl Drop for CancelGuard<'_> {
 
 impl Coordinator {
     /// Starts a coordinator on the current Tokio runtime. The coordinator looks up each key's group in `table`, which
-    /// the caller must keep up to date.
+    /// the caller must keep up to date. `transactions_max` limits the requests in flight, and separately the
+    /// transactions in flight. Further requests fail as overloaded.
     #[must_use]
     pub fn start(
         groups: Arc<dyn GroupClient>,
         table: Arc<RoutingTable>,
         clock: Arc<dyn Clock>,
-        bounds: Bounds,
+        transactions_max: usize,
         metrics: Metrics,
     ) -> Self {
         let (events, inbox) = mpsc::channel(INBOX);
-        let options = Options { open_max: bounds.transactions_max, ..Options::default() };
-        let calls_max = bounds.transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
+        let options = Options { open_max: transactions_max, ..Options::default() };
+        let calls_max = transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
         let effects = Effects::new(groups.clone(), Arc::new(metrics), calls_max);
         let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone());
         Self(Arc::new(Inner {

@@ -56,18 +56,16 @@ impl Coordinator {
     fn asked_groups(&self, keyspace: Option<&str>, caller: &Caller) -> Result<Vec<Participant>, RequestError> {
         let map = self.map();
         let Some(name) = keyspace else {
-            let mut groups: Vec<Participant> = map.transactional_groups().collect();
-            groups.retain(|group| map.keyspace(group.keyspace).is_some_and(|one| caller.sees(&one.name)));
-            return Ok(groups);
+            let is_visible =
+                |group: &Participant| map.keyspace(group.keyspace).is_some_and(|one| caller.sees(&one.name));
+            return Ok(map.transactional_groups().filter(is_visible).collect());
         };
         let keyspace =
             map.keyspace_by_name(name).ok_or_else(|| RequestError::UnknownKeyspace { keyspace: name.to_owned() })?;
         if !keyspace.may_hold_transactions() {
             return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
         }
-        let mut groups: Vec<Participant> = map.transactional_groups().collect();
-        groups.retain(|group| group.keyspace == keyspace.id);
-        Ok(groups)
+        Ok(map.transactional_groups().filter(|group| group.keyspace == keyspace.id).collect())
     }
 }
 

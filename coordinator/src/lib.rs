@@ -37,7 +37,7 @@ mod slot_history;
 mod tests;
 mod traces;
 
-pub use coordinator::{Bounds, Coordinator};
+pub use coordinator::Coordinator;
 pub use metrics::Metrics;
 pub use plan::plan;
 pub use server::start;

@@ -1,6 +1,6 @@
 //! The public transactions API: decodes requests, computes deadlines, calls the coordinator and encodes responses.
 
-use crate::coordinator::{Bounds, Coordinator};
+use crate::coordinator::Coordinator;
 use crate::metrics::Metrics;
 use crate::pipeline;
 use fulcrum_api::budget::Account;
@@ -46,8 +46,8 @@ impl TransactionsService {
     #[must_use]
     pub fn start(context: &ServerContext, transactions_max: u32, default_deadline: Duration) -> Self {
         let (groups, table, clock) = (context.groups.clone(), context.table.clone(), context.cluster_clock.clone());
-        let bounds = Bounds { transactions_max: transactions_max as usize };
-        let coordinator = Coordinator::start(groups, table, clock, bounds, Metrics::new(&context.metrics));
+        let coordinator =
+            Coordinator::start(groups, table, clock, transactions_max as usize, Metrics::new(&context.metrics));
         Self { coordinator, audit: context.audit.clone(), default_deadline, lifecycle: context.lifecycle.clone() }
     }
 

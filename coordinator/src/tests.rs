@@ -2,7 +2,7 @@
 
 mod slot_moves;
 
-use crate::{Bounds, Coordinator, Metrics};
+use crate::{Coordinator, Metrics};
 use async_trait::async_trait;
 use bytes::Bytes;
 use fulcrum_api::routing::RoutingTable;
@@ -149,11 +149,11 @@ fn map() -> ClusterMap {
     map.with_version(MapVersion(3))
 }
 
-fn coordinator(groups: Arc<FakeGroups>, bounds: Bounds) -> (Coordinator, Registry) {
+fn coordinator(groups: Arc<FakeGroups>, transactions_max: usize) -> (Coordinator, Registry) {
     let registry = Registry::new();
     let metrics = Metrics::new(&registry);
     let table = Arc::new(RoutingTable::new(Arc::new(map())));
-    let coordinator = Coordinator::start(groups, table, Arc::new(SystemClock), bounds, metrics);
+    let coordinator = Coordinator::start(groups, table, Arc::new(SystemClock), transactions_max, metrics);
     (coordinator, registry)
 }
 
@@ -175,6 +175,7 @@ fn write_of(names: &[&str]) -> CommitRequest {
     CommitRequest { id, priority: Priority(id), writes: names.iter().map(write).collect(), ..CommitRequest::default() }
 }
 
+const TRANSACTIONS_MAX: usize = 4_000;
 /// Keys that hash to several different groups.
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
@@ -184,7 +185,7 @@ fn until() -> Instant {
 
 #[tokio::test]
 async fn versions_are_returned_in_the_order_of_the_writes() {
-    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     let committed = coordinator.commit(write_of(&NAMES), until(), None).await.unwrap();
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
@@ -195,7 +196,7 @@ async fn versions_are_returned_in_the_order_of_the_writes() {
 
 #[tokio::test]
 async fn a_failed_condition_is_reported_with_its_key() {
-    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     let condition = |name: &str| named(KeyCondition { key: key(name), condition: Condition::Exists });
     let request = CommitRequest { conditions: vec![condition("{a}1"), condition("{a}2")], ..write_of(&["{a}3"]) };
     let failed = coordinator.commit(request, until(), None).await.unwrap();
@@ -205,7 +206,7 @@ async fn a_failed_condition_is_reported_with_its_key() {
 
 #[tokio::test]
 async fn values_are_returned_in_the_order_of_the_keys() {
-    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     let names = ["a", "bb", "ccc", "dddd", "eeeee", "ff", "a"];
     let read = TransactionRead {
         id: attempt(1),
@@ -220,7 +221,7 @@ async fn values_are_returned_in_the_order_of_the_keys() {
 #[tokio::test]
 async fn a_commit_continues_after_its_call_is_dropped() {
     let groups = FakeGroups::new(false);
-    let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
+    let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
     let call = tokio::spawn({
         let coordinator = coordinator.clone();
         async move { coordinator.commit(write_of(&NAMES), until(), None).await }
@@ -236,8 +237,7 @@ async fn a_commit_continues_after_its_call_is_dropped() {
 #[tokio::test]
 async fn a_read_is_cancelled_when_its_call_is_dropped() {
     let groups = FakeGroups::new(false);
-    let bounds = Bounds { transactions_max: 1 };
-    let (coordinator, _) = coordinator(groups.clone(), bounds);
+    let (coordinator, _) = coordinator(groups.clone(), 1);
     let read = || TransactionRead { id: attempt(1), keys: vec![named(key("a"))], ..TransactionRead::default() };
     let call = tokio::spawn({
         let coordinator = coordinator.clone();
@@ -260,7 +260,7 @@ async fn values_are_freed_once_no_call_needs_them() {
     let map = map();
     let home = map.keyspace_by_name("orders").unwrap().group_of(NAMES[0].as_bytes());
     Arc::get_mut(&mut groups).unwrap().silent = Some(home);
-    let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
+    let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
     let value = Bytes::from(vec![7; 1000]);
     let mut request = write_of(&NAMES);
     request.writes[0].what.mutation = Mutation::put(value.clone());
@@ -273,7 +273,7 @@ async fn values_are_freed_once_no_call_needs_them() {
 
 #[tokio::test]
 async fn a_commit_waits_for_the_cluster_map_that_its_session_has_seen() {
-    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     let seen = |version| SessionToken { map_version: MapVersion(version), ..SessionToken::default() };
     let request = |version| CommitRequest { session: seen(version), ..write_of(&NAMES) };
     let soon = Instant::now() + Duration::from_millis(50);
@@ -285,7 +285,7 @@ async fn a_commit_waits_for_the_cluster_map_that_its_session_has_seen() {
 #[tokio::test]
 async fn an_unknown_outcome_names_the_transaction() {
     let groups = FakeGroups::new(false);
-    let (coordinator, _) = coordinator(groups, Bounds::default());
+    let (coordinator, _) = coordinator(groups, TRANSACTIONS_MAX);
     let request = write_of(&NAMES);
     let id = request.id;
     let soon = Instant::now() + Duration::from_millis(100);
@@ -301,7 +301,7 @@ async fn only_writes_have_an_unknown_outcome_when_the_coordinator_stops() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let coordinator = {
         let _entered = runtime.enter();
-        coordinator(groups.clone(), Bounds::default()).0
+        coordinator(groups.clone(), TRANSACTIONS_MAX).0
     };
     let read = TransactionRead { id: attempt(1), keys: vec![named(key("a"))], ..TransactionRead::default() };
     let stop = async {
@@ -322,7 +322,7 @@ async fn lists_are_merged_and_name_the_groups_that_do_not_respond() {
     let orders = map.keyspace_by_name("orders").unwrap();
     let groups: Vec<_> = map.groups_of(orders.id).collect();
     let silent = FakeGroups { silent: Some(groups[1]), asked: Mutex::default(), open: watch::Sender::new(true) };
-    let (coordinator, _) = coordinator(Arc::new(silent), Bounds::default());
+    let (coordinator, _) = coordinator(Arc::new(silent), TRANSACTIONS_MAX);
     let soon = || Instant::now() + Duration::from_millis(400);
     let list = coordinator.list(ListInDoubt::default(), &Caller::anyone(), soon()).await.unwrap();
     let reported: Vec<_> = list.transactions.iter().map(|(group, _)| *group).collect();
@@ -341,7 +341,7 @@ async fn lists_are_merged_and_name_the_groups_that_do_not_respond() {
 
 #[tokio::test]
 async fn groups_that_were_only_read_are_counted() {
-    let (coordinator, registry) = coordinator(FakeGroups::new(true), Bounds::default());
+    let (coordinator, registry) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     let read = |name: &&str| named(ReadCheck { key: key(name), version: Version(1), exists: true });
     let request = CommitRequest { id: attempt(1), reads: NAMES.iter().map(read).collect(), ..CommitRequest::default() };
     let committed = coordinator.commit(request, until(), None).await.unwrap();
@@ -357,7 +357,7 @@ async fn groups_that_were_only_read_are_counted() {
 #[tokio::test]
 async fn a_transaction_id_from_the_future_is_not_resolved() {
     let groups = FakeGroups::new(true);
-    let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
+    let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
     let map = map();
     let home = map.groups_of(map.keyspace_by_name("orders").unwrap().id).next().unwrap();
     let resolve = |begun_at_ms| {
@@ -374,7 +374,7 @@ async fn a_transaction_id_from_the_future_is_not_resolved() {
 #[tokio::test]
 async fn an_id_in_microseconds_is_rejected_before_any_group_is_asked() {
     let groups = FakeGroups::new(true);
-    let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
+    let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
     let id = TransactionId { begun_at_ms: attempt(1).begun_at_ms * 1_000, ..attempt(1) };
     let read = TransactionRead { id, keys: vec![named(key("a"))], ..TransactionRead::default() };
     let commit = CommitRequest { id, ..write_of(&NAMES) };
@@ -394,7 +394,7 @@ async fn an_id_in_microseconds_is_rejected_before_any_group_is_asked() {
 #[tokio::test]
 async fn an_abort_is_recorded_only_at_a_verified_home_group() {
     let groups = FakeGroups::new(true);
-    let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
+    let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
     let settle = |verified| {
         let request = OutcomeRequest { id: attempt(1), first_written: Some(named(key("a"))), settle: true };
         coordinator.outcome(request, verified, until())
@@ -413,7 +413,7 @@ async fn an_abort_is_recorded_only_at_a_verified_home_group() {
 #[tokio::test]
 async fn concurrent_lists_are_limited() {
     let groups = FakeGroups::new(false);
-    let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
+    let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
     let list = || {
         let coordinator = coordinator.clone();
         async move { coordinator.list(ListInDoubt::default(), &Caller::anyone(), until()).await }
@@ -430,7 +430,7 @@ async fn concurrent_lists_are_limited() {
 
 #[tokio::test]
 async fn a_commit_is_counted_in_the_metrics() {
-    let (coordinator, registry) = coordinator(FakeGroups::new(true), Bounds::default());
+    let (coordinator, registry) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     coordinator.commit(write_of(&NAMES), until(), None).await.unwrap();
     let families = registry.registry().gather();
     let ended = families.iter().find(|family| family.name() == "fulcrum_coordinator_transactions_total").unwrap();

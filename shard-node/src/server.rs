@@ -73,8 +73,7 @@ impl ShardNode {
         let open = move || runtime::start(config, metadata, clock, network, groups, received);
         // The thread does not wait for blocking tasks, because a disk probe may hang.
         let (started, thread) = ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
-        let Started { address, metrics, registry } = started;
-        Ok(RunningShardNode { node, address, metrics, registry, orders, thread })
+        Ok(RunningShardNode { node, started, orders, thread })
     }
 }
 
@@ -95,9 +94,7 @@ pub(crate) struct Started {
 /// A started shard-node. Dropping this handle crashes the node.
 pub struct RunningShardNode {
     node: NodeId,
-    address: SocketAddr,
-    metrics: Option<SocketAddr>,
-    registry: Registry,
+    started: Started,
     orders: Orders,
     thread: ServiceThread,
 }
@@ -112,19 +109,19 @@ impl RunningShardNode {
     /// Address of its services.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.address
+        self.started.address
     }
 
     /// Address of its metrics, if they are served.
     #[must_use]
     pub fn metrics_addr(&self) -> Option<SocketAddr> {
-        self.metrics
+        self.started.metrics
     }
 
     /// The node's metrics, for other components of the same process.
     #[must_use]
     pub fn registry(&self) -> &Registry {
-        &self.registry
+        &self.started.registry
     }
 
     /// Waits until the node has ended.

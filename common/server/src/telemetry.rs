@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
-use tracing_subscriber::filter::{self, Targets};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt};
@@ -72,14 +72,14 @@ impl Default for TelemetryConfig {
 }
 
 impl TelemetryConfig {
-    fn targets(&self) -> Result<Targets, filter::ParseError> {
-        self.filter.parse()
+    fn targets(&self) -> Result<Targets, ConfigError> {
+        self.filter.parse::<Targets>().map_err(|error| invalid("telemetry.filter", error.to_string()))
     }
 }
 
 impl Validate for TelemetryConfig {
     fn validate(&self) -> Result<(), ConfigError> {
-        self.targets().map_err(|error| invalid("telemetry.filter", error.to_string()))?;
+        self.targets()?;
         if let Some(endpoint) = &self.otlp_endpoint {
             let uri: Result<http::Uri, _> = endpoint.parse();
             if !uri.is_ok_and(|uri| uri.scheme().is_some() && uri.authority().is_some()) {
@@ -130,7 +130,7 @@ impl Drop for TelemetryGuard {
 /// The configuration is invalid, or telemetry is already initialised.
 pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<TelemetryGuard, StartError> {
     config.validate()?;
-    let filter = config.targets().map_err(|error| StartError::Config(error.to_string()))?;
+    let filter = config.targets()?;
     let again =
         |error: &dyn std::fmt::Display| StartError::Config(format!("telemetry is already initialised: {error}"));
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());

@@ -36,7 +36,7 @@ fn start(known: ClusterMap, newest: ClusterMap, committed: Option<Vec<CommittedP
     let table = Arc::new(RoutingTable::new(Arc::new(known)));
     let groups = Arc::new(MovedGroups { newest: Arc::new(newest), table: table.clone(), committed });
     let metrics = Metrics::new(&Registry::new());
-    Coordinator::start(groups, table, Arc::new(SystemClock), Bounds::default(), metrics)
+    Coordinator::start(groups, table, Arc::new(SystemClock), TRANSACTIONS_MAX, metrics)
 }
 
 /// An earlier version of [`map`], in which the keyspace has fewer groups.

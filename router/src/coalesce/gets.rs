@@ -76,29 +76,14 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
 
 /// Splits coalesced gets into one request per key.
 pub(super) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
-    let Operation::Read(ReadRequest {
-        level,
-        acceptable,
-        seen,
-        seen_clock,
-        quorum,
-        query: Query::Get { keys, .. },
-        ..
-    }) = request.operation
-    else {
+    let Operation::Read(mut read) = request.operation else {
+        return Vec::new();
+    };
+    let Query::Get { keys, .. } = std::mem::replace(&mut read.query, Query::get(Vec::new())) else {
         return Vec::new();
     };
     let alone = |key: Bytes| {
-        let query = Query::get(vec![key]);
-        let operation = Operation::Read(ReadRequest {
-            level,
-            acceptable: acceptable.clone(),
-            seen,
-            seen_clock: seen_clock.clone(),
-            quorum,
-            slots: None,
-            query,
-        });
+        let operation = Operation::Read(ReadRequest { query: Query::get(vec![key]), ..read.clone() });
         RoutedRequest { keyspace: request.keyspace.clone(), operation, session: None, ..request }
     };
     keys.into_iter().map(alone).collect()

@@ -7,7 +7,7 @@ use crate::in_process::support::*;
 use async_trait::async_trait;
 use fulcrum_api::SystemClock;
 use fulcrum_api::routing::RoutingTable;
-use fulcrum_coordinator::{Bounds, Coordinator, Metrics};
+use fulcrum_coordinator::{Coordinator, Metrics};
 use fulcrum_server::metrics::Metrics as Registry;
 use fulcrum_server::routing::{Backends, GroupClient, StreamedGroupClient, follow};
 use fulcrum_types::*;
@@ -121,7 +121,7 @@ impl ClusterView {
     fn coordinator(&self, groups: Arc<dyn GroupClient>) -> Coordinator {
         let metrics = Metrics::new(&Registry::new());
         let clock = Arc::new(SystemClock);
-        Coordinator::start(groups, self.table.clone(), clock, Bounds::default(), metrics)
+        Coordinator::start(groups, self.table.clone(), clock, 4_000, metrics)
     }
 }
 
