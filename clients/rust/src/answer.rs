@@ -167,7 +167,7 @@ impl BatchGetResult {
     /// Fails with the siblings of the first key that has some.
     pub(crate) fn from_wire(wire: v1::BatchGetResponse, keys: &[Bytes]) -> Result<Self, Error> {
         use v1::batch_get_response::item::Result as R;
-        check_count(wire.items.len(), keys.len())?;
+        check_count("items", wire.items.len(), keys.len())?;
         let receipts = receipts(wire.receipts)?;
         let items = wire.items.into_iter().zip(keys).map(|(item, key)| match item.result {
             Some(R::Value(value)) => Ok(Ok(Some(value.into()))),
@@ -199,7 +199,7 @@ pub struct BatchSiblingsResult {
 impl BatchSiblingsResult {
     pub(crate) fn from_wire(wire: v1::BatchGetResponse, expected: usize) -> Result<Self, Error> {
         use v1::batch_get_response::item::Result as R;
-        check_count(wire.items.len(), expected)?;
+        check_count("items", wire.items.len(), expected)?;
         let items = wire.items.into_iter().map(|item| {
             let (value, siblings) = match item.result.ok_or_else(|| Malformed::missing("item.result"))? {
                 R::Value(value) => (Some(value), Vec::new()),
@@ -232,7 +232,7 @@ impl BatchWriteResult {
         key_guard: Arc<IdempotencyKeyGuard>,
     ) -> Result<Self, Error> {
         use v1::batch_write_response::item::Result as R;
-        check_count(wire.items.len(), keys.len())?;
+        check_count("items", wire.items.len(), keys.len())?;
         let items = wire.items.into_iter().map(|item| match item.result {
             Some(R::Outcome(outcome)) => outcome.try_into().map(Ok),
             Some(R::Error(error)) => Ok(Err(status::error_from_wire(error))),
@@ -287,9 +287,9 @@ pub(crate) fn receipts(wire: Vec<v1::Receipt>) -> Result<Vec<Receipt>, Malformed
     wire.into_iter().map(TryInto::try_into).collect()
 }
 
-fn check_count(received: usize, expected: usize) -> Result<(), Malformed> {
+pub(crate) fn check_count(what: &str, received: usize, expected: usize) -> Result<(), Malformed> {
     if received != expected {
-        return Err(Malformed(format!("expected {expected} items, got {received}")));
+        return Err(Malformed(format!("expected {expected} {what}, got {received}")));
     }
     Ok(())
 }

@@ -175,7 +175,7 @@ impl Keyspace {
             match tokio::time::timeout_at(until, asked).await {
                 // If the keyspace is missing or forbidden, the write itself gets the right error.
                 Ok(Ok(()) | Err(FinalError::Rejected(_))) => {}
-                Ok(Err(failure)) => return Err(failure.error()),
+                Ok(Err(failure)) => return Err(failure.into()),
                 Err(_) => return Err(Error::Request(RequestError::DeadlineExceeded)),
             }
         }

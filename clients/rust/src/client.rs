@@ -140,8 +140,7 @@ impl Client {
             key: write.key.clone(),
             idempotency: Some(write.key_guard.key.into()),
         };
-        let until = Instant::now() + self.inner.config.default_deadline();
-        Outcome::from_wire(self.inner.call(request, until).await.map_err(|final_error| final_error.error())?)
+        Outcome::from_wire(self.admin().call(request).await?)
     }
 }
 
@@ -257,7 +256,7 @@ impl ClientInner {
                     };
                     return Err(Error::Unknown { reason, write });
                 }
-                Err(final_error) => return Err(final_error.error()),
+                Err(final_error) => return Err(final_error.into()),
             }
         }
     }
@@ -289,10 +288,7 @@ impl ClientInner {
         {
             return Ok(identity);
         }
-        let answer = self
-            .call_router(v1::OpenSessionRequest {}, until, Retries::new(false))
-            .await
-            .map_err(|final_error| final_error.error())?;
+        let answer = self.call_router(v1::OpenSessionRequest {}, until, Retries::new(false)).await?;
         let identity = ClientIdentity::new(ClientId(answer.client), answer.issued_at_ms);
         self.current_identity.set(identity.clone());
         Ok(identity)
@@ -330,11 +326,11 @@ impl FinalError {
         let reason = reason.clone();
         span.end_badly(Failed { code, reason });
     }
+}
 
-    /// Converts this error into an `Error` without an `UnfinishedWrite`, so the caller cannot look up the outcome. Use
-    /// this method for requests that change nothing or have no idempotency key.
-    pub(crate) fn error(self) -> Error {
-        match self {
+impl From<FinalError> for Error {
+    fn from(error: FinalError) -> Self {
+        match error {
             FinalError::Rejected(error) => Error::Request(error),
             FinalError::Unknown(reason) => Error::Request(RequestError::Unknown { reason }),
             FinalError::Unreachable(reason) => Error::Unreachable { reason },

@@ -350,8 +350,8 @@ impl<'a> Get<'a> {
     pub async fn send(self) -> Result<GetResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
-        let answer = inner.call(self.request(), until).await;
-        let got = GetResult::from_wire(&self.key, answer.map_err(|final_error| final_error.error())?);
+        let answer = inner.call(self.request(), until).await?;
+        let got = GetResult::from_wire(&self.key, answer);
         self.options.observe_get(&self.key, &got);
         got
     }
@@ -443,8 +443,7 @@ impl<'a> BatchGet<'a> {
             keys: self.keys.clone(),
             options: self.options.read_options(),
         };
-        let answer = inner.call(request, inner.until(self.options.deadline)).await;
-        let answer = answer.map_err(|final_error| final_error.error())?;
+        let answer = inner.call(request, inner.until(self.options.deadline)).await?;
         for (key, item) in self.keys.iter().zip(&answer.items) {
             self.options.contexts.forget_other(key, &item.context);
         }

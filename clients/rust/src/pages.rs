@@ -103,7 +103,7 @@ impl<T> Pages<T> {
 
     fn fail(&mut self, final_error: FinalError) -> Error {
         final_error.end(std::mem::take(&mut self.span));
-        final_error.error()
+        final_error.into()
     }
 }
 

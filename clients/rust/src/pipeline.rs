@@ -184,7 +184,7 @@ fn got(request: RequestContext, reply: Option<PipelineResult>) -> Result<GetResu
     let got = match reply {
         Some(Ok(EncodedResponse::Get(encoded))) => GetResult::from_wire(&key, decode(encoded)?),
         Some(Ok(_)) => return Err(Malformed("unexpected response type for a get".into()).into()),
-        Some(Err(final_error)) => return Err(final_error.error()),
+        Some(Err(final_error)) => return Err(final_error.into()),
         None => return Err(ended()),
     };
     request.options.observe_get(&key, &got);
@@ -206,7 +206,7 @@ fn written(request: RequestContext, reply: Option<PipelineResult>) -> Result<Wri
         }
         Some(Ok(_)) => "unexpected response type for a write".into(),
         Some(Err(FinalError::Unknown(reason))) => reason,
-        Some(Err(final_error)) => return Err(final_error.error()),
+        Some(Err(final_error)) => return Err(final_error.into()),
         None => ENDED.into(),
     };
     write.is_leaderless = request.options.contexts.is_leaderless();

@@ -78,12 +78,6 @@ pub(crate) struct OneKey<'a> {
     pub(crate) session: Option<&'a v1::SessionToken>,
 }
 
-impl<'a> OneKey<'a> {
-    fn write(keyspace: &'a str, key: &'a [u8], session: Option<&'a v1::SessionToken>) -> Self {
-        Self { keyspace, key, level: None, session }
-    }
-}
-
 pub(crate) fn kv(channel: Transport) -> KvClient<Transport> {
     KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
@@ -138,6 +132,21 @@ macro_rules! unary {
     };
 }
 
+/// A write of one key.
+macro_rules! key_write {
+    ($method:ident($request:ident) as $op:ident; span: $span:literal) => {
+        unary!(kv.$method($request) -> WriteResponse, write: true; span: $span;
+            streamed: keys(Op::$op) -> (KeyAnswer::Write) unless needs_own_call,
+            fn one_key(&self) -> Option<OneKey<'_>> {
+                Some(OneKey { keyspace: &self.keyspace, key: &self.key, level: None, session: self.session.as_ref() })
+            },
+            fn is_repeatable(&self) -> bool {
+                self.idempotency.is_some()
+            }
+        );
+    };
+}
+
 unary!(kv.open_session(OpenSessionRequest) -> OpenSessionResponse, write: false);
 unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get";
     streamed: keys(Op::Get) -> (KeyAnswer::Get) unless needs_own_call,
@@ -152,33 +161,9 @@ unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get
         })
     }
 );
-unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Put";
-    streamed: keys(Op::Put) -> (KeyAnswer::Write) unless needs_own_call,
-    fn one_key(&self) -> Option<OneKey<'_>> {
-        Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
-    },
-    fn is_repeatable(&self) -> bool {
-        self.idempotency.is_some()
-    }
-);
-unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Delete";
-    streamed: keys(Op::Delete) -> (KeyAnswer::Write) unless needs_own_call,
-    fn one_key(&self) -> Option<OneKey<'_>> {
-        Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
-    },
-    fn is_repeatable(&self) -> bool {
-        self.idempotency.is_some()
-    }
-);
-unary!(kv.increment(IncrementRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Increment";
-    streamed: keys(Op::Increment) -> (KeyAnswer::Write) unless needs_own_call,
-    fn one_key(&self) -> Option<OneKey<'_>> {
-        Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
-    },
-    fn is_repeatable(&self) -> bool {
-        self.idempotency.is_some()
-    }
-);
+key_write!(put(PutRequest) as Put; span: "fulcrum.v1.Kv/Put");
+key_write!(delete(DeleteRequest) as Delete; span: "fulcrum.v1.Kv/Delete");
+key_write!(increment(IncrementRequest) as Increment; span: "fulcrum.v1.Kv/Increment");
 unary!(kv.batch_get(BatchGetRequest) -> BatchGetResponse, write: false; span: "fulcrum.v1.Kv/BatchGet");
 unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, write: true; span: "fulcrum.v1.Kv/BatchWrite",
     fn is_repeatable(&self) -> bool {

@@ -299,11 +299,11 @@ impl ActiveWatch {
         self.stream = None;
         let inner = &self.watch.keyspace.client.inner;
         match self.retries.after(failure) {
-            RetryDecision::Fail(final_error) => Err(final_error.error()),
+            RetryDecision::Fail(final_error) => Err(final_error.into()),
             RetryDecision::Again { .. } => {
                 let pause = inner.backoff.pause(self.retries.failed());
                 if self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
-                    return Err(self.retries.out_of_time().error());
+                    return Err(self.retries.out_of_time().into());
                 }
                 tokio::time::sleep(pause).await;
                 Ok(())

@@ -372,8 +372,8 @@ impl<'a> BatchWrite<'a> {
             keys: keys.to_vec(),
             options: Some(context_read(self.options.token())),
         };
-        let answer = self.keyspace.client.inner.call(request, until).await;
-        BatchSiblingsResult::from_wire(answer.map_err(FinalError::error)?, keys.len())
+        let answer = self.keyspace.client.inner.call(request, until).await?;
+        BatchSiblingsResult::from_wire(answer, keys.len())
     }
 
     async fn send_ops(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {

@@ -1,6 +1,5 @@
 //! Results of transactions and snapshots.
 
-use crate::error::Error;
 use bytes::Bytes;
 use fulcrum_types::{Observed, Receipt, TransactionId, TransactionValues, Version, Versioned};
 use std::collections::BTreeMap;
@@ -76,13 +75,4 @@ impl Snapshot {
         let value = |observed: Observed| observed.value;
         Self { values: values.observed.into_iter().map(value).collect(), receipts: values.receipts }
     }
-}
-
-/// Checks that a response has as many items as were requested.
-pub(super) fn check_count(what: &str, received: usize, expected: usize) -> Result<(), Error> {
-    if received != expected {
-        let reason = format!("expected {expected} {what}, got {received}");
-        return Err(fulcrum_api::wire::Malformed(reason).into());
-    }
-    Ok(())
 }

@@ -4,8 +4,8 @@
 //! contents, to any router. If no response arrives in time, the client looks up the outcome. This lookup settles the
 //! transaction: if it is still undecided, it is aborted.
 
-use super::answer::check_count;
 use super::look_up::UnfinishedTransaction;
+use crate::answer::check_count;
 use crate::backoff;
 use crate::client::ClientInner;
 use crate::error::Error;
@@ -120,7 +120,7 @@ impl ClientInner {
                 self.current_identity.retire(client);
                 return Err(CommitSendError::Unknown(error.to_string()));
             }
-            Err(final_error) => return Err(CommitSendError::Rejected(final_error.error())),
+            Err(final_error) => return Err(CommitSendError::Rejected(final_error.into())),
         };
         checked(answer, writes).map_err(CommitSendError::Rejected)
     }
@@ -133,8 +133,8 @@ impl ClientInner {
         until: Instant,
     ) -> Result<OutcomeResponse, Error> {
         let retries = Retries::new(request.settle);
-        let answer = self.call_router(request, until, retries).await;
-        Ok(answer.map_err(|final_error| final_error.error())?.try_into()?)
+        let answer = self.call_router(request, until, retries).await?;
+        Ok(answer.try_into()?)
     }
 }
 

@@ -1,8 +1,8 @@
 //! The transaction object that a closure receives. It records the versions of all reads and buffers writes until
 //! commit.
 
-use super::answer::check_count;
 use super::commit::CommitError;
+use crate::answer::check_count;
 use crate::client::Client;
 use crate::error::Error;
 use crate::keyspace::IntoBytes;
@@ -191,12 +191,7 @@ impl Attempt {
         let asked = keys.len();
         let request =
             v1::TransactionReadRequest::from(TransactionRead { id: self.id, keys, consistent, session: self.seen() });
-        let answer = self
-            .client
-            .inner
-            .call_router(request, self.until, Retries::new(false))
-            .await
-            .map_err(|final_error| final_error.error())?;
+        let answer = self.client.inner.call_router(request, self.until, Retries::new(false)).await?;
         let values = TransactionValues::try_from(answer)?;
         check_count("values", values.observed.len(), asked)?;
         if let Some(session) = &self.session {
