@@ -67,10 +67,11 @@ impl Context {
         let global = &self.global;
         let Some(authority) = &global.tls_ca else {
             let others = global.tls_cert.is_some() || global.tls_key.is_some() || global.tls_server_name.is_some();
-            return match others {
-                true => Err(CliError::usage("invalid encryption options", "the other --tls options require --tls-ca")
-                    .remedy("add --tls-ca FILE")),
-                false => Ok(config),
+            return if others {
+                Err(CliError::usage("invalid encryption options", "the other --tls options require --tls-ca")
+                    .remedy("add --tls-ca FILE"))
+            } else {
+                Ok(config)
             };
         };
         let mut tls = Tls::by(authority);

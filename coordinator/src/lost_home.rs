@@ -47,9 +47,10 @@ impl Coordinator {
                 self.check_end(id, *participant, commit).await?;
             }
         }
-        let verdict = match commit {
-            true => Verdict::Commit(info.fingerprint),
-            false => Verdict::Abort { of: None, cause: AbortCause::Operator },
+        let verdict = if commit {
+            Verdict::Commit(info.fingerprint)
+        } else {
+            Verdict::Abort { of: None, cause: AbortCause::Operator }
         };
         let mut receipt = None;
         for (group, _) in &in_doubt {
@@ -57,9 +58,10 @@ impl Coordinator {
             let answered = self.ask_group(*group, resolve).await?;
             receipt = Some(answered.receipt);
         }
-        let outcome = match commit {
-            true => TransactionOutcome::Committed(Vec::new()),
-            false => TransactionOutcome::Aborted(AbortCause::Operator),
+        let outcome = if commit {
+            TransactionOutcome::Committed(Vec::new())
+        } else {
+            TransactionOutcome::Aborted(AbortCause::Operator)
         };
         let receipt = receipt.ok_or_else(|| invalid(format!("transaction {id} is not in doubt in any group")))?;
         Ok(OutcomeResponse { outcome, receipt })

@@ -229,11 +229,12 @@ pub(crate) fn spec(mode: Mode, groups: u32) -> KeyspaceSpec {
 
 /// Rejects an address that other machines can reach. The lab has no option to allow one.
 pub(crate) fn require_loopback(address: SocketAddr) -> Result<(), LabError> {
-    match address.ip().is_loopback() {
-        true => Ok(()),
-        false => Err(LabError(format!(
+    if address.ip().is_loopback() {
+        Ok(())
+    } else {
+        Err(LabError(format!(
             "other machines can reach {address}; the lab listens only on loopback addresses, such as 127.0.0.1"
-        ))),
+        )))
     }
 }
 

@@ -207,9 +207,10 @@ impl Lab {
         // `async` has no linearizable reads. A bounded read is as good for writes that are older than its bound.
         tokio::time::sleep(READ_BACK_BOUND).await;
         let handle = self.client().keyspace(keyspace);
-        let keyspace = match KEYSPACES.contains(&(keyspace, Mode::Leaderless)) {
-            true => handle.at(Level::Session).with_read_quorum(REPLICAS),
-            false => handle.at(Level::Bounded(READ_BACK_BOUND)),
+        let keyspace = if KEYSPACES.contains(&(keyspace, Mode::Leaderless)) {
+            handle.at(Level::Session).with_read_quorum(REPLICAS)
+        } else {
+            handle.at(Level::Bounded(READ_BACK_BOUND))
         };
         let mut missing = Vec::new();
         for batch in keys.chunks(MAX_BATCH_OPS) {

@@ -347,9 +347,10 @@ impl v1::admin_server::Admin for AdminService {
         let v1::DropKeyspaceRequest { name, force } = request.get_ref();
         let work = async {
             let (id, _) = self.store.begin_drop(name).await.map_err(store_error)?;
-            let dropped = match force {
-                true => self.store.finish_drop(id, false).await.map_err(store_error)?,
-                false => self.drops.finish(id, until - REPLY_MARGIN).await.map_err(|why| not_removed(name, &why))?,
+            let dropped = if *force {
+                self.store.finish_drop(id, false).await.map_err(store_error)?
+            } else {
+                self.drops.finish(id, until - REPLY_MARGIN).await.map_err(|why| not_removed(name, &why))?
             };
             self.wait_for_map(dropped.version(), until).await;
             Ok(v1::DropKeyspaceResponse {})

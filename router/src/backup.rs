@@ -421,10 +421,7 @@ impl BackupService {
             let is_still = old.scaling.current.is_none() && new.scaling.current.is_none() && old.slots == new.slots;
             let points = cut.points.iter().filter(|(at, _)| at.keyspace == old.id);
             let snapshots = points.map(|(at, point)| async move {
-                let reported = match is_still {
-                    true => None,
-                    false => slots_at(&*self.groups, cut.id, *at, *point).await?,
-                };
+                let reported = if is_still { None } else { slots_at(&*self.groups, cut.id, *at, *point).await? };
                 Ok::<_, RequestError>((at.group, reported.unwrap_or_else(|| old.slots.set_of(at.group))))
             });
             let snapshots = try_join_all(snapshots).await.map_err(|error| not_cut(&error.why()))?;

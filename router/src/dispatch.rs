@@ -230,10 +230,11 @@ impl RoutedRequest {
             return Ok(());
         }
         self.kind = RequestKind::Write { idempotent: false };
-        match self.in_doubt {
+        if self.in_doubt {
             // The slot's earlier owner may have applied the write. The client is told that the outcome is unknown.
-            true => Err(RequestError::SlotMoving),
-            false => Ok(()),
+            Err(RequestError::SlotMoving)
+        } else {
+            Ok(())
         }
     }
 
@@ -547,10 +548,7 @@ fn within_limits(operation: &Operation) -> Result<(), RequestError> {
 
 /// Checks an end of a range, which goes to every group. The successor of the longest key is one byte longer.
 fn validate_bound(bound: &[u8]) -> Result<(), LimitError> {
-    match bound.len() > MAX_KEY_BYTES + 1 {
-        true => Err(LimitError::KeyTooLong(bound.len())),
-        false => Ok(()),
-    }
+    if bound.len() > MAX_KEY_BYTES + 1 { Err(LimitError::KeyTooLong(bound.len())) } else { Ok(()) }
 }
 
 #[cfg(test)]

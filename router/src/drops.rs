@@ -140,9 +140,10 @@ impl KeyspaceDrops {
         // Treat a full list as unresolved. The group lists in-doubt transactions first, so a list cut off at
         // `LISTED_MAX` may omit unresolved commits.
         let is_full = pending.len() >= LISTED_MAX as usize;
-        match is_full || pending.iter().any(|info| info.pending == Pending::Unresolved) {
-            true => Err(DropError::Unresolved(group.group)),
-            false => Ok(()),
+        if is_full || pending.iter().any(|info| info.pending == Pending::Unresolved) {
+            Err(DropError::Unresolved(group.group))
+        } else {
+            Ok(())
         }
     }
 }

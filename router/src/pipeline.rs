@@ -213,10 +213,7 @@ fn too_many(ops: usize) -> RequestError {
 
 impl KvService {
     fn pipeline_limit(&self) -> usize {
-        match self.dispatch.is_crowded() {
-            true => IN_FLIGHT_MAX_IF_CROWDED,
-            false => IN_FLIGHT_MAX,
-        }
+        if self.dispatch.is_crowded() { IN_FLIGHT_MAX_IF_CROWDED } else { IN_FLIGHT_MAX }
     }
 
     /// Submits all operations of a message, or rejects them if the router is `stopping`. Returns their number.
@@ -409,9 +406,10 @@ impl KvService {
         }
         let (dispatch, outbox) = (self.dispatch.clone(), outbox.clone());
         self.dispatch.submit(view, now, request, None, move |request, result| {
-            let left = match request.must_split(&result) {
-                true => (0..ids.len()).collect(),
-                false => outbox.deliver_to_all(&ids, kind, result),
+            let left = if request.must_split(&result) {
+                (0..ids.len()).collect()
+            } else {
+                outbox.deliver_to_all(&ids, kind, result)
             };
             if !left.is_empty() {
                 let operations = ids.into_iter().zip(sessions);

@@ -216,10 +216,7 @@ fn write_claims(options: &KeyspaceOptions, claims: &Claims) -> Option<ViolationR
     if let Some(reason) = write_level(options, claims) {
         return Some(reason);
     }
-    let needed = match options.mode.may_lose_writes() {
-        true => 1,
-        false => options.min_in_sync as usize,
-    };
+    let needed = if options.mode.may_lose_writes() { 1 } else { options.min_in_sync as usize };
     let by = &claims.acknowledged_by;
     (by.count() < needed || !by.contains(claims.replica)).then_some(ViolationReason::Acknowledgements)
 }

@@ -301,10 +301,7 @@ impl KeyValueService {
     /// The mode that clients can rely on: the mode in the cluster map, or `async` if the group has switched to `async`
     /// and the map is outdated.
     fn mode(&self) -> Mode {
-        match self.map_promises_too_much() {
-            true => Mode::Async,
-            false => self.keyspace.options.mode,
-        }
+        if self.map_promises_too_much() { Mode::Async } else { self.keyspace.options.mode }
     }
 
     fn map_promises_too_much(&self) -> bool {

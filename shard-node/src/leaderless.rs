@@ -293,10 +293,7 @@ impl LeaderlessService {
         let mut requests: Vec<_> = self.requests.drain().collect();
         requests.sort_unstable_by_key(|(id, _)| *id);
         for (id, request) in requests {
-            let error = match request.is_write() {
-                true => RequestError::Unknown { reason: error.why() },
-                false => error.clone(),
-            };
+            let error = if request.is_write() { RequestError::Unknown { reason: error.why() } } else { error.clone() };
             node.reply(id, Err(error));
         }
     }

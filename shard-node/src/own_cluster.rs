@@ -140,9 +140,10 @@ impl OwnCluster {
             Taken::Alive => {
                 // If the other process's lease outlasts a full lease period, that process is still running and renewing
                 // it.
-                match self.note_lease() > self.lease + LEASE_SLACK {
-                    true => Err(self.refuse(COPIED.to_owned())),
-                    false => Err(MetadataError::Unavailable(self.claim.leased())),
+                if self.note_lease() > self.lease + LEASE_SLACK {
+                    Err(self.refuse(COPIED.to_owned()))
+                } else {
+                    Err(MetadataError::Unavailable(self.claim.leased()))
                 }
             }
         }

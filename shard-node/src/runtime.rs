@@ -372,10 +372,9 @@ fn start_error(config: &ShardNodeConfig, error: StorageError) -> StartError {
 /// Returns the node's readiness check. The check reports a stopping node as not ready immediately, without waiting for
 /// the next status refresh.
 fn readiness(ready: watch::Receiver<Result<(), String>>, stopping: CancellationToken) -> Readiness {
-    Arc::new(move || match stopping.is_cancelled() {
-        true => Err("the node is stopping".to_owned()),
-        false => ready.borrow().clone(),
-    })
+    Arc::new(
+        move || if stopping.is_cancelled() { Err("the node is stopping".to_owned()) } else { ready.borrow().clone() },
+    )
 }
 
 /// Sends ticks to the event loop, at least four times per shortest heartbeat interval of any keyspace.

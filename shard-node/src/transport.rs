@@ -83,9 +83,10 @@ impl Transport {
         if !self.network.connects(self.local.node, to) {
             return;
         }
-        let message = match self.network.delays_votes() {
-            true => self.late_votes.delay(to, group, message),
-            false => Some(Cow::Borrowed(message)),
+        let message = if self.network.delays_votes() {
+            self.late_votes.delay(to, group, message)
+        } else {
+            Some(Cow::Borrowed(message))
         };
         let Some(message) = message else { return };
         let link = self.links.entry(to).or_insert_with(|| {

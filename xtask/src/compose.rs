@@ -120,10 +120,7 @@ impl Compose {
                      {{if .State.Health}}{{.State.Health.Status}}{{else}}{{.State.Status}}{{end}}";
         let mut inspect = docker(&["inspect", "--format", shown]);
         inspect.args(ids.lines());
-        let said = match ids.is_empty() {
-            true => Vec::new(),
-            false => process::output_of(inspect.stderr(Stdio::inherit()))?,
-        };
+        let said = if ids.is_empty() { Vec::new() } else { process::output_of(inspect.stderr(Stdio::inherit()))? };
         let said = String::from_utf8_lossy(&said).into_owned();
         let pairs = said.lines().filter_map(|line| line.split_once(' '));
         Ok(pairs.map(|(service, state)| (service.to_owned(), state.to_owned())).collect())

@@ -56,9 +56,10 @@ enum ConsoleCommand {
 pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
     let ConsoleCommand::Test { names, programs } = &args.command;
     let (tests, folder) = (root().join("tests/console"), root().join("target/console"));
-    let files = match names.is_empty() {
-        true => npm::test_files(&tests)?,
-        false => names.iter().map(|name| tests.join(format!("{name}.test.js"))).collect(),
+    let files = if names.is_empty() {
+        npm::test_files(&tests)?
+    } else {
+        names.iter().map(|name| tests.join(format!("{name}.test.js"))).collect()
     };
     for file in &files {
         ensure!(file.is_file(), "{} does not exist", file.display());

@@ -57,9 +57,10 @@ pub(crate) fn fetch(folder: &Path, package: Package, tools: &Tools) -> Result<()
     for done in [&lists, &cache] {
         std::fs::remove_dir_all(done).with_context(|| format!("cannot remove {}", done.display()))?;
     }
-    match folder.join(package.program).is_file() {
-        true => Ok(()),
-        false => bail!("{} does not contain {}", archive.display(), package.program),
+    if folder.join(package.program).is_file() {
+        Ok(())
+    } else {
+        bail!("{} does not contain {}", archive.display(), package.program)
     }
 }
 

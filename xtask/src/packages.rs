@@ -77,10 +77,7 @@ pub(crate) fn run(args: &PackageArgs) -> Result<u8> {
     let package = debian(&folder, &tree, version)?;
     remove_folder(&tree)?;
     println!("{}\n{}", archive.display(), package.display());
-    match args.test {
-        true => test::run(&folder, &archive, &package),
-        false => Ok(0),
-    }
+    if args.test { test::run(&folder, &archive, &package) } else { Ok(0) }
 }
 
 /// The target triple of this machine.

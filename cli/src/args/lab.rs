@@ -35,8 +35,9 @@ pub struct TradeoffArgs {
 /// A shorter time would not contain a whole failover. The lab does not keep the requests of a longer time.
 fn condition_duration(text: &str) -> Result<Duration, String> {
     let time = duration::parse(text)?;
-    match (Duration::from_secs(3)..=Duration::from_secs(60)).contains(&time) {
-        true => Ok(time),
-        false => Err("must be between 3s and 60s".to_owned()),
+    if (Duration::from_secs(3)..=Duration::from_secs(60)).contains(&time) {
+        Ok(time)
+    } else {
+        Err("must be between 3s and 60s".to_owned())
     }
 }

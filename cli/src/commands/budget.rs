@@ -76,10 +76,7 @@ fn total(waits: &[Wait], of: fn(&Wait) -> Duration) -> Duration {
 
 /// The waits of a failover. A leaderless keyspace has none.
 fn waits_of(keyspace: &KeyspaceInfo) -> Vec<Wait> {
-    match keyspace.options.mode.is_ordered() {
-        true => failover_budget(&keyspace.options),
-        false => Vec::new(),
-    }
+    if keyspace.options.mode.is_ordered() { failover_budget(&keyspace.options) } else { Vec::new() }
 }
 
 fn render(keyspace: &KeyspaceInfo, paint: Paint) -> String {

@@ -47,9 +47,10 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     let console = start_console(&cluster, args.console_listen)
         .await
         .map_err(|error| CliError::start("cannot start the web console", &error))?;
-    match context.json() {
-        true => print(format!("{}\n", as_json(&cluster, &console)))?,
-        false => print(welcome(context, &cluster, &console, args))?,
+    if context.json() {
+        print(format!("{}\n", as_json(&cluster, &console)))?
+    } else {
+        print(welcome(context, &cluster, &console, args))?
     }
     let result = serve(&mut cluster, &mut stopping).await;
     note("stopping the cluster");

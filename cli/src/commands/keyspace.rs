@@ -168,10 +168,7 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
         return Err(CliError::usage(format!("keyspace '{name}' was not dropped"), why).remedy("confirm with --yes"));
     }
     let admin = context.client().await?.admin();
-    let dropped = match force {
-        true => admin.force_drop_keyspace(name).await,
-        false => admin.drop_keyspace(name).await,
-    };
+    let dropped = if force { admin.force_drop_keyspace(name).await } else { admin.drop_keyspace(name).await };
     dropped.or_fail_change(format!("cannot drop keyspace '{name}'"), LIST)?;
     context.show(json!({"dropped": name}), format!("dropped keyspace '{name}'\n"))
 }
@@ -209,10 +206,7 @@ fn leaderless_rules(options: &KeyspaceOptions) -> String {
 }
 
 fn summary(options: &KeyspaceOptions) -> String {
-    let rules = match options.mode.is_ordered() {
-        true => String::new(),
-        false => format!(", {}", leaderless_rules(options)),
-    };
+    let rules = if options.mode.is_ordered() { String::new() } else { format!(", {}", leaderless_rules(options)) };
     format!(
         "{}, {} of {}{rules}, default level {}, fsync {}",
         options.mode,

@@ -41,9 +41,10 @@ async fn serve(context: &Context, lab: &Lab, args: &LabArgs, stopping: &mut Stop
     let listen = args.console_listen.unwrap_or_else(|| preferred(PAGE_PORT));
     let page = LabPage::start(lab, listen).await.map_err(cannot_start)?;
     lab.set_load(CLIENTS);
-    match context.json() {
-        true => print(format!("{}\n", json!({ "page": page.url(), "router": lab.router_address() })))?,
-        false => print(welcome(context, lab, &page))?,
+    if context.json() {
+        print(format!("{}\n", json!({ "page": page.url(), "router": lab.router_address() })))?
+    } else {
+        print(welcome(context, lab, &page))?
     }
     stopping.asked().await;
     Ok(Exit::Ok)
@@ -65,9 +66,10 @@ fn welcome(context: &Context, lab: &Lab, page: &LabPage) -> String {
     let keyspaces = KEYSPACES.map(|(name, mode)| format!("{name} ({mode})"));
     let lines: Vec<String> = keyspaces.chunks(4).map(|line| line.join(", ")).collect();
     let keyspaces = lines.join(",\n             ");
-    let export = match router == SocketAddr::from(([127, 0, 0, 1], ROUTER_PORT)) {
-        true => String::new(),
-        false => format!("  export FULCRUM_ROUTER={router}\n"),
+    let export = if router == SocketAddr::from(([127, 0, 0, 1], ROUTER_PORT)) {
+        String::new()
+    } else {
+        format!("  export FULCRUM_ROUTER={router}\n")
     };
     format!(
         "{}: {} shard-nodes and {CLIENTS} clients in this process; data is deleted on exit\n\n  \

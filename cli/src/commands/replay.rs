@@ -288,13 +288,14 @@ fn show(context: &Context, args: &ReplayArgs, tally: &ReplayCounts) -> Result<()
             "failed": tally.failed.len(),
         }));
     }
-    let mut text = match args.yes {
-        true => format!("restored {}, deleted {}\n", number_of(tally.put, "key"), count(tally.deleted)),
-        false => format!(
+    let mut text = if args.yes {
+        format!("restored {}, deleted {}\n", number_of(tally.put, "key"), count(tally.deleted))
+    } else {
+        format!(
             "would restore {} and delete {}; run the command with --yes to do it\n",
             number_of(tally.put, "key"),
             count(tally.deleted)
-        ),
+        )
     };
     text.push_str(&format!("no change needed: {}\n", number_of(tally.same, "key")));
     let mut left = |lost: &[LostKey], why: &str| {

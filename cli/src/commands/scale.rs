@@ -42,9 +42,10 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
     let (keyspace, report) = ended.or_fail(&what)?;
     let is_superseded = report.scale().id != scale.id;
     if args.groups.is_some_and(|groups| groups != report.scale().to_groups || report.scale().cancelled) {
-        let why = match is_superseded {
-            true => "this scale has ended, and another command has started a new one".to_owned(),
-            false => format!("another command has cancelled the scale; {}", totals(&report)),
+        let why = if is_superseded {
+            "this scale has ended, and another command has started a new one".to_owned()
+        } else {
+            format!("another command has cancelled the scale; {}", totals(&report))
         };
         let remedy = format!("see `fulcrum keyspace show {name}`");
         return Err(CliError::new(Exit::Failed, "SCALE_CANCELLED", what, why).remedy(remedy));
@@ -112,9 +113,10 @@ async fn poll(admin: &Admin, name: &str, id: u64) -> Result<Option<(Option<Keysp
 
 fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> String {
     let (name, groups) = (&keyspace.name, number_of(keyspace.options.groups.into(), "group"));
-    let mut text = match report.scale().cancelled {
-        true => format!("cancelled the scale of keyspace '{name}'; it has {groups}"),
-        false => format!("scaled keyspace '{name}' to {groups} in {}", span(took)),
+    let mut text = if report.scale().cancelled {
+        format!("cancelled the scale of keyspace '{name}'; it has {groups}")
+    } else {
+        format!("scaled keyspace '{name}' to {groups} in {}", span(took))
     };
     text += &format!("\n{}", totals(report));
     if report.scale().cancelled && report.scale().slots_moved > 0 {
@@ -153,10 +155,7 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
         }
         summaries += &format!("\n{}\n  {}\n", summary(report), totals(report));
     }
-    match table.is_empty() {
-        true => format!("no slots are moving\n{summaries}"),
-        false => table.render(paint) + &summaries,
-    }
+    if table.is_empty() { format!("no slots are moving\n{summaries}") } else { table.render(paint) + &summaries }
 }
 
 /// Describes a scale in progress in a few words.

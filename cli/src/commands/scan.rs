@@ -30,9 +30,10 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     };
     let result = read(scan).await.or_fail(format!("cannot scan '{}'", args.keyspace))?;
     session.save()?;
-    match context.json() {
-        true => context.print_json(&as_json(&result, args.encoding.encoding()))?,
-        false => show(context, &result, args.encoding.encoding())?,
+    if context.json() {
+        context.print_json(&as_json(&result, args.encoding.encoding()))?
+    } else {
+        show(context, &result, args.encoding.encoding())?
     }
     Ok(Exit::Ok)
 }

@@ -59,9 +59,10 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
             continue;
         }
         let token = progress.then(|| events.token()).flatten();
-        print(match context.json() {
-            true => json_text(&as_json(&event, token.as_ref(), encoding), false) + "\n",
-            false => line(&event, token.as_ref(), encoding, context.paint),
+        print(if context.json() {
+            json_text(&as_json(&event, token.as_ref(), encoding), false) + "\n"
+        } else {
+            line(&event, token.as_ref(), encoding, context.paint)
         })?;
         if progress {
             continue;

@@ -58,9 +58,10 @@ impl RecordReader {
         let counting_reader = CountingReader { inner: input, consumed: Arc::clone(&consumed) };
         let mut raw = BufReader::with_capacity(64 * 1024, FullReader(counting_reader));
         let compressed = raw.fill_buf().map_err(wrong)?.starts_with(&GZIP_MAGIC);
-        let mut input: Box<dyn BufRead + Send> = match compressed {
-            true => Box::new(BufReader::with_capacity(64 * 1024, MultiGzDecoder::new(raw))),
-            false => Box::new(raw),
+        let mut input: Box<dyn BufRead + Send> = if compressed {
+            Box::new(BufReader::with_capacity(64 * 1024, MultiGzDecoder::new(raw)))
+        } else {
+            Box::new(raw)
         };
         let start = input.fill_buf().map_err(wrong)?;
         if UTF_16_MARKS.iter().any(|mark| start.starts_with(mark)) {

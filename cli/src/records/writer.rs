@@ -22,10 +22,7 @@ impl RecordWriter {
     /// Creates a writer for this output.
     pub fn new(output: Box<dyn Write + Send>, format: Format, gzip: bool) -> Self {
         let output = BufWriter::with_capacity(64 * 1024, output);
-        let sink = match gzip {
-            true => Sink::Gzip(GzEncoder::new(output, Compression::default())),
-            false => Sink::Plain(output),
-        };
+        let sink = if gzip { Sink::Gzip(GzEncoder::new(output, Compression::default())) } else { Sink::Plain(output) };
         RecordWriter { sink, format, line: Vec::new(), has_begun: false }
     }
 

@@ -26,19 +26,14 @@ fn is_exact(value: &Value) -> bool {
 #[must_use]
 pub fn json_text(value: &Value, is_indented: bool) -> String {
     let value = exact(value);
-    let text = match is_indented {
-        true => format!("{value:#}"),
-        false => value.to_string(),
-    };
+    let text = if is_indented { format!("{value:#}") } else { value.to_string() };
     // Serialized JSON is ASCII outside of strings. Every character that `is_harmful` matches is therefore inside a
     // string, where it can be escaped.
     if !text.contains(is_harmful) {
         return text;
     }
-    let escaped = |letter: char| match is_harmful(letter) {
-        true => format!("\\u{:04x}", u32::from(letter)),
-        false => letter.to_string(),
-    };
+    let escaped =
+        |letter: char| if is_harmful(letter) { format!("\\u{:04x}", u32::from(letter)) } else { letter.to_string() };
     text.chars().map(escaped).collect()
 }
 

@@ -241,10 +241,7 @@ fn first_key(dev: &DevProcess, keyspace: &str) {
 /// shell has its own mount namespace.
 fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) -> Output {
     let script = format!("{before}\n\"$@\"; code=$?; ls -A \"$ROOM\"; exit $code");
-    let mut command = match unshared {
-        true => Command::new("unshare"),
-        false => Command::new("sh"),
-    };
+    let mut command = if unshared { Command::new("unshare") } else { Command::new("sh") };
     if unshared {
         command.args(["-Urm", "sh"]);
     }

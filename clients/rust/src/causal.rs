@@ -89,9 +89,10 @@ impl KnownContexts {
     /// Like [`KeyspaceOptions::may_repeat`], by what the client knows. The client never repeats a write without an
     /// idempotency key, so it omits the key of all other writes.
     pub(crate) fn may_repeat(&self, op: &WriteOp) -> bool {
-        match op.is_increment() {
-            true => !self.is_leaderless(),
-            false => !self.misses_late_attempts.load(Ordering::Relaxed) || op.is_restore(),
+        if op.is_increment() {
+            !self.is_leaderless()
+        } else {
+            !self.misses_late_attempts.load(Ordering::Relaxed) || op.is_restore()
         }
     }
 
@@ -143,9 +144,10 @@ impl KnownContexts {
         let WriteOutcome::Stored { context, siblings } = outcome else {
             return;
         };
-        match *siblings == u32::from(is_put) {
-            true => self.generations.lock().insert(key, context),
-            false => drop(self.generations.lock().take(key)),
+        if *siblings == u32::from(is_put) {
+            self.generations.lock().insert(key, context)
+        } else {
+            drop(self.generations.lock().take(key))
         }
     }
 }

@@ -159,10 +159,7 @@ impl UnfinishedWrite {
     }
 
     fn advice(&self) -> &'static str {
-        match self.is_leaderless {
-            true => "read the key",
-            false => "look up its outcome",
-        }
+        if self.is_leaderless { "read the key" } else { "look up its outcome" }
     }
 
     /// The keyspace of the write.

@@ -171,10 +171,8 @@ impl SmartRouting {
             next = match next {
                 Next::Send(_) if now >= until => return Err(ended(attempts.out_of_time())),
                 Next::Send(node) => {
-                    let timeout = match request.is_repeatable() {
-                        true => (until - now).min(ATTEMPT_TIMEOUT),
-                        false => until - now,
-                    };
+                    let timeout =
+                        if request.is_repeatable() { (until - now).min(ATTEMPT_TIMEOUT) } else { until - now };
                     match self.attempt(node, request, timeout, span.context()).await {
                         Ok(answer) => return Ok(answer),
                         Err(failure) => {

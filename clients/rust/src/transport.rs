@@ -133,10 +133,7 @@ impl Transport {
 
 /// Returns the URI scheme: `https` if `encrypted`, otherwise `http`.
 fn scheme(encrypted: bool) -> Scheme {
-    match encrypted {
-        true => Scheme::HTTPS,
-        false => Scheme::HTTP,
-    }
+    if encrypted { Scheme::HTTPS } else { Scheme::HTTP }
 }
 
 /// Opens an HTTP/2 connection and waits until the server has sent something on it.

@@ -94,9 +94,10 @@ impl<'a> Write<'a> {
     /// Replaces the values of an earlier read, and no others. A leaderless keyspace keeps newer values as siblings. An
     /// ordered keyspace does not apply the write if the key has changed.
     pub fn replacing(self, read: &SiblingsResult) -> Self {
-        match read.receipt.mode.is_ordered() {
-            true => self.only_if(read.version.map_or(Condition::Absent, Condition::VersionIs)),
-            false => self.context(read.context.clone()),
+        if read.receipt.mode.is_ordered() {
+            self.only_if(read.version.map_or(Condition::Absent, Condition::VersionIs))
+        } else {
+            self.context(read.context.clone())
         }
     }
 
@@ -354,10 +355,8 @@ impl<'a> BatchWrite<'a> {
             let added = context.map(|context| sent.push(op.clone().with_context(context)));
             places.insert(place, added.map(|()| next));
         }
-        let mut written = match sent.is_empty() {
-            true => BatchWriteResult::default(),
-            false => self.send_ops(&sent, until).await?,
-        };
+        let mut written =
+            if sent.is_empty() { BatchWriteResult::default() } else { self.send_ops(&sent, until).await? };
         let item = |(place, op)| places[&sender(place, op)].clone().and_then(|at| written.items[at].clone());
         written.items = numbered.map(item).collect();
         Ok(written)

@@ -83,9 +83,10 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
     let voting = options.mode.is_voting();
     // The number of other backups that can campaign if the first candidate has also failed. The number is lower in
     // `raft` and `paxos` than in the other modes, because a majority must stay alive.
-    let others_in_line = match voting {
-        true => (options.replication_factor / 2).saturating_sub(1),
-        false => options.replication_factor.saturating_sub(2),
+    let others_in_line = if voting {
+        (options.replication_factor / 2).saturating_sub(1)
+    } else {
+        options.replication_factor.saturating_sub(2)
     };
     let mut waits = vec![
         wait(

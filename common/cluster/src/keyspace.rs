@@ -165,10 +165,8 @@ impl KeyspaceOptions {
     /// Returns the default options for a mode and a number of replicas.
     #[must_use]
     pub fn of(mode: Mode, replication_factor: u32) -> Self {
-        let (default_level, min_in_sync) = match mode.is_strict() {
-            true => (Level::Linearizable, majority(replication_factor)),
-            false => (Level::Session, 1),
-        };
+        let (default_level, min_in_sync) =
+            if mode.is_strict() { (Level::Linearizable, majority(replication_factor)) } else { (Level::Session, 1) };
         let quorum = if mode.is_ordered() { 0 } else { majority(replication_factor) };
         Self {
             mode,

@@ -164,9 +164,10 @@ impl Inner {
     /// Locks the state for a call. Fails during a simulated outage.
     fn serving(&self) -> Result<MutexGuard<'_, MetadataState>, MetadataError> {
         let state = self.state.lock();
-        match self.stopped.load(Ordering::SeqCst) {
-            false => Ok(state),
-            true => Err(MetadataError::Unavailable(STOPPED.to_owned())),
+        if self.stopped.load(Ordering::SeqCst) {
+            Err(MetadataError::Unavailable(STOPPED.to_owned()))
+        } else {
+            Ok(state)
         }
     }
 
@@ -269,9 +270,12 @@ impl Metadata for EmbeddedMetadata {
 
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
         self.blocking(move |inner| {
-            inner.write(|state| match state.has_lease(lease) {
-                true => Decision::Write(state.end_leases(vec![lease]), ()),
-                false => Decision::Answer(Err(MetadataError::NoSuchLease { lease })),
+            inner.write(|state| {
+                if state.has_lease(lease) {
+                    Decision::Write(state.end_leases(vec![lease]), ())
+                } else {
+                    Decision::Answer(Err(MetadataError::NoSuchLease { lease }))
+                }
             })
         })
         .await

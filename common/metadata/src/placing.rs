@@ -159,10 +159,7 @@ impl ClusterStore {
             return Err(MapError::NoSuchNode(node).into());
         }
         let key = format!("{}{}", self.drained_prefix(), node.0);
-        let op = match drained {
-            true => Op::put(key, Bytes::from_static(b"{}")),
-            false => Op::Delete { key },
-        };
+        let op = if drained { Op::put(key, Bytes::from_static(b"{}")) } else { Op::Delete { key } };
         self.metadata.txn(Vec::new(), vec![op]).await?;
         Ok(())
     }

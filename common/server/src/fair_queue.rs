@@ -136,10 +136,7 @@ impl<T> Lane<T> {
             Some(first) => first.due,
             None => self.ready_at,
         };
-        match self.unanswered > FLOOD_ABOVE && self.floods(keyspace, lightest) {
-            true => due.min(self.ready_at),
-            false => Mono(0),
-        }
+        if self.unanswered > FLOOD_ABOVE && self.floods(keyspace, lightest) { due.min(self.ready_at) } else { Mono(0) }
     }
 
     /// Delays the next request by `interval`. A request that starts ahead of its time leaves no debt.

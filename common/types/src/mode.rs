@@ -171,10 +171,7 @@ impl Mode {
     /// The consistency level stated in the receipt of a write.
     #[must_use]
     pub const fn level_of_writes(self) -> Level {
-        match self.is_strict() {
-            true => Level::Linearizable,
-            false => Level::Eventual,
-        }
+        if self.is_strict() { Level::Linearizable } else { Level::Eventual }
     }
 
     /// Whether a failover can lose acknowledged writes. A `leaderless` group has no failovers.

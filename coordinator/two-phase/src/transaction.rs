@@ -190,10 +190,7 @@ impl Transaction {
                 home: self.plan.home,
                 participants: self.participants().collect(),
                 seen,
-                votes: match to_home {
-                    true => self.votes_of_others()?,
-                    false => Vec::new(),
-                },
+                votes: if to_home { self.votes_of_others()? } else { Vec::new() },
                 part,
             }))
         };

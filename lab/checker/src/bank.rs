@@ -241,9 +241,10 @@ impl<'a> Judge<'a> {
     }
 
     fn violation(&mut self, property: &'static str, places: Vec<usize>, why: String) {
-        match self.report.violations.len() < EXPLAINED {
-            true => self.report.violations.push(Violation::new(property, places, why)),
-            false => self.report.more += 1,
+        if self.report.violations.len() < EXPLAINED {
+            self.report.violations.push(Violation::new(property, places, why))
+        } else {
+            self.report.more += 1
         }
     }
 }

@@ -167,9 +167,6 @@ impl fmt::Display for State {
             (Some(value), Some(version)) => write!(f, "{value} at {version}")?,
             (Some(value), None) => write!(f, "{value} at an unknown version")?,
         }
-        match self.floor > Index::ZERO {
-            true => write!(f, " (versions up to {} used)", self.floor),
-            false => Ok(()),
-        }
+        if self.floor > Index::ZERO { write!(f, " (versions up to {} used)", self.floor) } else { Ok(()) }
     }
 }

@@ -39,9 +39,10 @@ pub fn check(history: &History, promise: &Promise) -> Report {
             continue;
         };
         report.receipts += 1;
-        let broken = match operation.is_written() {
-            true => write_claims(receipt, promise),
-            false => read_claims(operation, receipt, promise),
+        let broken = if operation.is_written() {
+            write_claims(receipt, promise)
+        } else {
+            read_claims(operation, receipt, promise)
         };
         let broken = broken.into_iter().map(|why| Violation::new("receipts", vec![place], why));
         report.violations.extend(broken.map(|v| v.on_key(&operation.key)));

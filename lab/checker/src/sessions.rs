@@ -106,9 +106,10 @@ impl<'a> Checker<'a> {
         let Some((group, position)) = operation.position() else {
             return;
         };
-        let (after_write, after_read) = match operation.is_written() {
-            true => ("monotonic writes", "writes follow reads"),
-            false => ("read your writes", "monotonic reads"),
+        let (after_write, after_read) = if operation.is_written() {
+            ("monotonic writes", "writes follow reads")
+        } else {
+            ("read your writes", "monotonic reads")
         };
         let guarantees = [(after_write, session.wrote_in.get(&group)), (after_read, session.read_in.get(&group))];
         for (name, known) in guarantees {

@@ -82,10 +82,7 @@ impl Shape for Operation {
     }
 
     fn receipt(mut self, epoch: u64, index: u64) -> Self {
-        let acknowledged_by: &[NodeId] = match self.is_written() {
-            true => &[NodeId(1), NodeId(2)],
-            false => &[],
-        };
+        let acknowledged_by: &[NodeId] = if self.is_written() { &[NodeId(1), NodeId(2)] } else { &[] };
         let achieved = match self.call {
             Call::Get(level) => level,
             _ => Level::Linearizable,

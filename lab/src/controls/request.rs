@@ -115,9 +115,10 @@ impl LinksBody {
         };
         let mut links = crate::faults::all_links(nodes);
         links.retain(|&(from, to)| selects(from, to) || self.both && selects(to, from));
-        match links.is_empty() {
-            true => Err(invalid("`from` and `to` must be two different nodes of the lab")),
-            false => Ok(Control::Links(links, link)),
+        if links.is_empty() {
+            Err(invalid("`from` and `to` must be two different nodes of the lab"))
+        } else {
+            Ok(Control::Links(links, link))
         }
     }
 }
@@ -132,8 +133,9 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Rejection> {
 }
 
 fn within<T: PartialOrd + Display>(name: &str, value: T, range: &RangeInclusive<T>) -> Result<T, Rejection> {
-    match range.contains(&value) {
-        true => Ok(value),
-        false => Err(invalid(format!("`{name}` must be between {} and {}", range.start(), range.end()))),
+    if range.contains(&value) {
+        Ok(value)
+    } else {
+        Err(invalid(format!("`{name}` must be between {} and {}", range.start(), range.end())))
     }
 }

@@ -98,9 +98,12 @@ impl FaultState {
             labels.push(format!("{} links {effect}", single.len()));
             return labels;
         }
-        labels.extend(single.into_iter().map(|(from, to)| match has(to, from) {
-            true => format!("link between {from} and {to} {effect}"),
-            false => format!("link from {from} to {to} {effect}"),
+        labels.extend(single.into_iter().map(|(from, to)| {
+            if has(to, from) {
+                format!("link between {from} and {to} {effect}")
+            } else {
+                format!("link from {from} to {to} {effect}")
+            }
         }));
         labels
     }

@@ -39,9 +39,10 @@ impl NodeFaults {
     }
 
     fn store(&self) -> Result<&EmbeddedMetadata, MetadataError> {
-        match self.partitioned.load(Ordering::SeqCst) {
-            true => Err(MetadataError::Unavailable(PARTITIONED.to_owned())),
-            false => Ok(&self.metadata),
+        if self.partitioned.load(Ordering::SeqCst) {
+            Err(MetadataError::Unavailable(PARTITIONED.to_owned()))
+        } else {
+            Ok(&self.metadata)
         }
     }
 }
@@ -72,9 +73,10 @@ impl Metadata for NodeFaults {
         let partitioned = self.partitioned.clone();
         let changes = self.store()?.watch(prefix, from).await?;
         let changes = changes.scan(false, move |ended, change| {
-            let change = match partitioned.load(Ordering::SeqCst) {
-                true => Err(WatchError::Unavailable(PARTITIONED.to_owned())),
-                false => change,
+            let change = if partitioned.load(Ordering::SeqCst) {
+                Err(WatchError::Unavailable(PARTITIONED.to_owned()))
+            } else {
+                change
             };
             let had_ended = std::mem::replace(ended, change.is_err());
             std::future::ready((!had_ended).then_some(change))

@@ -137,9 +137,10 @@ async fn younger(
 
 fn describe(result: &TransactionResult<()>) -> String {
     let (attempt, took) = (result.attempts, span(result.took.committing));
-    let aborts = match result.retries.is_empty() {
-        true => "no abort".to_owned(),
-        false => list(result.retries.iter().map(|(cause, count)| format!("{count} abort, cause: {cause}"))),
+    let aborts = if result.retries.is_empty() {
+        "no abort".to_owned()
+    } else {
+        list(result.retries.iter().map(|(cause, count)| format!("{count} abort, cause: {cause}")))
     };
     format!("commits in attempt {attempt} ({aborts}; committing took {took})")
 }

@@ -50,9 +50,10 @@ pub fn receipt(receipt: &Receipt) -> Value {
         return json;
     }
     // In the other modes, only the receipt of a write lists acknowledging replicas.
-    let meaningless = match receipt.acknowledged_by.is_empty() {
-        true => ["acknowledged_by", "durable"],
-        false => ["staleness_us", "staleness_basis"],
+    let meaningless = if receipt.acknowledged_by.is_empty() {
+        ["acknowledged_by", "durable"]
+    } else {
+        ["staleness_us", "staleness_basis"]
     };
     if let Some(fields) = json.as_object_mut() {
         fields.retain(|name, _| !meaningless.contains(&name.as_str()));

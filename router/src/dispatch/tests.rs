@@ -136,10 +136,7 @@ fn a_write_is_in_doubt_after_its_response_was_lost() {
         let group = keyspace.group_of(b"k");
         let request = requests::write(keyspace.clone(), group, Operation::Write(Vec::new()), Instant::now());
         let reason = "reset".into();
-        let failure = match lost {
-            true => AttemptError::Lost(reason),
-            false => AttemptError::NotSent(reason),
-        };
+        let failure = if lost { AttemptError::Lost(reason) } else { AttemptError::NotSent(reason) };
         let mut attempts = Attempts::new(group, request.kind, 0);
         attempts.after(&dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
         let submitted = ClientRequest {

@@ -53,10 +53,7 @@ impl GroupWatcher<'_> {
         let stop = loading.next().map(|(through, _)| through);
         let (start, end) = range(self.selection, sent_through, stop);
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
-        let level = match self.keyspace.options.mode.may_lose_writes() {
-            false => Level::Linearizable,
-            true => Level::Session,
-        };
+        let level = if self.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
         let query = Query::Current { start, end, limit: PAGE_ROWS, max_bytes: PAGE_BYTES };
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
@@ -123,10 +120,7 @@ fn range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> (
         Some(stop) if end.is_empty() || stop < end => stop,
         _ => end,
     };
-    match sent_through.is_empty() {
-        true => (start, end),
-        false => (successor(sent_through), end),
-    }
+    if sent_through.is_empty() { (start, end) } else { (successor(sent_through), end) }
 }
 
 /// Returns whether the cursor has not yet passed all changes of the log entry at `position`.

@@ -103,10 +103,7 @@ impl GroupWatcher<'_> {
     /// Does not return when the client disconnects: the caller must detect that.
     pub(super) async fn run(mut self) -> Result<Vec<GroupId>, RequestError> {
         loop {
-            let permit = match self.position.loading.is_empty() {
-                true => None,
-                false => self.pages.acquire().await.ok(),
-            };
+            let permit = if self.position.loading.is_empty() { None } else { self.pages.acquire().await.ok() };
             let stop = match self.next_page().await? {
                 Some(page) => self.load(page).await?,
                 None => {

@@ -124,10 +124,7 @@ impl NewWatch<'_> {
         keyspace: &Arc<Keyspace>,
         group: GroupId,
     ) -> Result<(GroupId, WatchPosition, MapVersion), RequestError> {
-        let level = match keyspace.options.mode.may_lose_writes() {
-            false => Level::Linearizable,
-            true => FRESH,
-        };
+        let level = if keyspace.options.mode.may_lose_writes() { FRESH } else { Level::Linearizable };
         let query = ChangesQuery { after: None, selection: Selection::All, max_bytes: 1, wait: Duration::ZERO };
         let slots = keyspace.slots.set_of(group);
         let mut read = ReadRequest::new(level, Query::Changes(query));

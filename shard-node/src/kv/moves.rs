@@ -103,18 +103,12 @@ impl KeyValueService {
             return Err(wrong_group(node));
         }
         // Other replicas may lag behind. They redirect the request, or check the slot when they evaluate it.
-        match self.machine.serves(slot) || !self.log.is_primary() {
-            true => Ok(()),
-            false => Err(RequestError::SlotMoving),
-        }
+        if self.machine.serves(slot) || !self.log.is_primary() { Ok(()) } else { Err(RequestError::SlotMoving) }
     }
 
     /// Checks at admission that the cluster map assigns all these slots to the group.
     pub(super) fn check_slots(&self, node: &NodeContext, slots: &SlotSet) -> Result<(), RequestError> {
-        match slots.is_subset(&self.mapped_slots) {
-            true => Ok(()),
-            false => Err(wrong_group(node)),
-        }
+        if slots.is_subset(&self.mapped_slots) { Ok(()) } else { Err(wrong_group(node)) }
     }
 
     /// The slots whose rows a scan returns. `None` if the state holds no other keys.
@@ -130,9 +124,10 @@ impl KeyValueService {
         if self.serves_read(read).is_none_or(|serves| serves && is_current) {
             return None;
         }
-        Some(match self.log.is_primary() {
-            true => RequestError::SlotMoving,
-            false => RequestError::CannotServe { level: read.tried(), bound: None, hint: self.log.hint(&node.io) },
+        Some(if self.log.is_primary() {
+            RequestError::SlotMoving
+        } else {
+            RequestError::CannotServe { level: read.tried(), bound: None, hint: self.log.hint(&node.io) }
         })
     }
 

@@ -77,10 +77,7 @@ impl KeyValueService {
             return Err(format!("{id}: the restarted replica waits for {member}, which may hold writes that it lacks"));
         }
         if status.role == Role::Primary {
-            return match status.ready {
-                true => Ok(()),
-                false => Err(format!("{id}: this node is taking over as primary")),
-            };
+            return if status.ready { Ok(()) } else { Err(format!("{id}: this node is taking over as primary")) };
         }
         self.backup_readiness(node, &status).map_err(|reason| format!("{id}: {reason}"))
     }
@@ -90,9 +87,10 @@ impl KeyValueService {
         if status.staleness.is_none_or(|staleness| staleness > heard_within) {
             return Err("no contact with the primary".to_owned());
         }
-        match status.configuration.is_in_sync(node) {
-            true => Ok(()),
-            false => Err("the replica on this node is not in sync yet".to_owned()),
+        if status.configuration.is_in_sync(node) {
+            Ok(())
+        } else {
+            Err("the replica on this node is not in sync yet".to_owned())
         }
     }
 

@@ -63,10 +63,7 @@ impl KeyValueService {
             TransactionOperation::Prepare(request) => self.check_prepare(node, &request).map(|()| Command::Prepare {
                 // The home group's prepare never has to yield to waiting requests: it decides immediately and keeps no
                 // locks, so it cannot delay them.
-                give_way: match request.decides() {
-                    true => None,
-                    false => self.transactions.lock_queue.gives_way_to(&request),
-                },
+                give_way: if request.decides() { None } else { self.transactions.lock_queue.gives_way_to(&request) },
                 request,
             }),
             TransactionOperation::Decide(decide) => {
@@ -172,9 +169,10 @@ impl KeyValueService {
         let here = self.as_participant();
         let voters = request.votes.iter().map(|vote| vote.participant);
         let others = request.participants.iter().copied().filter(|other| *other != here);
-        let fits = match request.home == here {
-            true => !request.votes.is_empty() && voters.eq(others),
-            false => request.votes.is_empty(),
+        let fits = if request.home == here {
+            !request.votes.is_empty() && voters.eq(others)
+        } else {
+            request.votes.is_empty()
         };
         if fits {
             return Ok(());

@@ -148,10 +148,7 @@ impl LeaderlessService {
             return Err(wrong_group(node));
         }
         self.keyspace.check_operation(&request.operation)?;
-        match self.is_stopping {
-            true => Err(RequestError::NotReady),
-            false => Ok(()),
-        }
+        if self.is_stopping { Err(RequestError::NotReady) } else { Ok(()) }
     }
 
     /// Returns the error for writes that would read too much, or store and send too many siblings again. A delete of a

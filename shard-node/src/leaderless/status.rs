@@ -63,9 +63,10 @@ impl LeaderlessService {
 
     /// Checks that the replica counts for quorums. Otherwise the error gives the reason.
     pub(crate) fn readiness(&self) -> Result<(), String> {
-        match self.core.is_ready() {
-            true => Ok(()),
-            false => Err(format!("{}: the replica on this node is not in sync yet", self.id)),
+        if self.core.is_ready() {
+            Ok(())
+        } else {
+            Err(format!("{}: the replica on this node is not in sync yet", self.id))
         }
     }
 

@@ -133,9 +133,10 @@ impl ReplicatedLog {
 
     fn missing_voters(&self, own: NodeId, status: &Status, now: Mono) -> Vec<NodeId> {
         let has_primary = status.role == Role::Primary || self.failover.hears_primary(now, self.contacts.timeout);
-        match self.last_status.mode.is_voting() && !has_primary {
-            true => self.contacts.missing(own, status, now),
-            false => Vec::new(),
+        if self.last_status.mode.is_voting() && !has_primary {
+            self.contacts.missing(own, status, now)
+        } else {
+            Vec::new()
         }
     }
 

@@ -37,9 +37,6 @@ impl VoterContacts {
         };
         let missing = voters.iter().filter(|voter| !answers(voter)).map(|voter| voter.node);
         let missing: Vec<NodeId> = missing.collect();
-        match missing.len() * 2 < voters.len() {
-            true => Vec::new(),
-            false => missing,
-        }
+        if missing.len() * 2 < voters.len() { Vec::new() } else { missing }
     }
 }

@@ -64,9 +64,10 @@ impl Node {
         };
         if keyspace.is_leaderless() {
             let has_handed_over = self.leaderless(group).is_some_and(LeaderlessService::has_handed_over);
-            return match has_handed_over || known.data == DataId::ZERO {
-                true => Belonging::Elsewhere,
-                false => Belonging::Retained,
+            return if has_handed_over || known.data == DataId::ZERO {
+                Belonging::Elsewhere
+            } else {
+                Belonging::Retained
             };
         }
         let initial = keyspace.initial_mode();
@@ -75,9 +76,10 @@ impl Node {
         let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
         let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
         let is_member = configuration.has_member(Member::new(me, known.data));
-        match must_report || is_member || known.predates_unverified_epoch() {
-            true => Belonging::Retained,
-            false => Belonging::Elsewhere,
+        if must_report || is_member || known.predates_unverified_epoch() {
+            Belonging::Retained
+        } else {
+            Belonging::Elsewhere
         }
     }
 

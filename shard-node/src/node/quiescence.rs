@@ -78,10 +78,8 @@ impl Quiescent {
         let limit = self.idle.heartbeat * Idle::SILENT_HEARTBEATS;
         self.idle.peers.iter().any(|peer| {
             let contact = self.contacts.iter().find(|contact| contact.from == *peer);
-            let heard = contact.and_then(|contact| match *peer == self.idle.primary {
-                true => Some(contact.received),
-                false => contact.returned,
-            });
+            let heard = contact
+                .and_then(|contact| if *peer == self.idle.primary { Some(contact.received) } else { contact.returned });
             now.since(heard.unwrap_or_default().max(self.idle.heard)) > limit
         })
     }

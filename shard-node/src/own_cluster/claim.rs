@@ -97,10 +97,7 @@ impl Claim {
                 }
                 let same_id = found.value.split(|byte| *byte == b' ').next() == Some(directory.as_bytes());
                 if metadata.get(&self.alive_key).await?.is_some() {
-                    return Ok(match same_id {
-                        true => Taken::Alive,
-                        false => Taken::Rejected(self.taken()),
-                    });
+                    return Ok(if same_id { Taken::Alive } else { Taken::Rejected(self.taken()) });
                 }
                 unchanged.push(Compare::new(self.alive_key.clone(), Revision::ABSENT));
                 if !same_id {

@@ -38,13 +38,14 @@ pub(super) fn certificate_to_wire(
             seen_on: node.0,
             common: Some(divergence.common.into()),
             version_base: base_at(divergence.common),
-            entries: match with_entries {
-                true => divergence
+            entries: if with_entries {
+                divergence
                     .entries
                     .iter()
                     .map(|entry| lost_to_wire(divergence.may_be_acknowledged(entry), entry.clone()))
-                    .collect(),
-                false => Vec::new(),
+                    .collect()
+            } else {
+                Vec::new()
             },
             ..part(divergence.old_epoch)
         }

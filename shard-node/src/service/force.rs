@@ -22,27 +22,25 @@ pub(super) fn may_force(
     }
     let lost = |member: &&Member| {
         let mut probed = replica.probed.iter();
-        match member.node == node {
-            true => replica.role == Role::Learner,
-            false => {
-                dead.contains(&member.node)
-                    || probed.any(|p| p.member.node == member.node && p.member.data != member.data)
-            }
+        if member.node == node {
+            replica.role == Role::Learner
+        } else {
+            dead.contains(&member.node) || probed.any(|p| p.member.node == member.node && p.member.data != member.data)
         }
     };
     let in_sync = &replica.configuration.in_sync;
     // A restarted member that waits for a dead one never takes part in an election.
     let is_one_dead = in_sync.iter().any(|member| dead.contains(&member.node));
-    let waits = |member: &Member| match member.node == node {
-        true => !replica.waits_for.is_empty(),
-        false => replica.probed.iter().any(|p| p.member == *member && p.waits),
+    let waits = |member: &Member| {
+        if member.node == node {
+            !replica.waits_for.is_empty()
+        } else {
+            replica.probed.iter().any(|p| p.member == *member && p.waits)
+        }
     };
     let alive: Vec<String> =
         in_sync.iter().filter(|m| !(lost(m) || is_one_dead && waits(m))).map(|m| m.node.to_string()).collect();
-    let can_elect = match mode.is_voting() {
-        true => alive.len() * 2 > in_sync.len(),
-        false => !alive.is_empty(),
-    };
+    let can_elect = if mode.is_voting() { alive.len() * 2 > in_sync.len() } else { !alive.is_empty() };
     if can_elect && !replica.needs_forced_start {
         return Err(format!(
             "{group} was not started: these in-sync members are considered alive and can elect a primary: {}. \

@@ -101,10 +101,7 @@ impl ServiceContext {
             let is_read = matches!(request.operation, Operation::Read(_));
             let ready = async {
                 tokio::time::sleep(pause).await;
-                match is_read {
-                    true => Account::current().reserve_response(bytes).await,
-                    false => Ok(Charge::default()),
-                }
+                if is_read { Account::current().reserve_response(bytes).await } else { Ok(Charge::default()) }
             };
             let ready = tokio::time::timeout(until.since(self.clock.now().mono), ready).await;
             request.deadline = until.since(self.clock.now().mono);
@@ -158,10 +155,7 @@ impl ServiceContext {
         cancel.id = None;
         result.unwrap_or_else(|_| {
             let reason = "the node stopped before it answered".to_owned();
-            let error = match writes {
-                true => RequestError::Unknown { reason },
-                false => RequestError::Stopped { reason },
-            };
+            let error = if writes { RequestError::Unknown { reason } } else { RequestError::Stopped { reason } };
             (Err(error), Charge::default())
         })
     }

@@ -78,10 +78,7 @@ impl Network {
 
     /// Stops or resumes the event loop of a node. The connections of a paused node stay open.
     pub fn set_paused(&self, node: NodeId, paused: bool) {
-        self.change(|faults| match paused {
-            true => faults.paused.insert(node),
-            false => faults.paused.remove(&node),
-        });
+        self.change(|faults| if paused { faults.paused.insert(node) } else { faults.paused.remove(&node) });
     }
 
     /// Starts or stops delaying each request for a vote until its election is over. No `raft` or `paxos` group can

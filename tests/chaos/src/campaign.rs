@@ -60,10 +60,7 @@ fn shown(bars: &Requirements) -> String {
     parts.extend(bars.no_failover.then(|| "no failover".to_owned()));
     parts.extend(bars.error.map(|code| format!("a client receives {code}")));
     parts.extend(bars.stalls_raft.then(|| "raft stalls instead".to_owned()));
-    match parts.is_empty() {
-        true => String::new(),
-        false => format!(" [{}]", parts.join(", ")),
-    }
+    if parts.is_empty() { String::new() } else { format!(" [{}]", parts.join(", ")) }
 }
 
 /// Runs all requested scenarios and returns the exit code.

@@ -54,9 +54,10 @@ pub(super) fn run(compose: &Compose, services: &[String]) -> Result<u8> {
     if prometheus.check_rules()? != 0 {
         bail!("Prometheus has no rules, or cannot evaluate some of them");
     }
-    match services.iter().any(|service| service == COLLECTOR) {
-        true => followed(compose, &user)?,
-        false => println!("NOT RUN: the check of a trace, because {COLLECTOR} is missing"),
+    if services.iter().any(|service| service == COLLECTOR) {
+        followed(compose, &user)?
+    } else {
+        println!("NOT RUN: the check of a trace, because {COLLECTOR} is missing")
     }
     for service in services {
         compose.run(&["restart", service])?;

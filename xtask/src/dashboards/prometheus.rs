@@ -91,9 +91,10 @@ impl Prometheus {
         let path = with_query(path, query);
         let response = http::get(&self.address, &path, RESPONSE_TIMEOUT).context("cannot call Prometheus")?;
         let json: Value = serde_json::from_str(&response.body).context("cannot parse the response of Prometheus")?;
-        match response.status == 200 {
-            true => Ok(json["data"].clone()),
-            false => bail!("Prometheus: {}", json["error"].as_str().unwrap_or("unknown error")),
+        if response.status == 200 {
+            Ok(json["data"].clone())
+        } else {
+            bail!("Prometheus: {}", json["error"].as_str().unwrap_or("unknown error"))
         }
     }
 

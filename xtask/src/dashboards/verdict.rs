@@ -33,10 +33,7 @@ pub(super) fn panels(prometheus: &Prometheus, dashboards: &[Dashboard], span: Sp
 fn evaluate(prometheus: &Prometheus, dashboard: &Dashboard, query: &Query, span: Span) -> Result<Vec<f64>> {
     let expr = query.expr.replace("$__rate_interval", RATE_INTERVAL).replace("$__range", &span.length());
     let expr = dashboard.variables().fold(expr, |expr, (name, _)| expr.replace(&format!("${name}"), ALL));
-    match query.instant {
-        true => prometheus.at_the_end(&expr, span),
-        false => prometheus.over(&expr, span),
-    }
+    if query.instant { prometheus.at_the_end(&expr, span) } else { prometheus.over(&expr, span) }
 }
 
 fn has_data(values: &[f64]) -> bool {

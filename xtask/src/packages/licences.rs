@@ -43,9 +43,10 @@ fn entry(title: &str, folder: &Path, texts: &mut Vec<String>) -> Result<String> 
         }
         numbers.push((index + 1).to_string());
     }
-    Ok(match numbers.is_empty() {
-        true => format!("{title}: its source contains no licence text\n"),
-        false => format!("{title}: text {}\n", numbers.join(", ")),
+    Ok(if numbers.is_empty() {
+        format!("{title}: its source contains no licence text\n")
+    } else {
+        format!("{title}: text {}\n", numbers.join(", "))
     })
 }
 

@@ -62,10 +62,7 @@ fn page(name: &str, help: &str) -> String {
 /// Escapes characters that roff interprets. `\&` protects a period or quote at the beginning of a line.
 fn escaped(line: &str) -> String {
     let line = line.replace('\\', "\\e").replace('-', "\\-");
-    match line.starts_with(['.', '\'']) {
-        true => format!("\\&{line}"),
-        false => line,
-    }
+    if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line }
 }
 
 #[cfg(test)]

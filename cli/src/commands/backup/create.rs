@@ -280,9 +280,12 @@ async fn attempt(
 ) -> Result<Manifest, BackupError> {
     let mut cut_guard = CutGuard::new(client, background);
     let cut = cut_guard.begin(&args.keyspace).await?;
-    let parts_of = |keyspace: &KeyspaceInfo| match keyspace.options.mode.is_ordered() {
-        true => cut.groups.iter().filter(|group| group.keyspace == keyspace.id).count(),
-        false => 1,
+    let parts_of = |keyspace: &KeyspaceInfo| {
+        if keyspace.options.mode.is_ordered() {
+            cut.groups.iter().filter(|group| group.keyspace == keyspace.id).count()
+        } else {
+            1
+        }
     };
     let parts: usize = cut.keyspaces.iter().map(parts_of).sum();
     let mut copier = CutCopier {
@@ -295,9 +298,10 @@ async fn attempt(
     };
     let mut keyspaces = Vec::new();
     for keyspace in &cut.keyspaces {
-        let groups = match keyspace.options.mode.is_ordered() {
-            true => copier.save_cut(keyspace).await?,
-            false => copier.save_scan(keyspace, &client.keyspace(&keyspace.name)).await?,
+        let groups = if keyspace.options.mode.is_ordered() {
+            copier.save_cut(keyspace).await?
+        } else {
+            copier.save_scan(keyspace, &client.keyspace(&keyspace.name)).await?
         };
         keyspaces.push(entry(keyspace, groups));
     }

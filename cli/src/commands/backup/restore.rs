@@ -212,10 +212,7 @@ fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOption
 /// Selects the strongest read level that the mode supports. `async` and `leaderless` keyspaces keep their default
 /// level, because they have no linearizable reads.
 fn newest(keyspace: Keyspace, mode: Mode) -> Keyspace {
-    match mode.is_strict() {
-        true => keyspace.at(Level::Linearizable),
-        false => keyspace,
-    }
+    if mode.is_strict() { keyspace.at(Level::Linearizable) } else { keyspace }
 }
 
 async fn must_be_empty(keyspace: &Keyspace, name: &str) -> Result<(), CliError> {
@@ -259,10 +256,8 @@ async fn restore(
     }
     let took = SystemClock.now().mono.since(began.mono);
     stage.replace(RestoreStage::ReadingBack(name.to_owned()));
-    let differences = match args.no_verify {
-        true => None,
-        false => Some(compare(&args.directory, entry, client, keyspace, expired_ms).await?),
-    };
+    let differences =
+        if args.no_verify { None } else { Some(compare(&args.directory, entry, client, keyspace, expired_ms).await?) };
     Ok(RestoreResult { name: name.to_owned(), written: loaded.written, over, took, differences })
 }
 

@@ -33,9 +33,10 @@ pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
     let done = transactions.run(async |t| perform(&t, &commands).await).await.or_fail("cannot run the transaction")?;
     session.save()?;
     let exit = if done.committed() { Exit::Ok } else { Exit::ConditionFailed };
-    match context.json() {
-        true => context.print_json(&as_json(&commands, &done, values))?,
-        false => show(context, &commands, &done, values)?,
+    if context.json() {
+        context.print_json(&as_json(&commands, &done, values))?
+    } else {
+        show(context, &commands, &done, values)?
     }
     Ok(exit)
 }
@@ -46,9 +47,10 @@ fn source(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
     };
     let what = format!("cannot read the script {}", path.display());
     let mut source = Vec::new();
-    let input: Box<dyn Read> = match path.as_os_str() == "-" {
-        true => Box::new(std::io::stdin().lock()),
-        false => Box::new(std::fs::File::open(path).or_fail(&what)?),
+    let input: Box<dyn Read> = if path.as_os_str() == "-" {
+        Box::new(std::io::stdin().lock())
+    } else {
+        Box::new(std::fs::File::open(path).or_fail(&what)?)
     };
     input.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source).or_fail(&what)?;
     if source.len() as u64 > MAX_SCRIPT_BYTES {
@@ -125,9 +127,10 @@ fn show(
     note(&format!("committed {attempts}: {writes} in {}, transaction {}", latency(done.took.committing), done.id));
     for receipt in &done.receipts {
         // Only the receipt of a write lists acknowledging replicas.
-        match receipt.acknowledged_by.is_empty() {
-            true => context.show_receipt(receipt),
-            false => context.show_write_receipt(receipt),
+        if receipt.acknowledged_by.is_empty() {
+            context.show_receipt(receipt)
+        } else {
+            context.show_write_receipt(receipt)
         }
     }
     Ok(())

@@ -21,9 +21,10 @@ async fn a_put_reads_its_context_only_if_the_client_knows_none() {
         ] {
             fake.with(|state| (state.is_leaderless, state.requests) = (is_leaderless, 0));
             let keyspace = client.keyspace("k");
-            let written = match is_pipelined {
-                true => keyspace.put(key, "v").submit(&pipeline).await.unwrap().await,
-                false => keyspace.put(key, "v").await,
+            let written = if is_pipelined {
+                keyspace.put(key, "v").submit(&pipeline).await.unwrap().await
+            } else {
+                keyspace.put(key, "v").await
             };
             assert!(written.unwrap().applied());
             let seen = fake.with(|state| (std::mem::take(&mut state.contexts), state.requests));
@@ -39,9 +40,10 @@ async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
         let (keyspace, pipeline) = (client.keyspace("k"), client.pipeline());
         keyspace.put("a", "1").await.unwrap();
         fake.with(|state| state.is_leaderless = true);
-        let written = match is_pipelined {
-            true => keyspace.put("a", "2").submit(&pipeline).await.unwrap().await,
-            false => keyspace.put("a", "2").await,
+        let written = if is_pipelined {
+            keyspace.put("a", "2").submit(&pipeline).await.unwrap().await
+        } else {
+            keyspace.put("a", "2").await
         };
         let error = written.unwrap_err().to_string();
         assert!(error.contains("created again as leaderless"), "{error}");
@@ -63,9 +65,10 @@ async fn a_lost_put_without_siblings_is_repeated_only_if_write_quorums_overlap()
         fake.with(|state| (state.is_leaderless, state.options) = (true, Some(options)));
         fake.react([Reaction::Lose]);
         let (keyspace, pipeline) = (client.keyspace("k"), client.pipeline());
-        let written = match is_pipelined {
-            true => keyspace.put("a", "v").blind().submit(&pipeline).await.unwrap().await,
-            false => keyspace.put("a", "v").blind().await,
+        let written = if is_pipelined {
+            keyspace.put("a", "v").blind().submit(&pipeline).await.unwrap().await
+        } else {
+            keyspace.put("a", "v").blind().await
         };
         assert_eq!(matches!(written, Err(Error::Unknown { .. })), write_quorum == 1, "{written:?}");
         assert_eq!(fake.with(|state| state.requests), write_quorum as _);

@@ -8,9 +8,10 @@ const IS_PIPELINED: [bool; 2] = [false, true];
 
 async fn add(client: &Client, is_pipelined: bool) -> Result<WriteResult, Error> {
     let keyspace = client.keyspace("k");
-    match is_pipelined {
-        true => keyspace.increment("n", 1).submit(&client.pipeline()).await?.await,
-        false => keyspace.increment("n", 1).await,
+    if is_pipelined {
+        keyspace.increment("n", 1).submit(&client.pipeline()).await?.await
+    } else {
+        keyspace.increment("n", 1).await
     }
 }
 

@@ -140,10 +140,7 @@ impl FakeServer {
     }
 
     fn mode(&self) -> Mode {
-        match self.with(|state| state.is_leaderless) {
-            true => Mode::Leaderless,
-            false => Mode::Sync,
-        }
+        if self.with(|state| state.is_leaderless) { Mode::Leaderless } else { Mode::Sync }
     }
 
     fn receipt(&self, index: u64) -> v1::Receipt {

@@ -301,9 +301,10 @@ impl Allowance {
         // The call may keep the response while it waits for other groups.
         charge.renew(response.len() + rows * ROW_BYTES, Awaits::Cluster);
         // Rows can stay for long, and a slice keeps the whole buffer of the node's stream in memory.
-        charge.attach(match rows > 0 && response.len() < LARGE_BYTES {
-            true => Bytes::copy_from_slice(&response),
-            false => response,
+        charge.attach(if rows > 0 && response.len() < LARGE_BYTES {
+            Bytes::copy_from_slice(&response)
+        } else {
+            response
         })
     }
 }

@@ -253,9 +253,10 @@ impl PoolState {
         let next = exempt.or_else(|| {
             let uncapped = self.heads().filter(|waiter| !self.is_capped(&waiter.call, pool));
             let held = |waiter: &&Waiter| waiter.call.connection.held(pool) / SMALL_BYTES;
-            let least = match self.prefers_newest {
-                true => uncapped.rev().min_by_key(|waiter| held(waiter) + waiter.demand.bytes / SMALL_BYTES),
-                false => uncapped.min_by_key(held),
+            let least = if self.prefers_newest {
+                uncapped.rev().min_by_key(|waiter| held(waiter) + waiter.demand.bytes / SMALL_BYTES)
+            } else {
+                uncapped.min_by_key(held)
             };
             least.filter(|waiter| self.has_room(waiter.demand.bytes))
         });
@@ -324,10 +325,7 @@ impl State {
     fn freed(&mut self, pool: Pool, bytes: usize) -> Grants {
         let state = &mut self.pools[pool as usize];
         state.freed = state.freed.saturating_add(bytes);
-        match state.freed >= FREED_BYTES {
-            true => self.grant(pool),
-            false => Vec::new(),
-        }
+        if state.freed >= FREED_BYTES { self.grant(pool) } else { Vec::new() }
     }
 
     fn grant(&mut self, pool: Pool) -> Grants {
@@ -360,10 +358,7 @@ impl State {
     fn evict_largest(&mut self, pool: Pool, evicted: &mut Vec<SocketAddr>) {
         let state = &self.pools[pool as usize];
         let ceiling = state.ceiling(pool);
-        let holders = match state.used > state.limit {
-            true => self.holders(pool),
-            false => Vec::new(),
-        };
+        let holders = if state.used > state.limit { self.holders(pool) } else { Vec::new() };
         self.pools[pool as usize].largest = holders.first().map_or(0, |(bytes, _)| *bytes);
         evict(holders, ceiling, SMALL_BYTES, evicted);
     }
@@ -387,9 +382,10 @@ impl State {
             self.tick >= waiter.since.max(state.moved) + STARVED_AFTER && !state.is_capped(&waiter.call, pool)
         };
         let starved = state.heads().filter(is_starved);
-        let least = match state.queues.values().map(VecDeque::len).sum::<usize>() >= WAITERS_MAX {
-            true => Some(0),
-            false => starved.map(|waiter| waiter.call.connection.held(pool)).min(),
+        let least = if state.queues.values().map(VecDeque::len).sum::<usize>() >= WAITERS_MAX {
+            Some(0)
+        } else {
+            starved.map(|waiter| waiter.call.connection.held(pool)).min()
         };
         if let Some(least) = least {
             let (stalled, mut holders) = (self.stalled(pool), self.holders(pool));
@@ -509,10 +505,7 @@ impl Pools {
             since,
             granted,
         });
-        let grants = match pool.has_room(demand.bytes) {
-            true => state.grant(demand.pool),
-            false => Vec::new(),
-        };
+        let grants = if pool.has_room(demand.bytes) { state.grant(demand.pool) } else { Vec::new() };
         drop(state);
         hand_over(grants);
         Err(grant)

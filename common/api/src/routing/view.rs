@@ -53,9 +53,10 @@ impl RoutingView {
     #[must_use]
     pub fn driver_of(&self, keyspace: &Keyspace) -> Option<NodeId> {
         let record = keyspace.scaling.current.as_ref()?;
-        match keyspace.is_leaderless() {
-            true => self.map.replicas(record.from).first().copied(),
-            false => self.primary(record.from).map(|primary| primary.node),
+        if keyspace.is_leaderless() {
+            self.map.replicas(record.from).first().copied()
+        } else {
+            self.primary(record.from).map(|primary| primary.node)
         }
     }
 }

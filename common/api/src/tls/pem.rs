@@ -19,12 +19,11 @@ pub const KEY: &str = "PRIVATE KEY-----";
 pub fn read(setting: &str, file: &Path, must_have: &str) -> Result<String, ConfigError> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| invalid(setting, format!("cannot read {}: {error}", file.display())))?;
-    match text.contains(must_have) {
-        true => Ok(text),
-        false => {
-            let reason = format!("{} contains no '{must_have}'; use a file in PEM format", file.display());
-            Err(invalid(setting, reason))
-        }
+    if text.contains(must_have) {
+        Ok(text)
+    } else {
+        let reason = format!("{} contains no '{must_have}'; use a file in PEM format", file.display());
+        Err(invalid(setting, reason))
     }
 }
 

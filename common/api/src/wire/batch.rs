@@ -154,10 +154,11 @@ impl<M: Message> BatchBuilder<M> {
 
     /// Completes the batch that is being filled.
     fn seal(&mut self) -> Bytes {
-        let encoded = match self.encoded.capacity() > 2 * LARGE_BYTES {
+        let encoded = if self.encoded.capacity() > 2 * LARGE_BYTES {
             // An idle stream must not keep a large buffer.
-            true => std::mem::take(&mut self.encoded),
-            false => self.encoded.split(),
+            std::mem::take(&mut self.encoded)
+        } else {
+            self.encoded.split()
         };
         let mut charge = std::mem::take(&mut self.charge);
         charge.renew(encoded.len(), Awaits::Reader);

@@ -12,10 +12,7 @@ use std::time::Duration;
 
 impl From<&KeyspaceOptions> for v1::KeyspaceOptions {
     fn from(options: &KeyspaceOptions) -> Self {
-        let conflicts = match options.mode.is_ordered() {
-            true => v1::Conflicts::Unspecified,
-            false => options.conflicts.into(),
-        };
+        let conflicts = if options.mode.is_ordered() { v1::Conflicts::Unspecified } else { options.conflicts.into() };
         Self {
             mode: v1::Mode::from(options.mode).into(),
             replication_factor: options.replication_factor,

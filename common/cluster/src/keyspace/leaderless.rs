@@ -60,10 +60,7 @@ impl KeyspaceOptions {
     /// Whether a write with an idempotency key may be sent again after an attempt that may have been applied.
     #[must_use]
     pub fn may_repeat(&self, op: &WriteOp) -> bool {
-        match op.is_increment() {
-            true => self.mode.is_ordered(),
-            false => self.recognises_late_attempts() || op.is_restore(),
-        }
+        if op.is_increment() { self.mode.is_ordered() } else { self.recognises_late_attempts() || op.is_restore() }
     }
 
     /// Checks the quorum of a request. 0 means `least`.

@@ -76,9 +76,8 @@ impl ClusterMap {
         if count == 0 {
             return Ok(Vec::new());
         }
-        let check = |what, present: usize, limit: usize, advice| match present + count <= limit {
-            true => Ok(()),
-            false => Err(MapError::Full { what, present, limit, advice }),
+        let check = |what, present: usize, limit: usize, advice| {
+            if present + count <= limit { Ok(()) } else { Err(MapError::Full { what, present, limit, advice }) }
         };
         let advice = "drop unused keyspaces, or choose a smaller --groups";
         check("groups in all keyspaces", self.groups.len(), MAX_CLUSTER_GROUPS, advice)?;

@@ -152,10 +152,7 @@ impl<'a> Turn<'a> {
         };
         let members = group.configuration.in_sync.iter().map(|member| member.node);
         let (living, dead): (Vec<_>, Vec<_>) = members.partition(|node| self.cluster_state.is_alive(*node));
-        match dead.len() >= quorum || living.len() + quorum <= group.wanted {
-            true => dead,
-            false => Vec::new(),
-        }
+        if dead.len() >= quorum || living.len() + quorum <= group.wanted { dead } else { Vec::new() }
     }
 
     /// Finds a member of a leaderless group whose node is lost, and which an operator has given up by a drain. It goes

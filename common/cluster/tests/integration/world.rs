@@ -233,9 +233,10 @@ impl World {
             let loses_writes = entry.write_quorum.is_some_and(|quorum| dead >= quorum)
                 && removed.iter().any(|n| is_dead(n) && c.is_in_sync(**n));
             assert!(is_forced || !loses_writes, "{effect:?} can lose writes of {c:?}");
-            let enough = match is_voting(c) {
-                true => left.len() >= entry.wanted && alive * 2 > left.len(),
-                false => alive >= entry.wanted || (is_forced && alive > 0),
+            let enough = if is_voting(c) {
+                left.len() >= entry.wanted && alive * 2 > left.len()
+            } else {
+                alive >= entry.wanted || (is_forced && alive > 0)
             };
             // A dead replica outside the in-sync set may make room for its replacement.
             let makes_room = c.replicas.len() == entry.wanted + 2

@@ -95,9 +95,10 @@ fn classify_status(status: &Status) -> ErrorClass {
     if never_left(status) {
         return ErrorClass::NotSent;
     }
-    match status.message().starts_with("etcdserver: ") {
-        true => classify_message(status.message()).unwrap_or(ErrorClass::Unknown),
-        false => ErrorClass::Unknown,
+    if status.message().starts_with("etcdserver: ") {
+        classify_message(status.message()).unwrap_or(ErrorClass::Unknown)
+    } else {
+        ErrorClass::Unknown
     }
 }
 

@@ -153,10 +153,7 @@ impl Metadata for EtcdMetadata {
         let answer = self.members.ask(commit).await.of_write(&leases)?;
         let revision = revision(answer.header())
             .ok_or_else(|| MetadataError::Unknown("etcd's response has no revision".to_owned()))?;
-        Ok(match answer.succeeded() {
-            true => TxnOutcome::Succeeded { revision },
-            false => TxnOutcome::Failed { revision },
-        })
+        Ok(if answer.succeeded() { TxnOutcome::Succeeded { revision } } else { TxnOutcome::Failed { revision } })
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {

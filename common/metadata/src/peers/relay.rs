@@ -154,10 +154,7 @@ impl Peer {
         let is_read = matches!(call, Call::Get(_) | Call::List(_));
         let lost = |reason: &str| {
             let reason = format!("no response from the relay {}: {reason}", self.address);
-            match is_read {
-                true => MetadataError::Unavailable(reason),
-                false => MetadataError::Unknown(reason),
-            }
+            if is_read { MetadataError::Unavailable(reason) } else { MetadataError::Unknown(reason) }
         };
         match timeout(CALL_TIMEOUT, self.client.relay(relayed(&call))).await {
             Ok(Ok(response)) => codec::decode_versioned(&response.get_ref().encoded)

@@ -45,9 +45,10 @@ struct Link {
 
 impl Link {
     fn store(&self) -> Result<&EmbeddedMetadata, MetadataError> {
-        match self.is_cut.load(Ordering::Relaxed) {
-            true => Err(MetadataError::Unavailable("the link is cut".to_owned())),
-            false => Ok(&self.store),
+        if self.is_cut.load(Ordering::Relaxed) {
+            Err(MetadataError::Unavailable("the link is cut".to_owned()))
+        } else {
+            Ok(&self.store)
         }
     }
 }

@@ -65,10 +65,7 @@ impl StoreCopy {
     /// For keys that stay writable during a rollback, the value with the higher revision wins. Exception: if the newer
     /// copy has seen more repairs, the older copy's group configurations are obsolete, and the merge ignores them.
     pub(super) fn merge(&self, keys: &Keys, other: &Self) -> Self {
-        let (newer, older) = match other.version(keys) > self.version(keys) {
-            true => (other, self),
-            false => (self, other),
-        };
+        let (newer, older) = if other.version(keys) > self.version(keys) { (other, self) } else { (self, other) };
         let is_before_repair = older.version(keys).0 < newer.version(keys).0;
         let mut merged = newer.clone();
         for entry in older.entries().filter(|entry| keys.change(&entry.key).is_some()) {

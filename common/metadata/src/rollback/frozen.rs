@@ -119,9 +119,10 @@ impl Rollback {
         let mut revision = self.copy.revision;
         if let Some((mark, _)) = &self.mark {
             let nodes = keys.nodes();
-            let alive = match prefix.starts_with(&nodes) || nodes.starts_with(prefix) {
-                true => store.list(&nodes).await?.entries,
-                false => Vec::new(),
+            let alive = if prefix.starts_with(&nodes) || nodes.starts_with(prefix) {
+                store.list(&nodes).await?.entries
+            } else {
+                Vec::new()
             };
             let changes = store.list(&keys.changes()).await?;
             revision = mark.shown(changes.revision);

@@ -522,9 +522,10 @@ impl Metadata for GuardedMetadata {
     /// register again.
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         self.shared.store.keep_alive(lease).await?;
-        match self.shared.must_register.load(Ordering::Relaxed) {
-            true => Err(MetadataError::NoSuchLease { lease }),
-            false => Ok(()),
+        if self.shared.must_register.load(Ordering::Relaxed) {
+            Err(MetadataError::NoSuchLease { lease })
+        } else {
+            Ok(())
         }
     }
 

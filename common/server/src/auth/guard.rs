@@ -241,9 +241,10 @@ impl Guard {
             return Ok(());
         };
         let (id, secret) = self.read(shown)?;
-        match internal.is(&secret) && id == INTERNAL {
-            true => Ok(()),
-            false => Err(self.refuse(Reason::NotInternal, Some(id), shown)),
+        if internal.is(&secret) && id == INTERNAL {
+            Ok(())
+        } else {
+            Err(self.refuse(Reason::NotInternal, Some(id), shown))
         }
     }
 

@@ -152,8 +152,5 @@ fn is_conditional(condition: Option<&v1::Condition>) -> bool {
 
 fn write(caller: &Caller, keyspace: &str, reveals_data: bool) -> Result<(), RequestError> {
     caller.may(Right::Write, keyspace)?;
-    match reveals_data {
-        true => caller.may(Right::Read, keyspace),
-        false => Ok(()),
-    }
+    if reveals_data { caller.may(Right::Read, keyspace) } else { Ok(()) }
 }

@@ -319,10 +319,7 @@ async fn a_token_is_valid_again_after_the_wall_clock_is_corrected() {
 fn every_operator_action_is_documented() {
     let page = include_str!("../../../../docs/guides/security-tokens.md");
     for verb in Verb::ALL {
-        let needs = match verb.is_of_one_keyspace() {
-            true => "`admin` in the keyspace",
-            false => "`admin` in `*`",
-        };
+        let needs = if verb.is_of_one_keyspace() { "`admin` in the keyspace" } else { "`admin` in `*`" };
         let mut rows = page.lines().filter(|line| line.starts_with("| "));
         let row = rows.find(|line| line.contains(&format!("`{}`", verb.name())));
         let row = row.unwrap_or_else(|| panic!("{} is not in docs/guides/security-tokens.md", verb.name()));

@@ -154,10 +154,8 @@ impl Intake {
             account.keep(charge.map_err(|error| error_to_status(&error))?);
             return Ok(Some(framed));
         }
-        let account = match method.is_pipeline {
-            true => self.messages.account.for_message(),
-            false => self.messages.account.clone(),
-        };
+        let account =
+            if method.is_pipeline { self.messages.account.for_message() } else { self.messages.account.clone() };
         let is_large = decoded_bytes > message.len().max(FIRST_BYTES);
         let unreserved = if is_large { 0 } else { decoded_bytes };
         encoded.renew(encoded.bytes() + unreserved, Awaits::Cluster);

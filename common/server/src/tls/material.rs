@@ -50,9 +50,10 @@ impl Material {
             }
             ClientCertificates::None => None,
         };
-        let services: Arc<dyn ClientCertVerifier> = match config.direct_clients {
-            true => required,
-            false => Arc::new(ServicesOnly { by_authority: required, role: role.clone() }),
+        let services: Arc<dyn ClientCertVerifier> = if config.direct_clients {
+            required
+        } else {
+            Arc::new(ServicesOnly { by_authority: required, role: role.clone() })
         };
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build();
         let servers = ServersWithRole { by_authority: servers.map_err(impossible)?, role: role.clone() };
@@ -93,15 +94,14 @@ fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), 
 fn check(roots: &Arc<RootCertStore>, identity: &CertificateAndKey, role: &RoleName) -> Result<(), ConfigError> {
     let judged = as_client(roots, identity).and_then(|()| as_server(roots, identity));
     judged.map_err(|error| invalid("tls.cert", own_certificate(&error)))?;
-    match identity.chain.first().is_some_and(|own| role.is_in(own)) {
-        true => Ok(()),
-        false => {
-            let reason = format!(
-                "the certificate lacks the DNS name '{role}', which identifies the cluster's own processes; issue it \
+    if identity.chain.first().is_some_and(|own| role.is_in(own)) {
+        Ok(())
+    } else {
+        let reason = format!(
+            "the certificate lacks the DNS name '{role}', which identifies the cluster's own processes; issue it \
                  with that name, or set tls.service_name"
-            );
-            Err(invalid("tls.cert", reason))
-        }
+        );
+        Err(invalid("tls.cert", reason))
     }
 }
 

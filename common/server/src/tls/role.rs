@@ -92,10 +92,7 @@ impl RoleName {
 
     /// Returns `found` if the certificate contains the service name, otherwise an error.
     fn require_in<T>(&self, certificate: &CertificateDer<'_>, found: T) -> Result<T, Error> {
-        match self.is_in(certificate) {
-            true => Ok(found),
-            false => Err(CertificateError::ApplicationVerificationFailure.into()),
-        }
+        if self.is_in(certificate) { Ok(found) } else { Err(CertificateError::ApplicationVerificationFailure.into()) }
     }
 
     /// Returns the role of a peer that presented these certificates. The certificates must already be verified.

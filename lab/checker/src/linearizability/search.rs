@@ -103,10 +103,7 @@ fn events(ops: &[Op]) -> impl Iterator<Item = Event> {
         }
     }
     times.sort_unstable();
-    times.into_iter().map(|(_, ends, op)| match ends {
-        false => Event::Begin(op),
-        true => Event::End(op),
-    })
+    times.into_iter().map(|(_, ends, op)| if ends { Event::End(op) } else { Event::Begin(op) })
 }
 
 fn states(configurations: Vec<Configuration>) -> Vec<State> {
@@ -213,9 +210,10 @@ impl Searcher<'_> {
                 continue;
             };
             let next = self.moved(configuration, op, state);
-            match self.is_optional(op) {
-                true => self.serve_the_needy(configuration.state, &next, &mut successors),
-                false => successors.push(next),
+            if self.is_optional(op) {
+                self.serve_the_needy(configuration.state, &next, &mut successors)
+            } else {
+                successors.push(next)
             }
         }
         successors

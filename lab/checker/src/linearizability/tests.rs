@@ -243,9 +243,10 @@ impl Atomic {
         let at = usize::try_from(self.rng.u64(..count)).expect("small");
         let value = 1 + self.rng.u64(..4);
         let version = 1 + self.rng.u64(..10);
-        let other = match self.rng.u64(..4) == 0 {
-            true => Seen::Absent,
-            false => Seen::Present { value: ValueId(value), version: self.versions.then_some(Index(version)) },
+        let other = if self.rng.u64(..4) == 0 {
+            Seen::Absent
+        } else {
+            Seen::Present { value: ValueId(value), version: self.versions.then_some(Index(version)) }
         };
         let outcome = &mut operations[at].outcome;
         match outcome {

@@ -272,10 +272,7 @@ fn against_real_time(
     for (n, &place) in late.iter().enumerate() {
         let end = transactions[place].returned.unwrap_or(u64::MAX);
         let begins_later = |node: usize| transactions.get(node).is_some_and(|t| t.invoked > end);
-        let edges = match n < LATE_ENDS && !shown[place] {
-            true => search.back_to(place, begins_later),
-            false => None,
-        };
+        let edges = if n < LATE_ENDS && !shown[place] { search.back_to(place, begins_later) } else { None };
         let Some(edges) = edges.filter(|edges| !edges.iter().any(|e| shown[e.from])) else {
             found.more_late += 1;
             continue;

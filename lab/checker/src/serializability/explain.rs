@@ -32,10 +32,7 @@ fn line(edge: &Edge, views: &Views<'_>, order: &Order<'_>) -> String {
     let unseen = || order.unobserved.iter().find(|(writer, _)| *writer == to).map(|(_, e)| *e);
     let next = order.elements.get(version).copied().or_else(unseen);
     let next = next.map_or("more".to_owned(), |e| e.to_string());
-    let seen = match version < order.elements.len() {
-        true => "",
-        false => ", which no read has seen",
-    };
+    let seen = if version < order.elements.len() { "" } else { ", which no read has seen" };
     match edge.kind {
         Kind::Ww => {
             let before = newest.map_or("an element".to_owned(), |e| e.to_string());

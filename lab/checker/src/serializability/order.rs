@@ -48,9 +48,8 @@ pub(super) fn orders<'a>(views: &'a Views<'a>, findings: &mut Findings) -> Vec<O
             }
         }
     }
-    let judge = |(key, uses): (usize, &Uses<'a>)| match views.ambiguous.contains(&key) {
-        true => Order::default(),
-        false => KeyJudge { key, views, findings }.order(uses),
+    let judge = |(key, uses): (usize, &Uses<'a>)| {
+        if views.ambiguous.contains(&key) { Order::default() } else { KeyJudge { key, views, findings }.order(uses) }
     };
     uses.iter().enumerate().map(judge).collect()
 }
@@ -74,9 +73,10 @@ impl<'a> KeyJudge<'a, '_> {
         };
         let mut reads = Vec::with_capacity(lists.len());
         for (reader, list) in &lists {
-            match elements.starts_with(list) {
-                true => reads.push((*reader, list.len())),
-                false => self.incompatible((witness, &elements), (*reader, list)),
+            if elements.starts_with(list) {
+                reads.push((*reader, list.len()))
+            } else {
+                self.incompatible((witness, &elements), (*reader, list))
             }
         }
         let writers: Vec<usize> = elements.iter().map(|e| self.views.writers[&(self.key, *e)]).collect();
@@ -97,9 +97,12 @@ impl<'a> KeyJudge<'a, '_> {
         {
             clean = list;
         }
-        let lists = reads.iter().map(|&(reader, list)| match clean.starts_with(list) {
-            true => (reader, Cow::Borrowed(list)),
-            false => (reader, self.without_impossible(reader, list, &mut reported)),
+        let lists = reads.iter().map(|&(reader, list)| {
+            if clean.starts_with(list) {
+                (reader, Cow::Borrowed(list))
+            } else {
+                (reader, self.without_impossible(reader, list, &mut reported))
+            }
         });
         lists.collect()
     }
@@ -127,10 +130,7 @@ impl<'a> KeyJudge<'a, '_> {
                 Some(_) => {}
             }
         }
-        match possible.len() == list.len() {
-            true => Cow::Borrowed(list),
-            false => Cow::Owned(possible),
-        }
+        if possible.len() == list.len() { Cow::Borrowed(list) } else { Cow::Owned(possible) }
     }
 
     fn impossible(&mut self, anomaly: Anomaly, element: Element, reader: usize, writer: Option<usize>) {

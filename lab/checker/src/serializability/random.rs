@@ -95,9 +95,10 @@ impl Workload {
                     state.entry(key).or_default().push(element);
                 }
             }
-            match states.len() < 2_000 {
-                true => states.push((now, state)),
-                false => *states.last_mut().expect("never empty") = (now, state),
+            if states.len() < 2_000 {
+                states.push((now, state))
+            } else {
+                *states.last_mut().expect("never empty") = (now, state)
             }
         }
         planned.into_iter().map(|(transaction, ..)| transaction).collect()
@@ -292,14 +293,13 @@ fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
             let key = Workload::key(number);
             let list = state.entry(number).or_default();
             let touched = steps.iter().any(|s: &Step| *s.key() == key);
-            match rng.u64(..2) == 0 && !touched {
-                true => steps.push(Step::Read { key, seen: list.clone() }),
-                false => {
-                    element += 1;
-                    steps.push(Step::Append { key, element: Element(element) });
-                    if happens {
-                        list.push(Element(element));
-                    }
+            if rng.u64(..2) == 0 && !touched {
+                steps.push(Step::Read { key, seen: list.clone() })
+            } else {
+                element += 1;
+                steps.push(Step::Append { key, element: Element(element) });
+                if happens {
+                    list.push(Element(element));
                 }
             }
         }

@@ -81,10 +81,7 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
     let blocks_from = if options.mode.may_lose_writes() { lease } else { lease / 2 };
     let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= blocks_from);
     let silent: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
-    let tolerated = match options.mode.is_voting() {
-        true => group.in_sync.len().saturating_sub(1) / 2,
-        false => 0,
-    };
+    let tolerated = if options.mode.is_voting() { group.in_sync.len().saturating_sub(1) / 2 } else { 0 };
     let state = if group.needs_forced_start {
         GroupState::NeedsForcedStart
     } else if !group.ready && !group.missing_voters.is_empty() {
@@ -107,10 +104,7 @@ fn leaderless_state(group: &wire::Group, write_quorum: u32) -> GroupState {
         let is_heard = write_quorum == 1 || replica.silent_ms < PEER_SILENT_MS;
         replica.reachable && replica.role() == Role::Peer && is_heard
     });
-    match serving.count() >= write_quorum as usize {
-        true => GroupState::Ok,
-        false => GroupState::NoQuorum,
-    }
+    if serving.count() >= write_quorum as usize { GroupState::Ok } else { GroupState::NoQuorum }
 }
 
 /// Returns the keyspaces with the sums of their groups and certificates.

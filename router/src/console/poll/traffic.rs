@@ -91,10 +91,7 @@ fn between(map: &ClusterMap, windows: [(f64, &Counters); 3], now: &Counters) -> 
 
 /// A rate with one decimal. 0 for an empty window.
 fn per_second(count: u64, seconds: f64) -> f64 {
-    match seconds > 0.0 {
-        true => (count as f64 / seconds * 10.0).round() / 10.0,
-        false => 0.0,
-    }
+    if seconds > 0.0 { (count as f64 / seconds * 10.0).round() / 10.0 } else { 0.0 }
 }
 
 fn answered(requests: &RequestCounters) -> Option<f64> {

@@ -90,13 +90,10 @@ fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
 fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
     let silent = names('n', groups.iter().flat_map(|group| group.blocked_by.clone()));
     let what = format!("Writes to {} wait for {silent}.", group_names(groups));
-    let effect = match view.snapshot.cluster.metadata {
-        true => {
-            "A replica does not answer its primary. Writes continue when the group drops it from the in-sync set or changes its primary."
-        }
-        false => {
-            "A replica does not answer its primary. Without the metadata store, the group cannot drop it from the in-sync set."
-        }
+    let effect = if view.snapshot.cluster.metadata {
+        "A replica does not answer its primary. Writes continue when the group drops it from the in-sync set or changes its primary."
+    } else {
+        "A replica does not answer its primary. Without the metadata store, the group cannot drop it from the in-sync set."
     };
     Problem::new("writes-wait", Critical, what, effect).runbook("replication-lag")
 }
@@ -110,9 +107,10 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
     let least = if groups.iter().all(same) { "" } else { "as few as " };
     let what = format!("{} {least}{live} of {wanted} replicas in sync.", have(&groups));
     let has_spare = |group: &&Group| group.is_leaderless() && group.live_in_sync() > group.write_quorum as usize;
-    let effect = match groups.iter().all(has_spare) {
-        true => "Writes continue, with fewer copies.",
-        false => "Writes continue, but one more failure can stop them.",
+    let effect = if groups.iter().all(has_spare) {
+        "Writes continue, with fewer copies."
+    } else {
+        "Writes continue, but one more failure can stop them."
     };
     Some(Problem::new("under-replicated", Warning, what, effect).about_groups(&groups))
 }

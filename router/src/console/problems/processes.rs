@@ -74,9 +74,10 @@ pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
         let effect = "Reads and writes continue, but only raft and paxos groups can fail over.";
         let problem = Problem::new("metadata-unreachable", Critical, what, effect);
         // The lab has an embedded store instead of etcd.
-        problems.push(match view.snapshot.lab.is_null() {
-            true => problem.command("etcdctl endpoint status --cluster -w table"),
-            false => problem,
+        problems.push(if view.snapshot.lab.is_null() {
+            problem.command("etcdctl endpoint status --cluster -w table")
+        } else {
+            problem
         });
     }
     if view.snapshot.metadata_rollback.is_some() {

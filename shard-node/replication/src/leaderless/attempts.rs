@@ -53,9 +53,10 @@ impl Core {
     ) -> Result<(), Fault> {
         let asked = requests.iter().map(|request| request.quorum as usize).max();
         let asked = asked.unwrap_or(0);
-        let admitted = match self.is_leaving() {
-            true => Err(RequestError::NotReady),
-            false => self.admit(step.now.mono, deadline, asked.max(self.write_quorum())),
+        let admitted = if self.is_leaving() {
+            Err(RequestError::NotReady)
+        } else {
+            self.admit(step.now.mono, deadline, asked.max(self.write_quorum()))
         };
         let requests: Vec<_> = requests.into_iter().map(|one| self.changes(step, one)).collect();
         let contexts = requests.iter().flatten().flatten().filter_map(|one| one.context.as_ref());
@@ -114,10 +115,8 @@ impl Core {
             if op.is_increment() && self.options.conflicts != Conflicts::Counter {
                 return Err(invalid("an increment needs a keyspace with conflicts = counter"));
             }
-            let earlier = match is_batch {
-                true => *counts.entry(op.key.clone()).and_modify(|count| *count += 1).or_default(),
-                false => 0,
-            };
+            let earlier =
+                if is_batch { *counts.entry(op.key.clone()).and_modify(|count| *count += 1).or_default() } else { 0 };
             let name = |key| Request::new(key, &op.key, step.store.slot_of(&op.key), earlier);
             Ok(Change {
                 context: self.context_of(&op)?,

@@ -91,10 +91,7 @@ impl Core {
 
     /// A report must list all writes of the actors that it calls sealed.
     pub(super) fn reported_seal(&self) -> DataId {
-        match self.state.has_unlisted || self.has_partial_copy() {
-            true => self.state.clock.retired,
-            false => self.state.sealed,
-        }
+        if self.state.has_unlisted || self.has_partial_copy() { self.state.clock.retired } else { self.state.sealed }
     }
 
     /// Describes the sender of objects. Returns `None` if the replica must ignore them.

@@ -96,10 +96,8 @@ pub(super) fn cancel(
     let mut all = cancelled(object);
     let before = all.len();
     let is_deleted = |dot| (object.context.covers(dot) || floor.covers(dot)) && !includes(object, dot);
-    let copies = pairs.iter().map(|&(one, other)| match is_deleted(one.max(other).0) {
-        true => one.min(other),
-        false => one.max(other),
-    });
+    let copies =
+        pairs.iter().map(|&(one, other)| if is_deleted(one.max(other).0) { one.min(other) } else { one.max(other) });
     all.extend(copies.filter(|(dot, _)| includes(object, *dot)));
     if all.len() == before {
         return None;

@@ -167,10 +167,7 @@ impl Core {
         let (stored_at_ms, mut copies) = (step.now.wall_ms, None);
         for &mark in marks {
             let new = Stored { mark, stored_at_ms, dot };
-            let old = match mark.is_replaced && dot.is_some() {
-                true => None,
-                false => step.stored_mark(mark.request)?,
-            };
+            let old = if mark.is_replaced && dot.is_some() { None } else { step.stored_mark(mark.request)? };
             copies = copies.or(old.as_ref().and_then(Stored::increment).zip(new.increment()));
             if old.is_none_or(|old| old.rank() < new.rank()) {
                 step.store.set(Table::Marks, &mark.request.key(), Some(new.encode()));

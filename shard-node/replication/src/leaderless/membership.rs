@@ -249,9 +249,10 @@ impl Core {
 
     /// Whether a replica is known to have this configuration or a newer one on its disk.
     fn knows(&self, node: NodeId, version: ConfigVersion) -> bool {
-        match node == self.options.node {
-            true => self.disk.persisted >= self.joining.write,
-            false => self.peers.get(&node).is_some_and(|peer| peer.durable_version >= version),
+        if node == self.options.node {
+            self.disk.persisted >= self.joining.write
+        } else {
+            self.peers.get(&node).is_some_and(|peer| peer.durable_version >= version)
         }
     }
 
@@ -310,17 +311,19 @@ impl Core {
 
     /// Number of members that must store a write. With W = 1, one replica is always enough, and reads need more.
     pub(super) fn write_quorum(&self) -> usize {
-        match self.options.write_quorum == 1 {
-            true => self.options.write_quorum,
-            false => self.options.write_quorum + self.extra_members(),
+        if self.options.write_quorum == 1 {
+            self.options.write_quorum
+        } else {
+            self.options.write_quorum + self.extra_members()
         }
     }
 
     /// Number of members that must answer a session read.
     pub(super) fn read_quorum(&self) -> usize {
-        match self.options.write_quorum == 1 && self.options.read_quorum > self.may_lack() {
-            true => self.options.read_quorum + self.extra_members(),
-            false => self.options.read_quorum,
+        if self.options.write_quorum == 1 && self.options.read_quorum > self.may_lack() {
+            self.options.read_quorum + self.extra_members()
+        } else {
+            self.options.read_quorum
         }
     }
 

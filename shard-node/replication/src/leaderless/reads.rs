@@ -511,14 +511,8 @@ impl Core {
         let page = Page {
             id,
             responder: self.responder(),
-            base: match wants_base || !entries.is_empty() {
-                true => self.state.clock.base(),
-                false => VersionVector::new(),
-            },
-            objects: match entries.is_empty() {
-                true => Objects::default(),
-                false => self.objects(entries),
-            },
+            base: if wants_base || !entries.is_empty() { self.state.clock.base() } else { VersionVector::new() },
+            objects: if entries.is_empty() { Objects::default() } else { self.objects(entries) },
             next,
             is_equal: false,
         };

@@ -167,10 +167,7 @@ impl Step<'_> {
 
 /// Decodes a record, which is empty for a key without one.
 pub(super) fn decode(record: &Bytes) -> Option<Object> {
-    match record.is_empty() {
-        true => Some(Object::default()),
-        false => Object::decode(record),
-    }
+    if record.is_empty() { Some(Object::default()) } else { Object::decode(record) }
 }
 
 pub(super) fn decode_stored(record: &Bytes) -> Result<Object, Fault> {

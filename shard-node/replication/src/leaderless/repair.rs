@@ -208,10 +208,8 @@ impl Core {
         let mut entries: BTreeMap<Bytes, Entry> = BTreeMap::new();
         let mut bytes = 0;
         for (dot, key) in self.missing_dots(step, theirs)? {
-            let first = match entries.contains_key(&key) {
-                true => None,
-                false => Some(Entry::new(key.clone(), step.record(&key)?)),
-            };
+            let first =
+                if entries.contains_key(&key) { None } else { Some(Entry::new(key.clone(), step.record(&key)?)) };
             bytes += listed_size(&dot) + first.as_ref().map_or(0, Entry::size);
             if bytes > self.options.page_bytes && !entries.is_empty() {
                 break;
@@ -254,9 +252,10 @@ impl Core {
     ) -> Result<(), Fault> {
         if self.transfer.take_if(|transfer| transfer.is_answered_by(from, id)).is_none() {
             // A large page can miss the timeout in every attempt.
-            return match objects.entries.iter().map(Entry::size).sum::<usize>() > LARGE_PAGE_BYTES {
-                true => self.on_store(step, from, header, None, objects),
-                false => Ok(()),
+            return if objects.entries.iter().map(Entry::size).sum::<usize>() > LARGE_PAGE_BYTES {
+                self.on_store(step, from, header, None, objects)
+            } else {
+                Ok(())
             };
         }
         let mut has_progress = false;
@@ -274,9 +273,10 @@ impl Core {
             // The peer cannot supply the rest. Its next report shows what to do.
             peer.ahead.clear();
         }
-        match peer.ahead.is_empty() {
-            true => self.tick_transfer(now),
-            false => self.pull(now, from),
+        if peer.ahead.is_empty() {
+            self.tick_transfer(now)
+        } else {
+            self.pull(now, from)
         }
         Ok(())
     }

@@ -261,10 +261,8 @@ impl Core {
                     others.fold((1, value.len()), |(count, bytes), other| (count + 1, bytes + other.bytes.len()));
                 let writers = 1 + self.others.len() + self.state.departed.len();
                 let max_bytes = MERGED_BYTES / writers.max(self.options.replication_factor).max(3);
-                let (max_count, max_bytes) = match change.op.is_restore() {
-                    true => RESTORED_MAX,
-                    false => (MAX_SIBLINGS, max_bytes),
-                };
+                let (max_count, max_bytes) =
+                    if change.op.is_restore() { RESTORED_MAX } else { (MAX_SIBLINGS, max_bytes) };
                 if new_count > max_count.max(count) || (new_count > 1 && new_bytes > max_bytes) {
                     return Err(WriteOutcome::TooManySiblings);
                 }
@@ -543,9 +541,8 @@ impl Core {
         let Some(batch) = self.writes.batches.get_mut(&id).filter(|_| !is_fenced) else {
             return;
         };
-        let has_stored = |member: &&Member| match **member == me {
-            true => batch.write <= self.disk.persisted,
-            false => batch.is_stored_by(**member),
+        let has_stored = |member: &&Member| {
+            if **member == me { batch.write <= self.disk.persisted } else { batch.is_stored_by(**member) }
         };
         let members = self.state.membership.in_sync.iter();
         let replicas: Vec<NodeId> = members.filter(has_stored).map(|member| member.node).collect();

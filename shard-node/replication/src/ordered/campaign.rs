@@ -283,9 +283,10 @@ impl OrderedReplica {
         let c = &self.hard.configuration;
         // In `sync` and `async`, a member of the in-sync set needs no forced start, unless it waits for another
         // member after a restart. In `raft` and `paxos`, even a voter needs a forced start if the majority is lost.
-        let (settled, needless) = match self.is_voting() {
-            true => (true, false),
-            false => (c.epoch == self.hard.epoch, self.is_member() && !self.must_wait(self.log.last())),
+        let (settled, needless) = if self.is_voting() {
+            (true, false)
+        } else {
+            (c.epoch == self.hard.epoch, self.is_member() && !self.must_wait(self.log.last()))
         };
         let known = settled && c.epoch > Epoch::ZERO && c.replicas.contains(&self.me.node);
         if !known || self.primary.is_some() || needless || !self.promise_is_over(now.mono) {
@@ -327,10 +328,7 @@ impl OrderedReplica {
     /// A voting group can also begin epochs without the metadata store. Voters that are still running must not begin an
     /// epoch with the same number, so a forced start advances the epoch by [`FORCED_EPOCHS`].
     pub(super) fn next_forced_epoch(&self) -> Epoch {
-        match self.is_voting() {
-            true => Epoch(self.hard.epoch.0 + FORCED_EPOCHS),
-            false => self.hard.configuration.epoch.next(),
-        }
+        if self.is_voting() { Epoch(self.hard.epoch.0 + FORCED_EPOCHS) } else { self.hard.configuration.epoch.next() }
     }
 
     /// Takes over from a primary that has given up its lease, if this replica has the whole log on disk.

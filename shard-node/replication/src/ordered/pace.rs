@@ -104,10 +104,11 @@ impl OrderedReplica {
         let Some(primary) = &mut self.primary else { return };
         primary.pace.judge(now.mono, usual, &limits);
         for peer in primary.peers.values_mut() {
-            match backups_count {
-                true => peer.pace.judge(now.mono, usual, &limits),
+            if backups_count {
+                peer.pace.judge(now.mono, usual, &limits)
+            } else {
                 // In `async`, backups do not delay commits. Clear any slow state from before the change to `async`.
-                false => (peer.pace.slow_since, peer.pace.held_until) = (None, None),
+                (peer.pace.slow_since, peer.pace.held_until) = (None, None)
             }
         }
         // Double the wait after each hand-over attempt, because every attempt blocks writes until the successor leads.

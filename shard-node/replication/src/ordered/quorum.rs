@@ -34,10 +34,7 @@ impl OrderedReplica {
 
     /// Whether this many members of the in-sync set suffice to elect a primary without losing committed entries.
     pub(super) fn can_elect(&self, members: usize) -> bool {
-        match self.is_voting() {
-            true => members * 2 > self.hard.configuration.in_sync.len(),
-            false => members > 0,
-        }
+        if self.is_voting() { members * 2 > self.hard.configuration.in_sync.len() } else { members > 0 }
     }
 
     /// Calls `f` for every other member of the current in-sync set and of every unsettled proposal.

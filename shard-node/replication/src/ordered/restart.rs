@@ -144,9 +144,10 @@ impl OrderedReplica {
     /// See [`crate::Status::waits_for`]. Empty in the first seconds after a start, when such a wait is normal.
     pub(super) fn waits_for(&self, now: Mono) -> Vec<NodeId> {
         let (last, has_primary) = (self.log.last(), now < self.backup.promise_until);
-        match !has_primary && !self.is_cautious(now) && self.must_wait(last) {
-            true => self.objectors(last).collect(),
-            false => Vec::new(),
+        if !has_primary && !self.is_cautious(now) && self.must_wait(last) {
+            self.objectors(last).collect()
+        } else {
+            Vec::new()
         }
     }
 }

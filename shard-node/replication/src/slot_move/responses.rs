@@ -101,9 +101,10 @@ impl Driver {
     /// Handles the response of a group in which the move is not active.
     fn on_inactive(&mut self, now: Mono, group: GroupId, request: &MoveRequest, state: &MoveState) {
         let is_purging = *state == MoveState::Purging;
-        match is_purging {
-            true => self.purging.insert(group),
-            false => self.purging.remove(&group),
+        if is_purging {
+            self.purging.insert(group)
+        } else {
+            self.purging.remove(&group)
         };
         match request {
             MoveRequest::Step(MoveStep::End { .. }) => {
@@ -250,9 +251,10 @@ impl Driver {
         let mut lag = Duration::from_millis(seal.time.0.saturating_sub(time.0));
         if lag > TOLERANCE {
             if !self.batch.as_ref().is_some_and(|batch| batch.is_swept) {
-                let advice = match self.assignment.is_leaderless {
-                    true => "correct the clocks of their nodes",
-                    false => "the source must first remove its expired values",
+                let advice = if self.assignment.is_leaderless {
+                    "correct the clocks of their nodes"
+                } else {
+                    "the source must first remove its expired values"
                 };
                 let lag = lag.as_millis();
                 return self.abandon_batch(format!("the destination's time is {lag} ms behind the source's; {advice}"));
@@ -261,10 +263,7 @@ impl Driver {
         }
         self.rest = lag;
         if let Some(batch) = self.batch.as_mut().filter(|_| lag.is_zero()) {
-            batch.stage = match self.assignment.is_leaderless {
-                true => Stage::Closing(seal),
-                false => Stage::Deciding(seal),
-            };
+            batch.stage = if self.assignment.is_leaderless { Stage::Closing(seal) } else { Stage::Deciding(seal) };
         }
     }
 }

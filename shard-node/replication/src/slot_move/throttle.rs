@@ -89,10 +89,7 @@ impl Throttle {
     pub(crate) fn budget_with_credit(&self, most: u32) -> u32 {
         let credit = u32::try_from(self.credit).unwrap_or(most);
         let budget = self.budget(most).saturating_add(credit).min(most);
-        match self.growth > GROWTH_MIN {
-            true => budget.max(u32::try_from(self.growth).unwrap_or(u32::MAX)),
-            false => budget,
-        }
+        if self.growth > GROWTH_MIN { budget.max(u32::try_from(self.growth).unwrap_or(u32::MAX)) } else { budget }
     }
 
     /// Returns how long to wait after a page that had this cost and was begun at `began`.
@@ -116,9 +113,10 @@ impl Throttle {
             let baseline = self.baseline.get(group);
             baseline.is_some_and(|baseline| *latency > baseline.saturating_mul(TOLERATED_PERCENT) / 100)
         };
-        self.rate = match self.latest.iter().any(is_slowed) {
-            true => (self.rate / 2).max(self.min_rate),
-            false => (self.rate + self.min_rate / 2).min(RATE_MAX),
+        self.rate = if self.latest.iter().any(is_slowed) {
+            (self.rate / 2).max(self.min_rate)
+        } else {
+            (self.rate + self.min_rate / 2).min(RATE_MAX)
         };
     }
 }

@@ -267,9 +267,10 @@ impl Simulation {
         let w = &self.world;
         if survives {
             // In half of the cases, revert the disk to the copy from an earlier call instead of wiping it.
-            match w.copies.contains_key(&id) && w.time.is_multiple_of(2) {
-                true => self.world.revert_disk(id, true),
-                false => self.world.wipe(id),
+            if w.copies.contains_key(&id) && w.time.is_multiple_of(2) {
+                self.world.revert_disk(id, true)
+            } else {
+                self.world.wipe(id)
             }
         }
         for id in self.ids.clone() {
@@ -487,9 +488,12 @@ fn planted_bugs_are_found() {
         let hunt = |seed: u64| {
             MODES.into_iter().find_map(|mode| {
                 let sim = || Simulation::new(seed, mode);
-                let run = || match IN_CHANGE_TO_SYNC.contains(&bug) && mode.is_voting() {
-                    true => sim().leave_votes_repeatedly(),
-                    false => play(sim(), seed, mode, false).map(drop),
+                let run = || {
+                    if IN_CHANGE_TO_SYNC.contains(&bug) && mode.is_voting() {
+                        sim().leave_votes_repeatedly()
+                    } else {
+                        play(sim(), seed, mode, false).map(drop)
+                    }
                 };
                 std::panic::catch_unwind(run).map_or_else(|_| Some("an assertion failed".into()), Result::err)
             })
@@ -531,9 +535,10 @@ fn holds(seed: u64, mode: Mode, loud: bool) -> Result<Activity, String> {
 fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activity, String> {
     let steps = 1500 + sim.rng.below(2500);
     sim.world.tracing = loud;
-    match mode.is_voting() {
-        true => sim.disturb_voters(steps),
-        false => sim.disturb(steps),
+    if mode.is_voting() {
+        sim.disturb_voters(steps)
+    } else {
+        sim.disturb(steps)
     }
     let result = match sim.world.checks.broken.first() {
         Some(broken) => Err(broken.clone()),

@@ -205,9 +205,10 @@ impl StateMachine {
         });
         let record = codec::encode(&(index, outcomes.collect::<Recorded>()));
         let end = sequence.saturating_add(1);
-        client.stored = match client.stored.is_empty() {
-            true => sequence..end,
-            false => client.stored.start.min(sequence)..client.stored.end.max(end),
+        client.stored = if client.stored.is_empty() {
+            sequence..end
+        } else {
+            client.stored.start.min(sequence)..client.stored.end.max(end)
         };
         // With `put_new`, a record that is deleted before its batch is written never reaches the disk.
         let put = if is_new { Store::put_new } else { Store::put };

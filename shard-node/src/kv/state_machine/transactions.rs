@@ -138,10 +138,7 @@ impl StateMachine {
             return;
         }
         let key = state_key(self.group, self.generation, StateKind::OpenTransaction, &keys::id_key(id));
-        match opens {
-            true => store.put_new(Space::State, key, Bytes::new()),
-            false => store.delete(Space::State, key),
-        }
+        if opens { store.put_new(Space::State, key, Bytes::new()) } else { store.delete(Space::State, key) }
     }
 
     /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group

@@ -148,10 +148,8 @@ impl StateMachine {
     /// Returns the recorded outcome of a request that wrote a key in `slot`, as of the applied position. The outcome
     /// covers the request's writes in this group.
     pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
-        let unknown = match self.may_have_forgotten(store, key)? {
-            true => RecordedOutcome::Expired,
-            false => RecordedOutcome::NotSeen,
-        };
+        let unknown =
+            if self.may_have_forgotten(store, key)? { RecordedOutcome::Expired } else { RecordedOutcome::NotSeen };
         let mut recorded = match self.find_retry(store, key)? {
             Seen::Before(recorded) => recorded,
             Seen::New => return Ok(unknown),

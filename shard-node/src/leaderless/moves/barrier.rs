@@ -141,9 +141,10 @@ impl LeaderlessService {
     }
 
     fn send_probe(&mut self, node: &mut NodeContext, to: NodeId, probe: Probe) {
-        match to == node.io.node {
-            true => self.on_probe(to, probe),
-            false => self.send(node, to, Body::MoveProbe(codec::encode(&probe))),
+        if to == node.io.node {
+            self.on_probe(to, probe)
+        } else {
+            self.send(node, to, Body::MoveProbe(codec::encode(&probe)))
         }
     }
 

@@ -96,9 +96,10 @@ async fn probe(keyspace: &Keyspace, time: Duration) -> Result<[f64; 2]> {
         for (is_put, latencies) in [false, true].into_iter().zip(&mut latencies) {
             sleep(PROBE_EVERY).await;
             let begun = Instant::now();
-            match is_put {
-                true => scenario::put(keyspace, 0, scenario::value()).await?,
-                false => scenario::get(keyspace, 0).await?,
+            if is_put {
+                scenario::put(keyspace, 0, scenario::value()).await?
+            } else {
+                scenario::get(keyspace, 0).await?
             }
             latencies.push(begun.elapsed().as_secs_f64() * 1e3);
         }

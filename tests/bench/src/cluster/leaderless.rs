@@ -118,9 +118,10 @@ struct KeyOwner {
 impl Caller for KeyOwner {
     async fn call(&mut self, draw: &mut Rng) -> Result<()> {
         let key = own_key(self.number, draw);
-        match self.reads {
-            true => scenario::get(&self.keyspace, key).await,
-            false => scenario::put(&self.keyspace, key, scenario::value()).await,
+        if self.reads {
+            scenario::get(&self.keyspace, key).await
+        } else {
+            scenario::put(&self.keyspace, key, scenario::value()).await
         }
     }
 }

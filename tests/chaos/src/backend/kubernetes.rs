@@ -161,9 +161,10 @@ impl Kubernetes {
     }
 
     async fn open_routers(&mut self, pods: &Pods) -> Result<()> {
-        self.routers = match self.any_router {
-            true => node_port::open_to_any(&self.release, &self.machines).await?,
-            false => node_port::open(&self.release, &self.machines, pods).await?,
+        self.routers = if self.any_router {
+            node_port::open_to_any(&self.release, &self.machines).await?
+        } else {
+            node_port::open(&self.release, &self.machines, pods).await?
         };
         Ok(())
     }
@@ -304,10 +305,7 @@ impl Backend for Kubernetes {
         let pods = pods_of(&self.release, member).await.map_err(|error| format!("{error:#}"))?;
         let ready = pods.iter().filter(|pod| pod.ready && !pod.leaves).count();
         let wanted = self.numbers.get(&member).copied().unwrap_or(1);
-        match ready == wanted {
-            true => Ok(()),
-            false => Err(format!("{ready} of {wanted} pods are ready")),
-        }
+        if ready == wanted { Ok(()) } else { Err(format!("{ready} of {wanted} pods are ready")) }
     }
 
     async fn partition(&mut self, link: Link) -> Result<()> {

@@ -70,8 +70,5 @@ async fn compare_and_set(
 fn levels(mode: Mode) -> &'static [Level] {
     const WEAKER: [Level; 3] = [Level::Bounded(BOUND), Level::Session, Level::Eventual];
     const ALL: [Level; 4] = [Level::Linearizable, WEAKER[0], WEAKER[1], WEAKER[2]];
-    match mode.may_lose_writes() {
-        true => &WEAKER,
-        false => &ALL,
-    }
+    if mode.may_lose_writes() { &WEAKER } else { &ALL }
 }

@@ -70,9 +70,10 @@ impl LeaderlessClient {
             self.values.resize_with(KEYS, || ValueLedger::new(self.conflicts != "siblings"));
         }
         for turn in (0..).take_while(|_| !context.is_over()) {
-            match self.values.is_empty() {
-                true => self.increment().await,
-                false => self.replace(turn as usize % KEYS, (rng.u64(..8) > 0).then_some(turn)).await,
+            if self.values.is_empty() {
+                self.increment().await
+            } else {
+                self.replace(turn as usize % KEYS, (rng.u64(..8) > 0).then_some(turn)).await
             }
             sleep_about(PAUSE, &mut rng).await;
         }
@@ -136,9 +137,6 @@ impl LeaderlessClient {
             return WriteFate::Acknowledged;
         };
         self.failures.note("a leaderless write", &error);
-        match error.nothing_applied() {
-            true => WriteFate::Rejected,
-            false => WriteFate::Unknown,
-        }
+        if error.nothing_applied() { WriteFate::Rejected } else { WriteFate::Unknown }
     }
 }

@@ -339,10 +339,7 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
         let reported = world.transactions.outcome(asked(false)).await.unwrap();
         // So far, only the participants other than the home group know the transaction. A query with `first_written`
         // asks only the home group. A query without `first_written` asks all groups.
-        let expected = match knows {
-            true => TransactionOutcome::NotSeen,
-            false => TransactionOutcome::Undecided,
-        };
+        let expected = if knows { TransactionOutcome::NotSeen } else { TransactionOutcome::Undecided };
         assert_eq!(reported.outcome, expected, "{name}");
         let reported = world.transactions.outcome(asked(true)).await.unwrap();
         assert_eq!(reported.outcome, TransactionOutcome::Aborted(AbortCause::Client), "{name}");

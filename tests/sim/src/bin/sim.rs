@@ -91,10 +91,7 @@ fn seeds(arguments: &Arguments, choice: PlanOptions) -> Vec<u64> {
     if let Some(seed) = arguments.seed {
         return vec![seed];
     }
-    let mut seeds = match arguments.no_regressions {
-        true => Vec::new(),
-        false => seeds_of(REGRESSIONS, choice.seed_prefix()),
-    };
+    let mut seeds = if arguments.no_regressions { Vec::new() } else { seeds_of(REGRESSIONS, choice.seed_prefix()) };
     let fresh = arguments.start..arguments.start + arguments.seeds;
     seeds.extend(fresh.filter(|seed| !seeds.contains(seed)).collect::<Vec<_>>());
     seeds

@@ -233,10 +233,8 @@ impl Property {
 pub fn check(mode: Mode, seeds: u64, threads: usize) -> Vec<Cell> {
     let seeds: Vec<u64> = (1..=seeds).collect();
     let operations = Simulation::run(mode, false, &seeds, threads);
-    let transactions = match mode.is_strict() {
-        true => Simulation::run(mode, true, &seeds, threads),
-        false => Simulation::default(),
-    };
+    let transactions =
+        if mode.is_strict() { Simulation::run(mode, true, &seeds, threads) } else { Simulation::default() };
     let prove = |property: &Property| match property.proof_in(mode) {
         Some(Proof::Checkers(checks)) => operations.cell(checks, mode),
         Some(Proof::TransactionCheckers(checks)) => transactions.cell(checks, mode),

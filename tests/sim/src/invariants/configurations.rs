@@ -24,9 +24,10 @@ pub fn check(change: &Change) -> Result<(), String> {
     }
     if after.is_voting() {
         // A group that has changed to `sync` votes again only after a newer change of its mode.
-        return match before.has_left_votes() && number(after) <= number(before) {
-            true => Err(format!("{by} recorded an election by votes after the change to sync")),
-            false => Ok(()),
+        return if before.has_left_votes() && number(after) <= number(before) {
+            Err(format!("{by} recorded an election by votes after the change to sync"))
+        } else {
+            Ok(())
         };
     }
     if after.epoch < before.epoch {

@@ -153,9 +153,10 @@ impl Voting {
         let GroupConfiguration { version, epoch, .. } = *configuration;
         let content = (configuration.primary, configuration.in_sync.clone());
         if let Some(known) = self.configurations.get(&(group, version)) {
-            return match *known == content {
-                true => Ok(None),
-                false => Err(format!("{group} has two configurations {version}: {known:?} and {content:?}")),
+            return if *known == content {
+                Ok(None)
+            } else {
+                Err(format!("{group} has two configurations {version}: {known:?} and {content:?}"))
             };
         }
         let before = self.configurations.get(&(group, version.prev()));

@@ -252,10 +252,7 @@ impl World {
             let epoch = if may_discard { known.epoch } else { hard.epoch };
             self.watch.primaries.check_durable(group, node, epoch, known.version)?;
         }
-        match self.plan.mode_of(group).may_lose_writes() {
-            true => Ok(()),
-            false => self.watch.agreement.check(group, node, disk),
-        }
+        if self.plan.mode_of(group).may_lose_writes() { Ok(()) } else { self.watch.agreement.check(group, node, disk) }
     }
 }
 

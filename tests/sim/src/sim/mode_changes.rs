@@ -65,9 +65,10 @@ impl World {
         let primary = self.newest_configuration(group).primary;
         let primary = primary.filter(|node| frozen.contains(node) && self.nemesis.percent(60));
         let (victim, lasts) = (primary.unwrap_or(voter), self.nemesis.range(MS, 2 * SEC));
-        match self.plan.faults.contains(&Fault::Crash) {
-            true => self.power_off(victim, lasts),
-            false => self.queue.at(self.now, SimulationEvent::Isolate(victim, lasts)),
+        if self.plan.faults.contains(&Fault::Crash) {
+            self.power_off(victim, lasts)
+        } else {
+            self.queue.at(self.now, SimulationEvent::Isolate(victim, lasts))
         }
     }
 

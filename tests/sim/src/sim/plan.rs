@@ -284,9 +284,10 @@ impl Plan {
             // Enable drains based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds
             // still reproduce their bugs.
             drains: seed % 11 == 6 && profile != Profile::Calm,
-            store_loss: match seed % 16 == 9 && profile != Profile::Calm && nodes.len() > 1 {
-                true => StoreLoss::OneNode,
-                false => StoreLoss::None,
+            store_loss: if seed % 16 == 9 && profile != Profile::Calm && nodes.len() > 1 {
+                StoreLoss::OneNode
+            } else {
+                StoreLoss::None
             },
             fault_every: rng.range(200 * MS, 2 * SEC),
             fault_max: rng.one_of(&[4, 10, 30]) * options.grace.as_nanos() as Time / 4,
@@ -311,10 +312,10 @@ impl Plan {
             self.map.keyspace(groups.find(|plan| plan.group == group)?.keyspace)
         };
         let keyspace = self.map.keyspace_of(group).or_else(removed);
-        keyspace.map_or(self.mode, |keyspace| match self.mode_changes {
-            true => keyspace.initial_mode(),
-            false => keyspace.options.mode,
-        })
+        keyspace.map_or(
+            self.mode,
+            |keyspace| if self.mode_changes { keyspace.initial_mode() } else { keyspace.options.mode },
+        )
     }
 
     /// Returns the groups at the start of the run, with the keys that clients use.
@@ -352,10 +353,7 @@ impl Plan {
     /// the first 1.2 s of every 2 s.
     #[must_use]
     pub fn after_common_pause(&self, ready: Time) -> Time {
-        match self.quiescence {
-            true => ready.max(ready - ready % (2 * SEC) + 1_200 * MS),
-            false => ready,
-        }
+        if self.quiescence { ready.max(ready - ready % (2 * SEC) + 1_200 * MS) } else { ready }
     }
 
     /// Duration of a sync above which the disk counts as unhealthy.
@@ -402,10 +400,7 @@ fn keyspace(rng: &mut Rng, beyond: bool, factor: usize, fsync: Fsync, options: &
     let least = Duration::from_secs(if beyond { 60 } else { 0 });
     // In modes that support transactions, keep tombstones for at least twice the maximum transaction age. A key's
     // version must not be reused during the lifetime of a transaction.
-    let shortest = match options.mode.may_lose_writes() {
-        true => Duration::ZERO,
-        false => 2 * MAX_TRANSACTION_AGE,
-    };
+    let shortest = if options.mode.may_lose_writes() { Duration::ZERO } else { 2 * MAX_TRANSACTION_AGE };
     KeyspaceOptions {
         groups: rng.one_of(&[1, 1, 2, 3]),
         min_in_sync: options.min_in_sync as u32,

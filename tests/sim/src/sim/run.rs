@@ -219,10 +219,7 @@ impl World {
 
     /// Returns the strongest level at which the keyspace can be read.
     pub(super) fn strongest_level(&self) -> Level {
-        match self.plan.mode.may_lose_writes() {
-            true => Level::Session,
-            false => Level::Linearizable,
-        }
+        if self.plan.mode.may_lose_writes() { Level::Session } else { Level::Linearizable }
     }
 
     /// Reads the newest value of every key.

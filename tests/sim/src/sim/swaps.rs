@@ -56,9 +56,10 @@ impl World {
         let outcome = match swapped {
             Err(current) => CasOutcome::Lost(current),
             Ok(change) => {
-                let verdict = match self.plan.mode_of(group).is_ordered() {
-                    true => configurations::check(&change),
-                    false => leaderless::replicas::check_change(&change),
+                let verdict = if self.plan.mode_of(group).is_ordered() {
+                    configurations::check(&change)
+                } else {
+                    leaderless::replicas::check_change(&change)
                 };
                 self.must("configurations", verdict);
                 if answer_at.is_none() {

@@ -104,9 +104,12 @@ impl World {
 
     fn set_store_away(&mut self, away: bool) {
         self.metadata.is_away = away;
-        self.record.event(self.now, &[96, u64::from(away)], || match away {
-            true => "no node can reach the metadata store".into(),
-            false => "the metadata store can be reached again".into(),
+        self.record.event(self.now, &[96, u64::from(away)], || {
+            if away {
+                "no node can reach the metadata store".into()
+            } else {
+                "the metadata store can be reached again".into()
+            }
         });
     }
 

@@ -150,10 +150,7 @@ impl Watcher {
     /// Stores received changes. In 20 % of the calls, keeps only a random prefix, to simulate a response that ends in
     /// the middle of an entry.
     fn take(&mut self, changes: &[Change], reached: Cursor) {
-        let keep = match self.rng.percent(20) {
-            true => self.rng.below(changes.len() as u64 + 1) as usize,
-            false => changes.len(),
-        };
+        let keep = if self.rng.percent(20) { self.rng.below(changes.len() as u64 + 1) as usize } else { changes.len() };
         self.reported.extend_from_slice(&changes[..keep]);
         if keep == changes.len() {
             self.cursor = reached;

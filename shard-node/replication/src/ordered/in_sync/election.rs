@@ -180,9 +180,10 @@ impl OrderedReplica {
     /// How long to wait for answers to a probe. A replica that has just restarted waits longer, because the other
     /// members may be restarting too.
     fn answer_timeout(&self) -> Duration {
-        match self.confirmed || self.backup.campaign.deferrals > 0 {
-            true => self.options.retry_after,
-            false => self.options.grace * 2,
+        if self.confirmed || self.backup.campaign.deferrals > 0 {
+            self.options.retry_after
+        } else {
+            self.options.grace * 2
         }
     }
 

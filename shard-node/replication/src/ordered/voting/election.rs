@@ -270,9 +270,10 @@ impl OrderedReplica {
                 return;
             }
             self.hard.voted = vote;
-            match header.epoch > self.hard.epoch {
-                true => self.observe_epoch(now, header.epoch, effects),
-                false => self.persist_hard_state(effects),
+            if header.epoch > self.hard.epoch {
+                self.observe_epoch(now, header.epoch, effects)
+            } else {
+                self.persist_hard_state(effects)
             }
         }
         self.backup.election_timeout_until = now.mono + self.options.grace;

@@ -41,9 +41,10 @@ impl Key {
         let distinct: Writes = shown.iter().copied().collect();
         let is_known = |at: &usize| self.writes.get(*at).is_some_and(|write| !write.is_delete);
         let is_single = values.len() <= 1 || self.conflicts == Conflicts::Siblings;
-        match distinct.len() == shown.len() && distinct.iter().all(is_known) && is_single {
-            true => Ok(distinct),
-            false => Err(format!("a value is unknown or occurs twice: {shown:?}")),
+        if distinct.len() == shown.len() && distinct.iter().all(is_known) && is_single {
+            Ok(distinct)
+        } else {
+            Err(format!("a value is unknown or occurs twice: {shown:?}"))
         }
     }
 

@@ -209,9 +209,10 @@ impl Run {
             return;
         };
         let (client, key) = (self.world.rng.index(CLIENTS), self.world.rng.index(KEYS));
-        let (id, asked) = match self.world.rng.chance(45) && self.keys[key].writes.len() < WRITES_PER_KEY {
-            true => self.send_write(node, client, key),
-            false => self.send_read(node, client, key),
+        let (id, asked) = if self.world.rng.chance(45) && self.keys[key].writes.len() < WRITES_PER_KEY {
+            self.send_write(node, client, key)
+        } else {
+            self.send_read(node, client, key)
         };
         let request = Request { client, node, began_ms: self.world.now_ms, losses: self.losses, asked };
         self.requests.insert(id, request);
@@ -229,9 +230,10 @@ impl Run {
                 ttl: expires.then(|| Duration::from_millis(rng.below(3000))),
             },
         };
-        let (context, mut replaces) = match rng.chance(85) && conflicts != Conflicts::Counter {
-            true => self.clients[client].contexts[key].clone(),
-            false => Default::default(),
+        let (context, mut replaces) = if rng.chance(85) && conflicts != Conflicts::Counter {
+            self.clients[client].contexts[key].clone()
+        } else {
+            Default::default()
         };
         if conflicts == Conflicts::LastWriterWins || (conflicts == Conflicts::Counter && is_delete) {
             replaces.extend(self.keys[key].decode(&self.world.values(node, &name(key))).unwrap_or_default());
@@ -252,14 +254,15 @@ impl Run {
         let bounded = Level::Bounded(Duration::from_millis(rng.below(800)));
         let level = [Level::Eventual, Level::Session, Level::Session, bounded][rng.index(4)];
         let keys = key..key + 1 + rng.index(KEYS - key);
-        let query = match rng.chance(30) {
-            true => Query::Scan {
+        let query = if rng.chance(30) {
+            Query::Scan {
                 start: name(keys.start),
                 end: name(keys.end),
                 limit: 1 + rng.below(6) as u32,
                 max_bytes: [1, 100, 10_000][rng.index(3)],
-            },
-            false => Query::get(keys.clone().map(name).collect()),
+            }
+        } else {
+            Query::get(keys.clone().map(name).collect())
         };
         let mut request = ReadRequest::new(level, query);
         request.seen_clock = self.clients[client].token.clone();
@@ -386,9 +389,10 @@ fn delete_everything(world: &mut World, node: NodeId) -> Result<(), String> {
     let has_one_actor = |world: &World, id| {
         world.core(id).is_some_and(|core| core.clock().base().actors().count() <= world.options.replication_factor)
     };
-    match world.run_until(|world| world.is_empty() && world.replicas().into_iter().all(|id| has_one_actor(world, id))) {
-        true => Ok(()),
-        false => Err("deleted keys or old actors have left records".into()),
+    if world.run_until(|world| world.is_empty() && world.replicas().into_iter().all(|id| has_one_actor(world, id))) {
+        Ok(())
+    } else {
+        Err("deleted keys or old actors have left records".into())
     }
 }
 

@@ -288,9 +288,10 @@ impl State {
     fn change_replicas(&mut self, primary: NodeId, other: NodeId) {
         self.budget.changes -= 1;
         let mut record = (*self.record).clone();
-        match record.replicas.contains(&other) {
-            true => record.replicas.retain(|id| *id != other),
-            false => record.replicas.push(other),
+        if record.replicas.contains(&other) {
+            record.replicas.retain(|id| *id != other)
+        } else {
+            record.replicas.push(other)
         }
         record.replicas.sort_unstable();
         self.record = Rc::new(record.stored_in(self.record.store_version().next()));

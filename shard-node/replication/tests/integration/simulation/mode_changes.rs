@@ -73,9 +73,10 @@ impl Simulation {
         self.world.pass(3_000);
         let [done, wanted] =
             [self.world.configuration.mode_change, self.world.options.mode_change].map(ModeChange::number_of);
-        match done == wanted {
-            true => self.world.checks.broken.first().cloned().map_or(Ok(()), Err),
-            false => Err(format!("the group is at mode change {done} of {wanted} after healing")),
+        if done == wanted {
+            self.world.checks.broken.first().cloned().map_or(Ok(()), Err)
+        } else {
+            Err(format!("the group is at mode change {done} of {wanted} after healing"))
         }
     }
 }

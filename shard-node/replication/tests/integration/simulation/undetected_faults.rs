@@ -17,10 +17,7 @@ enum Fault {
 impl Simulation {
     fn disturb_in(&mut self, mode: Mode, steps_max: u64) {
         let steps = self.rng.below(steps_max);
-        match mode.is_voting() {
-            true => self.disturb_voters(steps),
-            false => self.disturb(steps),
-        }
+        if mode.is_voting() { self.disturb_voters(steps) } else { self.disturb(steps) }
     }
 
     /// Writes a few entries at the primary, if there is one.
@@ -66,9 +63,10 @@ impl Simulation {
             self.world.pass(self.rng.below(2_000));
         }
         self.world.copy_disk(victim);
-        match self.rng.chance(70) {
-            true => self.write_some(),
-            false => self.disturb_in(mode, 600),
+        if self.rng.chance(70) {
+            self.write_some()
+        } else {
+            self.disturb_in(mode, 600)
         }
         if !self.survives_loss_of(victim) {
             return Ok(0);

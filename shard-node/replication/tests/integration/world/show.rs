@@ -7,9 +7,10 @@ use fulcrum_types::{ConfigVersion, Entry, Epoch, GroupConfiguration, Index, Node
 /// Formats a configuration version. In voting groups, `v2.1` means change 1 of epoch 2.
 pub fn version(version: ConfigVersion) -> String {
     let changes = ConfigVersion::first_of(Epoch(1)).0;
-    match version.is_assigned_by_group() {
-        true => format!("v{}.{}", version.0 / changes, version.0 % changes),
-        false => version.to_string(),
+    if version.is_assigned_by_group() {
+        format!("v{}.{}", version.0 / changes, version.0 % changes)
+    } else {
+        version.to_string()
     }
 }
 

@@ -141,12 +141,11 @@ impl StateMachine {
                 continue;
             };
             page.examined += 1;
-            match moving.contains(self.slot_of(&key)) && !is_new(&key, &value)? {
-                true => {
-                    let value = self.place().load(store, &key, value)?;
-                    page.push(&MovedRecord::Key(key, Some(value)));
-                }
-                false => page.overhead += skip_cost(&key, &value),
+            if moving.contains(self.slot_of(&key)) && !is_new(&key, &value)? {
+                let value = self.place().load(store, &key, value)?;
+                page.push(&MovedRecord::Key(key, Some(value)));
+            } else {
+                page.overhead += skip_cost(&key, &value)
             }
         }
         Ok(ControlFlow::Continue(()))

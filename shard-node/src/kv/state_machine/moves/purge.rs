@@ -19,10 +19,8 @@ impl StateMachine {
             return Ok(());
         };
         let in_values = *in_values;
-        let (kind, budget) = match in_values {
-            true => (StateKind::Value, budget),
-            false => (StateKind::Touched, budget.max(LIST_BUDGET_MIN)),
-        };
+        let (kind, budget) =
+            if in_values { (StateKind::Value, budget) } else { (StateKind::Touched, budget.max(LIST_BUDGET_MIN)) };
         let start = state_key(self.group, self.generation, kind, key);
         let (_, end) = state_range(self.group, self.generation, kind);
         let (mut doomed, mut doomed_cost, mut cost, mut next) = (Vec::new(), 0, 0, None);
@@ -40,9 +38,10 @@ impl StateMachine {
             }
         }
         for (key, value) in doomed {
-            match in_values {
-                true => self.delete_record(store, &key[STATE_PREFIX..], &Summary::decode(value)?),
-                false => store.delete(Space::State, key),
+            if in_values {
+                self.delete_record(store, &key[STATE_PREFIX..], &Summary::decode(value)?)
+            } else {
+                store.delete(Space::State, key)
             }
         }
         self.ownership.task = match next {

@@ -113,9 +113,10 @@ impl StateMachine {
         self.annotate_reset(owned);
         let ownership = &mut self.ownership;
         let has_adopted_all = matches!(&ownership.task, Task::Destination(incoming) if incoming.moving.is_empty());
-        ownership.task = match has_adopted_all && ownership.owned == Some(owned) {
-            true => Task::Idle,
-            false => Task::Purge(PurgeCursor::default()),
+        ownership.task = if has_adopted_all && ownership.owned == Some(owned) {
+            Task::Idle
+        } else {
+            Task::Purge(PurgeCursor::default())
         };
         (ownership.latest, ownership.owned) = (id, Some(owned));
     }

@@ -85,10 +85,7 @@ pub(super) fn prepare_at(id: TransactionId, home: Participant, wanted: Wanted) -
         home,
         participants: vec![here(), elsewhere()],
         seen: None,
-        votes: match home == here() {
-            true => vec![yes(elsewhere(), 5)],
-            false => Vec::new(),
-        },
+        votes: if home == here() { vec![yes(elsewhere(), 5)] } else { Vec::new() },
         part: wanted.0,
     }
 }

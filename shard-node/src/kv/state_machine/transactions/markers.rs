@@ -91,10 +91,7 @@ impl StateMachine {
         id: TransactionId,
         is_own: bool,
     ) -> Result<Option<Marker>, StorageError> {
-        let record = match is_own {
-            true => self.transaction(store, id)?,
-            false => self.imported(store, id)?,
-        };
+        let record = if is_own { self.transaction(store, id)? } else { self.imported(store, id)? };
         Ok(record.and_then(|record| Marker::of(id, record)))
     }
 

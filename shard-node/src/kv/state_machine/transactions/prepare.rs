@@ -128,10 +128,7 @@ impl StateMachine {
             // Annotate the entry as having no effect. A commit clears the flag.
             self.annotation.nothing = true;
         }
-        let known = match request.decides() {
-            true => self.as_home(store, id)?,
-            false => self.as_participant(store, id)?,
-        };
+        let known = if request.decides() { self.as_home(store, id)? } else { self.as_participant(store, id)? };
         if let Some(known) = known {
             return Ok(repeated(id, known, request, self.has_moved()));
         }

@@ -73,10 +73,7 @@ impl StateMachine {
             let id = id_from_key(entry.own.get(..ID_BYTES).unwrap_or_default());
             let id = id.map_err(|e| damaged("transaction expiry index", e))?;
             store.delete(Space::State, entry.index_key);
-            match is_imported {
-                true => self.outlive_marker(store, id, entry.at_ms)?,
-                false => self.outlive(store, id)?,
-            }
+            if is_imported { self.outlive_marker(store, id, entry.at_ms)? } else { self.outlive(store, id)? }
         }
         Ok(())
     }

@@ -65,10 +65,7 @@ fn prepare_at(id: TransactionId, home: Participant, part: Part) -> Operation {
         home,
         participants: vec![here(), elsewhere()],
         seen: None,
-        votes: match home == here() {
-            true => vec![yes(elsewhere(), 9)],
-            false => Vec::new(),
-        },
+        votes: if home == here() { vec![yes(elsewhere(), 9)] } else { Vec::new() },
         part,
     })))
 }

@@ -42,10 +42,7 @@ pub(super) async fn of(release: &Release) -> Result<BTreeMap<String, String>> {
         })?;
         machines.insert(machine.to_owned(), address.to_owned());
     }
-    match machines.is_empty() {
-        true => bail!("the Kubernetes cluster has no machines"),
-        false => Ok(machines),
-    }
+    if machines.is_empty() { bail!("the Kubernetes cluster has no machines") } else { Ok(machines) }
 }
 
 /// Pauses or kills a machine. Drains go through Kubernetes instead of Docker.
@@ -87,8 +84,5 @@ pub(super) async fn empty(machine: &str) -> Result<()> {
         .stdout(Stdio::null())
         .kill_on_drop(true);
     let status = command.status().await.context("cannot run kubectl")?;
-    match status.success() {
-        true => Ok(()),
-        false => bail!("cannot drain {machine}: kubectl drain ended with {status}"),
-    }
+    if status.success() { Ok(()) } else { bail!("cannot drain {machine}: kubectl drain ended with {status}") }
 }

@@ -27,10 +27,7 @@ pub(super) async fn open(release: &Release, machines: &BTreeMap<String, String>,
             routers.push(format!("{address}:{port}"));
         }
     }
-    match routers.is_empty() {
-        true => bail!("the release has no running router"),
-        false => Ok(routers),
-    }
+    if routers.is_empty() { bail!("the release has no running router") } else { Ok(routers) }
 }
 
 /// Creates the Kubernetes service in a mode where each machine can forward connections to any router. Returns the

@@ -81,10 +81,7 @@ fn hear(at: SocketAddr, within: Duration) -> std::io::Result<()> {
     std::io::stdout().flush()?;
     let mut heard = [0; WORD.len()];
     let (read, _) = socket.recv_from(&mut heard)?;
-    match &heard[..read] == WORD {
-        true => Ok(()),
-        false => Err(std::io::Error::other("unexpected datagram")),
-    }
+    if &heard[..read] == WORD { Ok(()) } else { Err(std::io::Error::other("unexpected datagram")) }
 }
 
 #[expect(clippy::disallowed_methods, reason = "runs in its own process, which does nothing else")]

@@ -166,11 +166,8 @@ pub(super) fn empty(directory: &Path, but: Option<&str>) -> Result<()> {
             continue;
         }
         let path = entry.path();
-        match path.is_dir() {
-            true => std::fs::remove_dir_all(&path),
-            false => std::fs::remove_file(&path),
-        }
-        .with_context(|| format!("cannot remove {}", path.display()))?;
+        if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) }
+            .with_context(|| format!("cannot remove {}", path.display()))?;
     }
     Ok(())
 }

@@ -141,10 +141,7 @@ impl Proxies {
         let gate = self.gate(link);
         let before = gate.passed.load(Ordering::SeqCst);
         tokio::time::sleep(LISTEN_FOR).await;
-        Ok(match gate.passed.load(Ordering::SeqCst) > before {
-            true => ObservedLink::Open,
-            false => ObservedLink::Closed,
-        })
+        Ok(if gate.passed.load(Ordering::SeqCst) > before { ObservedLink::Open } else { ObservedLink::Closed })
     }
 
     pub(super) async fn transit(&self, link: Link) -> Result<Duration> {

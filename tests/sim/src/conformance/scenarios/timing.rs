@@ -56,9 +56,10 @@ pub(super) fn slow_clock(stage: &mut Stage) -> Outcome {
     let new = stage.next_primary(old)?;
     stage.write(new, "2")?;
     stage.pass(200 * MS);
-    let level = match stage.world.plan.mode.may_lose_writes() {
-        true => Level::Bounded(Duration::from_millis(100)),
-        false => Level::Linearizable,
+    let level = if stage.world.plan.mode.may_lose_writes() {
+        Level::Bounded(Duration::from_millis(100))
+    } else {
+        Level::Linearizable
     };
     let (value, receipt) = stage.read(old, level)?;
     if value == "2" {

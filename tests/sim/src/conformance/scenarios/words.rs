@@ -23,10 +23,7 @@ pub(super) fn value_in_words(answer: &Answer) -> String {
         Answer::Objects(objects) => {
             let values = objects.iter().take(1).flat_map(|object| &object.values);
             let values: Vec<String> = values.map(|one| one.value.escape_ascii().to_string()).collect();
-            match values.is_empty() {
-                true => "no value".to_owned(),
-                false => values.join(" and "),
-            }
+            if values.is_empty() { "no value".to_owned() } else { values.join(" and ") }
         }
         Answer::Rows { rows, .. } => format!("{} keys", rows.len()),
         other => format!("{other:?}"),
@@ -42,9 +39,10 @@ pub(super) fn in_words(response: &Response) -> String {
     let nodes: Vec<String> = receipt.acknowledged_by.iter().map(ToString::to_string).collect();
     let nodes = nodes.join(" ");
     if let Answer::Written(_) = answer {
-        return match receipt.mode.is_ordered() {
-            true => format!("applied; receipt: entry {}, on disk at {nodes}", receipt.position()),
-            false => format!("applied; receipt: on disk at {nodes}"),
+        return if receipt.mode.is_ordered() {
+            format!("applied; receipt: entry {}, on disk at {nodes}", receipt.position())
+        } else {
+            format!("applied; receipt: on disk at {nodes}")
         };
     }
     let staleness = match receipt.staleness {
@@ -52,9 +50,6 @@ pub(super) fn in_words(response: &Response) -> String {
         None => "of unknown age".to_owned(),
     };
     let (value, achieved, role) = (value_in_words(answer), receipt.achieved, receipt.role);
-    let by = match receipt.mode.is_ordered() {
-        true => format!("{role} {}", receipt.replica),
-        false => nodes,
-    };
+    let by = if receipt.mode.is_ordered() { format!("{role} {}", receipt.replica) } else { nodes };
     format!("{value}; receipt: {achieved}, {staleness}, by {by}")
 }

@@ -154,9 +154,10 @@ impl World {
             (false, false) => (Wish::Get(keys, level), self.keyspace().read_quorum_at(level)),
         };
         let factor = self.keyspace().replication_factor;
-        let quorum = match self.leaderless.rng.percent(10) {
-            true => self.leaderless.rng.range(least.into(), factor.into()) as u32,
-            false => 0,
+        let quorum = if self.leaderless.rng.percent(10) {
+            self.leaderless.rng.range(least.into(), factor.into()) as u32
+        } else {
+            0
         };
         let mut call = Call::new(client, group, wish, quorum);
         if writes && client.is_multiple_of(2) {
@@ -424,9 +425,10 @@ impl World {
             .map(|(number, key)| (number, row_of(&key.name).unwrap_or_default()))
             .collect();
         let present = objects.iter().filter(|(_, object)| !object.values.is_empty()).count();
-        match rows.is_sorted_by(|a, b| a.0 < b.0) && present == rows.len() && next.is_none_or(|next| !next.is_empty()) {
-            true => Ok(objects),
-            false => Err(("unexpected response", format!("a scan of {group} returned {rows:?}"))),
+        if rows.is_sorted_by(|a, b| a.0 < b.0) && present == rows.len() && next.is_none_or(|next| !next.is_empty()) {
+            Ok(objects)
+        } else {
+            Err(("unexpected response", format!("a scan of {group} returned {rows:?}")))
         }
     }
 

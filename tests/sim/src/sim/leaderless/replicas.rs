@@ -278,9 +278,8 @@ pub(in crate::sim) fn check_change(change: &Change) -> Result<(), String> {
         rest.stored_in(ConfigVersion::ZERO)
     };
     let is_sorted = after.in_sync.is_sorted_by(|a, b| a.node < b.node);
-    match is_sorted && after.replicas.contains(by) == after.is_in_sync(*by) && without_own(before) == without_own(after)
-    {
-        true => Ok(()),
-        false => Err(format!("{by} changed {before:?} to {after:?}")),
+    if is_sorted && after.replicas.contains(by) == after.is_in_sync(*by) && without_own(before) == without_own(after) {
+        return Ok(());
     }
+    Err(format!("{by} changed {before:?} to {after:?}"))
 }

@@ -164,9 +164,10 @@ impl JoinedLogs {
             ServedAs::Read(found) => {
                 let time = self.replays[&served.group].time_at(served.position.index);
                 let expected = history.visible_after(count, time);
-                match found.as_ref() == expected {
-                    true => Ok(false),
-                    false => Err(broken("moves (reads)", format!("{served:?}, but the logs give {expected:?}"))),
+                if found.as_ref() == expected {
+                    Ok(false)
+                } else {
+                    Err(broken("moves (reads)", format!("{served:?}, but the logs give {expected:?}")))
                 }
             }
             ServedAs::Write(WriteOutcome::Applied { version, .. }) => {

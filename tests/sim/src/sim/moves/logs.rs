@@ -213,9 +213,10 @@ impl World {
         let of_keyspace = replays.values().filter(|replay| replay.keyspace == keyspace);
         let changes = of_keyspace.flat_map(|replay| replay.ownership.values());
         let count = changes.filter(|change| concerns(change, slot)).count();
-        match count == 2 * (tenures.len() - 1) {
-            true => Ok(tenures),
-            false => Err(format!("{slot:?} is adopted or released {count} times, but has the owners {tenures:?}")),
+        if count == 2 * (tenures.len() - 1) {
+            Ok(tenures)
+        } else {
+            Err(format!("{slot:?} is adopted or released {count} times, but has the owners {tenures:?}"))
         }
     }
 }

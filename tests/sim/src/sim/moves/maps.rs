@@ -68,9 +68,10 @@ impl World {
         let misrouted = self.plan.moves.as_ref()?.misrouted;
         let map = self.map_for_session(self.lanes[number].map_version);
         let keyspace = map.keyspace(KeyspaceId(1))?;
-        let group = match self.moves.rng.percent(misrouted) {
-            true => self.moves.rng.pick(&map.groups_of(keyspace.id).collect::<Vec<_>>())?,
-            false => keyspace.group_of(self.lanes[number].key()?),
+        let group = if self.moves.rng.percent(misrouted) {
+            self.moves.rng.pick(&map.groups_of(keyspace.id).collect::<Vec<_>>())?
+        } else {
+            keyspace.group_of(self.lanes[number].key()?)
         };
         self.lanes[number].route(group, map.version());
         Some(map.replicas(group).to_vec())
@@ -79,10 +80,8 @@ impl World {
     /// Returns the first map of a node that starts. It can be outdated, and the newest map then follows.
     pub(in crate::sim) fn first_map(&mut self, node: NodeId) -> Arc<ClusterMap> {
         let stored = &self.moves.maps.stored;
-        let behind = match self.moves.rng.percent(20) {
-            true => self.moves.rng.below(stored.len().min(4) as u64) as usize,
-            false => 0,
-        };
+        let behind =
+            if self.moves.rng.percent(20) { self.moves.rng.below(stored.len().min(4) as u64) as usize } else { 0 };
         let map = stored[stored.len() - 1 - behind].clone();
         self.moves.maps.known.insert(Endpoint::Node(node), map.clone());
         if behind > 0 {

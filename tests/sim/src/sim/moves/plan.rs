@@ -44,9 +44,10 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     let mut rng = Rng::new(seed ^ 0x5107_0001);
     let may_transact = choice.mode.is_none_or(|mode| !mode.may_lose_writes());
     let transactions = choice.transactions || (may_transact && seed.is_multiple_of(3));
-    let drawn = match transactions {
-        true => rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Raft, Mode::Paxos]),
-        false => rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Async, Mode::Async, Mode::Raft, Mode::Paxos]),
+    let drawn = if transactions {
+        rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Raft, Mode::Paxos])
+    } else {
+        rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Async, Mode::Async, Mode::Raft, Mode::Paxos])
     };
     let choice = PlanOptions { mode: choice.mode.or(Some(drawn)), transactions, moves: false, ..choice };
     // Small clusters are faster to simulate. Every write must be synced, because the checks read the disks of a group
@@ -91,9 +92,10 @@ fn chosen(plan: &Plan, rng: &mut Rng) -> MovePlan {
         cancels: rng.one_of(&[0, 0, 5, 20]),
         settings: Settings {
             min_rate: 4 << 20,
-            batch_slots: match rng.percent(3) {
-                true => Settings::default().batch_slots,
-                false => rng.one_of(&[100, 300, 300, 1_024]),
+            batch_slots: if rng.percent(3) {
+                Settings::default().batch_slots
+            } else {
+                rng.one_of(&[100, 300, 300, 1_024])
             },
             page_bytes: rng.one_of(&[100, 1_000, 1_000, 100_000]),
         },

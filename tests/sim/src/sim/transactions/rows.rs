@@ -78,10 +78,7 @@ impl World {
             Effect::Call { operation, .. } => match operation {
                 TransactionOperation::Prepare(prepare) => {
                     if let Some(followed) = follows.get_mut(&prepare.id) {
-                        match prepare.decides() {
-                            true => followed.asked = Some(true),
-                            false => followed.prepares += 1,
-                        }
+                        if prepare.decides() { followed.asked = Some(true) } else { followed.prepares += 1 }
                     }
                 }
                 TransactionOperation::Decide(decide) => {

@@ -234,10 +234,8 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
                 }
                 3..=6 => {
                     let id = TransactionId { sequence: Sequence(random.u64(..1_000) * 1_000 + step), ..world.id(0) };
-                    let wanted = match other == key {
-                        true => part(&[], &[(key, "t")]),
-                        false => part(&[], &[(key, "t"), (other, "t")]),
-                    };
+                    let wanted =
+                        if other == key { part(&[], &[(key, "t")]) } else { part(&[], &[(key, "t"), (other, "t")]) };
                     let request = world.begin(primary, prepare(id, wanted));
                     open.push((request, Some(id)));
                 }
