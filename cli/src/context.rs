@@ -7,10 +7,11 @@ use crate::output_file;
 use crate::render::{Paint, json_text, read_receipt_line, write_receipt_line};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{Client, Config, Get, Keyspace, Scan, Session, Tls, Token, Write};
+use fulcrum_client::{Admin, Client, Config, Get, Keyspace, Scan, Session, Tls, Token, Write};
 use fulcrum_types::Receipt;
 use serde::Serialize;
 use serde_json::{Value, json};
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Read, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -51,6 +52,11 @@ impl Context {
             .token_in_clear(self.global.token_in_clear);
         let config = self.token()?.into_iter().fold(config, Config::token);
         Client::connect(config).await.or_fail("cannot connect")
+    }
+
+    /// Connects to the configured routers, for operator requests.
+    pub async fn admin(&self) -> Result<Admin, CliError> {
+        Ok(self.client().await?.admin())
     }
 
     /// Returns the authentication token from the token file, if one is configured, else from the environment.
@@ -133,9 +139,7 @@ impl Context {
         if self.json() || !(self.global.verbose > 0 || io::stderr().is_terminal()) {
             return;
         }
-        let paint = Paint::for_stderr();
-        // Ignore the error: if standard error is closed, there is no way to report it.
-        let _ = writeln!(io::stderr(), "{}", paint.dim(line));
+        note(Paint::for_stderr().dim(line));
     }
 }
 
@@ -152,7 +156,7 @@ pub fn print(text: impl AsRef<[u8]>) -> Result<(), CliError> {
 }
 
 /// Writes a message line to standard error.
-pub fn note(text: &str) {
+pub fn note(text: impl Display) {
     // Ignore the error: if standard error is closed, there is no way to report it.
     let _ = writeln!(io::stderr(), "{text}");
 }

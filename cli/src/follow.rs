@@ -27,7 +27,7 @@ impl CommandSpan {
     /// Ends the span and prints the trace id to standard error.
     pub(crate) fn end(self, ending: &CommandResult) {
         if let Some(context) = self.0.context() {
-            note(&format!("trace {}", context.trace_id()));
+            note(format!("trace {}", context.trace_id()));
         }
         match ending {
             Ok(_) => self.0.end(None),

@@ -66,8 +66,8 @@ pub fn main() -> ExitCode {
 
 fn report(global: &Global, failure: &CliError) {
     match global.output {
-        Output::Json => note(&failure.to_json().to_string()),
-        Output::Table => note(&format!("{} {failure}", Paint::for_stderr().red("error:"))),
+        Output::Json => note(failure.to_json()),
+        Output::Table => note(format!("{} {failure}", Paint::for_stderr().red("error:"))),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Arguments of `fulcrum backup`.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, value_parser};
 use std::path::PathBuf;
 
 /// End of `fulcrum backup create --help`.
@@ -36,7 +36,7 @@ pub enum BackupCommand {
 }
 
 /// Arguments of `fulcrum backup create`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct BackupCreateArgs {
     /// Directory to create. It gets this name only when the backup is complete
     pub directory: PathBuf,
@@ -44,19 +44,19 @@ pub struct BackupCreateArgs {
     #[arg(long, value_name = "NAME")]
     pub keyspace: Vec<String>,
     /// Read at most this many bytes of keys and values per second [default: unlimited]
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "BYTES", value_parser = value_parser!(u64).range(1..))]
     pub rate: Option<u64>,
 }
 
 /// Arguments of `fulcrum backup verify`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct BackupVerifyArgs {
     /// Directory of the backup
     pub directory: PathBuf,
 }
 
 /// Arguments of `fulcrum backup restore`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct BackupRestoreArgs {
     /// Directory of the backup
     pub directory: PathBuf,
@@ -80,7 +80,7 @@ pub struct BackupRestoreArgs {
     #[arg(long)]
     pub no_verify: bool,
     /// Maximum number of batches in flight
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u64).range(1..=64))]
     pub parallel: u64,
 }
 

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 /// Subcommands of `fulcrum cert`.
-#[derive(Clone, Debug, Subcommand)]
+#[derive(Debug, Subcommand)]
 pub enum CertCommand {
     /// Create a certificate authority and certificates for development and tests
     #[command(after_help = "Example:\n  fulcrum cert dev --dir ./certs --host db1.example.com")]
@@ -12,7 +12,7 @@ pub enum CertCommand {
 }
 
 /// Arguments of `fulcrum cert dev`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct CertDevArgs {
     /// Directory for the files, created if missing
     #[arg(long, default_value = "fulcrum-certs", value_name = "DIR")]

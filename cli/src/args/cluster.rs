@@ -76,7 +76,7 @@ pub enum MetadataCommand {
 }
 
 /// Arguments of `fulcrum keyspace create`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct KeyspaceCreateArgs {
     /// Name of the keyspace: lower-case letters, digits, - and _
     pub name: String,
@@ -141,7 +141,7 @@ pub struct KeyspaceCreateArgs {
 }
 
 /// Arguments of `fulcrum keyspace alter`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 pub struct KeyspaceAlterArgs {
     /// Name of the keyspace
@@ -168,7 +168,7 @@ pub struct KeyspaceAlterArgs {
 }
 
 /// Arguments of `fulcrum keyspace scale`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").required(true))]
 pub struct KeyspaceScaleArgs {
     /// Name of the keyspace
@@ -185,7 +185,7 @@ pub struct KeyspaceScaleArgs {
 }
 
 /// Arguments of `fulcrum status`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct StatusArgs {
     /// Show only the groups of this keyspace
     pub keyspace: Option<String>,
@@ -246,7 +246,7 @@ pub enum FailoverCommand {
 }
 
 /// Arguments of `fulcrum failover replay`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct ReplayArgs {
     /// The groups, for example g3
     #[arg(required = true, value_name = "GROUP")]

@@ -2,11 +2,11 @@
 
 use super::ReadArgs;
 use crate::records::Format;
-use clap::Args;
+use clap::{Args, value_parser};
 use std::path::PathBuf;
 
 /// Arguments of `fulcrum import`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct ImportArgs {
     /// Name of the keyspace
     pub keyspace: String,
@@ -22,15 +22,15 @@ pub struct ImportArgs {
     #[arg(long)]
     pub siblings: bool,
     /// Records per batch
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value_t = 256, value_parser = value_parser!(u64).range(1..=1024))]
     pub batch: u64,
     /// Maximum number of batches in flight
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u64).range(1..=64))]
     pub parallel: u64,
 }
 
 /// Arguments of `fulcrum export`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct ExportArgs {
     /// Name of the keyspace
     pub keyspace: String,

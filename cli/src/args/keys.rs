@@ -3,12 +3,12 @@
 use super::{EncodingArgs, KeyArgs, ReadArgs, positive};
 use crate::value::Encoding;
 use bytes::Bytes;
-use clap::Args;
+use clap::{Args, value_parser};
 use fulcrum_types::WatchToken;
 use std::time::Duration;
 
 /// Arguments of `fulcrum get`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct GetArgs {
     /// Key to read
     #[command(flatten)]
@@ -22,7 +22,7 @@ pub struct GetArgs {
 }
 
 /// Arguments of `fulcrum put`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct PutArgs {
     /// Key to write
     #[command(flatten)]
@@ -41,7 +41,7 @@ pub struct PutArgs {
 }
 
 /// Options of a put or delete in a leaderless keyspace.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct CausalArgs {
     /// Leaderless keyspaces: replace only the values that `fulcrum get` printed with this context [default: read the
     /// key first, and replace all values found]
@@ -52,7 +52,7 @@ pub struct CausalArgs {
     #[arg(long, conflicts_with = "context")]
     pub blind: bool,
     /// Leaderless keyspaces: wait for this many replicas [default and minimum: the keyspace's write quorum]
-    #[arg(long, value_name = "W", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "W", value_parser = value_parser!(u32).range(1..))]
     pub write_quorum: Option<u32>,
 }
 
@@ -62,7 +62,7 @@ fn context(text: &str) -> Result<Bytes, String> {
 }
 
 /// Arguments of `fulcrum increment`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct IncrementArgs {
     /// Key of the counter
     #[command(flatten)]
@@ -71,12 +71,12 @@ pub struct IncrementArgs {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
     /// Leaderless keyspaces: wait for this many replicas [default and minimum: the keyspace's write quorum]
-    #[arg(long, value_name = "W", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "W", value_parser = value_parser!(u32).range(1..))]
     pub write_quorum: Option<u32>,
 }
 
 /// Arguments of `fulcrum delete`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct DeleteArgs {
     /// Key to delete
     #[command(flatten)]
@@ -90,7 +90,7 @@ pub struct DeleteArgs {
 }
 
 /// Arguments of `fulcrum cas`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("expected").required(true).multiple(false))]
 pub struct CasArgs {
     /// Key to write
@@ -119,7 +119,7 @@ pub struct CasArgs {
 }
 
 /// Arguments of `fulcrum scan`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct ScanArgs {
     /// Name of the keyspace
     pub keyspace: String,
@@ -133,7 +133,7 @@ pub struct ScanArgs {
     #[arg(long, value_name = "KEY")]
     pub end: Option<String>,
     /// Maximum number of keys
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..))]
     pub limit: u64,
     /// Continue an earlier scan from the token that it printed
     #[arg(long, value_name = "TOKEN")]
@@ -147,7 +147,7 @@ pub struct ScanArgs {
 }
 
 /// Arguments of `fulcrum watch`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct WatchArgs {
     /// Name of the keyspace
     pub keyspace: String,
@@ -169,7 +169,7 @@ pub struct WatchArgs {
     #[arg(long)]
     pub progress: bool,
     /// Stop after this many values and changes
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     pub count: Option<u64>,
     /// Stop after this time
     #[arg(long = "for", value_parser = positive, value_name = "TIME")]
@@ -180,7 +180,7 @@ pub struct WatchArgs {
 }
 
 /// Arguments of `fulcrum outcome`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct OutcomeArgs {
     /// Any key of the write
     #[command(flatten)]

@@ -25,7 +25,7 @@ pub struct LabArgs {
 }
 
 /// Arguments of `fulcrum tradeoff`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct TradeoffArgs {
     /// Time for each of the four conditions, from 3s to 60s
     #[arg(long, default_value = "6s", value_parser = condition_duration, value_name = "TIME")]

@@ -41,7 +41,7 @@ pub enum PlacementCommand {
 }
 
 /// Arguments of `fulcrum placement set`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub struct PlacementSetArgs {
     /// How long a node may be down before its replicas are rebuilt on other nodes

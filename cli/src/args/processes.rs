@@ -1,7 +1,7 @@
 //! Arguments of the commands `demo`, `dev` and `bench`.
 
 use super::{ReadArgs, positive};
-use clap::Args;
+use clap::{Args, value_parser};
 use fulcrum_lab::ycsb::{KeyDistribution, Mix};
 use fulcrum_types::Mode;
 use std::net::SocketAddr;
@@ -9,16 +9,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Arguments of `fulcrum demo`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct DemoArgs {
     /// How long the load runs. One node crashes during this time
     #[arg(long, default_value = "30s", value_parser = positive, value_name = "TIME")]
     pub duration: Duration,
     /// Number of shard-nodes
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(3..=9))]
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u64).range(3..=9))]
     pub nodes: u64,
     /// Number of clients for each keyspace and read level
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u64).range(1..=64))]
     pub clients: u64,
     /// Keep the cluster running afterwards, and print how to connect
     #[arg(long)]
@@ -32,10 +32,10 @@ pub struct DemoArgs {
 }
 
 /// Arguments of `fulcrum dev`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct DevArgs {
     /// Number of shard-nodes
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=16))]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u64).range(1..=16))]
     pub nodes: u64,
     /// Address on which the router listens. Port 0 selects a free port
     #[arg(long, default_value = "127.0.0.1:7400", value_name = "ADDR")]
@@ -58,7 +58,7 @@ pub struct DevArgs {
 }
 
 /// Arguments of `fulcrum bench`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct BenchArgs {
     /// Name of the keyspace, created if missing
     #[arg(default_value = "bench")]
@@ -71,7 +71,7 @@ pub struct BenchArgs {
     #[arg(long)]
     pub distribution: Option<KeyDistribution>,
     /// Number of clients. Each waits for a response before it sends the next request
-    #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=4096))]
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u64).range(1..=4096))]
     pub clients: u64,
     /// How long to measure
     #[arg(long, default_value = "10s", value_parser = positive, value_name = "TIME")]
@@ -84,7 +84,7 @@ pub struct BenchArgs {
         long,
         value_name = "BYTES",
         default_value_t = 100,
-        value_parser = clap::value_parser!(u64).range(0..=1_048_576)
+        value_parser = value_parser!(u64).range(0..=1_048_576)
     )]
     pub value_size: u64,
     /// Number of records to load before the measurement
@@ -92,11 +92,11 @@ pub struct BenchArgs {
         long,
         value_name = "N",
         default_value_t = 10_000,
-        value_parser = clap::value_parser!(u64).range(1..=100_000_000)
+        value_parser = value_parser!(u64).range(1..=100_000_000)
     )]
     pub records: u64,
     /// Send the operations of each client on one stream, with this many in flight
-    #[arg(long, value_name = "DEPTH", value_parser = clap::value_parser!(u64).range(1..=4096))]
+    #[arg(long, value_name = "DEPTH", value_parser = value_parser!(u64).range(1..=4096))]
     pub pipeline: Option<u64>,
     /// Do not load records, because they exist already
     #[arg(long)]

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 /// Subcommands of `fulcrum lab`.
-#[derive(Clone, Debug, Subcommand)]
+#[derive(Debug, Subcommand)]
 pub enum LabCommand {
     /// List the scenarios by topic of "Distributed systems for fun and profit"
     #[command(after_help = "Example:\n  fulcrum lab list")]
@@ -20,7 +20,7 @@ breaks a guarantee.")]
 }
 
 /// Arguments of `fulcrum lab run`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct LabRunArgs {
     /// The scenarios, in the order in which to play them. `fulcrum lab list` shows their ids
     #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]

@@ -33,13 +33,13 @@ pub enum TokenCommand {
     #[command(after_help = "Example:\n  fulcrum token generate root")]
     Generate {
         /// Secret to create. Use `root` for auth.root_token_file and `internal` for auth.internal_secret_file
-        #[arg(value_enum, value_name = "SECRET", hide_possible_values = true)]
+        #[arg(value_name = "SECRET", hide_possible_values = true)]
         what: Generated,
     },
 }
 
 /// Arguments of `fulcrum token create`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct TokenCreateArgs {
     /// Unique name of the token
     pub name: String,

@@ -1,7 +1,7 @@
 //! Arguments of `fulcrum txn`.
 
 use super::EncodingArgs;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
 use fulcrum_types::TransactionId;
 use std::path::PathBuf;
 
@@ -43,7 +43,7 @@ Example:
   fulcrum txn run -e 'if stock apples = 1' -e 'delete stock apples' -e 'put orders 7 apples'";
 
 /// Arguments of `fulcrum txn run`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 #[command(after_help = SCRIPT)]
 pub struct TxnRunArgs {
     /// Script file. `-` reads standard input
@@ -56,7 +56,7 @@ pub struct TxnRunArgs {
     #[arg(long, visible_alias = "dry-run")]
     pub check: bool,
     /// Maximum number of attempts if other transactions conflict
-    #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u32).range(1..=10_000))]
     pub attempts: u32,
     /// Keys are hexadecimal
     #[arg(long)]
@@ -78,7 +78,7 @@ pub enum TxnState {
 }
 
 /// Arguments of `fulcrum txn list`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct TxnListArgs {
     /// Only groups of this keyspace
     pub keyspace: Option<String>,
@@ -92,12 +92,12 @@ pub struct TxnListArgs {
     )]
     pub state: TxnState,
     /// Maximum number of transactions, oldest first
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = value_parser!(u32).range(1..=100_000))]
     pub limit: u32,
 }
 
 /// Arguments of `fulcrum txn show`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct TxnShowArgs {
     /// The transaction, for example 1764073860123-7-42
     pub id: TransactionId,
@@ -113,7 +113,7 @@ pub struct TxnShowArgs {
 }
 
 /// Arguments of `fulcrum txn resolve`.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub struct TxnResolveArgs {
     /// The transaction, for example 1764073860123-7-42
     pub id: TransactionId,

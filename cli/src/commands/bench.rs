@@ -44,7 +44,7 @@ async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
     let admin = client.admin();
     let info = match admin.show_keyspace(&args.keyspace).await {
         Err(Error::Request(RequestError::UnknownKeyspace { .. })) if !args.skip_load => {
-            note(&format!("creating keyspace '{}' ({})", args.keyspace, args.mode));
+            note(format!("creating keyspace '{}' ({})", args.keyspace, args.mode));
             let spec = KeyspaceSpec { mode: Some(args.mode.name().to_owned()), ..KeyspaceSpec::default() };
             admin.create_keyspace(&args.keyspace, spec).await
         }
@@ -56,7 +56,7 @@ async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
 
 async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
     let (sender, source) = mpsc::channel(4096);
-    let (records, size, seed) = (args.records, value_size(args), args.seed);
+    let (records, size, seed) = (args.records, args.value_size as usize, args.seed);
     let feeding = tokio::spawn(async move {
         let mut rng = random_stream(seed, u64::MAX);
         for record in 0..records {
@@ -75,12 +75,8 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
         return Err(CliError::client("cannot load the records", &refused.error));
     }
     let speed = rate(loaded.written, took);
-    note(&format!("loaded {} in {} ({speed}/s)", number_of(loaded.written, "record"), span(took)));
+    note(format!("loaded {} in {} ({speed}/s)", number_of(loaded.written, "record"), span(took)));
     Ok(())
-}
-
-fn value_size(args: &BenchArgs) -> usize {
-    usize::try_from(args.value_size).unwrap_or(0)
 }
 
 async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<BenchReport, CliError> {
@@ -90,7 +86,7 @@ async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<Benc
         mix: args.workload,
         chooser: KeyChooser::new(choice, args.records),
         records: AtomicU64::new(args.records),
-        value_size: value_size(args),
+        value_size: args.value_size as usize,
         until: began + args.duration,
         read: args.read.clone(),
     });
@@ -108,7 +104,7 @@ async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<Benc
             workers.spawn(BenchWorker::new(Arc::clone(&plan), keyspace, pipeline.clone(), rng).run());
         }
     }
-    let mut total = Measurements::new();
+    let mut total = Measurements::default();
     while let Some(ended) = workers.join_next().await {
         let measurements = ended.or_fail("a benchmark client failed")?;
         progress.add(measurements.operations());

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Shows the failover budget (the timers that determine how long a failover takes) of one keyspace or of all keyspaces.
 pub async fn run(context: &Context, keyspace: Option<&str>) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let keyspaces = match keyspace {
         Some(name) => admin.show_keyspace(name).await.map(|one| vec![one]),
         None => admin.list_keyspaces().await,

@@ -31,7 +31,7 @@ pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
     })?;
     let report = results.report(story);
     if json {
-        note(&format!("\n{report}"));
+        note(format!("\n{report}"));
         context.print_json(&results.as_json())?;
     } else {
         print(format!("\n{report}\n"))?;

@@ -11,7 +11,7 @@ use fulcrum_server::config::check_listen;
 use fulcrum_types::NodeId;
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, SocketAddr};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Default port of the web console.
 const CONSOLE_PORT: u16 = 7480;
@@ -56,7 +56,7 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     note("stopping the cluster");
     drop(console);
     for (node, why) in cluster.stop().await {
-        note(&format!("{node} did not shut down cleanly: {why}"));
+        note(format!("{node} did not shut down cleanly: {why}"));
     }
     result
 }
@@ -82,16 +82,16 @@ pub(crate) async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals
         };
         cluster.forget_node(node);
         up -= 1;
-        note(&format!("{node} has stopped unexpectedly: {why}"));
-        note(&format!("nodes still running: {up}; groups with enough in-sync replicas continue to serve"));
+        note(format!("{node} has stopped unexpectedly: {why}"));
+        note(format!("nodes still running: {up}; groups with enough in-sync replicas continue to serve"));
     }
     Err(CliError::new(Exit::Failed, "STOPPED", "the cluster has stopped", "no node is running"))
 }
 
 /// Listener for the signals that stop a command: SIGINT (Ctrl-C) and SIGTERM.
 pub(crate) struct StopSignals {
-    interrupt: tokio::signal::unix::Signal,
-    terminate: tokio::signal::unix::Signal,
+    interrupt: Signal,
+    terminate: Signal,
 }
 
 impl StopSignals {
@@ -151,15 +151,15 @@ fn as_json(cluster: &LocalCluster, console: &RunningConsole) -> Value {
     let nodes = cluster.nodes().map(|node| {
         json!({
             "id": node.0,
-            "address": cluster.node_address(node).map(|address| address.to_string()),
-            "metrics": cluster.node_metrics_address(node).map(|address| address.to_string()),
+            "address": cluster.node_address(node),
+            "metrics": cluster.node_metrics_address(node),
         })
     });
     json!({
         "cluster_id": cluster.store().cluster_id().to_string(),
-        "router": cluster.router_address().to_string(),
+        "router": cluster.router_address(),
         "console": console.url(),
-        "metrics": cluster.router_metrics_address().map(|address| address.to_string()),
+        "metrics": cluster.router_metrics_address(),
         "nodes": nodes.collect::<Vec<_>>(),
         "data_dir": cluster.data_dir().display().to_string(),
     })

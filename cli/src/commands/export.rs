@@ -40,10 +40,10 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     if context.json() && to_file {
         context.print_json(&json!({"exported": records, "seconds": took.as_secs_f64()}))?;
     } else {
-        note(&format!("exported {} in {}", number_of(records, "record"), span(took)));
+        note(format!("exported {} in {}", number_of(records, "record"), span(took)));
     }
     if siblings > 0 {
-        note(&format!(
+        note(format!(
             "{} belong to keys with siblings; `fulcrum import` keeps all of them only with --siblings",
             number_of(siblings, "record")
         ));

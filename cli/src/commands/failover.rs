@@ -38,11 +38,11 @@ fn number(text: &str, letter: char, what: &str) -> Result<u64, CliError> {
 
 async fn report(context: &Context, group: Option<&str>, entries: bool) -> CommandResult {
     let group = group.map(group_id).transpose()?;
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let report = admin.failover_report(group, entries).await.or_fail("cannot report failovers")?;
     context.show(as_json(&report), render(context, &report, entries))?;
     if !report.unreachable.is_empty() && !context.json() {
-        note(&format!("these nodes did not respond, so the report can be incomplete: {}", words(&report.unreachable)));
+        note(format!("these nodes did not respond, so the report can be incomplete: {}", words(&report.unreachable)));
     }
     Ok(Exit::Ok)
 }
@@ -141,7 +141,7 @@ fn entry_json(entry: &LostEntry) -> Value {
 async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandResult {
     let group = group_id(group)?;
     let node = node.map(node_id).transpose()?;
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let led = admin
         .promote(group, node)
         .await
@@ -161,7 +161,7 @@ async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) ->
             CliError::usage(format!("{group} was not started from {node}"), why).remedy("confirm with --accept-loss")
         );
     }
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let led = admin
         .force_start(group, node)
         .await

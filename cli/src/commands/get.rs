@@ -42,8 +42,8 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     }
     let causal = Encoding::Hex.encode(&got.context);
     match exit {
-        Exit::NotFound => note(&format!("not found: {}", args.key.named())),
-        Exit::Conflict => note(&format!(
+        Exit::NotFound => note(format!("not found: {}", args.key.named())),
+        Exit::Conflict => note(format!(
             "{} has {} siblings: values that were written concurrently. Replace them with a merged value:\n  \
              fulcrum put {} {} VALUE --context {causal}",
             args.key.named(),
@@ -51,7 +51,7 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
             args.key.keyspace,
             shell_word(&key)
         )),
-        _ if context.global.verbose > 0 && !causal.is_empty() => note(&format!("context {causal}")),
+        _ if context.global.verbose > 0 && !causal.is_empty() => note(format!("context {causal}")),
         _ => {}
     }
     context.show_receipt(&got.receipt);

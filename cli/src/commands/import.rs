@@ -73,13 +73,13 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         }))?;
     } else {
         for (line, reason) in &named {
-            note(&format!("{name}: line {line}: {}", visible(reason.as_bytes())));
+            note(format!("{name}: line {line}: {}", visible(reason.as_bytes())));
         }
         if bad_total > named.len() as u64 {
-            note(&format!("{name}: {} more lines were malformed or rejected", count(bad_total - named.len() as u64)));
+            note(format!("{name}: {} more lines were malformed or rejected", count(bad_total - named.len() as u64)));
         }
         let speed = rate(loaded.written, took);
-        note(&format!(
+        note(format!(
             "imported {} in {} ({speed}/s), {} malformed or rejected",
             number_of(loaded.written, "record"),
             span(took),

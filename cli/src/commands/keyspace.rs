@@ -33,7 +33,7 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let spec = spec(args);
     // Validate the options on the client too, so that conflicting options are reported without contacting the cluster.
     spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let what = format!("cannot create keyspace '{}'", args.name);
     let created = admin.create_keyspace(&args.name, spec).await.or_fail_change(what, LIST)?;
     context.show(as_json(&created), format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))
@@ -70,7 +70,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         min_in_sync: args.min_in_sync,
         ..KeyspaceSpec::default()
     };
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
     let mut keyspace = admin.alter_keyspace(name, spec).await.or_fail_change(&what, LIST)?;
@@ -89,7 +89,7 @@ fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
         ("min_in_sync", before.min_in_sync, after.min_in_sync),
     ];
     for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
-        note(&format!("warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"));
+        note(format!("warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"));
     }
     let (from, to) = (before.mode, after.mode);
     if to.may_lose_writes() && !from.may_lose_writes() {
@@ -123,7 +123,7 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
 }
 
 async fn list(context: &Context) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let keyspaces = admin.list_keyspaces().await.or_fail("cannot list keyspaces")?;
     let mut table =
         Table::new(&["keyspace", "mode"]).right(&["replicas", "groups"]).left(&["default level", "fsync", "state"]);
@@ -144,7 +144,7 @@ async fn list(context: &Context) -> CommandResult {
 }
 
 async fn show(context: &Context, name: &str) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let keyspace = admin.show_keyspace(name).await.or_fail(format!("cannot show keyspace '{name}'"))?;
     let mut table = Table::new(&["option", "value"]);
     for (option, value) in options_of(&keyspace) {
@@ -167,7 +167,7 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
         let why = "dropping it deletes all its data permanently";
         return Err(CliError::usage(format!("keyspace '{name}' was not dropped"), why).remedy("confirm with --yes"));
     }
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let dropped = if force { admin.force_drop_keyspace(name).await } else { admin.drop_keyspace(name).await };
     dropped.or_fail_change(format!("cannot drop keyspace '{name}'"), LIST)?;
     context.show(json!({"dropped": name}), format!("dropped keyspace '{name}'\n"))

@@ -14,8 +14,7 @@ const DEADLINE: Duration = Duration::from_secs(600);
 pub async fn run(mut context: Context, command: &MetadataCommand) -> CommandResult {
     let MetadataCommand::Repair { force } = command;
     context.global.deadline = context.global.deadline.max(DEADLINE);
-    let repaired =
-        context.client().await?.admin().repair_metadata(*force).await.or_fail("cannot repair the metadata store")?;
+    let repaired = context.admin().await?.repair_metadata(*force).await.or_fail("cannot repair the metadata store")?;
     context.show(repaired, render(&repaired))
 }
 

@@ -22,7 +22,7 @@ pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
         NodeCommand::Remove { node } => std::slice::from_ref(node),
     };
     let nodes = names.iter().map(|name| node_id(name)).collect::<Result<Vec<_>, _>>()?;
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     // Start all drains before waiting for one. A dead node keeps a replica until its whole group is rebuilt.
     if matches!(command, NodeCommand::Drain { abort: false, .. }) {
         for node in &nodes {
@@ -88,7 +88,7 @@ async fn until_empty(context: &Context, admin: &Admin, node: NodeId) {
                 return;
             }
             if printed != Some(left) && !context.json() {
-                note(&progress(&left));
+                note(progress(&left));
             }
             printed = Some(left);
         }

@@ -21,8 +21,7 @@ pub async fn run(context: &Context, command: &PlacementCommand) -> CommandResult
         },
     };
     let what = "cannot show or change the placement timeouts";
-    let settings =
-        context.client().await?.admin().placement(change).await.or_fail_change(what, "fulcrum placement show")?;
+    let settings = context.admin().await?.placement(change).await.or_fail_change(what, "fulcrum placement show")?;
     context.show(settings, render(&settings))
 }
 

@@ -57,13 +57,13 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
                 continue;
             }
             if replay_start(&certificate).is_none() || tally.unsettled() > unsettled {
-                note(&format!(
+                note(format!(
                     "the loss of {group} in epoch {0} stays open; to accept it, run \
                      `fulcrum failover dismiss {group} --epoch {0}`",
                     certificate.new_epoch.0
                 ));
             } else if let Err(error) = close(context, &certificate).await {
-                note(&format!("the writes were replayed, but their alert continues: {error}"));
+                note(format!("the writes were replayed, but their alert continues: {error}"));
             }
         }
     }
@@ -130,7 +130,7 @@ fn is_open(certificate: &Certificate) -> bool {
 }
 
 async fn close(context: &Context, certificate: &Certificate) -> Result<(), CliError> {
-    let (admin, group) = (context.client().await?.admin(), certificate.group);
+    let (admin, group) = (context.admin().await?, certificate.group);
     admin
         .close_losses(group, vec![certificate.loss_id])
         .await
@@ -146,10 +146,10 @@ async fn of_group(
     with_entries: bool,
 ) -> Result<Vec<Certificate>, CliError> {
     let group = group_id(group)?;
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let report = admin.failover_report(Some(group), with_entries).await.or_fail("cannot read the loss certificates")?;
     if with_entries && !report.unreachable.is_empty() {
-        note(&format!(
+        note(format!(
             "cannot restore lost writes that are stored only on these nodes, which did not respond: {}",
             words(&report.unreachable)
         ));
@@ -163,7 +163,7 @@ async fn of_group(
         .map(|certificate| certificate.new_epoch.to_string())
         .collect();
     if !unknown.is_empty() {
-        note(&format!(
+        note(format!(
             "the failover to epoch {} may have lost more writes than are listed; start the old primary if you can",
             unknown.join(", ")
         ));
@@ -310,7 +310,7 @@ fn show(context: &Context, args: &ReplayArgs, tally: &ReplayCounts) -> Result<()
     left(&tally.absent, "absent and possibly deleted since the failover (restore them with --absent)");
     print(text)?;
     if tally.undetermined > 0 {
-        note(&format!(
+        note(format!(
             "{} may have survived the failover through another attempt; this cannot be checked, because the stored \
              outcomes have expired",
             number_of(tally.undetermined, "lost write")

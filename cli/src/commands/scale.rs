@@ -21,7 +21,7 @@ const LINE_EVERY: Duration = Duration::from_secs(2);
 /// Starts or cancels a scale, and waits for its end.
 pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult {
     let (name, began) = (&args.name, Instant::now());
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let (what, begun) = match args.groups {
         Some(groups) => ("cannot scale", admin.scale_keyspace(name, groups).await),
         None => ("cannot cancel the scale of", admin.cancel_scale(name).await),
@@ -33,7 +33,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
     };
     let mut stopping = StopSignals::listen()?;
     if !context.json() {
-        note(&format!("keyspace '{name}': {}", heading(&scale)));
+        note(format!("keyspace '{name}': {}", heading(&scale)));
     }
     let ended = tokio::select! {
         ended = wait_for_end(context, &admin, name, scale.id) => ended,
@@ -133,8 +133,7 @@ fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> 
 /// Runs a `fulcrum move` subcommand.
 pub async fn moves(context: &Context, command: &MoveCommand) -> CommandResult {
     let MoveCommand::List { keyspace } = command;
-    let reports =
-        context.client().await?.admin().list_moves(keyspace.as_deref()).await.or_fail("cannot list the moves")?;
+    let reports = context.admin().await?.list_moves(keyspace.as_deref()).await.or_fail("cannot list the moves")?;
     context.show(&reports, render(&reports, context.paint))
 }
 

@@ -104,7 +104,7 @@ fn show(context: &Context, result: &ScanResult, encoding: Encoding) -> Result<()
     let rows = number_of(result.rows.len() as u64, "row");
     match &result.resume {
         Some(token) => {
-            note(&format!("{rows}, there may be more: continue with --resume {}", Encoding::Hex.encode(token)))
+            note(format!("{rows}, there may be more: continue with --resume {}", Encoding::Hex.encode(token)))
         }
         None => note(&rows),
     }

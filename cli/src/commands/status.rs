@@ -20,7 +20,7 @@ const FREE_DISK_MIN: f64 = 0.15;
 
 /// Shows the cluster status.
 pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let only = args.keyspace.as_deref();
     let answers = tokio::try_join!(admin.status(only), admin.list_moves(only));
     let (status, mut scales) = answers.or_fail("cannot show the status")?;

@@ -24,7 +24,7 @@ pub async fn run(context: &Context, command: &TokenCommand) -> CommandResult {
 }
 
 async fn create(context: &Context, args: &TokenCreateArgs) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let made = admin.create_token(&args.name, &args.rights, args.expires).await;
     let made = made.map_err(|error| not_created(&args.name, &error))?;
     if !context.json() {
@@ -48,7 +48,7 @@ fn not_created(name: &str, error: &Error) -> CliError {
 }
 
 async fn list(context: &Context) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let tokens = admin.list_tokens().await.or_fail("cannot list tokens")?;
     let mut table = Table::new(&["id", "name", "rights", "expires"]);
     let now_ms = SystemClock.now().wall_ms;
@@ -60,7 +60,7 @@ async fn list(context: &Context) -> CommandResult {
 }
 
 async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let changed = admin
         .set_token_rights(token, rights)
         .await
@@ -69,7 +69,7 @@ async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResu
 }
 
 async fn revoke(context: &Context, token: &str) -> CommandResult {
-    let admin = context.client().await?.admin();
+    let admin = context.admin().await?;
     let id = admin.revoke_token(token).await.or_fail_change(format!("cannot revoke token '{token}'"), LIST)?;
     context.show(json!({"id": id, "revoked": true}), format!("revoked token {id}\n"))
 }
@@ -85,7 +85,7 @@ fn generate(context: &Context, what: Generated) -> CommandResult {
     })?;
     let (text, hash) = (secret.to_text(id), format!("sha256:{}", secret.hash().to_hex()));
     if what == Generated::Root && !context.json() {
-        note(&format!("services need only the hash of this token: {hash}"));
+        note(format!("services need only the hash of this token: {hash}"));
     }
     context.show(json!({"text": text, "hash": hash}), format!("{text}\n"))
 }

@@ -79,7 +79,7 @@ fn print_resume_hint(context: &Context, token: &WatchToken) -> Result<(), CliErr
     if context.json() {
         return print(format!("{}\n", json!({"event": "end", "token": token.to_string()})));
     }
-    note(&format!("continue with --from '{token}'"));
+    note(format!("continue with --from '{token}'"));
     Ok(())
 }
 

@@ -96,10 +96,10 @@ fn show(
             print(format!("ok, the key now has {left}\n"))?;
         }
         WriteOutcome::ConditionFailed { current: Some(version) } => {
-            note(&format!("the condition does not hold: {named} has version {}; nothing was changed", version.0));
+            note(format!("the condition does not hold: {named} has version {}; nothing was changed", version.0));
         }
         WriteOutcome::ConditionFailed { current: None } => {
-            note(&format!("the condition does not hold: {named} has no value; nothing was changed"));
+            note(format!("the condition does not hold: {named} has no value; nothing was changed"));
         }
         // The client reports these outcomes as errors.
         WriteOutcome::NotIncremented { .. } | WriteOutcome::TooManySiblings => {}

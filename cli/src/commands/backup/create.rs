@@ -119,7 +119,7 @@ async fn make(
     loop {
         match attempt(&client, args, target.folder(), begun_at_ms, background).await {
             Err(BackupError::Temporary(failure)) if tried < TRIES => {
-                note(&format!("{failure}\nrestarting the backup with a new cut"));
+                note(format!("{failure}\nrestarting the backup with a new cut"));
                 tried += 1;
                 let cleared = target.clear();
                 cleared.map_err(|error| of_file("cannot remove the files written so far", &error))?;
@@ -233,7 +233,7 @@ async fn keep(cut: Cut) {
         if let Err(error) = cut.keep().await {
             // One failed renewal is not fatal, because the next one can still arrive in time. If none does, reading the
             // cut fails.
-            note(&format!("cannot renew {} on all nodes, retrying in {} s: {error}", cut.name(), KEEP_EVERY.as_secs()));
+            note(format!("cannot renew {} on all nodes, retrying in {} s: {error}", cut.name(), KEEP_EVERY.as_secs()));
         }
     }
 }
@@ -253,7 +253,7 @@ impl Drop for CutGuard {
                 None => client.end_cut(name).await,
             };
             if let Err(error) = ended {
-                note(&format!("cannot release {name} ({error}); the nodes release it within 60 s"));
+                note(format!("cannot release {name} ({error}); the nodes release it within 60 s"));
             }
         });
     }

@@ -124,7 +124,7 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
     if !context.json() {
         in_words(&restored)?;
     }
-    failures.chain(judge(args, &restored).err()).for_each(|failure| note(&failure.to_string()));
+    failures.chain(judge(args, &restored).err()).for_each(note);
     let names = chosen.iter().map(|(_, name)| name.as_str());
     let left: Vec<&str> = names.filter(|name| restored.iter().all(|one| one.name != *name)).collect();
     first.why = format!("{}; keyspaces that are not restored: {}", first.why, left.join(", "));
@@ -347,7 +347,7 @@ fn judge(args: &BackupRestoreArgs, restored: &[RestoreResult]) -> CommandResult 
         return Ok(Exit::Ok);
     };
     if let Some(found) = &first.differences {
-        found.named.iter().for_each(|line| note(line));
+        found.named.iter().for_each(note);
     }
     let what = format!("keyspace '{}' differs from the backup", first.name);
     let failure = CliError::new(

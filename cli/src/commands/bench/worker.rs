@@ -86,10 +86,6 @@ pub(super) struct Measurements {
 }
 
 impl Measurements {
-    pub(super) fn new() -> Self {
-        Self::default()
-    }
-
     pub(super) fn operations(&self) -> u64 {
         self.latencies.values().map(Latency::count).sum()
     }
@@ -125,7 +121,14 @@ pub(super) struct BenchWorker {
 
 impl BenchWorker {
     pub(super) fn new(plan: Arc<BenchPlan>, keyspace: Keyspace, pipeline: Option<Pipeline>, rng: Rng) -> Self {
-        BenchWorker { chooser: plan.chooser.clone(), plan, keyspace, pipeline, rng, measurements: Measurements::new() }
+        BenchWorker {
+            chooser: plan.chooser.clone(),
+            plan,
+            keyspace,
+            pipeline,
+            rng,
+            measurements: Measurements::default(),
+        }
     }
 
     pub(super) async fn run(mut self) -> Measurements {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult {
     let which =
         ListInDoubt { keyspace: args.keyspace.clone(), limit: args.limit, unresolved: args.state != TxnState::InDoubt };
-    let mut listed = context.client().await?.admin().in_doubt(which).await.or_fail("cannot list transactions")?;
+    let mut listed = context.admin().await?.in_doubt(which).await.or_fail("cannot list transactions")?;
     listed.transactions.retain(|(_, info)| is_wanted(info, args.state));
     if context.json() {
         context.print_json(&as_json(&listed))?;
@@ -19,7 +19,7 @@ pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult 
     }
     print(render(context, &listed))?;
     if !listed.silent.is_empty() {
-        note(&format!(
+        note(format!(
             "these groups did not respond, so their transactions are missing from the list: {}",
             words(&listed.silent)
         ));

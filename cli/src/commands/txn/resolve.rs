@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResu
         (HomeGroup::Unknown(why), None) => return Err(why),
     };
     if !args.yes && !confirmed(args, home)? {
-        note(&format!("transaction {} was not changed", args.id));
+        note(format!("transaction {} was not changed", args.id));
         return Ok(Exit::Failed);
     }
     let what = format!("cannot resolve transaction {}", args.id);

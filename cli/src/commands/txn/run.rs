@@ -107,7 +107,7 @@ fn show(
     let seen = match &done.outcome {
         Ok(seen) => seen,
         Err(failed) => {
-            note(&failed_condition(failed));
+            note(failed_condition(failed));
             return Ok(());
         }
     };
@@ -124,7 +124,7 @@ fn show(
         attempts => format!("at attempt {attempts}"),
     };
     let writes = number_of(done.versions.len() as u64, "write");
-    note(&format!("committed {attempts}: {writes} in {}, transaction {}", latency(done.took.committing), done.id));
+    note(format!("committed {attempts}: {writes} in {}, transaction {}", latency(done.took.committing), done.id));
     for receipt in &done.receipts {
         // Only the receipt of a write lists acknowledging replicas.
         if receipt.acknowledged_by.is_empty() {
