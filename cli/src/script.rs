@@ -11,7 +11,6 @@ use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_types::{Condition, Version};
-use std::fmt;
 use words::{Word, words};
 
 /// A line of a script.
@@ -48,7 +47,8 @@ pub struct ScriptEncodings {
 }
 
 /// An error in a script, with its position.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}, column {column}: {reason}")]
 pub struct ScriptError {
     /// Line number, starting at 1.
     pub line: usize,
@@ -56,12 +56,6 @@ pub struct ScriptError {
     pub column: usize,
     /// What is wrong, and what would be correct.
     pub reason: String,
-}
-
-impl fmt::Display for ScriptError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}, column {}: {}", self.line, self.column, self.reason)
-    }
 }
 
 /// An error within a line.

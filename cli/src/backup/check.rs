@@ -146,13 +146,13 @@ fn sums(manifest: &Manifest) -> Vec<Problem> {
 
 fn check_group(folder: &Path, group: &GroupEntry, has_siblings: bool, seen: &mut impl FnMut(u64)) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let (mut last, mut bytes) = (None, 0);
+    let mut state = GroupCheckState { last: None, bytes: 0, has_siblings };
     for (number, entry) in (1..).zip(&group.files) {
-        let state = GroupCheckState { last: &mut last, bytes: &mut bytes, has_siblings };
-        if let Err(reason) = check_file(folder, group.id, number, entry, state, seen) {
+        if let Err(reason) = check_file(folder, group.id, number, entry, &mut state, seen) {
             problems.push(problem(&entry.name, reason, ANOTHER_COPY));
         }
     }
+    let bytes = state.bytes;
     if problems.is_empty() && bytes != group.bytes {
         let reason =
             format!("group {} has {bytes} bytes of keys and values, but the manifest says {}", group.id, group.bytes);
@@ -162,9 +162,9 @@ fn check_group(folder: &Path, group: &GroupEntry, has_siblings: bool, seen: &mut
 }
 
 /// State that carries over from one file of a group to the next: the last key and the total size.
-struct GroupCheckState<'a> {
-    last: &'a mut Option<Bytes>,
-    bytes: &'a mut u64,
+struct GroupCheckState {
+    last: Option<Bytes>,
+    bytes: u64,
     /// Whether a key may have several records.
     has_siblings: bool,
 }
@@ -174,7 +174,7 @@ fn check_file(
     group: u64,
     number: u32,
     entry: &FileEntry,
-    state: GroupCheckState<'_>,
+    state: &mut GroupCheckState,
     seen: &mut impl FnMut(u64),
 ) -> Result<(), String> {
     let path = folder.join(&entry.name);
@@ -190,8 +190,8 @@ fn check_file(
             if state.last.as_ref().is_some_and(is_misplaced) {
                 return Err(format!("the keys are out of order at '{}'", record.key.escape_ascii()));
             }
-            *state.last = Some(record.key.clone());
-            *state.bytes += record.bytes();
+            state.last = Some(record.key.clone());
+            state.bytes += record.bytes();
         }
         seen(records.len() as u64);
     }

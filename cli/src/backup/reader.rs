@@ -2,6 +2,7 @@
 
 use super::KeyValueRecord;
 use super::file::{self, Block, Damage, HEAD};
+use super::manifest::{FileEntry, KeyspaceEntry};
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -72,12 +73,6 @@ impl DataFile {
         }
     }
 
-    /// Closes the file until the next read. A caller can then interleave reads of many files without keeping them all
-    /// open.
-    pub fn rest(&mut self) {
-        self.input.file = None;
-    }
-
     /// Number of keys read so far.
     #[must_use]
     pub fn keys(&self) -> u64 {
@@ -88,5 +83,50 @@ impl DataFile {
     #[must_use]
     pub fn checksum(&self) -> String {
         format!("{:032x}", self.input.hasher.digest128())
+    }
+}
+
+/// Reads the records of one group in key order. No file stays open between two blocks, because the number of groups
+/// can exceed the open file limit.
+pub struct GroupRecords {
+    group: u64,
+    /// The remaining files, each with its number.
+    files: std::vec::IntoIter<(u32, PathBuf)>,
+    open: Option<DataFile>,
+    block: std::vec::IntoIter<KeyValueRecord>,
+}
+
+impl GroupRecords {
+    /// Returns a reader for each group of a keyspace.
+    #[must_use]
+    pub fn of(folder: &Path, keyspace: &KeyspaceEntry) -> Vec<Self> {
+        keyspace.groups.iter().map(|group| Self::new(folder, group.id, &group.files)).collect()
+    }
+
+    pub(crate) fn new(folder: &Path, group: u64, files: &[FileEntry]) -> Self {
+        let files: Vec<_> = (1..).zip(files.iter().map(|file| folder.join(&file.name))).collect();
+        Self { group, files: files.into_iter(), open: None, block: Default::default() }
+    }
+
+    /// Returns the next record, or `None` after the last one. An error names the damaged file.
+    pub fn next_record(&mut self) -> Result<Option<KeyValueRecord>, String> {
+        let damaged = |path: &Path, damage: Damage| format!("{}: {damage}", path.display());
+        loop {
+            if let Some(record) = self.block.next() {
+                return Ok(Some(record));
+            }
+            if let Some(file) = &mut self.open {
+                let next = file.next_block().map_err(|damage| damaged(&file.input.path, damage))?;
+                file.input.file = None;
+                match next {
+                    Some(records) => self.block = records.into_iter(),
+                    None => self.open = None,
+                }
+            } else if let Some((number, path)) = self.files.next() {
+                self.open = Some(DataFile::open(&path, self.group, number).map_err(|damage| damaged(&path, damage))?);
+            } else {
+                return Ok(None);
+            }
+        }
     }
 }

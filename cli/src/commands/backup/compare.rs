@@ -1,14 +1,12 @@
 //! Compares a restored keyspace with its backup. Both are read in lockstep, in key order.
 //!
 //! The restored keyspace can have different shard groups than the backup, so the comparison merges the records of the
-//! backup's groups. It keeps one block per group and one scan page in memory. It closes files between blocks, because
-//! the number of groups can exceed the open file limit.
+//! backup's groups. It keeps one block per group and one scan page in memory.
 
-use super::restore::files;
 use super::{place_of, sorted_pages};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::KeyspaceEntry;
-use crate::backup::reader::DataFile;
+use crate::backup::reader::GroupRecords;
 use crate::exit::CliError;
 use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
@@ -17,7 +15,7 @@ use futures::{TryStreamExt, stream};
 use serde::Serialize;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Maximum number of differences that are listed individually.
 const NAMED: usize = 20;
@@ -103,7 +101,7 @@ pub(super) async fn compare(
     let refused =
         |error: fulcrum_client::Error| CliError::client(format!("cannot read keyspace '{name}' back"), &error);
     let progress = ProgressDisplay::start(&format!("read back '{name}'"), Some(entry.keys));
-    let mut merged = MergedRecords::open(files(folder, entry)).map_err(damaged)?;
+    let mut merged = MergedRecords::open(GroupRecords::of(folder, entry)).map_err(damaged)?;
     let pages = sorted_pages(keyspace).map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
     let mut rows = std::pin::pin!(pages.try_flatten());
     let has_siblings = entry.is_leaderless();
@@ -145,76 +143,31 @@ pub(super) async fn compare(
 /// Merges the records of all groups of a keyspace in key order.
 struct MergedRecords {
     groups: Vec<GroupRecords>,
-    /// The next key of each group, with the group's position in `groups`.
-    heads: BTreeMap<Bytes, usize>,
-}
-
-struct GroupRecords {
-    files: std::vec::IntoIter<(PathBuf, u64, u32)>,
-    open: Option<(PathBuf, DataFile)>,
-    block: std::vec::IntoIter<KeyValueRecord>,
-    head: Option<KeyValueRecord>,
-}
-
-impl GroupRecords {
-    fn advance(&mut self) -> Result<(), String> {
-        loop {
-            self.head = self.block.next();
-            if self.head.is_some() {
-                return Ok(());
-            }
-            if let Some((path, file)) = &mut self.open {
-                let next = file.next_block();
-                file.rest();
-                match next.map_err(|damage| format!("{}: {damage}", path.display()))? {
-                    Some(records) => self.block = records.into_iter(),
-                    None => self.open = None,
-                }
-                continue;
-            }
-            let Some((path, group, number)) = self.files.next() else {
-                return Ok(());
-            };
-            let opened = DataFile::open(&path, group, number);
-            let mut file = opened.map_err(|damage| format!("{}: {damage}", path.display()))?;
-            file.rest();
-            self.open = Some((path, file));
-        }
-    }
+    /// The next record of each group by its key, with the group's position in `groups`.
+    heads: BTreeMap<Bytes, (usize, KeyValueRecord)>,
 }
 
 impl MergedRecords {
-    fn open(files: Vec<Vec<(PathBuf, u64, u32)>>) -> Result<Self, String> {
-        let mut merged = MergedRecords { groups: Vec::new(), heads: BTreeMap::new() };
-        for (number, files) in files.into_iter().enumerate() {
-            merged.groups.push(GroupRecords {
-                files: files.into_iter(),
-                open: None,
-                block: Vec::new().into_iter(),
-                head: None,
-            });
-            merged.advance(number)?;
-        }
+    fn open(groups: Vec<GroupRecords>) -> Result<Self, String> {
+        let mut merged = MergedRecords { groups, heads: BTreeMap::new() };
+        (0..merged.groups.len()).try_for_each(|number| merged.advance(number))?;
         Ok(merged)
     }
 
     fn advance(&mut self, number: usize) -> Result<(), String> {
-        let group = &mut self.groups[number];
-        group.advance()?;
-        let Some(head) = &group.head else { return Ok(()) };
-        match self.heads.insert(head.key.clone(), number) {
+        let Some(head) = self.groups[number].next_record()? else { return Ok(()) };
+        match self.heads.insert(head.key.clone(), (number, head)) {
             None => Ok(()),
-            Some(_) => Err(format!("two groups of the backup contain the key '{}'", head.key.escape_ascii())),
+            Some((_, other)) => Err(format!("two groups of the backup contain the key '{}'", other.key.escape_ascii())),
         }
     }
 
     fn next(&mut self) -> Result<Option<KeyValueRecord>, String> {
-        let Some((_, number)) = self.heads.pop_first() else {
+        let Some((_, (number, record))) = self.heads.pop_first() else {
             return Ok(None);
         };
-        let record = self.groups[number].head.take();
         self.advance(number)?;
-        Ok(record)
+        Ok(Some(record))
     }
 }
 
@@ -229,7 +182,8 @@ mod tests {
     /// Counts the files in a directory that this process has open.
     fn open_in(folder: &Path) -> usize {
         let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-        let leads_there = |path: PathBuf| std::fs::read_link(path).is_ok_and(|file| file.starts_with(folder));
+        let leads_there =
+            |path: std::path::PathBuf| std::fs::read_link(path).is_ok_and(|file| file.starts_with(folder));
         descriptors.filter(|one| leads_there(one.path())).count()
     }
 
@@ -237,7 +191,7 @@ mod tests {
     fn merging_many_groups_keeps_at_most_one_file_open() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path().canonicalize().unwrap();
-        let mut files = Vec::new();
+        let mut groups = Vec::new();
         for group in 0..GROUPS {
             let mut writer = GroupWriter::new(&folder, group);
             for number in (0..KEYS).filter(|number| number % GROUPS == group) {
@@ -249,10 +203,9 @@ mod tests {
                 };
                 writer.add(&record).unwrap();
             }
-            let written = writer.finish().unwrap();
-            files.push((1..).zip(written).map(|(number, file)| (folder.join(file.name), group, number)).collect());
+            groups.push(GroupRecords::new(&folder, group, &writer.finish().unwrap()));
         }
-        let mut merged = MergedRecords::open(files).unwrap();
+        let mut merged = MergedRecords::open(groups).unwrap();
         for number in 0..KEYS {
             let record = merged.next().unwrap().expect("the merge returns every key");
             assert_eq!(record.key, format!("key {number:04}"));

@@ -10,7 +10,7 @@ use super::versions;
 use crate::args::BackupRestoreArgs;
 use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
-use crate::backup::reader::DataFile;
+use crate::backup::reader::GroupRecords;
 use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
@@ -24,7 +24,6 @@ use fulcrum_types::{Level, Mode, RequestError};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::cell::RefCell;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -270,8 +269,8 @@ async fn write(
 ) -> Result<(LoadResult, u64), CliError> {
     let name = keyspace.name();
     let (sender, source) = mpsc::channel(READ_AHEAD);
-    let files = files(&args.directory, entry);
-    let reading = tokio::task::spawn_blocking(move || read(files, expired_ms, &sender));
+    let groups = GroupRecords::of(&args.directory, entry);
+    let reading = tokio::task::spawn_blocking(move || read(groups, expired_ms, &sender));
     let progress = ProgressDisplay::start(&format!("restore '{name}'"), Some(entry.keys));
     let options = LoadOptions { batch: BATCH, parallel: usize::try_from(args.parallel).unwrap_or(1), values };
     let loaded = load(keyspace, source, options, &progress, false).await;
@@ -286,36 +285,17 @@ async fn write(
     }
 }
 
-/// Returns the data files of each group of a keyspace, as path, group id and file number.
-pub(super) fn files(folder: &Path, entry: &KeyspaceEntry) -> Vec<Vec<(PathBuf, u64, u32)>> {
-    let of_group = |group: &crate::backup::manifest::GroupEntry| {
-        let files = (1..).zip(&group.files);
-        files.map(|(number, file)| (folder.join(&file.name), group.id, number)).collect()
-    };
-    entry.groups.iter().map(of_group).collect()
-}
-
 /// Reads all records and sends them to the loader. Stops early if the loader has stopped. Skips the records that had
 /// expired at `expired_ms`, and returns their number.
-fn read(
-    files: Vec<Vec<(PathBuf, u64, u32)>>,
-    expired_ms: u64,
-    sender: &mpsc::Sender<NumberedRecord>,
-) -> Result<u64, String> {
+fn read(groups: Vec<GroupRecords>, expired_ms: u64, sender: &mpsc::Sender<NumberedRecord>) -> Result<u64, String> {
     let (mut line, mut over) = (0, 0);
-    for (path, group, number) in files.into_iter().flatten() {
-        let damaged = |damage| format!("{}: {damage}", path.display());
-        let mut file = DataFile::open(&path, group, number).map_err(damaged)?;
-        while let Some(block) = file.next_block().map_err(damaged)? {
-            for record in block {
-                line += 1;
-                if record.is_over(expired_ms) {
-                    over += 1;
-                    continue;
-                }
-                if sender.blocking_send(NumberedRecord { line, record }).is_err() {
-                    return Ok(over);
-                }
+    for mut group in groups {
+        while let Some(record) = group.next_record()? {
+            line += 1;
+            if record.is_over(expired_ms) {
+                over += 1;
+            } else if sender.blocking_send(NumberedRecord { line, record }).is_err() {
+                return Ok(over);
             }
         }
     }
