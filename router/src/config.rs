@@ -18,7 +18,7 @@ use std::time::Duration;
 pub struct RouterConfig {
     /// Address for client connections. Port 0 selects any free port.
     pub listen: SocketAddr,
-    /// Address of the Prometheus endpoint. If unset, metrics are not served.
+    /// Address of `/metrics`, `/healthz` and `/readyz`. Without it they are not served.
     pub metrics_listen: Option<SocketAddr>,
     /// Address of the read-only web console. If unset, the console is not served.
     pub console_listen: Option<SocketAddr>,
@@ -38,7 +38,7 @@ pub struct RouterConfig {
     pub watched_groups_max: u32,
     /// Maximum number of transactions in flight. Further transactions are rejected as overload.
     pub transactions_max: u32,
-    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory
+    /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the memory
     /// of the machine or container, from 64 MiB to 256 MiB.
     pub memory: Option<ByteSize>,
     /// Maximum number of client connections, and the timeouts after which dead ones are closed.

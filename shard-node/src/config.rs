@@ -26,7 +26,7 @@ const MOVE_RATE_MIN: ByteSize = ByteSize(64 * 1024);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ShardNodeConfig {
-    /// Number of this node, 1 or more. It must stay the same after restarts.
+    /// Number of this node, 1 or more. It is required, and must stay the same after restarts.
     pub node: u64,
     /// Name of the cluster that the node belongs to.
     pub cluster_id: String,
@@ -42,8 +42,9 @@ pub struct ShardNodeConfig {
     pub data_dir: PathBuf,
     /// Failure zone of the node. Replicas of one group are placed in different zones.
     pub zone: Option<String>,
-    /// Memory for applied state, hot records, block cache and recent changes. Default: a quarter of the memory of the
-    /// machine or container.
+    /// Memory for applied state, hot records, block cache and recent changes, at least 32 MiB. Default: a quarter of
+    /// the memory of the machine or container. Requests, connections and logs need additional memory. Set it if several
+    /// nodes share a machine.
     pub memory: Option<ByteSize>,
     /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none. Never
     /// use it with data that matters.
@@ -78,7 +79,8 @@ pub struct LimitsConfig {
     pub queued_peer_messages: usize,
     /// Bytes that wait to be sent to one peer.
     pub queued_bytes_per_peer: usize,
-    /// Lowest rate of a slot move, in bytes per second. The move keeps this rate even if it slows client writes down.
+    /// Lowest rate of a slot move per second, at least 64 KiB. The move keeps this rate even if it slows client writes
+    /// down.
     pub move_rate_min: ByteSize,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! The clients are `grpcio` and `grpclib` for Python, `@grpc/grpc-js` for Node, and `buf curl`, which learns the API by
 //! reflection. Their tests are in `tests/interop`. This module installs the tools ([`tools`]), starts the clusters, and
-//! prints a table of the results ([`results`]). It also runs the code of the guides in `docs/guides/clients` ([`guides`]) and
-//! checks the protocol buffers ([`protos`]).
+//! prints a table of the results ([`results`]). It also runs the code of the guides in `docs/guides/clients`
+//! ([`guides`]) and checks the protocol buffers ([`protos`]).
 //!
 //! `.ci/run` runs this command if its tools are installed.
 

@@ -77,15 +77,6 @@ impl Tree {
         tree
     }
 
-    /// Returns the Rust sources without test code. Skips the files of test modules and strips an inline `mod tests`
-    /// from the end of a file.
-    #[cfg(test)]
-    pub(crate) fn sources(&self) -> impl Iterator<Item = (&str, &str)> {
-        let is_test = |path: &str| path.split('/').any(|part| part == "tests" || part == "tests.rs");
-        let sources = self.texts_ending_in(".rs").filter(move |(path, _)| !is_test(path));
-        sources.map(|(path, text)| (path, text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text)))
-    }
-
     fn texts_ending_in(&self, ending: &str) -> impl Iterator<Item = (&str, &str)> {
         let texts = self.texts.iter().map(|(path, text)| (path.as_str(), text.as_str()));
         texts.filter(move |(path, _)| path.ends_with(ending))

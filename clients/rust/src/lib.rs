@@ -119,7 +119,7 @@ pub use fulcrum_types::{
     WriteOutcome,
 };
 
-/// Compiles the examples in `docs/reference/transactions.md` as doctests.
+/// Compiles the examples in `docs/guides/transactions.md` as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/reference/transactions.md")]
+#[doc = include_str!("../../../docs/guides/transactions.md")]
 struct Documents;

@@ -14,7 +14,7 @@
 //! yet: the compiler cannot prove that they are `Send`. For this reason, the closure receives the handle by value, and
 //! must drop it before its future ends.
 //!
-//! Source: `docs/reference/transactions.md`. Not supported: scans in transactions, because they are not validated, and
+//! Source: `docs/guides/transactions.md`. Not supported: scans in transactions, because they are not validated, and
 //! savepoints.
 
 mod answer;

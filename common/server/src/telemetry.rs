@@ -47,7 +47,7 @@ pub enum LogFormat {
 pub struct TelemetryConfig {
     /// The events to log: a level such as `info`, or levels by module, as in `info,fulcrum_router=debug`.
     pub filter: String,
-    /// The format of log lines.
+    /// The format of log lines: `human` or `json`.
     pub format: LogFormat,
     /// The OTLP endpoint for traces (gRPC), for example `http://127.0.0.1:4317`. If unset, no traces are sent.
     pub otlp_endpoint: Option<String>,

@@ -5,8 +5,9 @@
 //! one moment at which all groups were paused. Each transaction commits either entirely before or entirely after that
 //! moment.
 //!
-//! Each replica **pins** a snapshot of its state at the pause, and serves reads of the cut from it. `docs/guides/backup.md`
-//! states what a backup guarantees. `docs/decisions/2026-11-28-backup-cut.md` gives the reasons.
+//! Each replica **pins** a snapshot of its state at the pause, and serves reads of the cut from it.
+//! `docs/guides/backup.md` states what a backup guarantees. `docs/decisions/2026-11-28-backup-cut.md` gives the
+//! reasons.
 
 use crate::entry::LogPosition;
 use crate::operation::Versioned;

@@ -350,7 +350,8 @@ pub struct Decide {
     /// Id of the attempt. The group may never have seen this attempt.
     pub id: TransactionId,
     /// Fingerprint of the transaction, if the sender knows its contents. A sender that knows only the id sends `None`.
-    /// With `None`, the group records an abort only if it is responsible for the decision. See `docs/reference/transactions.md`.
+    /// With `None`, the group records an abort only if it is responsible for the decision. See
+    /// `docs/reference/transactions.md`.
     pub fingerprint: Option<Fingerprint>,
     /// Reason for the abort.
     pub cause: AbortCause,

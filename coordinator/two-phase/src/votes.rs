@@ -1,7 +1,7 @@
 //! The first phase: collects the votes of all participants. The home group votes last.
 //!
-//! `docs/reference/transactions.md` has a table of the votes and their effects. A one-group transaction has no second phase: the
-//! group's vote is the decision.
+//! `docs/reference/transactions.md` has a table of the votes and their effects. A one-group transaction has no second
+//! phase: the group's vote is the decision.
 
 use crate::contract::{Effect, Ended, Observation, Phase, Plan, RequestId};
 use crate::core::{PendingCall, StepResult, Subject, TwoPhase, is_final, keep_reason, unexpected_response};

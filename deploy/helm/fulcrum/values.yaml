@@ -110,7 +110,7 @@ shardNode:
   minReadySeconds: 5
   # -- Memory for data, for example `512MiB`. Empty: a quarter of the memory limit
   memory: ""
-  # -- Further settings in TOML, as in docs/guides/operations.md
+  # -- Further settings in TOML, as in docs/reference/settings.md
   config: ""
   persistence:
     # -- Volume size of each node
@@ -150,7 +150,7 @@ router:
   minReadySeconds: 5
   # -- Memory for requests and responses, for example `256MiB`. Empty: half of the memory limit, from 64 to 256 MiB
   memory: ""
-  # -- Further settings in TOML, as in docs/guides/operations.md
+  # -- Further settings in TOML, as in docs/reference/settings.md
   config: ""
   service:
     # -- Type of the Service for clients
@@ -197,7 +197,7 @@ coordinator:
   minReadySeconds: 5
   # -- Memory for requests and responses, for example `256MiB`. Empty: half of the memory limit, from 64 to 256 MiB
   memory: ""
-  # -- Further settings in TOML, as in docs/guides/operations.md
+  # -- Further settings in TOML, as in docs/reference/settings.md
   config: ""
   service:
     # -- Type of the Service

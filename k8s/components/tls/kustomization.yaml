@@ -1,5 +1,5 @@
 # Encrypts connections with the secret fulcrum-tls (tls.crt, tls.key, ca.crt), which all processes mount.
-# docs/guides/security.md lists what the certificate needs. Add this component to an overlay with
+# docs/reference/security.md lists what the certificate needs. Add this component to an overlay with
 # `components: [../../components/tls]`. The chart renders the same objects with deploy/helm/ci/tls-values.yaml.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-/// Service and name of each span of a put in a `sync` keyspace. docs/guides/observe.md shows them as a tree.
+/// Service and name of each span of a put in a `sync` keyspace. docs/reference/traces.md shows them as a tree.
 pub(super) const OF_A_PUT: [(&str, &str); 11] = [
     ("fulcrum", "fulcrum"),
     ("fulcrum", "fulcrum.v1.Kv/Put"),

@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::panel::{ALL, Dashboard, FOLDER};
-use crate::tidy::Tree;
 use crate::workspace::root;
 
 const RECORDING: &str = "deploy/prometheus/rules/recording.yml";
 const ALERTS: &str = "deploy/prometheus/rules/alerts.yml";
 const RUNBOOKS: &str = "docs/runbooks";
-/// Folders whose code queries metrics but does not register any.
-const CLIENTS: [&str; 3] = ["tests/bench/", "tests/chaos/", "xtask/"];
+/// Lists every metric that a service registers. A test keeps it current.
+const REFERENCE: &str = "docs/reference/metrics.md";
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -31,34 +30,7 @@ fn metrics(text: &str) -> BTreeSet<&str> {
     words.filter(|word| word.starts_with("fulcrum_") || word.contains(":fulcrum_")).collect()
 }
 
-/// Returns a superset of the metric names that the services register. Source files can build names from a prefix
-/// (`"fulcrum_router_{name}"`), so each prefix is combined with the file's other string literals. A check against this
-/// set may accept a name that does not exist, but never rejects a name that exists.
-fn registered(tree: &Tree) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    let services = tree.sources().filter(|(path, _)| !CLIENTS.iter().any(|folder| path.starts_with(folder)));
-    for (path, source) in services {
-        // The files of a folder `metrics` share the prefix in `metrics.rs`.
-        let parent = path.rsplit_once("/metrics/").map(|(crate_src, _)| read(&format!("{crate_src}/metrics.rs")));
-        let source = format!("{source}{}", parent.unwrap_or_default());
-        let (mut literals, mut prefixes) = (BTreeSet::new(), BTreeSet::from([""]));
-        for (at, _) in source.match_indices('"') {
-            let text = &source[at + 1..];
-            let end = text.find(|c: char| !(c.is_ascii_lowercase() || c == '_'));
-            let (name, rest) = text.split_at(end.unwrap_or(text.len()));
-            if rest.starts_with('"') {
-                literals.insert(name);
-            } else if rest.starts_with("{name}\"") {
-                prefixes.insert(name);
-            }
-        }
-        let all = prefixes.iter().flat_map(|prefix| literals.iter().map(move |name| format!("{prefix}{name}")));
-        names.extend(all.filter(|name| name.starts_with("fulcrum_")));
-    }
-    names
-}
-
-fn exists(metric: &str, registered: &BTreeSet<String>, rules: &str) -> bool {
+fn exists(metric: &str, registered: &BTreeSet<&str>, rules: &str) -> bool {
     let of_histogram = ["_bucket", "_sum", "_count"];
     let base = of_histogram.iter().find_map(|end| metric.strip_suffix(end));
     rules.contains(&format!("record: {metric}\n"))
@@ -68,7 +40,8 @@ fn exists(metric: &str, registered: &BTreeSet<String>, rules: &str) -> bool {
 
 #[test]
 fn every_metric_in_dashboards_rules_and_runbooks_exists() {
-    let registered = registered(&Tree::load(root()).unwrap());
+    let reference = read(REFERENCE);
+    let registered = metrics(reference.split_once("-->").unwrap().1);
     let rules = read(RECORDING);
     let mut unknown = Vec::new();
     for path in [files(FOLDER), files(RUNBOOKS), vec![RECORDING.to_owned(), ALERTS.to_owned()]].concat() {

@@ -15,7 +15,8 @@ use crate::workspace::{remove_folder, root};
 
 const PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A test case: an archive or Debian package, with the shell commands from `docs/guides/deploy.md` that install and remove it.
+/// A test case: an archive or Debian package, with the shell commands from `docs/guides/deploy.md` that install and
+/// remove it.
 struct Case<'a> {
     file: &'a Path,
     prefix: &'static str,

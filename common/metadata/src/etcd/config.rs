@@ -17,10 +17,10 @@ pub struct EtcdConfig {
     /// Client URLs of etcd's members. Accepts a list or a comma-separated string.
     #[serde(deserialize_with = "list")]
     pub endpoints: Vec<String>,
-    /// Prefix of every key, for an etcd that is shared with other applications. The keys already begin with the cluster
-    /// id, so several clusters can use the same prefix.
+    /// Prefix of every key, for an etcd that is shared with other applications. The keys of a cluster are
+    /// `PREFIX/fulcrum/CLUSTER/...`, so several clusters can use the same prefix.
     pub prefix: String,
-    /// User name, if etcd requires authentication.
+    /// User name, if etcd requires authentication. The user needs read and write access to the prefix.
     pub user: Option<String>,
     /// Password of the etcd user. Set it through the environment or in a file that other operating system users cannot
     /// read.
@@ -33,10 +33,10 @@ pub struct EtcdConfig {
     pub key_file: Option<PathBuf>,
     /// Name to expect in etcd's certificates, if it differs from the name in the endpoints.
     pub server_name: Option<String>,
-    /// Time limit for a connection attempt to one endpoint. Default: 1 s.
+    /// Time limit for a connection attempt to one endpoint.
     #[serde(with = "duration")]
     pub connect_timeout: Duration,
-    /// Time limit for one call. Default: 2 s. A write that exceeds it has an unknown outcome.
+    /// Time limit for one call. A write that exceeds it has an unknown outcome.
     #[serde(with = "duration")]
     pub request_timeout: Duration,
 }

@@ -15,7 +15,7 @@ pub struct AuthConfig {
     /// tokens.
     pub root_token_file: Option<PathBuf>,
     /// File with the secret that services use to authenticate each other. All services of a cluster need the same
-    /// secret.
+    /// secret. `required` needs this file.
     pub internal_secret_file: Option<PathBuf>,
 }
 

@@ -116,7 +116,7 @@ impl Guard {
         if !self.required && !listen.ip().is_loopback() {
             tracing::warn!(
                 %listen,
-                "any machine that can connect here has all rights; set auth.required (see docs/guides/security-tokens.md)"
+                "any machine that can connect here has all rights; set auth.required (see docs/guides/security.md)"
             );
         }
     }
@@ -145,7 +145,7 @@ impl Guard {
                 known = ?known.revision,
                 found = %table.revision,
                 "the metadata store was restored to an earlier state, so revoked tokens may be valid again; \
-                 check `fulcrum token list` and revoke them again (see docs/guides/security-tokens.md)"
+                 check `fulcrum token list` and revoke them again (see docs/guides/security.md)"
             );
         }
         if news != News::None {
@@ -300,7 +300,7 @@ fn log_unreadable(known: &Known) {
             known = ?known.revision,
             "cannot read the tokens in the metadata store; the last known tokens stay valid, but tokens cannot be \
              created or revoked; restore the metadata key that stores them, or delete that key to revoke all tokens \
-             (see docs/guides/security-tokens.md)"
+             (see docs/guides/security.md)"
         );
     }
 }

@@ -317,12 +317,12 @@ async fn a_token_is_valid_again_after_the_wall_clock_is_corrected() {
 /// The documentation for operators must list every operator action with the right that it needs.
 #[test]
 fn every_operator_action_is_documented() {
-    let page = include_str!("../../../../docs/guides/security-tokens.md");
+    let page = include_str!("../../../../docs/reference/security.md");
     for verb in Verb::ALL {
         let needs = if verb.is_of_one_keyspace() { "`admin` in the keyspace" } else { "`admin` in `*`" };
         let mut rows = page.lines().filter(|line| line.starts_with("| "));
         let row = rows.find(|line| line.contains(&format!("`{}`", verb.name())));
-        let row = row.unwrap_or_else(|| panic!("{} is not in docs/guides/security-tokens.md", verb.name()));
+        let row = row.unwrap_or_else(|| panic!("{} is not in docs/reference/security.md", verb.name()));
         assert!(row.contains(needs), "{}: {row}", verb.name());
     }
 }

@@ -41,12 +41,13 @@ const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 #[serde(default, deny_unknown_fields)]
 pub struct ConnectionsConfig {
     /// Maximum number of concurrent connections to the port. Further ones are closed at once. The limit on open files
-    /// can reduce this number: see [`open_files`].
+    /// can reduce this number.
     pub max: u32,
     /// Interval between HTTP/2 pings to the client.
     #[serde(with = "duration")]
     pub ping_every: Duration,
-    /// Time for the client to answer a ping. Without an answer, the server closes the connection.
+    /// Time for the client to answer a ping. Without an answer, the server closes the connection. It also closes one
+    /// that does not start HTTP/2 within 10 s.
     #[serde(with = "duration")]
     pub pong_within: Duration,
 }

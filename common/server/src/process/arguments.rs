@@ -11,7 +11,7 @@ use std::path::PathBuf;
 const SETTINGS: &str = "\
 Settings are read from the --config file (TOML), the environment and flags. Later sources override earlier ones.
 In the environment, the setting `section.key` is FULCRUM__SECTION__KEY, for example FULCRUM__ETCD__ENDPOINTS.
-Unknown settings are errors. docs/guides/operations.md lists all settings.
+Unknown settings are errors. docs/reference/settings.md lists all settings.
 
 When the process is ready, it prints one line of JSON to standard output. Logs go to standard error.
 SIGTERM or Ctrl-C starts an orderly shutdown. A second signal stops the process immediately.

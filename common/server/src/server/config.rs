@@ -18,16 +18,16 @@ use std::time::Duration;
 pub struct ServerConfig {
     /// Listen address for clients. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// Listen address for Prometheus. `None` disables the endpoint.
+    /// Address of `/metrics`, `/healthz` and `/readyz`. Without it they are not served.
     pub metrics_listen: Option<SocketAddr>,
     /// Allows unencrypted listeners on addresses that other machines can reach.
     pub insecure_listen: bool,
-    /// Deadline of requests that do not set one. Default: 5 s.
+    /// Deadline of requests that do not set one.
     #[serde(with = "duration")]
     pub default_deadline: Duration,
-    /// Maximum number of transactions in flight. Further requests fail as overloaded. Default: 4,000.
+    /// Maximum number of transactions in flight. Further requests fail as overloaded.
     pub transactions_max: u32,
-    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory
+    /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the memory
     /// of the machine or container, from 64 MiB to 256 MiB.
     pub memory: Option<ByteSize>,
     /// Limits and timeouts of client connections.

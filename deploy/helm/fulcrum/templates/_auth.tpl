@@ -1,4 +1,4 @@
-{{/* Tokens and the audit log. See docs/guides/security-tokens.md. */}}
+{{/* Tokens and the audit log. See docs/guides/security.md. */}}
 
 {{- define "fulcrum.checkAuth" -}}
 {{- if and .Values.auth.existingSecret (not .Values.auth.enabled) -}}

@@ -6,9 +6,9 @@
 //! the recorded state.
 //!
 //! **Protocol.** Each transaction has one [`record`] per group, and transaction commands change that record.
-//! `docs/reference/transactions.md` lists all commands and states. A prepare takes all locks of its part or none ([`locks`]), and
-//! stores its writes as [`intents`]. When the commit is known, the intents become values. They get the version of the
-//! prepare.
+//! `docs/reference/transactions.md` lists all commands and states. A prepare takes all locks of its part or none
+//! ([`locks`]), and stores its writes as [`intents`]. When the commit is known, the intents become values. They get the
+//! version of the prepare.
 //!
 //! A command that needs a locked key is *blocked*. A prepare is rejected instead if an older transaction holds the
 //! lock. The state machine records nothing for a blocked command. One age check decides both when a transaction's

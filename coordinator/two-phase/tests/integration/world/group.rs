@@ -1,5 +1,5 @@
-//! A simulated shard group. It runs the commands of `docs/reference/transactions.md` on an in-memory map, without replication.
-//! Where a real group waits for a lock, the simulated group answers `LOCKED` at once.
+//! A simulated shard group. It runs the commands of `docs/reference/transactions.md` on an in-memory map, without
+//! replication. Where a real group waits for a lock, the simulated group answers `LOCKED` at once.
 
 use bytes::Bytes;
 use fulcrum_types::{
