@@ -547,7 +547,7 @@ fn within_limits(operation: &Operation) -> Result<(), RequestError> {
 }
 
 /// Checks an end of a range, which goes to every group. The successor of the longest key is one byte longer.
-fn validate_bound(bound: &[u8]) -> Result<(), LimitError> {
+pub(crate) fn validate_bound(bound: &[u8]) -> Result<(), LimitError> {
     if bound.len() > MAX_KEY_BYTES + 1 { Err(LimitError::KeyTooLong(bound.len())) } else { Ok(()) }
 }
 

@@ -8,7 +8,7 @@
 
 mod merge;
 
-use crate::dispatch::RoutedRequest;
+use crate::dispatch::{RoutedRequest, validate_bound};
 use crate::service::{GROUP_BYTES, KvService, charge_call, unexpected};
 use bytes::Bytes;
 use fulcrum_api::trace::Span;
@@ -65,6 +65,8 @@ impl Scan {
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
         let (start, end) = range(request.start, request.end, &request.prefix)?;
         let start = start.max(resume_at(&request.resume_token)?);
+        // An oversized range can fill the pool by itself. The charge below would then report a retryable error.
+        validate_bound(&start).and(validate_bound(&end))?;
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
         let groups = service.dispatch.table.view().map.groups_of(keyspace.id).count();
         let rows = limit.min(groups as u64 * UNRESERVED_ROWS) as usize;
