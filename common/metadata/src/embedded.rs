@@ -93,8 +93,12 @@ impl EmbeddedMetadata {
     }
 
     /// Simulates an outage until [`Self::resume`]. All calls fail as unreachable, all watches end with an error, and no
-    /// lease expires. A change that is being written to the file still takes effect.
+    /// lease expires. Waits for a change that is being written to the file.
+    ///
+    /// Every watch first reports all earlier changes, so that the services agree on one cluster map. Separate processes
+    /// achieve that by exchanging their copies.
     pub fn stop(&self) {
+        let _no_change = self.inner.writer.lock();
         self.inner.stopped.store(true, Ordering::SeqCst);
         // Wake the watchers, so that they notice the outage and end with an error.
         self.inner.changed.send_modify(|_| {});
@@ -306,9 +310,12 @@ impl Follower {
             self.changed.borrow_and_update();
             let fetched = {
                 let store = self.store.upgrade()?;
-                match store.serving() {
-                    Ok(state) => state.changes(&self.prefix, self.from, WATCH_BATCH),
-                    Err(_) => Err(WatchError::Unavailable(STOPPED.to_owned())),
+                let state = store.state.lock();
+                match state.changes(&self.prefix, self.from, WATCH_BATCH) {
+                    Ok((events, _)) if events.is_empty() && store.stopped.load(Ordering::SeqCst) => {
+                        Err(WatchError::Unavailable(STOPPED.to_owned()))
+                    }
+                    fetched => fetched,
                 }
             };
             match fetched {

@@ -105,9 +105,10 @@ async fn an_outage_ends_calls_and_watches_but_no_leases() {
     let lease = store.grant_lease(Duration::from_secs(10)).await.unwrap();
     let revision = succeeded(store.txn(vec![], vec![leased("/n/1", lease)]).await);
     let before = store.list("").await.unwrap();
-    let mut changes = store.watch("/", revision.next()).await.unwrap();
+    let mut changes = store.watch("/", revision).await.unwrap();
 
     store.stop();
+    assert!(next(&mut changes).await.is_ok(), "a watch must report the changes before the outage");
     assert!(matches!(next(&mut changes).await, Err(WatchError::Unavailable(_))));
     assert!(changes.next().await.is_none(), "a watch must end after an error");
     clock.advance(Duration::from_secs(60));
