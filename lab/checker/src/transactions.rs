@@ -207,6 +207,8 @@ impl TransactionLog {
 #[derive(Clone, Debug, Default)]
 pub struct TransactionHistory {
     transactions: Vec<Transaction>,
+    /// The length of the list that a key held at a version.
+    lengths: BTreeMap<(TransactionKey, Version), usize>,
 }
 
 impl TransactionHistory {
@@ -235,7 +237,18 @@ impl TransactionHistory {
             Some(transaction)
         });
         let as_reads: Vec<_> = as_reads.collect();
-        transactions.into_iter().chain(as_reads).collect()
+        Self { lengths, ..transactions.into_iter().chain(as_reads).collect() }
+    }
+
+    /// Describes a list that clients have seen with two versions. Only one commit creates a list, so commit and reads
+    /// must report the same version.
+    #[must_use]
+    pub fn list_with_two_versions(&self) -> Option<String> {
+        let mut versions = BTreeMap::new();
+        self.lengths.iter().filter(|(_, length)| **length > 0).find_map(|((key, version), length)| {
+            let other = versions.insert((key, length), version)?;
+            Some(format!("the list of {key} with {length} elements had the versions {} and {}", other.0, version.0))
+        })
     }
 
     /// The transactions, sorted by their start time.
@@ -256,7 +269,7 @@ impl FromIterator<Transaction> for TransactionHistory {
     fn from_iter<T: IntoIterator<Item = Transaction>>(iter: T) -> Self {
         let mut transactions: Vec<Transaction> = iter.into_iter().collect();
         transactions.sort_by_key(|t| (t.invoked, t.returned.unwrap_or(u64::MAX), t.client));
-        TransactionHistory { transactions }
+        TransactionHistory { transactions, lengths: BTreeMap::new() }
     }
 }
 

@@ -164,6 +164,9 @@ fn judge(world: &mut World) -> Result<(), RunFailure> {
     if let Some(why) = report.undecided.first() {
         return Err(broken(UNDECIDED, why.clone()));
     }
+    if let Some(reason) = history.list_with_two_versions() {
+        return Err(broken("transactions (versions)", reason));
+    }
     let ledger = Ledger::merge(world.transactions.workload.ledger(), bank);
     let report = bank::check(&ledger);
     if let Some(violation) = report.violations.first() {
