@@ -268,6 +268,12 @@ impl Core {
         unaware > 0 && unaware + departed.count() > self.may_lack()
     }
 
+    /// Whether a write must be durable on this replica before it is acknowledged. With W = 1, a new member could
+    /// otherwise have the only copy. A crash would make this replica forget that member, and its reads miss the write.
+    pub(super) fn needs_own_copy(&self) -> bool {
+        self.options.write_quorum == 1 && !self.knows(self.options.node, self.state.membership.version)
+    }
+
     pub(super) fn is_removed(&self) -> bool {
         !self.state.membership.replicas.contains(&self.options.node) && !self.is_in_sync(self.options.node)
     }

@@ -537,10 +537,13 @@ impl Core {
     /// Answers the requests of a batch that have their quorum under the current configuration.
     fn complete(&mut self, step: &mut Step<'_>, id: u64) {
         let (quorum, me) = (self.write_quorum(), Member::new(self.options.node, self.state.data));
-        let is_fenced = self.is_fenced();
+        let (is_fenced, needs_own_copy) = (self.is_fenced(), self.needs_own_copy());
         let Some(batch) = self.writes.batches.get_mut(&id).filter(|_| !is_fenced) else {
             return;
         };
+        if needs_own_copy && batch.write > self.disk.persisted {
+            return;
+        }
         let has_stored = |member: &&Member| {
             if **member == me { batch.write <= self.disk.persisted } else { batch.is_stored_by(**member) }
         };
