@@ -157,7 +157,10 @@ impl Core {
             // The next report makes the replica discard them.
             return;
         }
-        let floor: VersionVector = self.state.clock.base().iter().map(common).collect();
+        // Reads do not wait for a delete whose tombstone is collected, so the floor may cover only durable writes.
+        // Reports list only such writes. A replica without peers must use its own durable clock.
+        let base = if reports.is_empty() { self.disk.base.clone() } else { self.state.clock.base() };
+        let floor: VersionVector = base.iter().map(common).collect();
         let is_used = |actor| actor == self.last_dot.actor || reports.iter().any(|report| report.actor == actor);
         let wants_era = self.state.awaited >= self.state.era || !self.state.clock.actors().all(is_used);
         if wants_era && self.state.clock.forgotten == self.state.era {
