@@ -22,6 +22,7 @@ use crate::sim::plan::{Plan, Profile};
 use crate::sim::time::{MS, Time};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, GroupId, NodeId, Sibling};
+use std::collections::BTreeSet;
 
 /// A set of the writes of one key. Bit `i` is the write with the number `i`.
 pub type Writes = u128;
@@ -376,7 +377,8 @@ impl Ledger {
             let write = &of.writes[number];
             let repeats = of.select(|other| self.excludes(of.group, write, other, is_final)) & write.attempts;
             let excluded = repeats | write.replaces.surely | of.with_attempts(write.replaces.seen);
-            if let Some(other) = numbers(values & !(1 << number) & excluded).next() {
+            let is_excluded = |other: &usize| repeats & 1 << *other != 0 || !self.is_forgotten(of, write, *other);
+            if let Some(other) = numbers(values & !(1 << number) & excluded).find(is_excluded) {
                 let (one, other) = (of.describe(number), of.describe(other));
                 let reason = format!("a read returned {one} and {other}, which the first repeats or replaces");
                 return Err(("convergence (replaced value returned)", reason));
@@ -418,7 +420,7 @@ impl Ledger {
         for number in numbers(required) {
             let write = &key.writes[number];
             let replaced = write.replaces.surely | (key.with_attempts(write.replaces.seen) & !unchecked);
-            if let Some(old) = numbers(values & replaced).next() {
+            if let Some(old) = numbers(values & replaced).find(|old| !self.is_forgotten(key, write, *old)) {
                 let (old, new) = (key.describe(old), key.describe(number));
                 return Err(format!("a read returned {old}, although {new} replaced it"));
             }
@@ -429,6 +431,33 @@ impl Ledger {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the context of `write` may lack `old`, which it covers only through an earlier write.
+    ///
+    /// That takes two losses of all replicas' data. The first removes `old`, so the context that the earlier write
+    /// returns does not name it. The second removes the earlier write, and an old disk restores `old`.
+    fn is_forgotten(&self, key: &Key, write: &Write, old: usize) -> bool {
+        let has_seen = |one: &Write| key.with_attempts(one.replaces.seen) & 1 << old != 0;
+        let Some(first) = self.total_loss_after(key.group, key.writes[old].began).filter(|_| !has_seen(write)) else {
+            return false;
+        };
+        let earlier = || numbers(write.replaces.possibly).map(|number| &key.writes[number]);
+        earlier().any(|lost| {
+            let is_last = |second: Time| !earlier().any(|one| one.began > second && has_seen(one));
+            lost.replaces.surely & 1 << old != 0
+                && lost.acknowledged.as_ref().is_none_or(|done| done.at > first)
+                && self.total_loss_after(key.group, lost.began.max(first + 1)).is_some_and(is_last)
+        })
+    }
+
+    /// Returns the first time at which N replicas of a group have lost their data since `time`.
+    fn total_loss_after(&self, group: GroupId, time: Time) -> Option<Time> {
+        let mut nodes = BTreeSet::new();
+        self.losses_after(group, time).find_map(|loss| {
+            nodes.insert(loss.node);
+            (nodes.len() >= self.factor as usize).then_some(loss.at)
+        })
     }
 
     /// Returns whether `new` may replace `old` although its client has not seen `old`.
