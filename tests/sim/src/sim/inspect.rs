@@ -5,7 +5,7 @@ use fulcrum_checker::SurvivingLog;
 use fulcrum_checker::convergence::ReplicaState;
 use fulcrum_replication::HardState;
 use fulcrum_shard_node::state_machine::{Limits, StateMachine};
-use fulcrum_shard_node::storage::{GroupStore, LogBase, MemoryDisk, Store, certificates};
+use fulcrum_shard_node::storage::{GroupStore, LogBase, MemoryDisk, Store, certificates, disk_version};
 use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, NodeId, Payload};
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -88,6 +88,11 @@ impl Inspection {
 /// The data could not be read.
 pub fn hard_state(disk: &MemoryDisk, group: GroupId) -> Result<Option<HardState>, Box<dyn Error>> {
     Ok(GroupStore::hard_state(&open(disk), group)?)
+}
+
+/// Returns whether the version on a disk is lower than the `recorded` one.
+pub(super) fn is_older(disk: &MemoryDisk, recorded: u64) -> bool {
+    disk_version(&open(disk)).is_ok_and(|version| version < recorded)
 }
 
 /// Returns whether a disk has an entry, or has already compacted it.

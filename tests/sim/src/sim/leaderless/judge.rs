@@ -8,6 +8,7 @@
 
 use super::clients::{Call, KeyWrite, Wish};
 use super::ledger::Kind;
+use crate::sim::inspect::is_older;
 use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::World;
 use bytes::Bytes;
@@ -27,7 +28,8 @@ pub(in crate::sim) fn finish(world: &mut World) {
     world.leaderless.drops_requests = true;
     // Writes wait up to 20 ms to be coalesced.
     world.run_until(world.now + 25 * MS);
-    let steps = [World::converge, World::continue_sessions, World::overwrite_all, World::delete_all];
+    let steps =
+        [World::converge, World::continue_sessions, World::await_disk_checks, World::overwrite_all, World::delete_all];
     for step in steps {
         step(world, world.now + world.plan.healing);
     }
@@ -50,6 +52,12 @@ impl World {
             self.run_until(self.now + 20 * MS);
         }
         self.wait("convergence", due, World::is_quiet);
+        // Reads can make the values of a counter equal before repair, which starts within 3 s, has delivered the marks.
+        let latest = self.now + 8 * SEC;
+        while self.failure.is_none() && self.now < latest && self.counts_an_increment_twice() {
+            self.run_until(self.now + 20 * MS);
+            self.wait("convergence", due, World::is_quiet);
+        }
         for (group, node) in self.all_replicas() {
             let mut call = Call::new(0, group, Wish::Scan(100, Level::Eventual), 0);
             call.is_final = true;
@@ -64,6 +72,34 @@ impl World {
             let mut statuses = removed.filter_map(|node| self.leaderless_status(plan.group, *node));
             statuses.any(|status| !status.handed_over)
         })
+    }
+
+    /// Returns whether a replica counts two copies of an increment, one of which it must cancel.
+    fn counts_an_increment_twice(&self) -> bool {
+        let ledger = &self.leaderless.ledger;
+        let has_copies = |(group, node): (GroupId, NodeId)| {
+            self.stored_values(group, node).into_iter().flatten().any(|(name, values)| {
+                let key = ledger.keys.iter().position(|key| key.group == group && key.name == name);
+                key.is_some_and(|key| ledger.writes_in(key, &values).is_ok_and(|all| ledger.has_copies(key, all)))
+            })
+        };
+        self.keyspace().conflicts == Conflicts::Counter && self.all_replicas().into_iter().any(has_copies)
+    }
+
+    /// Waits for the nodes that have started on an older disk without the metadata store. Such a node reopens its
+    /// replicas when it reaches the store, so the writes in flight then have an unknown outcome.
+    fn await_disk_checks(&mut self, due: Time) {
+        let has_older_disk = |world: &World, node: NodeId| {
+            let host = &world.hosts[&node];
+            is_older(&host.disk, host.disk_version)
+        };
+        for (_, node) in self.all_replicas() {
+            if self.without_store.is_unchecked(node) && has_older_disk(self, node) {
+                self.wait("progress (an older disk detected)", due, |world| {
+                    !has_older_disk(world, node) && world.is_settled()
+                });
+            }
+        }
     }
 
     fn continue_sessions(&mut self, due: Time) {

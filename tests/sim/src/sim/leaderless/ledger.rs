@@ -387,6 +387,16 @@ impl Ledger {
         self.check_rejected(key)
     }
 
+    /// Returns whether `values` has two attempts of a request that a final read must not both contain.
+    #[must_use]
+    pub fn has_copies(&self, key: usize, values: Writes) -> bool {
+        let of = &self.keys[key];
+        of.writes.iter().enumerate().filter(|(number, _)| values & (1 << *number) != 0).any(|(number, write)| {
+            let mut others = numbers(values & write.attempts & !(1 << number));
+            others.any(|other| self.excludes(of.group, write, &of.writes[other], true))
+        })
+    }
+
     /// Returns whether a read must not contain both of two attempts of a request. Copies of an increment count until a
     /// replica has received the requests of both. A later total can outlive the request of an unacknowledged copy.
     fn excludes(&self, group: GroupId, one: &Write, other: &Write, is_final: bool) -> bool {
