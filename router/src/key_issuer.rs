@@ -60,7 +60,7 @@ impl KeyIssuer {
         &*self.clock
     }
 
-    /// Returns a new client id and its issue time, for a client that opens a session.
+    /// Returns a new client id and its issue time, for `OpenSession`.
     pub(crate) fn for_client(&self) -> (ClientId, u64) {
         (ClientId(random_u64()), self.clock.now().wall_ms)
     }

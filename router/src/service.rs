@@ -180,7 +180,7 @@ pub(crate) fn unexpected(answer: &Answer) -> RequestError {
 
 #[tonic::async_trait]
 impl v1::kv_server::Kv for KvService {
-    /// Every authenticated client may open a session: a client id gives no access by itself.
+    /// Every authenticated client gets a client id, which gives no access by itself.
     async fn open_session(
         &self,
         _: Request<v1::OpenSessionRequest>,

@@ -1,7 +1,7 @@
 //! Responses: the value or outcome of a request, and the receipts that prove it.
 
+use crate::client_id::IdempotencyKeyGuard;
 use crate::error::{Error, UnfinishedWrite};
-use crate::identity::IdempotencyKeyGuard;
 use bytes::Bytes;
 use fulcrum_api::wire::leaderless::siblings_from_wire;
 use fulcrum_api::wire::{Malformed, status, v1};

@@ -4,9 +4,9 @@ use crate::admin::Admin;
 use crate::answer::Outcome;
 use crate::backoff::Backoff;
 use crate::causal::KnownKeyspaces;
+use crate::client_id::{self, CurrentId, IdempotencyKeyGuard, IssuedId};
 use crate::config::Config;
 use crate::error::{Error, UnfinishedWrite};
-use crate::identity::{self, ClientIdentity, CurrentIdentity, IdempotencyKeyGuard};
 use crate::keyspace::Keyspace;
 use crate::pipeline::Pipeline;
 use crate::retry::{FinalError, Retries, RetryDecision};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A client. Clones are cheap and share connections and identity. Works on any tokio runtime, including
+/// A client. Clones are cheap and share connections and the client id. Works on any tokio runtime, including
 /// `current_thread`.
 ///
 /// ```no_run
@@ -46,7 +46,7 @@ pub(crate) struct ClientInner {
     pub(crate) config: Config,
     pub(crate) routers: Arc<Routers>,
     pub(crate) backoff: Backoff,
-    pub(crate) current_identity: CurrentIdentity,
+    pub(crate) current_id: CurrentId,
     pub(crate) keyspaces: KnownKeyspaces,
     pub(crate) smart: Option<SmartRouting>,
 }
@@ -82,11 +82,11 @@ impl Client {
             config,
             routers,
             backoff: Backoff::new(),
-            current_identity: CurrentIdentity::default(),
+            current_id: CurrentId::default(),
             keyspaces: KnownKeyspaces::default(),
             smart,
         };
-        inner.open_session(until).await?;
+        inner.renew_client_id(until).await?;
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -115,8 +115,8 @@ impl Client {
     /// # Errors
     /// [`Error::Unreachable`] if no router answers before the deadline.
     pub async fn time_ms(&self) -> Result<u64, Error> {
-        let identity = self.inner.identity(self.inner.until(None)).await?;
-        Ok(identity.time_ms(identity::now()))
+        let issued = self.inner.client_id(self.inner.until(None)).await?;
+        Ok(issued.time_ms(client_id::now()))
     }
 
     /// Looks up the outcome of a write whose response was lost.
@@ -245,7 +245,7 @@ impl ClientInner {
                 // safe, because nothing was applied and no attempt has an unknown outcome.
                 Err(FinalError::Rejected(RequestError::OutcomeExpired)) if !renewed => {
                     renewed = true;
-                    self.current_identity.retire(key_guard.key.client);
+                    self.current_id.retire(key_guard.key.client);
                 }
                 Err(FinalError::Unknown(reason)) => {
                     let write = UnfinishedWrite {
@@ -263,35 +263,35 @@ impl ClientInner {
 
     /// Returns the next idempotency key. The client id in it is renewed periodically.
     pub(crate) async fn next_key(&self, until: Instant) -> Result<IdempotencyKeyGuard, Error> {
-        Ok(self.identity(until).await?.next())
+        Ok(self.client_id(until).await?.next())
     }
 
     /// Returns the id of a transaction that begins now.
     pub(crate) async fn transaction_id(&self, until: Instant) -> Result<TransactionId, Error> {
-        Ok(self.identity(until).await?.begin(identity::now()))
+        Ok(self.client_id(until).await?.begin(client_id::now()))
     }
 
-    async fn identity(&self, until: Instant) -> Result<Arc<ClientIdentity>, Error> {
-        match self.current_identity.current() {
-            Some(identity) if !identity.aged(identity::now()) => return Ok(identity),
+    async fn client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
+        match self.current_id.current() {
+            Some(issued) if !issued.aged(client_id::now()) => return Ok(issued),
             // Another task is already requesting a new id. Use the old id until the new one arrives.
-            Some(identity) if self.current_identity.opening.try_lock().is_err() => return Ok(identity),
+            Some(issued) if self.current_id.opening.try_lock().is_err() => return Ok(issued),
             _ => {}
         }
-        self.open_session(until).await
+        self.renew_client_id(until).await
     }
 
-    async fn open_session(&self, until: Instant) -> Result<Arc<ClientIdentity>, Error> {
-        let _one_at_a_time = self.current_identity.opening.lock().await;
-        if let Some(identity) = self.current_identity.current()
-            && !identity.aged(identity::now())
+    async fn renew_client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
+        let _one_at_a_time = self.current_id.opening.lock().await;
+        if let Some(issued) = self.current_id.current()
+            && !issued.aged(client_id::now())
         {
-            return Ok(identity);
+            return Ok(issued);
         }
         let answer = self.call_router(v1::OpenSessionRequest {}, until, Retries::new(false)).await?;
-        let identity = ClientIdentity::new(ClientId(answer.client), answer.issued_at_ms);
-        self.current_identity.set(identity.clone());
-        Ok(identity)
+        let issued = IssuedId::new(ClientId(answer.client), answer.issued_at_ms);
+        self.current_id.set(issued.clone());
+        Ok(issued)
     }
 
     /// A connection to a shard-node.

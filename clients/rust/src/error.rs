@@ -1,7 +1,7 @@
 //! Client errors, and what the caller should do about them.
 
 use crate::answer::SiblingsResult;
-use crate::identity::IdempotencyKeyGuard;
+use crate::client_id::IdempotencyKeyGuard;
 use crate::transaction::UnfinishedTransaction;
 use bytes::Bytes;
 use fulcrum_api::wire::Malformed;

@@ -32,7 +32,7 @@
 //!
 //! - `keyspace` and `write` build the request. `causal` adds the context of a write to a leaderless keyspace.
 //! - `client` sends it and retries as the decision table in `retry` says. Writes carry an idempotency key from
-//!   `identity`.
+//!   `client_id`.
 //! - `routers` and `smart` choose the `link` to a server, whose connection `transport` implements.
 //! - `rpc` defines the methods. `calls` has the streams that gets, puts, deletes and transactions share. `pages`
 //!   handles the streams of scans and cuts.
@@ -59,7 +59,7 @@ mod backoff;
 mod calls;
 mod causal;
 mod client;
-mod identity;
+mod client_id;
 mod retry;
 
 mod link;

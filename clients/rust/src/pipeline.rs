@@ -17,8 +17,8 @@ mod runner;
 use crate::answer::{GetResult, SiblingsResult, WriteResult};
 use crate::causal::check_ordered;
 use crate::client::Client;
+use crate::client_id::IdempotencyKeyGuard;
 use crate::error::{Error, UnfinishedWrite};
-use crate::identity::IdempotencyKeyGuard;
 use crate::keyspace::RequestOptions;
 use crate::retry::FinalError;
 use crate::write::Guess;
@@ -147,7 +147,7 @@ enum Subject {
     /// The key of a get.
     Get(Bytes),
     Write {
-        /// The write's identity for an outcome lookup. It is boxed to save memory, because thousands of requests can be
+        /// Identifies the write for an outcome lookup. It is boxed to save memory, because thousands of requests can be
         /// pending at once.
         write: Box<UnfinishedWrite>,
         is_put: bool,

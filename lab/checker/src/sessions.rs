@@ -8,8 +8,8 @@
 //! - *monotonic writes*, *writes follow reads*: within a group, a write has a greater log position than everything that
 //!   the client wrote or read before.
 //! - *lost history*: a write, or a read at level `session` or `linearizable`, is never answered from a log that lacks
-//!   entries which the session has seen. After the error `HISTORY_LOST`, the workload must start a new session with
-//!   another client id.
+//!   entries which the session has seen. After the error `HISTORY_LOST`, the workload must start a new session,
+//!   which the history records as another client.
 
 use crate::history::{History, Operation, Seen};
 use crate::removals::Removals;

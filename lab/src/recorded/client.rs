@@ -1,7 +1,7 @@
 //! A client that sends one request at a time, and records it for the checkers and for measurements.
 //!
 //! The client uses a session. If an `async` failover loses writes that the session has seen, the client gets
-//! `HistoryLost` and starts a new session. The new session has its own client id in the history.
+//! `HistoryLost` and starts a new session. The history records the new session as another client.
 
 use super::{Failures, LoadContext, between, now};
 use bytes::Bytes;

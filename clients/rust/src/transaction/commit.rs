@@ -117,7 +117,7 @@ impl ClientInner {
             // For a commit with writes, `OutcomeExpired` does not prove that nothing was applied. The transaction may
             // have committed, and its record may have expired since.
             Err(FinalError::Rejected(error @ RequestError::OutcomeExpired)) if writes > 0 => {
-                self.current_identity.retire(client);
+                self.current_id.retire(client);
                 return Err(CommitSendError::Unknown(error.to_string()));
             }
             Err(final_error) => return Err(CommitSendError::Rejected(final_error.into())),

@@ -61,7 +61,7 @@ impl AttemptController {
             return Err(self.gave_up(error));
         }
         if error == RequestError::OutcomeExpired {
-            client.inner.current_identity.retire(self.last.client);
+            client.inner.current_id.retire(self.last.client);
         }
         self.refuse(&error);
         tokio::time::sleep(pause).await;

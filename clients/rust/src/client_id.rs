@@ -29,7 +29,7 @@ pub(crate) fn now() -> Mono {
 
 /// A client id and the sequence numbers issued under it.
 #[derive(Debug)]
-pub(crate) struct ClientIdentity {
+pub(crate) struct IssuedId {
     client: ClientId,
     issued_at_ms: u64,
     opened: Mono,
@@ -42,7 +42,7 @@ struct Numbers {
     unfinished: BTreeSet<Sequence>,
 }
 
-impl ClientIdentity {
+impl IssuedId {
     pub(crate) fn new(client: ClientId, issued_at_ms: u64) -> Arc<Self> {
         Arc::new(Self { client, issued_at_ms, opened: now(), numbers: Mutex::default() })
     }
@@ -59,12 +59,12 @@ impl ClientIdentity {
         let low_water = numbers.unfinished.first().copied().unwrap_or(sequence);
         IdempotencyKeyGuard {
             key: IdempotencyKey { client: self.client, sequence, issued_at_ms: self.issued_at_ms, low_water },
-            identity: self.clone(),
+            issued: self.clone(),
         }
     }
 }
 
-impl ClientIdentity {
+impl IssuedId {
     /// Returns the id of a transaction that begins now.
     pub(crate) fn begin(&self, now: Mono) -> TransactionId {
         let mut numbers = self.numbers.lock();
@@ -85,12 +85,12 @@ impl ClientIdentity {
 #[derive(Debug)]
 pub(crate) struct IdempotencyKeyGuard {
     pub(crate) key: IdempotencyKey,
-    identity: Arc<ClientIdentity>,
+    issued: Arc<IssuedId>,
 }
 
 impl Drop for IdempotencyKeyGuard {
     fn drop(&mut self) {
-        let mut numbers = self.identity.numbers.lock();
+        let mut numbers = self.issued.numbers.lock();
         numbers.unfinished.remove(&self.key.sequence);
     }
 }
@@ -100,31 +100,31 @@ impl IdempotencyKeyGuard {
     /// mark, so that a group reports a write that it may have forgotten as expired.
     pub(crate) fn elsewhere(mut key: IdempotencyKey) -> Self {
         key.low_water = key.sequence;
-        IdempotencyKeyGuard { identity: ClientIdentity::new(key.client, key.issued_at_ms), key }
+        IdempotencyKeyGuard { issued: IssuedId::new(key.client, key.issued_at_ms), key }
     }
 }
 
 /// The current client id. `None` until the client has connected.
 #[derive(Debug, Default)]
-pub(crate) struct CurrentIdentity {
-    current: Mutex<Option<Arc<ClientIdentity>>>,
+pub(crate) struct CurrentId {
+    current: Mutex<Option<Arc<IssuedId>>>,
     /// Held while a new id is requested, so that only one request runs at a time.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
 
-impl CurrentIdentity {
-    pub(crate) fn current(&self) -> Option<Arc<ClientIdentity>> {
+impl CurrentId {
+    pub(crate) fn current(&self) -> Option<Arc<IssuedId>> {
         self.current.lock().clone()
     }
 
-    pub(crate) fn set(&self, identity: Arc<ClientIdentity>) {
-        *self.current.lock() = Some(identity);
+    pub(crate) fn set(&self, issued: Arc<IssuedId>) {
+        *self.current.lock() = Some(issued);
     }
 
     /// Discards a client id that the groups rejected as too old. Does nothing if that id has already been replaced.
     pub(crate) fn retire(&self, client: ClientId) {
         let mut current = self.current.lock();
-        current.take_if(|identity| identity.client == client);
+        current.take_if(|issued| issued.client == client);
     }
 }
 
@@ -134,48 +134,48 @@ mod tests {
 
     #[test]
     fn the_low_water_mark_is_the_lowest_unfinished_number() {
-        let identity = ClientIdentity::new(ClientId(7), 100);
-        let first = identity.next();
-        let second = identity.next();
+        let issued = IssuedId::new(ClientId(7), 100);
+        let first = issued.next();
+        let second = issued.next();
         assert_eq!(first.key.low_water, Sequence(1));
         assert_eq!(second.key.low_water, Sequence(1));
         drop(first);
-        let third = identity.next();
+        let third = issued.next();
         assert_eq!((third.key.sequence, third.key.low_water), (Sequence(3), Sequence(2)));
         drop(second);
         drop(third);
-        let fourth = identity.next();
+        let fourth = issued.next();
         assert_eq!((fourth.key.sequence, fourth.key.low_water), (Sequence(4), Sequence(4)));
     }
 
     #[test]
     fn retire_discards_only_the_given_id() {
-        let current_identity = CurrentIdentity::default();
-        let old = ClientIdentity::new(ClientId(1), 100);
-        current_identity.set(ClientIdentity::new(ClientId(2), 200));
-        current_identity.retire(old.client);
-        assert!(current_identity.current().is_some());
-        current_identity.set(old.clone());
-        current_identity.retire(old.client);
-        assert!(current_identity.current().is_none());
+        let current_id = CurrentId::default();
+        let old = IssuedId::new(ClientId(1), 100);
+        current_id.set(IssuedId::new(ClientId(2), 200));
+        current_id.retire(old.client);
+        assert!(current_id.current().is_some());
+        current_id.set(old.clone());
+        current_id.retire(old.client);
+        assert!(current_id.current().is_none());
     }
 
     #[test]
     fn a_transaction_id_contains_server_time_and_the_next_sequence_number() {
-        let identity = ClientIdentity::new(ClientId(7), 100);
-        let key_guard = identity.next();
-        let begun = identity.begin(identity.opened + Duration::from_millis(20));
+        let issued = IssuedId::new(ClientId(7), 100);
+        let key_guard = issued.next();
+        let begun = issued.begin(issued.opened + Duration::from_millis(20));
         assert_eq!(begun.to_string(), "120-7-2");
         drop(key_guard);
-        let next = identity.next().key;
+        let next = issued.next().key;
         assert_eq!((next.sequence, next.low_water), (Sequence(3), Sequence(3)));
-        assert!(begun < identity.begin(identity.opened + Duration::from_millis(20)));
+        assert!(begun < issued.begin(issued.opened + Duration::from_millis(20)));
     }
 
     #[test]
     fn an_id_must_be_renewed_after_60_s() {
-        let identity = ClientIdentity::new(ClientId(1), 100);
-        assert!(!identity.aged(identity.opened + RENEW_AFTER));
-        assert!(identity.aged(identity.opened + RENEW_AFTER + Duration::from_secs(1)));
+        let issued = IssuedId::new(ClientId(1), 100);
+        assert!(!issued.aged(issued.opened + RENEW_AFTER));
+        assert!(issued.aged(issued.opened + RENEW_AFTER + Duration::from_secs(1)));
     }
 }
