@@ -533,8 +533,8 @@ fn within_limits(operation: &Operation) -> Result<(), RequestError> {
         Operation::Write(requests) => validate_writes(requests.iter().flat_map(|request| &request.ops))?,
         Operation::Read(read) => match &read.query {
             Query::Get { keys, .. } => validate_keys(keys)?,
-            Query::Scan { start, end, .. } | Query::Current { start, end, .. } => {
-                validate_bound(start).and(validate_bound(end))?;
+            Query::Scan(scan) | Query::Current(scan) => {
+                validate_bound(&scan.range.start).and(validate_bound(&scan.range.end))?;
             }
             Query::Changes(query) => match &query.selection {
                 Selection::Key(bound) | Selection::Prefix(bound) => validate_bound(bound)?,

@@ -15,7 +15,7 @@ use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::ReadConsistency;
-use fulcrum_types::{Answer, Answered, GroupId, MapVersion, Query, RequestError};
+use fulcrum_types::{Answer, Answered, GroupId, KeyRange, MapVersion, Query, RequestError, ScanQuery};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use merge::{Merge, Page, Read, Row};
@@ -168,12 +168,11 @@ impl Scan {
     }
 
     fn request(&self, keyspace: Arc<Keyspace>, read: &Read) -> RoutedRequest {
-        let query = Query::Scan {
-            start: read.start.clone(),
-            end: self.end.clone(),
-            limit: read.limit,
-            max_bytes: read.max_bytes,
-        };
+        let query = Query::Scan(ScanQuery::new(
+            KeyRange::new(read.start.clone(), self.end.clone()),
+            read.limit,
+            read.max_bytes,
+        ));
         RoutedRequest {
             keyspace,
             group: read.group,

@@ -7,7 +7,7 @@
 use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, Reader, RecordIter, StorageError};
 use bytes::Bytes;
 use fulcrum_api::Clock;
-use fulcrum_types::{GroupId, Mono};
+use fulcrum_types::{Direction, GroupId, Mono};
 use parking_lot::Mutex;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -189,8 +189,8 @@ impl<B: Backend> Reader for Watched<B> {
         self.backend.get(space, key)
     }
 
-    fn records<'a>(&'a self, space: storage::Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        self.backend.records(space, start, end)
+    fn walk<'a>(&'a self, space: storage::Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        self.backend.walk(space, start, end, direction)
     }
 }
 

@@ -6,7 +6,8 @@
 
 use crate::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use bytes::Bytes;
-use fulcrum_types::{Condition, RequestError, SLOTS, Slot, WriteOp};
+use fulcrum_types::{Condition, KeyRange, RequestError, SLOTS, Slot, WriteOp};
+use std::ops::Range;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -131,27 +132,41 @@ impl Partitioning {
     /// Returns the part of `key` that determines its slot.
     #[must_use]
     pub fn partition_key(self, key: &[u8]) -> &[u8] {
-        match self {
-            Partitioning::HashTag => hash_tag(key).unwrap_or(key),
-            Partitioning::Delimiter(delimiter) => match key.iter().position(|b| *b == delimiter) {
-                Some(at) if at > 0 => &key[..at],
-                _ => key,
-            },
+        self.find(key).map_or(key, |part| &key[part])
+    }
+
+    /// Returns the shortest prefix of `key` that contains its whole partition key. All keys with this prefix are in one
+    /// slot. Returns `None` if the whole key is the partition key.
+    #[must_use]
+    pub fn partition_prefix(self, key: &[u8]) -> Option<&[u8]> {
+        self.find(key).map(|part| &key[..=part.end])
+    }
+
+    /// Returns the position of the partition key, if `}` or the delimiter ends it.
+    fn find(self, key: &[u8]) -> Option<Range<usize>> {
+        let position = |from: usize, byte: u8| Some(from + key[from..].iter().position(|b| *b == byte)?);
+        if let Partitioning::Delimiter(delimiter) = self {
+            return position(0, delimiter).filter(|at| *at > 0).map(|at| 0..at);
+        }
+        let mut from = 0;
+        loop {
+            let start = position(from, b'{')? + 1;
+            let end = position(start, b'}')?;
+            if end > start {
+                return Some(start..end);
+            }
+            from = end + 1;
         }
     }
 }
 
-fn hash_tag(key: &[u8]) -> Option<&[u8]> {
-    let mut rest = key;
-    loop {
-        let open = rest.iter().position(|b| *b == b'{')?;
-        rest = &rest[open + 1..];
-        let close = rest.iter().position(|b| *b == b'}')?;
-        if close > 0 {
-            return Some(&rest[..close]);
-        }
-        rest = &rest[close + 1..];
-    }
+/// Returns the slot of all keys of a range, if they share one partition key. That holds for a single key, and within a
+/// prefix that contains a whole partition key, such as `order/{1001}/`.
+#[must_use]
+pub fn slot_of_range(range: &KeyRange, partitioning: Partitioning) -> Option<Slot> {
+    let partition = partitioning.partition_prefix(&range.start);
+    let partition = partition.map_or_else(|| KeyRange::key(&range.start), KeyRange::prefix);
+    (!range.end.is_empty() && range.end <= partition.end).then(|| slot_of(&range.start, partitioning))
 }
 
 /// Returns the slot of `key`.
@@ -234,6 +249,19 @@ mod tests {
         assert_eq!(slot_of(b"cart:{u7}", tag), slot_of(b"{u7}:orders", tag));
         let delimiter = Partitioning::Delimiter(b':');
         assert_eq!(slot_of(b"u7:cart", delimiter), slot_of(b"u7:orders", delimiter));
+    }
+
+    #[test]
+    fn a_range_has_a_slot_only_within_one_partition_key() {
+        let (tag, slash) = (Partitioning::HashTag, Partitioning::Delimiter(b'/'));
+        let of_prefix = |prefix: &str, partitioning| slot_of_range(&KeyRange::prefix(prefix.as_bytes()), partitioning);
+        let slot = Some(slot_of(b"7", tag));
+        assert_eq!(["a/{7}", "a/{7}/b", "{}{7}{8"].map(|prefix| of_prefix(prefix, tag)), [slot; 3]);
+        assert_eq!(["", "7", "a/{7", "a/{}"].map(|prefix| of_prefix(prefix, tag)), [None; 4]);
+        assert_eq!(["7/", "7/a/", "7", "/7/"].map(|prefix| of_prefix(prefix, slash)), [slot, slot, None, None]);
+        let up_to = |end: &'static str| slot_of_range(&KeyRange::new("{7}a", end), tag);
+        assert_eq!(["{7}b", "{7~", "{8}", ""].map(up_to), [slot, slot, None, None]);
+        assert_eq!(slot_of_range(&KeyRange::key(b"7"), tag), slot);
     }
 
     /// Pins the slots of some keys. If the hash ever changed, keys that are already stored would no longer be found.

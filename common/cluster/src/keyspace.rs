@@ -7,12 +7,12 @@ mod scale;
 pub use alter::Alteration;
 pub use scale::{PlannedMove, Scale, Scaling};
 
-use crate::key::{Partitioning, slot_of};
+use crate::key::{Partitioning, slot_of, slot_of_range};
 use crate::limits::MAX_TXN_OPS;
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
 use crate::map::SlotTable;
 use fulcrum_types::codec::millis;
-use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, Level, Mode, Slot};
+use fulcrum_types::{Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, Mode, Slot};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use thiserror::Error;
@@ -412,6 +412,12 @@ impl Keyspace {
     #[must_use]
     pub fn slot_of(&self, key: &[u8]) -> Slot {
         slot_of(key, self.options.partitioning())
+    }
+
+    /// Returns the slot of all keys of a range, if they share one partition key.
+    #[must_use]
+    pub fn slot_of_range(&self, range: &KeyRange) -> Option<Slot> {
+        slot_of_range(range, self.options.partitioning())
     }
 
     /// Returns the group of a key.

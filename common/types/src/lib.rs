@@ -12,6 +12,7 @@
 //! - [`data_size`] - amount of data in a replica.
 //! - [`traffic`] - request rates and hot slots.
 //! - [`operation`], [`transaction`] and [`error`]: requests to a group, and why they fail.
+//! - [`range`] - ranges of keys, and the direction of a scan.
 //! - [`receipt`] and [`session`]: the proof in a response, and the token that a client carries.
 //! - [`watch`] - watch requests and their responses.
 //! - [`slots`] and [`slot_move`]: sets of slots, and how they move between groups.
@@ -32,6 +33,7 @@ pub mod entry;
 pub mod error;
 pub mod mode;
 pub mod operation;
+pub mod range;
 pub mod receipt;
 pub mod right;
 pub mod session;
@@ -56,8 +58,9 @@ pub use ids::*;
 pub use mode::{Conflicts, Feature, Fsync, Level, Mode};
 pub use operation::{
     Answer, Answered, ChangesQuery, Condition, GroupRequest, IdempotencyKey, Mutation, Operation, Query, ReadRequest,
-    RecordedOutcome, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
+    RecordedOutcome, ScanQuery, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
 };
+pub use range::{Direction, KeyRange};
 pub use receipt::{QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use right::Right;
 pub use session::SessionToken;

@@ -6,6 +6,7 @@ use crate::entry::LogPosition;
 use crate::error::RequestError;
 use crate::ids::{ClientId, GroupId, KeyspaceId, MapVersion, Sequence, Slot};
 use crate::mode::Level;
+use crate::range::{Direction, KeyRange};
 use crate::receipt::Receipt;
 use crate::slot_move::{MoveAnswer, MoveOperation, OwnershipChange};
 use crate::slots::SlotSet;
@@ -306,31 +307,13 @@ pub enum Query {
         /// [`RequestError::Locked`].
         coalesced: bool,
     },
-    /// Keys in order, from `start` (inclusive) to `end` (exclusive).
-    Scan {
-        /// First key.
-        start: Bytes,
-        /// End of the range, exclusive. Empty means no end.
-        end: Bytes,
-        /// Maximum number of rows.
-        limit: u32,
-        /// Approximate limit in bytes. A larger row is returned only if its key is `start`.
-        max_bytes: u32,
-    },
+    /// The keys of a range, in order. A row above the byte limit is returned only if the range begins at its key.
+    Scan(ScanQuery),
     /// Like [`Query::Scan`], but returns the exact state as of one log entry. A watch loads its initial state with this
     /// query and continues from the next entry, so it receives no change twice. The query waits until the group has
     /// resolved the committed transactions in the range. If a page has no rows, its `next` is the last key that it
     /// covers, followed by a zero byte.
-    Current {
-        /// First key.
-        start: Bytes,
-        /// End of the range, exclusive. Empty means no end.
-        end: Bytes,
-        /// Maximum number of rows.
-        limit: u32,
-        /// Approximate limit in bytes.
-        max_bytes: u32,
-    },
+    Current(ScanQuery),
     /// Changes made by applied log entries.
     Changes(ChangesQuery),
 }
@@ -340,6 +323,35 @@ impl Query {
     #[must_use]
     pub fn get(keys: Vec<Bytes>) -> Self {
         Query::Get { keys, coalesced: false }
+    }
+}
+
+/// Requests one page of the rows of a range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanQuery {
+    /// The keys to read.
+    pub range: KeyRange,
+    /// The order of the rows.
+    pub direction: Direction,
+    /// Whether the rows have empty values. Versions, expiries and causal contexts remain.
+    pub keys_only: bool,
+    /// Maximum number of rows.
+    pub limit: u32,
+    /// Approximate limit in bytes.
+    pub max_bytes: u32,
+}
+
+impl ScanQuery {
+    /// Reads keys and values in ascending order.
+    #[must_use]
+    pub fn new(range: KeyRange, limit: u32, max_bytes: u32) -> Self {
+        Self { range, direction: Direction::Forward, keys_only: false, limit, max_bytes }
+    }
+
+    /// Whether no possible key of the range comes before `key`, in the direction of the scan.
+    #[must_use]
+    pub fn begins_at(&self, key: &[u8]) -> bool {
+        self.range.covered(self.direction, Some(&self.direction.before(key))).is_empty()
     }
 }
 
@@ -480,20 +492,20 @@ pub enum Answer {
     Values(Vec<Option<Versioned>>),
     /// For [`Query::Scan`] and [`Query::Current`].
     Rows {
-        /// In key order.
+        /// In the direction of the scan.
         rows: Vec<(Bytes, Versioned)>,
-        /// The first key that the page does not cover, or `None` if it covers the whole range. It is above the scan's
-        /// start. A replica limits its work for one page, so even a page without rows can have more after it.
+        /// The [boundary](crate::range) at which the page ends, or `None` if it covers the whole range. A replica
+        /// limits its work for one page, so even a page without rows can have more after it.
         next: Option<Bytes>,
     },
     /// For [`Query::Get`] in a `leaderless` group: the siblings of each key.
     Objects(Vec<Siblings>),
     /// For [`Query::Scan`] in a `leaderless` group.
     ObjectRows {
-        /// In key order.
+        /// In the direction of the scan.
         rows: Vec<(Bytes, Siblings)>,
-        /// The first key that the page does not cover, or `None` if it covers the whole range. It is above the scan's
-        /// start. A replica limits its work for one page, so even a page without rows can have more after it.
+        /// The [boundary](crate::range) at which the page ends, or `None` if it covers the whole range. A replica
+        /// limits its work for one page, so even a page without rows can have more after it.
         next: Option<Bytes>,
     },
     /// For [`Query::Changes`].

@@ -10,6 +10,7 @@ pub use frontier::WatchFrontier;
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, MapVersion, Slot};
 use crate::operation::{Version, Versioned};
+use crate::range::KeyRange;
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use bytes::Bytes;
@@ -31,6 +32,16 @@ pub enum Selection {
 }
 
 impl Selection {
+    /// The range of the selected keys.
+    #[must_use]
+    pub fn range(&self) -> KeyRange {
+        match self {
+            Selection::All => KeyRange::default(),
+            Selection::Prefix(prefix) => KeyRange::prefix(prefix),
+            Selection::Key(key) => KeyRange::key(key),
+        }
+    }
+
     /// Whether the selection contains the key.
     #[must_use]
     pub fn matches(&self, key: &[u8]) -> bool {

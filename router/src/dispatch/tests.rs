@@ -6,7 +6,9 @@ use fulcrum_api::SystemClock;
 use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
-use fulcrum_types::{Condition, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, WriteOp};
+use fulcrum_types::{
+    Condition, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, ScanQuery, WriteOp,
+};
 
 pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
@@ -55,8 +57,7 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
     let write_request = |op| WriteRequest::new(None, vec![op]);
     let reading = |keys| Operation::Read(ReadRequest::new(Level::Linearizable, Query::get(keys)));
     let scanning = |start, end| {
-        let query =
-            Query::Scan { start: vec![b'k'; start].into(), end: vec![b'l'; end].into(), limit: 1, max_bytes: 1 };
+        let query = Query::Scan(ScanQuery::new(KeyRange::new(vec![b'k'; start], vec![b'l'; end]), 1, 1));
         Operation::Read(ReadRequest::new(Level::Linearizable, query))
     };
     let too_many_bytes = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 1;

@@ -25,8 +25,8 @@ use crate::service::unexpected;
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_types::{
-    Answer, Cursor, Level, LogPosition, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet,
-    Versioned,
+    Answer, Cursor, KeyRange, Level, LogPosition, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, ScanQuery,
+    Selection, SlotSet, Versioned,
 };
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl GroupWatcher<'_> {
         let (start, end) = range(self.selection, sent_through, stop);
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
         let level = if self.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
-        let query = Query::Current { start, end, limit: PAGE_ROWS, max_bytes: PAGE_BYTES };
+        let query = Query::Current(ScanQuery::new(KeyRange::new(start, end), PAGE_ROWS, PAGE_BYTES));
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
         let answered = match self.ask(read).await {

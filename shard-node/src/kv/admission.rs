@@ -116,8 +116,8 @@ impl KeyValueService {
     fn check_query(&self, node: &NodeContext, query: &mut Query) -> Result<(), RequestError> {
         match query {
             Query::Get { keys, .. } => self.check_keys(node, keys)?,
-            Query::Scan { limit, max_bytes, .. } | Query::Current { limit, max_bytes, .. } => {
-                (*limit, *max_bytes) = scan_bounds(*limit, *max_bytes);
+            Query::Scan(scan) | Query::Current(scan) => {
+                (scan.limit, scan.max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
             }
             Query::Changes(step) => {
                 if let Selection::Key(key) = &step.selection {

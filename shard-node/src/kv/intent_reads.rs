@@ -30,9 +30,9 @@ use crate::context::NodeContext;
 use crate::event::{CallId, RequestId};
 use crate::kv::state_machine::Intent;
 use crate::log::ReplicaFault;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Level, Now, Query, RequestError, TransactionAnswer, TransactionId,
+    AbortCause, Answer, Answered, Level, Now, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId,
     TransactionOperation, TransactionState, Verdict, Versioned,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,10 +83,9 @@ impl KeyValueService {
                 | ReadKind::Transactional(TransactionRead::Observe { keys, .. }),
                 _,
             ) => self.intents_on(node, keys)?,
-            (
-                ReadKind::Query(Query::Scan { start, end, .. } | Query::Current { start, end, .. }),
-                Answer::Rows { rows, next },
-            ) => self.intents_in(node, start, end, rows, next)?,
+            (ReadKind::Query(Query::Scan(scan) | Query::Current(scan)), Answer::Rows { rows, next }) => {
+                self.intents_in(node, scan, rows, next)?
+            }
             _ => Vec::new(),
         };
         found.retain(|(_, intent)| intent.becomes.version.0 <= seen);
@@ -109,16 +108,15 @@ impl KeyValueService {
     fn intents_in(
         &self,
         node: &NodeContext,
-        start: &Bytes,
-        end: &Bytes,
+        scan: &ScanQuery,
         rows: &mut Vec<(Bytes, Versioned)>,
         next: &mut Option<Bytes>,
     ) -> Result<Vec<(Spot, Intent)>, ReplicaFault> {
-        let end = next.as_ref().unwrap_or(end);
-        let found = self.machine.intents_between(&node.io.store, start, end, INTENTS_PER_SCAN)?;
+        let (direction, covered) = (scan.direction, scan.range.covered(scan.direction, next.as_ref()));
+        let found = self.machine.intents_between(&node.io.store, &covered, direction, INTENTS_PER_SCAN)?;
         if let Some((last, _)) = found.get(INTENTS_PER_SCAN - 1) {
-            rows.retain(|(key, _)| key <= last);
-            *next = Some(next_key(last));
+            rows.retain(|(key, _)| direction.compare(key, last).is_le());
+            *next = Some(direction.after(last));
         }
         let spot = |(key, intent)| (Spot::Row(key), intent);
         Ok(found.into_iter().map(spot).collect())
@@ -276,7 +274,7 @@ impl KeyValueService {
         let saw_all = found.len() < INTENTS_PER_SCAN;
         let committed = |intent: &Intent| known.get(&intent.id) == Some(&Verdict::Commit(intent.fingerprint));
         let mut committed = found.into_iter().filter(|(_, intent)| committed(intent)).peekable();
-        if committed.peek().is_some() && matches!(evaluated.read.kind, ReadKind::Query(Query::Current { .. })) {
+        if committed.peek().is_some() && matches!(evaluated.read.kind, ReadKind::Query(Query::Current(_))) {
             let committed = committed.map(|(_, intent)| intent.id).collect();
             evaluated.read.past_intents = saw_all;
             self.wait_until_resolved(evaluated.id, evaluated.read, committed);
@@ -299,11 +297,9 @@ impl KeyValueService {
                 }
             }
             Ok(Answer::Rows { rows, next }) => {
-                let limit = match &evaluated.read.kind {
-                    ReadKind::Query(Query::Scan { limit, .. }) => *limit as usize,
-                    _ => usize::MAX,
-                };
-                merge_rows(rows, next, limit, committed);
+                if let ReadKind::Query(Query::Scan(scan)) = &evaluated.read.kind {
+                    merge_rows(rows, next, scan, committed);
+                }
             }
             _ => {}
         }
@@ -334,25 +330,19 @@ impl KeyValueService {
 fn merge_rows(
     rows: &mut Vec<(Bytes, Versioned)>,
     next: &mut Option<Bytes>,
-    limit: usize,
+    scan: &ScanQuery,
     committed: impl Iterator<Item = (Spot, Intent)>,
 ) {
     let mut merged: BTreeMap<Bytes, Versioned> = std::mem::take(rows).into_iter().collect();
     for (spot, intent) in committed {
         let Spot::Row(key) = spot else { continue };
         match intent.becomes.value {
+            Some(value) if scan.keys_only => merged.insert(key, Versioned { value: Bytes::new(), ..value }),
             Some(value) => merged.insert(key, value),
             None => merged.remove(&key),
         };
     }
-    *next = merged.keys().nth(limit).cloned().or(next.take());
-    *rows = merged.into_iter().take(limit).collect();
-}
-
-/// The smallest key that is greater than this one.
-fn next_key(key: &Bytes) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
+    let mut merged = scan.direction.order(merged.into_iter());
+    *rows = merged.by_ref().take(scan.limit as usize).collect();
+    *next = merged.next().map(|(key, _)| scan.direction.before(&key)).or(next.take());
 }

@@ -144,7 +144,7 @@ impl KeyValueService {
             ReadKind::Outcome(_, slot) | ReadKind::Transactional(TransactionRead::LookUp(_, Some(slot))) => {
                 machine.serves(*slot)
             }
-            ReadKind::Query(Query::Scan { .. } | Query::Current { .. }) => {
+            ReadKind::Query(Query::Scan(_) | Query::Current(_)) => {
                 machine.served_slots().is_none_or(|served| wanted.is_subset(&served))
             }
             ReadKind::Query(Query::Changes(ChangesQuery { after: None, selection: Selection::Key(key), .. }))

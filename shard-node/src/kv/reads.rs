@@ -220,24 +220,15 @@ impl KeyValueService {
             }
             ReadKind::Query(Query::Get { keys, .. }) => self.get(node, keys)?,
             ReadKind::Query(Query::Changes(query)) => self.changes(node, query)?,
-            ReadKind::Query(
-                Query::Scan { start, end, limit, max_bytes } | Query::Current { start, end, limit, max_bytes },
-            ) => {
-                let found = self.machine.scan(
-                    &node.io.store,
-                    start,
-                    end,
-                    *limit as usize,
-                    *max_bytes as usize,
-                    self.scanned_slots(read).as_ref(),
-                )?;
+            ReadKind::Query(Query::Scan(scan) | Query::Current(scan)) => {
+                let found = self.machine.scan(&node.io.store, scan, self.scanned_slots(read).as_ref())?;
                 let (mut rows, mut next) = (found.rows, found.next);
                 // The router asks many groups at once. It gets a large row only by asking for it.
-                if let (ReadKind::Query(Query::Scan { .. }), [(key, row)]) = (&read.kind, &rows[..])
-                    && key != start
-                    && key.len() + row.value.len() > *max_bytes as usize
+                if let (ReadKind::Query(Query::Scan(_)), [(key, row)]) = (&read.kind, &rows[..])
+                    && key.len() + row.value.len() > scan.max_bytes as usize
+                    && !scan.begins_at(key)
                 {
-                    next = rows.pop().map(|(key, _)| key);
+                    next = rows.pop().map(|(key, _)| scan.direction.before(&key));
                 }
                 Ok(Answer::Rows { rows, next })
             }

@@ -217,12 +217,12 @@ impl LeaderlessService {
                 validate_keys(keys)?;
                 RequestKind::Get(keys.iter().map(|key| (self.keyspace.slot_of(key), key.len())).collect())
             }
-            Query::Scan { limit, max_bytes, .. } => {
-                (*limit, *max_bytes) = scan_bounds(*limit, *max_bytes);
+            Query::Scan(scan) => {
+                (scan.limit, scan.max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
                 let slots = request.slots.get_or_insert_with(|| Box::new(self.mapped_slots));
                 RequestKind::Scan(slots.clone())
             }
-            Query::Current { .. } | Query::Changes(_) => return Err(self.has_no_log()),
+            Query::Current(_) | Query::Changes(_) => return Err(self.has_no_log()),
         };
         self.check_read_slots(node, &kind)?;
         Ok(kind)

@@ -12,7 +12,7 @@ use crate::storage::{
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
-use fulcrum_types::{GroupId, Slot};
+use fulcrum_types::{Direction, GroupId, Slot};
 
 /// Smaller records do not count towards [`Records::loaded_bytes`].
 const LARGE_RECORD_BYTES: usize = 16 * 1024;
@@ -68,12 +68,13 @@ impl Records {
         table: Table,
         start: &[u8],
         end: &[u8],
+        direction: Direction,
     ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
         let end = match end {
             [] => state_range(self.group, self.generation, kind_of(table)).1,
             end => self.key(table, end.max(start)),
         };
-        let records = store.records(Space::State, &self.key(table, start), &end);
+        let records = store.walk(Space::State, &self.key(table, start), &end, direction);
         records.map(|record| record.map(|record| Record { key: record.key.slice(STATE_PREFIX..), ..record }))
     }
 
@@ -140,9 +141,16 @@ impl leaderless::Store for Tables<'_> {
         found.map_err(|error| unreadable(&mut self.error, error))
     }
 
-    fn scan(&mut self, table: Table, start: &[u8], end: &[u8], visit: Visitor<'_>) -> Result<(), Fault> {
+    fn scan(
+        &mut self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+        visit: Visitor<'_>,
+    ) -> Result<(), Fault> {
         let mut overhead = 0;
-        for record in self.records.range(self.store, table, start, end) {
+        for record in self.records.range(self.store, table, start, end, direction) {
             let record = record.map_err(|error| unreadable(&mut self.error, error))?;
             // The core limits the number of deleted records in a step. The overhead of the previous key counts as such
             // records before this key, so that the core always advances.

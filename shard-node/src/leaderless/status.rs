@@ -8,7 +8,7 @@ use crate::storage::{Record, StorageError, Store};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Table};
 use fulcrum_replication::{PeerStatus, Status};
-use fulcrum_types::{DataSize, Epoch, Index, LogPosition, Mode, Now, Role};
+use fulcrum_types::{DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
 
 impl LeaderlessService {
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
@@ -89,7 +89,7 @@ impl LeaderlessService {
     /// Reads all records of a table.
     pub(crate) fn table(&self, store: &Store, table: Table) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         let live = |record: Record| Some((record.key, record.value?));
-        let records = self.records.range(store, table, &[], &[]);
+        let records = self.records.range(store, table, &[], &[], Direction::Forward);
         records.filter_map(|record| record.map(live).transpose()).collect()
     }
 }

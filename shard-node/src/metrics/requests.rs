@@ -22,7 +22,7 @@ impl RequestLabels {
         let (level, operation) = match &request.operation {
             Operation::Read(read) => match read.query {
                 Query::Get { .. } => (read.level.name(), "get"),
-                Query::Scan { .. } | Query::Current { .. } => (read.level.name(), "scan"),
+                Query::Scan(_) | Query::Current(_) => (read.level.name(), "scan"),
                 Query::Changes(_) => (read.level.name(), "changes"),
             },
             Operation::Write(_) => ("none", "write"),

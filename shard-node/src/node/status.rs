@@ -11,7 +11,9 @@ use bytes::Bytes;
 use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
-use fulcrum_types::{BootId, GroupId, Index, MapVersion, Mono, NodeId, Now, Participant, TransactionId, Verdict};
+use fulcrum_types::{
+    BootId, Direction, GroupId, Index, KeyRange, MapVersion, Mono, NodeId, Now, Participant, TransactionId, Verdict,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The status of a node.
@@ -146,7 +148,7 @@ impl Node {
             return Ok(None);
         };
         let machine = service.machine();
-        let intents = machine.intents_between(&self.context.io.store, &[], &[], 1)?;
+        let intents = machine.intents_between(&self.context.io.store, &KeyRange::default(), Direction::Forward, 1)?;
         Ok(Some(Unfinished {
             prepared: machine.prepared().map(|(id, held)| (id, held.home)).collect(),
             unresolved: machine.unresolved().map(|(id, _)| id).collect(),

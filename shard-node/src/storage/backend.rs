@@ -4,7 +4,7 @@ use super::batch::Batch;
 use super::error::StorageError;
 use super::reclaim::Discarded;
 use bytes::Bytes;
-use fulcrum_types::GroupId;
+use fulcrum_types::{Direction, GroupId};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +80,7 @@ pub type Notifier = Arc<dyn Fn(BatchDone) + Send + Sync>;
 /// Records in key order.
 pub type RangeIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
 
-/// Records in key order, including deleted ones.
+/// Records in the direction of a walk, including deleted ones.
 pub type RecordIter<'a> = Box<dyn Iterator<Item = Result<Record, StorageError>> + 'a>;
 
 /// Reading this many bytes is one unit of work, like reading a small record.
@@ -122,11 +122,18 @@ pub trait Reader {
     /// Returns the value of a key.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Like [`Reader::range`], but also returns the deleted records that it passes, so that the caller can limit its
-    /// work. The deleted records differ between replicas, so they must not affect replicated state.
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a>;
+    /// Returns the records from `start` (inclusive) to `end` (exclusive) in a direction. An empty `end` means no end.
+    ///
+    /// It also returns the deleted records that it passes, so that the caller can limit its work. The deleted records
+    /// differ between replicas, so they must not affect replicated state.
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a>;
 
-    /// Returns the records from `start` (inclusive) to `end` (exclusive), in key order. An empty `end` means no end.
+    /// A forward [`Reader::walk`].
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        self.walk(space, start, end, Direction::Forward)
+    }
+
+    /// Like [`Reader::records`], without the deleted records.
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
         let live = |record: Record| Some((record.key, record.value?));
         Box::new(self.records(space, start, end).filter_map(move |record| record.map(live).transpose()))

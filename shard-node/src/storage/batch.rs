@@ -5,7 +5,7 @@ use super::backend::{Reader, Record, RecordIter, Space};
 use super::changes::{Changes, group_of};
 use super::error::StorageError;
 use bytes::Bytes;
-use fulcrum_types::GroupId;
+use fulcrum_types::{Direction, GroupId};
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 
@@ -151,22 +151,29 @@ impl Batch {
     }
 
     /// Returns the changes of a range. An empty `end` means no end.
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> Range<'a> {
+    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> Range<'a> {
         // `BTreeMap::range` panics if the end lies before the start. Treat such a range as empty.
         let end = if end.is_empty() { end } else { end.max(start) };
         let last = if end.is_empty() { u64::MAX } else { group_of(end) };
         let parts = self.spaces[space as usize].by_start.range(group_of(start)..=last);
         let (start, end) = (start.to_vec(), end.to_vec());
-        Box::new(parts.flat_map(move |(group, part)| part.range(*group, &start, &end)))
+        Box::new(direction.order(parts.flat_map(move |(group, part)| part.range(*group, &start, &end))))
     }
 
     /// Returns the records of `below` with this batch's changes applied.
-    fn over<'a>(&'a self, space: Space, start: &[u8], end: &[u8], below: RecordIter<'a>) -> RecordIter<'a> {
-        let mut changes = self.range(space, start, end).peekable();
+    fn over<'a>(
+        &'a self,
+        space: Space,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+        below: RecordIter<'a>,
+    ) -> RecordIter<'a> {
+        let mut changes = self.range(space, start, end, direction).peekable();
         if changes.peek().is_none() {
             return below;
         }
-        Box::new(Merge { changes, below: below.peekable() })
+        Box::new(Merge { changes, below: below.peekable(), direction })
     }
 }
 
@@ -191,8 +198,10 @@ pub(super) fn records_through<'a, R: Reader + ?Sized>(
     space: Space,
     start: &[u8],
     end: &[u8],
+    direction: Direction,
 ) -> RecordIter<'a> {
-    batches.rfold(below.records(space, start, end), |records, batch| batch.over(space, start, end, records))
+    let below = below.walk(space, start, end, direction);
+    batches.rfold(below, |records, batch| batch.over(space, start, end, direction, records))
 }
 
 type Range<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;
@@ -200,6 +209,7 @@ type Range<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;
 struct Merge<'a> {
     changes: Peekable<Range<'a>>,
     below: Peekable<RecordIter<'a>>,
+    direction: Direction,
 }
 
 impl Iterator for Merge<'_> {
@@ -209,7 +219,8 @@ impl Iterator for Merge<'_> {
         let Some((changed, _)) = self.changes.peek() else {
             return self.below.next();
         };
-        let overhead = match self.below.next_if(|below| below.as_ref().map_or(true, |below| below.key <= changed)) {
+        let is_due = |below: &Record| self.direction.compare(&below.key, changed).is_le();
+        let overhead = match self.below.next_if(|below| below.as_ref().map_or(true, is_due)) {
             Some(Ok(replaced)) if replaced.key == changed => replaced.work() - 1,
             Some(earlier) => return Some(earlier),
             None => 0,

@@ -207,7 +207,7 @@ impl Changes {
         group: u64,
         start: &[u8],
         end: &[u8],
-    ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
+    ) -> impl DoubleEndedIterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
         let within = |bound: &[u8]| (!bound.is_empty() && group_of(bound) == group).then(|| Key::new(bound));
         let lower = within(start).map_or(Bound::Unbounded, Bound::Included);
         let upper = within(end).map_or(Bound::Unbounded, Bound::Excluded);

@@ -16,7 +16,7 @@ use super::error::StorageError;
 use super::reclaim::Discarded;
 use super::writer::{Job, Writer};
 use bytes::Bytes;
-use fulcrum_types::GroupId;
+use fulcrum_types::{Direction, GroupId};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -151,8 +151,8 @@ impl Reader for DiskBackend {
         get_through(self.layers(), &*self.engine, space, key)
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        records_through(self.layers(), &*self.engine, space, start, end)
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        records_through(self.layers(), &*self.engine, space, start, end, direction)
     }
 }
 
@@ -168,7 +168,7 @@ impl Reader for DiskSnapshot {
         get_through(self.layers.iter(), &self.tables, space, key)
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        records_through(self.layers.iter(), &self.tables, space, start, end)
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        records_through(self.layers.iter(), &self.tables, space, start, end, direction)
     }
 }

@@ -12,6 +12,7 @@ use super::pace::Urgency;
 use crate::disk::DiskSpace;
 use bytes::Bytes;
 use fulcrum_server::open_files;
+use fulcrum_types::Direction;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::CompressionPolicy;
 use lsm_tree::merge::Merger;
@@ -197,7 +198,13 @@ impl Engine {
     }
 
     /// Merges runs of tables. The tree's own iterator hides tombstones, so one of its steps can take any time.
-    fn records_of<'a>(&'a self, runs: Vec<Vec<Table>>, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+    fn records_of<'a>(
+        &'a self,
+        runs: Vec<Vec<Table>>,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+    ) -> RecordIter<'a> {
         let (lower, upper) = bounds(start, end);
         let range = (lower.map(Slice::from), upper.map(Slice::from));
         let read_run = |run: Vec<Table>| {
@@ -210,20 +217,23 @@ impl Engine {
             })
         };
         let runs = runs.into_iter().filter(|run| !run.is_empty());
-        // The versions of a key arrive newest first.
-        let mut versions = Merger::new(runs.map(read_run).collect()).peekable();
+        // The versions of a key arrive newest first, or oldest first in reverse.
+        let mut versions = direction.order(Merger::new(runs.map(read_run).collect())).peekable();
         let mut next = move || {
-            let Some(newest) = versions.next().transpose()? else {
+            let Some(mut newest) = versions.next().transpose()? else {
                 return Ok(None);
             };
-            let (key, mut overhead) = (&newest.key.user_key, 0);
-            while let Some(older) =
-                versions.next_if(|next| next.as_ref().map_or(true, |next| next.key.user_key == *key))
+            let (key, mut overhead) = (Bytes::copy_from_slice(&newest.key.user_key), 0);
+            while let Some(other) =
+                versions.next_if(|next| next.as_ref().map_or(true, |next| next.key.user_key[..] == key[..]))
             {
-                overhead += older?.value.len() / BYTES_PER_WORK;
+                let older = match direction {
+                    Direction::Forward => other?,
+                    Direction::Reverse => std::mem::replace(&mut newest, other?),
+                };
+                overhead += older.value.len() / BYTES_PER_WORK;
             }
             let value = (!newest.is_tombstone()).then(|| Bytes::copy_from_slice(&newest.value));
-            let key = Bytes::copy_from_slice(key);
             Ok(Some(Record { key, value, overhead }))
         };
         Box::new(std::iter::from_fn(move || next().map_err(|error: lsm_tree::Error| self.failure(&error)).transpose()))
@@ -259,8 +269,8 @@ impl Reader for Engine {
         self.get_at(space, key, SeqNo::MAX)
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        self.records_of(self.runs(space, start, end), start, end)
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        self.records_of(self.runs(space, start, end), start, end, direction)
     }
 }
 
@@ -276,9 +286,9 @@ impl Reader for PinnedTables {
         self.engine.get_at(space, key, *self.at)
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         let runs = self.runs[space as usize].iter().map(|run| overlapping(run, start, end));
-        self.engine.records_of(runs.collect(), start, end)
+        self.engine.records_of(runs.collect(), start, end, direction)
     }
 }
 

@@ -7,6 +7,7 @@
 use super::backend::{Record, RecordIter};
 use super::error::StorageError;
 use bytes::Bytes;
+use fulcrum_types::{Direction, KeyRange};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -32,16 +33,22 @@ impl Gaps {
         before.filter(|(_, end)| key < &end[..])
     }
 
-    /// Returns the start of the gap that contains `key`, and the end of the last gap that adjoins it.
-    fn around(&self, key: &[u8]) -> Option<(Bytes, Bytes)> {
-        let (start, mut end) = self.containing(key)?;
-        for (next, next_end) in self.ends.range::<Bytes, _>((Excluded(start), Unbounded)) {
-            if next != end {
+    /// Returns the boundary at which a walk enters the gap that contains `key`, and the one at which it leaves the last
+    /// gap that adjoins it.
+    fn around(&self, key: &[u8], direction: Direction) -> Option<(Bytes, Bytes)> {
+        let (start, end) = self.containing(key)?;
+        let (entry, mut exit, further) = match direction {
+            Direction::Forward => (start, end, (Excluded(start), Unbounded)),
+            Direction::Reverse => (end, start, (Unbounded, Excluded(start))),
+        };
+        for (start, end) in direction.order(self.ends.range::<Bytes, _>(further)) {
+            let (near, far) = if direction == Direction::Forward { (start, end) } else { (end, start) };
+            if near != exit {
                 break;
             }
-            end = next_end;
+            exit = far;
         }
-        Some((start.clone(), end.clone()))
+        Some((entry.clone(), exit.clone()))
     }
 
     /// Removes the gap that contains `key`.
@@ -57,7 +64,9 @@ impl Gaps {
         }
     }
 
-    fn insert(&mut self, start: Bytes, end: Bytes) {
+    /// Adds the gap between two boundaries.
+    fn insert(&mut self, from: Bytes, to: Bytes) {
+        let (start, end) = if from < to { (from, to) } else { (to, from) };
         if self.bytes > BYTES_MAX {
             // Most of the old gaps cover records that merges have dropped. Walks find the others again.
             *self = Self::default();
@@ -71,43 +80,45 @@ impl Gaps {
     }
 }
 
-/// Records in key order. Dead records have no value. The walk returns only one dead record of adjoining gaps.
+/// The records of a range. Dead records have no value. The walk returns only one dead record of adjoining gaps.
 pub(super) struct Walk<'a, F> {
     gaps: &'a RefCell<Gaps>,
-    /// Returns the records from a key on. A record must stay dead until its key is put again.
+    range: KeyRange,
+    direction: Direction,
+    /// Returns the records of a part of the range. A record must stay dead until its key is put again.
     seek: F,
     records: RecordIter<'a>,
-    /// The key from which all records were dead, and the work of reading them.
+    /// The boundary since which all records were dead, and the work of reading them.
     run: Option<(Bytes, usize)>,
 }
 
-impl<'a, F: Fn(&[u8]) -> RecordIter<'a>> Walk<'a, F> {
-    pub(super) fn new(gaps: &'a RefCell<Gaps>, start: &[u8], seek: F) -> Self {
-        Self { gaps, records: seek(start), seek, run: None }
+impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
+    pub(super) fn new(gaps: &'a RefCell<Gaps>, range: KeyRange, direction: Direction, seek: F) -> Self {
+        Self { gaps, records: seek(&range), range, direction, seek, run: None }
     }
 
     fn pass_dead(&mut self, record: &Record) {
-        let (key, mut gaps) = (&record.key, self.gaps.borrow_mut());
-        let (from, work) = self.run.take().unwrap_or_else(|| (key.clone(), 0));
-        self.run = Some(match gaps.around(key) {
-            Some((start, end)) => {
-                if from < start {
-                    gaps.insert(from, start);
+        let (key, direction, mut gaps) = (&record.key, self.direction, self.gaps.borrow_mut());
+        let (from, work) = self.run.take().unwrap_or_else(|| (direction.before(key), 0));
+        self.run = Some(match gaps.around(key, direction) {
+            Some((entry, exit)) => {
+                if direction.compare(&from, &entry).is_lt() {
+                    gaps.insert(from, entry);
                 }
-                self.records = (self.seek)(&end);
-                (end, 0)
+                self.records = (self.seek)(&self.range.rest(direction, exit.clone()));
+                (exit, 0)
             }
             None if work + record.work() >= GAP_WORK => {
-                let end = Bytes::from([key, &[0][..]].concat());
-                gaps.insert(from, end.clone());
-                (end, 0)
+                let to = direction.after(key);
+                gaps.insert(from, to.clone());
+                (to, 0)
             }
             None => (from, work + record.work()),
         });
     }
 }
 
-impl<'a, F: Fn(&[u8]) -> RecordIter<'a>> Iterator for Walk<'a, F> {
+impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Iterator for Walk<'a, F> {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {

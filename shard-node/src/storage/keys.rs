@@ -1,6 +1,7 @@
 //! Keys of all records in the spaces. Numbers are big-endian, so that they sort in numeric order.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use fulcrum_types::range::after_prefix;
 use fulcrum_types::{Epoch, GroupId, Index};
 
 /// Generation of a group's state. A snapshot is installed under a new generation next to the current state. One small
@@ -109,7 +110,7 @@ pub fn state_key(group: GroupId, generation: Generation, kind: StateKind, key: &
 #[must_use]
 pub fn state_range(group: GroupId, generation: Generation, kind: StateKind) -> (Bytes, Bytes) {
     let start = state_key(group, generation, kind, &[]);
-    let end = successor(&start);
+    let end = after_prefix(&start);
     (start, end)
 }
 
@@ -119,26 +120,14 @@ pub(super) fn generation_range(group: GroupId, generation: Generation) -> (Bytes
     start.put_u64(group.0);
     start.put_u32(generation.0);
     let start = start.freeze();
-    let end = successor(&start);
+    let end = after_prefix(&start);
     (start, end)
-}
-
-/// Returns the first key after all keys with this prefix. An empty result means that there is none.
-pub(super) fn successor(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            break;
-        }
-    }
-    Bytes::from(end)
 }
 
 /// Returns the key range of a group. It is valid in every space, because all keys begin with the group id.
 pub(super) fn group_range(group: GroupId) -> (Bytes, Bytes) {
     let start = Bytes::copy_from_slice(&group.0.to_be_bytes());
-    let end = successor(&start);
+    let end = after_prefix(&start);
     (start, end)
 }
 

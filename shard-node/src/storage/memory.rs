@@ -9,7 +9,7 @@ use super::batch::Batch;
 use super::error::StorageError;
 use super::log::record_of;
 use bytes::Bytes;
-use fulcrum_types::{GroupId, Index};
+use fulcrum_types::{Direction, GroupId, Index, KeyRange};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -244,9 +244,9 @@ impl Reader for MemoryBackend {
         Ok(self.disk.lock().spaces[space as usize].get(key).cloned())
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         let map = self.disk.lock().spaces[space as usize].clone();
-        Box::new(MapRange::new(map, start, end))
+        Box::new(MapRange::new(map, start, end, direction))
     }
 }
 
@@ -297,8 +297,8 @@ impl Reader for MemorySnapshot {
         Ok(self.spaces[space as usize].get(key).cloned())
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        Box::new(MapRange::new(self.spaces[space as usize].clone(), start, end))
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        Box::new(MapRange::new(self.spaces[space as usize].clone(), start, end, direction))
     }
 }
 
@@ -306,29 +306,30 @@ impl Reader for MemorySnapshot {
 /// borrows the map.
 struct MapRange {
     map: Arc<Map>,
-    from: Bound<Bytes>,
-    end: Bytes,
+    /// The keys after `piece`.
+    rest: KeyRange,
+    direction: Direction,
     piece: VecDeque<(Bytes, Bytes)>,
 }
 
 impl MapRange {
     const PIECE: usize = 64;
 
-    fn new(map: Arc<Map>, start: &[u8], end: &[u8]) -> Self {
-        let from = Bound::Included(Bytes::copy_from_slice(start));
-        let end = Bytes::copy_from_slice(if end.is_empty() { end } else { end.max(start) });
-        MapRange { map, from, end, piece: VecDeque::new() }
+    fn new(map: Arc<Map>, start: &[u8], end: &[u8], direction: Direction) -> Self {
+        let rest = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        MapRange { map, rest, direction, piece: VecDeque::new() }
     }
 
     fn refill(&mut self) {
-        let end = if self.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&self.end) };
-        if matches!((&self.from, &end), (Bound::Excluded(a), Bound::Excluded(b)) if a >= *b) {
+        if self.rest.is_empty() {
             return;
         }
-        let range = self.map.range::<Bytes, _>((self.from.as_ref(), end)).take(Self::PIECE);
-        self.piece.extend(range.map(|(k, v)| (k.clone(), v.clone())));
+        let KeyRange { start, end } = &self.rest;
+        let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
+        let range = self.map.range::<Bytes, _>((Bound::Included(start), end));
+        self.piece.extend(self.direction.order(range).take(Self::PIECE).map(|(k, v)| (k.clone(), v.clone())));
         if let Some((last, _)) = self.piece.back() {
-            self.from = Bound::Excluded(last.clone());
+            self.rest = self.rest.rest(self.direction, self.direction.after(last));
         }
     }
 }

@@ -6,7 +6,7 @@ use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::reclaim::Discarded;
 use bytes::Bytes;
-use fulcrum_types::GroupId;
+use fulcrum_types::{Direction, GroupId, KeyRange};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::iter::once;
@@ -112,12 +112,12 @@ impl Store {
         }
     }
 
-    /// Like [`Reader::records`] of the state, but treats the records that `is_hidden` selects as deleted. The store
+    /// Like [`Reader::walk`] over the state, but treats the records that `is_hidden` selects as deleted. The store
     /// remembers where they are, so a hidden record must stay hidden until its key is put again.
     pub fn visible<'a>(
         &'a self,
-        start: &[u8],
-        end: &'a [u8],
+        range: KeyRange,
+        direction: Direction,
         is_hidden: impl Fn(&Bytes) -> bool + Copy + 'a,
     ) -> RecordIter<'a> {
         let hide = move |mut record: Record| {
@@ -125,14 +125,15 @@ impl Store {
             record.overhead += hidden.map_or(0, |value| value.len() / BYTES_PER_WORK);
             record
         };
-        Box::new(Walk::new(&self.hidden, start, move |from: &[u8]| -> RecordIter<'a> {
-            Box::new(self.all_records(Space::State, from, end).map(move |record| record.map(hide)))
+        Box::new(Walk::new(&self.hidden, range, direction, move |rest: &KeyRange| -> RecordIter<'a> {
+            let records = self.all_records(Space::State, &rest.start, &rest.end, direction);
+            Box::new(records.map(move |record| record.map(hide)))
         }))
     }
 
-    fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+    fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         let flying = self.in_flight.as_ref().map(|(_, batch)| &**batch);
-        let records = records_through(once(&self.open).chain(flying), &*self.backend, space, start, end);
+        let records = records_through(once(&self.open).chain(flying), &*self.backend, space, start, end, direction);
         self.count(SEEK_WORK);
         Box::new(records.inspect(|record| self.count(record.as_ref().map_or(0, Record::work))))
     }
@@ -339,12 +340,13 @@ impl Reader for Store {
         Ok(value)
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         if space != Space::State {
-            return self.all_records(space, start, end);
+            return self.all_records(space, start, end, direction);
         }
-        let end = end.to_vec();
-        Box::new(Walk::new(&self.deleted, start, move |from: &[u8]| self.all_records(space, from, &end)))
+        let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        let seek = move |rest: &KeyRange| self.all_records(space, &rest.start, &rest.end, direction);
+        Box::new(Walk::new(&self.deleted, range, direction, seek))
     }
 }
 
@@ -360,7 +362,7 @@ impl Reader for StoreSnapshot {
         get_through(once(&self.open).chain(self.in_flight.as_deref()), &*self.backend, space, key)
     }
 
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        records_through(once(&self.open).chain(self.in_flight.as_deref()), &*self.backend, space, start, end)
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        records_through(once(&self.open).chain(self.in_flight.as_deref()), &*self.backend, space, start, end, direction)
     }
 }

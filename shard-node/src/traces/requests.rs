@@ -324,7 +324,7 @@ fn name(operation: &Operation) -> &'static str {
     match operation {
         Operation::Read(read) => match read.query {
             Query::Get { .. } => "read",
-            Query::Scan { .. } | Query::Current { .. } => "scan",
+            Query::Scan(_) | Query::Current(_) => "scan",
             Query::Changes(_) => "watch",
         },
         Operation::Write(_) => "write",

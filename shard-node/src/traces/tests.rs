@@ -5,7 +5,8 @@ use fulcrum_api::trace::{Recorder, Sink};
 use fulcrum_replication::ordered::HeartbeatClocks;
 use fulcrum_replication::{Header, Message};
 use fulcrum_types::{
-    Entry, Epoch, KeyspaceId, Level, LogPosition, MapVersion, Operation, Payload, Query, ReadRequest, ReplicatedTime,
+    Entry, Epoch, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Operation, Payload, Query, ReadRequest,
+    ReplicatedTime, ScanQuery,
 };
 use parking_lot::Mutex;
 
@@ -106,7 +107,7 @@ fn a_read_that_waits_beyond_its_iteration_records_the_wait() {
     // A process can install only one recorder. This is the only test that needs one.
     trace::install(Recorder::new(Kept, 0.0)).unwrap();
     let mut traces = Traces::default();
-    let scan = Query::Scan { start: Default::default(), end: Default::default(), limit: 1, max_bytes: 1 };
+    let scan = Query::Scan(ScanQuery::new(KeyRange::default(), 1, 1));
     let [at_once, later] = [(RequestId(1), context(71)), (RequestId(2), context(72))];
     traces.iteration_begins();
     traces.taken(at_once.0, &read(Query::get(Vec::new())), at_once.1, Mono(1), Mono(2));

@@ -254,9 +254,7 @@ impl Shape {
         let (keys, page_bytes, page_rows) = match operation {
             Operation::Read(read) => match &read.query {
                 Query::Get { keys, .. } => (keys.len(), 0, 0),
-                Query::Scan { limit, max_bytes, .. } | Query::Current { limit, max_bytes, .. } => {
-                    page(*limit, *max_bytes)
-                }
+                Query::Scan(scan) | Query::Current(scan) => page(scan.limit, scan.max_bytes),
                 // Most polls of a watch wait long and find nothing, so they must not reserve a page.
                 Query::Changes(_) => (1, 0, 0),
             },

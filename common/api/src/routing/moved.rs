@@ -47,7 +47,7 @@ fn read_has_moved(read: &ReadRequest, key_left: impl Fn(&Bytes) -> bool, owned: 
     let expected = read.slots.as_deref();
     match &read.query {
         Query::Get { keys, .. } => keys.iter().any(key_left),
-        Query::Scan { .. } | Query::Current { .. } => expected.is_some_and(|slots| !slots.is_subset(&owned())),
+        Query::Scan(_) | Query::Current(_) => expected.is_some_and(|slots| !slots.is_subset(&owned())),
         Query::Changes(changes) => changes.after.is_none() && expected.is_some_and(|slots| *slots != owned()),
     }
 }
@@ -63,7 +63,9 @@ mod tests {
     use super::*;
     use fulcrum_cluster::keyspace::KeyspaceOptions;
     use fulcrum_cluster::map::{ClusterId, NodeInfo};
-    use fulcrum_types::{AbortCause, Decide, Level, Mode, Mutation, NodeId, TransactionId, WriteOp, WriteRequest};
+    use fulcrum_types::{
+        AbortCause, Decide, KeyRange, Level, Mode, Mutation, NodeId, ScanQuery, TransactionId, WriteOp, WriteRequest,
+    };
 
     #[test]
     fn only_operations_with_a_slot_of_another_group_have_moved() {
@@ -81,7 +83,7 @@ mod tests {
                 home_slot,
             }))
         };
-        let scan = Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 1, max_bytes: 1 };
+        let scan = Query::Scan(ScanQuery::new(KeyRange::default(), 1, 1));
         for operation in [
             Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec!["a".into()]))),
             Operation::Read(ReadRequest {

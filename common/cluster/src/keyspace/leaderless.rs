@@ -135,8 +135,8 @@ impl Keyspace {
         let options = &self.options;
         match read.query {
             _ if options.mode.is_ordered() => self.reject_if(read.quorum != 0, Feature::Quorums),
-            Query::Current { .. } | Query::Changes(_) => Err(needs_order(Feature::Watches)),
-            Query::Get { .. } | Query::Scan { .. } => {
+            Query::Current(_) | Query::Changes(_) => Err(needs_order(Feature::Watches)),
+            Query::Get { .. } | Query::Scan(_) => {
                 options.check_quorum("read_quorum", read.quorum, options.read_quorum_at(read.level))
             }
         }

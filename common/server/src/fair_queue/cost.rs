@@ -25,7 +25,7 @@ pub(super) fn request_cost(operation: &Operation) -> Option<(u64, bool)> {
     let (cost, is_write) = match operation {
         Operation::Read(read) => match &read.query {
             Query::Get { keys, .. } => (keys.len() as u64, false),
-            Query::Scan { .. } | Query::Current { .. } => (SCAN, false),
+            Query::Scan(_) | Query::Current(_) => (SCAN, false),
             Query::Changes(_) => return None,
         },
         Operation::Write(requests) => {

@@ -2,7 +2,7 @@
 
 use super::*;
 use bytes::Bytes;
-use fulcrum_types::{Level, Mutation, Query, ReadRequest, WriteOp, WriteRequest};
+use fulcrum_types::{KeyRange, Level, Mutation, Query, ReadRequest, ScanQuery, WriteOp, WriteRequest};
 
 const FLOOD: KeyspaceId = KeyspaceId(1);
 const QUIET: KeyspaceId = KeyspaceId(2);
@@ -31,7 +31,7 @@ fn floods() -> [(Operation, u64); 6] {
         (puts(1, 1 << 20), 0),
         (read(Query::get(vec![Bytes::new(); 256])), 0),
         (read(Query::get(vec![Bytes::new()])), 512),
-        (read(Query::Scan { start, end, limit, max_bytes }), 256),
+        (read(Query::Scan(ScanQuery::new(KeyRange::new(start, end), limit, max_bytes))), 256),
     ]
 }
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, ConfigVersion, Conflicts, DataId, Epoch, GroupConfiguration, GroupId, Level, Member, Mono, NodeId,
-    QuorumReceipt, ReadRequest, RequestError, Slot, StalenessBasis, WriteId, WriteRequest,
+    Answer, ConfigVersion, Conflicts, DataId, Direction, Epoch, GroupConfiguration, GroupId, Level, Member, Mono,
+    NodeId, QuorumReceipt, ReadRequest, RequestError, Slot, StalenessBasis, WriteId, WriteRequest,
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -144,12 +144,19 @@ pub trait Store {
     /// The store cannot read.
     fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault>;
 
-    /// Visits the records from `start` (inclusive) to `end` (exclusive) in order. An empty `end` means no end.
+    /// Visits the records from `start` (inclusive) to `end` (exclusive) in a direction. An empty `end` means no end.
     /// It may also visit deleted records, without a value.
     ///
     /// # Errors
     /// The store cannot read.
-    fn scan(&mut self, table: Table, start: &[u8], end: &[u8], visit: Visitor<'_>) -> Result<(), Fault>;
+    fn scan(
+        &mut self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+        visit: Visitor<'_>,
+    ) -> Result<(), Fault>;
 
     /// Stages a record. `None` deletes it.
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>);

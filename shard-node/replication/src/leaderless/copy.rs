@@ -4,12 +4,13 @@
 //! counts as an empty object under the peer's floor, so the copy also removes values that were deleted meanwhile. At
 //! the end, the replica takes over the floor of the first page, and repairs the rest through the dot index.
 
+use super::codec::{mix, mix_bytes};
 use super::contract::{Fault, Table};
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Fetch, Header, Page};
 use super::records::decode_stored;
 use bytes::Bytes;
-use fulcrum_types::{Mono, NodeId, VersionVector};
+use fulcrum_types::{Direction, KeyRange, Mono, NodeId, VersionVector};
 
 /// Maximum number of objects in a page that the replica asks for itself.
 pub(super) const PAGE_OBJECTS: usize = 4096;
@@ -98,6 +99,7 @@ impl Core {
             id,
             start: copy.next.clone(),
             end: Bytes::new(),
+            direction: Direction::Forward,
             limit: PAGE_OBJECTS,
             max_bytes: self.options.page_bytes,
             checksum: None,
@@ -127,15 +129,13 @@ impl Core {
     pub(super) fn on_fetch(&mut self, step: &mut Step<'_>, from: NodeId, fetch: &Fetch) -> Result<(), Fault> {
         let (range, max_bytes) = ((&fetch.start[..], &fetch.end[..]), fetch.max_bytes.min(MAX_PAGE_BYTES));
         let table = if fetch.wants_marks { Table::Marks } else { Table::Objects };
-        let (mut records, next) = step.records(table, range, fetch.limit, max_bytes)?;
+        let (mut records, next) = step.walk(table, range, fetch.direction, fetch.limit, max_bytes)?;
         let compares = fetch.checksum.is_some() && !fetch.wants_marks && next.is_none();
         let mut is_equal = compares && fetch.checksum == Some(checksum(&records)?);
         records.retain(|_| !is_equal);
-        if let (Some(digest), [(_, record)]) = (fetch.digest, &mut records[..])
-            && !fetch.wants_marks
-            && decode_stored(record)?.digest() == digest
-        {
-            (*record, is_equal) = (Bytes::new(), true);
+        if fetch.digest.is_some() && !fetch.wants_marks && fetch.digest == Some(digest(&records)?) {
+            records.iter_mut().for_each(|(_, record)| record.clear());
+            is_equal = true;
         }
         let entry = |(key, object)| Entry::new(key, object);
         let page = Page {
@@ -184,7 +184,8 @@ impl Core {
             self.continue_copy(now, from, floor, page.next.is_none(), page.next.clone().unwrap_or_default());
             return Ok(());
         }
-        let (entries, next) = Self::with_absent_keys(step, (&copy.next, &[]), page)?;
+        let (entries, next) =
+            Self::with_absent_keys(step, &KeyRange::new(copy.next.clone(), ""), Direction::Forward, page)?;
         self.state.copying.merge(&floor);
         for entry in &entries {
             if self.merge_entry(step, &sender, entry)?.is_none() {
@@ -209,19 +210,21 @@ impl Core {
     }
 
     /// The entries of a page of `range`, and an empty entry for each local key that the page lacks. Also returns the
-    /// first key after the part of the range that the entries describe.
+    /// boundary after the part of the range that the entries describe.
     pub(super) fn with_absent_keys(
         step: &mut Step<'_>,
-        (start, end): (&[u8], &[u8]),
+        range: &KeyRange,
+        direction: Direction,
         page: &Page,
     ) -> Result<(Vec<Entry>, Option<Bytes>), Fault> {
-        let (theirs, end) = (&page.objects.entries, page.next.as_deref().unwrap_or(end));
+        let (theirs, KeyRange { start, end }) = (&page.objects.entries, range.covered(direction, page.next.as_ref()));
         let limit = theirs.len() + PAGE_OBJECTS;
-        let (records, next) = step.records(Table::Objects, (start, end), limit, 2 * MAX_PAGE_BYTES)?;
-        let is_absent = |key: &Bytes| theirs.binary_search_by(|entry| entry.key.cmp(key)).is_err();
+        let (records, next) = step.walk(Table::Objects, (&start, &end), direction, limit, 2 * MAX_PAGE_BYTES)?;
+        let is_absent = |key: &Bytes| theirs.binary_search_by(|entry| direction.compare(&entry.key, key)).is_err();
         let absent =
             records.into_iter().filter(|(key, _)| is_absent(key)).map(|(key, _)| Entry::new(key, Bytes::new()));
-        let present = theirs.iter().filter(|entry| next.as_ref().is_none_or(|next| entry.key < next));
+        let present =
+            theirs.iter().filter(|entry| next.as_ref().is_none_or(|next| direction.has_covered(next, &entry.key)));
         let entries = present.cloned().chain(absent).collect();
         Ok((entries, next.or_else(|| page.next.clone())))
     }
@@ -231,4 +234,10 @@ impl Core {
 pub(super) fn checksum(records: &[(Bytes, Bytes)]) -> Result<u64, Fault> {
     let mut records = records.iter();
     records.try_fold(0, |hash, (key, record)| Ok(decode_stored(record)?.checksum(hash, key)))
+}
+
+/// The digest of the keys and versions in some records.
+pub(super) fn digest(records: &[(Bytes, Bytes)]) -> Result<u64, Fault> {
+    let mut records = records.iter();
+    records.try_fold(0, |hash, (key, record)| Ok(mix_bytes(mix(hash, decode_stored(record)?.digest()), key)))
 }

@@ -3,7 +3,7 @@
 use super::codec::mix_bytes;
 use super::contract::{Fault, Store, Table, Visitor};
 use bytes::Bytes;
-use fulcrum_types::{SLOTS, Slot};
+use fulcrum_types::{Direction, SLOTS, Slot};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -26,9 +26,17 @@ impl Store for MemoryStore {
         Ok(self.table(table).get(key).cloned())
     }
 
-    fn scan(&mut self, table: Table, start: &[u8], end: &[u8], visit: Visitor<'_>) -> Result<(), Fault> {
-        let records = self.table(table).range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
-        for (key, value) in records.take_while(|(key, _)| end.is_empty() || key.as_slice() < end) {
+    fn scan(
+        &mut self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+        visit: Visitor<'_>,
+    ) -> Result<(), Fault> {
+        let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) };
+        let records = self.table(table).range::<[u8], _>((Bound::Included(start), end));
+        for (key, value) in direction.order(records) {
             if !visit(key, Some(value.clone())) {
                 break;
             }

@@ -4,7 +4,7 @@ use super::clock::Clock;
 use super::marks::Mark;
 use super::timeline::Timelines;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, DataId, Dot, Member, Mono, NodeId, VersionVector, codec};
+use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Member, Mono, NodeId, VersionVector, codec};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of an encoded mark.
@@ -114,11 +114,12 @@ pub(super) struct Fetch {
     pub start: Bytes,
     /// Empty means no end.
     pub end: Bytes,
+    pub direction: Direction,
     pub limit: usize,
     pub max_bytes: usize,
     /// The page stays empty if the whole range has this checksum.
     pub checksum: Option<u64>,
-    /// If the page is one object with this digest, its entry has only the key.
+    /// If the page has this digest, its entries have only their keys.
     pub digest: Option<u64>,
     pub is_repair: bool,
     /// Asks for the records of marks instead.
@@ -134,7 +135,7 @@ pub(super) struct Page {
     pub base: VersionVector,
     /// For a get, only the objects that differ from those of the replica that asked.
     pub objects: Objects,
-    /// The first key that did not fit.
+    /// The boundary before the first key that did not fit.
     pub next: Option<Bytes>,
     /// The range has the checksum or the digest that the request stated.
     pub is_equal: bool,

@@ -6,6 +6,7 @@
 use super::attempts::invalid;
 use super::collect::last_dot_below;
 use super::contract::{Effect, Fault, Reply, RequestId, Table};
+use super::copy::digest;
 use super::core::{Core, Step};
 use super::marks::{Inquiry, Mark};
 use super::message::{Body, Entry, Fetch, Header, Objects, Page};
@@ -13,8 +14,8 @@ use super::object::{Object, Version};
 use super::records::decode_stored;
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, Conflicts, Dot, Level, Mode, Mono, NodeId, Now, Query, QuorumReceipt, ReadRequest, RequestError, Siblings,
-    StalenessBasis, VersionVector, WriteId,
+    Answer, Conflicts, Dot, KeyRange, Level, Mode, Mono, NodeId, Now, Query, QuorumReceipt, ReadRequest, RequestError,
+    ScanQuery, Siblings, StalenessBasis, VersionVector, WriteId,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -46,7 +47,7 @@ struct Draft {
 #[derive(Debug)]
 pub(super) struct PendingRead {
     id: RequestId,
-    /// `acceptable` holds the levels that were not tried yet. A scan's `start` skips ranges without rows.
+    /// `acceptable` holds the levels that were not tried yet. A scan's range shrinks after a round without rows.
     request: ReadRequest,
     deadline: Mono,
     level_since: Mono,
@@ -57,7 +58,7 @@ pub(super) struct PendingRead {
     responders: Vec<NodeId>,
     /// The union of their bases, if the session needs them.
     bases: VersionVector,
-    /// A scan ends before this key, because the page of a responder ended there.
+    /// A scan ends at this boundary, because the page of a responder ended there.
     cut: Option<Bytes>,
     /// How many records a round of a scan examines beyond its limit.
     skips: usize,
@@ -351,11 +352,11 @@ impl Core {
                 Some(objects) => self.answer_get(step, read, &objects),
                 None => return Ok(Some(Err(too_large()))),
             },
-            Query::Scan { .. } => match self.answer_scan(step, read)? {
+            Query::Scan(_) => match self.answer_scan(step, read)? {
                 Some(answer) => answer,
                 None => return Ok(None),
             },
-            Query::Current { .. } | Query::Changes(_) => return Ok(Some(Err(no_log()))),
+            Query::Current(_) | Query::Changes(_) => return Ok(Some(Err(no_log()))),
         };
         Ok(Some(Ok(self.draft_of(step.now.mono, read, answer))))
     }
@@ -385,11 +386,12 @@ impl Core {
     }
 
     fn answer_scan(&self, step: &mut Step<'_>, read: &mut PendingRead) -> Result<Option<Answer>, Fault> {
-        let Query::Scan { start, end, limit, max_bytes } = &mut read.request.query else {
+        let Query::Scan(scan) = &mut read.request.query else {
             return Ok(None);
         };
-        let (limit, range) = ((*limit as usize).max(1), (&start[..], &read.cut.as_ref().unwrap_or(end)[..]));
-        let (records, next) = step.records(Table::Objects, range, limit + read.skips, *max_bytes as usize)?;
+        let (limit, max_bytes, direction) = ((scan.limit as usize).max(1), scan.max_bytes as usize, scan.direction);
+        let KeyRange { start, end } = scan.range.covered(direction, read.cut.as_ref());
+        let (records, next) = step.walk(Table::Objects, (&start, &end), direction, limit + read.skips, max_bytes)?;
         let (mut rows, next) = (Vec::new(), next.or_else(|| read.cut.clone()));
         for (key, record) in records {
             let slots = read.request.slots.as_deref();
@@ -397,13 +399,16 @@ impl Core {
                 continue;
             }
             // The router asks many groups at once. It gets a large row only by asking for it.
-            let is_asked_for = key == *start && read.skips == 0;
-            if rows.len() == limit || (record.len() > *max_bytes as usize && !is_asked_for) {
-                return Ok(Some(Answer::ObjectRows { rows, next: Some(key) }));
+            let is_large = record.len() > max_bytes && !scan.keys_only;
+            if rows.len() == limit || (is_large && !(read.skips == 0 && scan.begins_at(&key))) {
+                return Ok(Some(Answer::ObjectRows { rows, next: Some(direction.before(&key)) }));
             }
             let object = decode_stored(&record)?;
             read.missing.extend(object.unseen());
-            let siblings = self.show(step, &key, &object, &mut read.clock, &mut read.doubts);
+            let mut siblings = self.show(step, &key, &object, &mut read.clock, &mut read.doubts);
+            if scan.keys_only {
+                siblings.values.iter_mut().for_each(|sibling| sibling.value = Bytes::new());
+            }
             if !siblings.values.is_empty() {
                 rows.push((key, siblings));
             }
@@ -411,7 +416,7 @@ impl Core {
         let Some(next) = next.clone().filter(|_| rows.is_empty() && read.skips == 0) else {
             return Ok(Some(Answer::ObjectRows { rows, next }));
         };
-        (*start, read.skips) = (next, SKIPPED_IN_SECOND_ROUND);
+        (scan.range, read.skips) = (scan.range.rest(direction, next), SKIPPED_IN_SECOND_ROUND);
         (read.asked, read.cut, read.bases) = (None, None, VersionVector::new());
         read.responders.clear();
         read.level_since = step.now.mono;
@@ -467,18 +472,19 @@ impl Core {
                 let keys = objects.into_iter().map(|(key, object)| (key, object.digest())).collect();
                 Body::Get { id, wants_base, keys }
             }
-            Query::Scan { start, end, limit, max_bytes } => Body::Fetch(Fetch {
+            Query::Scan(scan) => Body::Fetch(Fetch {
                 id,
-                start: start.clone(),
-                end: end.clone(),
-                limit: *limit as usize + read.skips,
-                max_bytes: *max_bytes as usize,
+                start: scan.range.start.clone(),
+                end: scan.range.end.clone(),
+                direction: scan.direction,
+                limit: scan.limit as usize + read.skips,
+                max_bytes: scan.max_bytes as usize,
                 checksum: None,
-                digest: digest_of_large_first(step, (start, end), *max_bytes as usize)?,
+                digest: digest_of_page(step, scan, read.skips)?,
                 is_repair: false,
                 wants_marks: false,
             }),
-            Query::Current { .. } | Query::Changes(_) => return Ok(Err(no_log())),
+            Query::Current(_) | Query::Changes(_) => return Ok(Err(no_log())),
         };
         if is_first_attempt {
             read.sought.extend(&read.missing);
@@ -554,13 +560,14 @@ impl Core {
         page: &Page,
     ) -> Result<(), Fault> {
         let read = self.reads.get(&page.id).filter(|read| read.asked.is_some());
-        let Some(Query::Scan { start, end, .. }) = read.map(|read| &read.request.query) else {
+        let Some(Query::Scan(scan)) = read.map(|read| &read.request.query) else {
             return Ok(());
         };
-        let (mut entries, next) = Self::with_absent_keys(step, (start, end), page)?;
-        if let (true, [equal]) = (page.is_equal, &page.objects.entries[..]) {
-            // Its empty object would count as deleted.
-            entries.retain(|entry| entry.key != equal.key);
+        let (direction, theirs) = (scan.direction, &page.objects.entries);
+        let (mut entries, next) = Self::with_absent_keys(step, &scan.range, direction, page)?;
+        if page.is_equal {
+            // The empty objects of the page would count as deleted.
+            entries.retain(|entry| theirs.binary_search_by(|equal| direction.compare(&equal.key, &entry.key)).is_err());
         }
         if !self.counts_for_reads(from, page.responder) || !self.repair_by_read(step, from, header, page, &entries)? {
             return Ok(());
@@ -568,7 +575,7 @@ impl Core {
         let Some(mut read) = self.reads.remove(&page.id) else {
             return Ok(());
         };
-        read.cut = read.cut.take().into_iter().chain(next).min();
+        read.cut = read.cut.take().into_iter().chain(next).min_by(|left, right| direction.compare(left, right));
         (read.draft, read.missing) = (None, Vec::new());
         self.count_response(from, page, &mut read);
         self.advance(step, page.id, read)
@@ -599,16 +606,16 @@ fn load_all(step: &mut Step<'_>, keys: &[Bytes]) -> Result<Option<Vec<(Bytes, Ob
     Ok(Some(objects))
 }
 
-/// The digest of the first object of a range, if it fills a page alone. Peers would otherwise send all of it for each
-/// attempt of a scan, and delay their other responses until they count as silent.
-fn digest_of_large_first(step: &mut Step<'_>, range: (&[u8], &[u8]), max_bytes: usize) -> Result<Option<u64>, Fault> {
-    let (records, _) = step.records(Table::Objects, range, 1, max_bytes)?;
-    match records.first() {
-        Some((_, record)) if record.len() > max_bytes.max(KEPT_DRAFT_BYTES) => {
-            Ok(Some(decode_stored(record)?.digest()))
-        }
-        _ => Ok(None),
-    }
+/// The digest of the local page of a scan, if peers with the same page must not send its values.
+///
+/// That applies to a scan of keys, and to an object that fills a page alone. Peers would otherwise send all of that
+/// object for each attempt of a scan, and delay their other responses until they count as silent.
+fn digest_of_page(step: &mut Step<'_>, scan: &ScanQuery, skips: usize) -> Result<Option<u64>, Fault> {
+    let (KeyRange { start, end }, max_bytes) = (&scan.range, scan.max_bytes as usize);
+    let limit = if scan.keys_only { scan.limit as usize + skips } else { 1 };
+    let (records, _) = step.walk(Table::Objects, (start, end), scan.direction, limit, max_bytes)?;
+    let is_large = records.first().is_some_and(|(_, record)| record.len() > max_bytes.max(KEPT_DRAFT_BYTES));
+    (scan.keys_only || is_large).then(|| digest(&records)).transpose()
 }
 
 fn too_large() -> RequestError {

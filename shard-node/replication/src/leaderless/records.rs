@@ -9,7 +9,7 @@ use super::message::{Entry, Listed, Membership};
 use super::object::{Object, Version};
 use super::timeline::Timelines;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, Conflicts, DataId, Dot, NodeId, VersionVector, codec};
+use fulcrum_types::{ConfigVersion, Conflicts, DataId, Direction, Dot, NodeId, VersionVector, codec};
 use serde::{Deserialize, Serialize};
 
 /// The key of the only record in [`Table::Clock`].
@@ -124,16 +124,28 @@ pub(super) struct Loaded {
     footprint: Footprint,
 }
 
-/// Records of a range, and the first key after them if the range has more.
+/// Records of a range, and the boundary after them if the range has more.
 pub(super) type Records = (Vec<(Bytes, Bytes)>, Option<Bytes>);
 
 impl Step<'_> {
-    /// Reads up to `limit` records of about `max_bytes` in total, and at least one. A read of objects also ends
-    /// after [`DELETED_MAX`] deleted records, so it can return none although the range has more.
+    /// A forward [`Self::walk`].
     pub(super) fn records(
         &mut self,
         table: Table,
+        range: (&[u8], &[u8]),
+        limit: usize,
+        max_bytes: usize,
+    ) -> Result<Records, Fault> {
+        self.walk(table, range, Direction::Forward, limit, max_bytes)
+    }
+
+    /// Reads up to `limit` records of about `max_bytes` in total, and at least one. A read of objects also ends
+    /// after [`DELETED_MAX`] deleted records, so it can return none although the range has more.
+    pub(super) fn walk(
+        &mut self,
+        table: Table,
         (start, end): (&[u8], &[u8]),
+        direction: Direction,
         limit: usize,
         max_bytes: usize,
     ) -> Result<Records, Fault> {
@@ -141,19 +153,18 @@ impl Step<'_> {
         if !end.is_empty() && start >= end {
             return Ok((records, next));
         }
-        self.store.scan(table, start, end, &mut |key, value| {
+        self.store.scan(table, start, end, direction, &mut |key, value| {
             let Some(value) = value else {
                 deleted += usize::from(matches!(table, Table::Objects | Table::Marks));
-                next = (deleted > DELETED_MAX).then(|| Bytes::copy_from_slice(key));
+                next = (deleted > DELETED_MAX).then(|| direction.before(key));
                 return next.is_none();
             };
             bytes += key.len() + value.len();
-            let key = Bytes::copy_from_slice(key);
             if !records.is_empty() && (records.len() >= limit || bytes > max_bytes) {
-                next = Some(key);
+                next = Some(direction.before(key));
                 return false;
             }
-            records.push((key, value));
+            records.push((Bytes::copy_from_slice(key), value));
             true
         })?;
         Ok((records, next))

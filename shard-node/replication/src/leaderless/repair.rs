@@ -12,7 +12,7 @@ use super::message::{Body, Entry, Header, Listed, Objects, Probe, Report, listed
 use super::records::{DOT_BYTES, Indexed, RUN_LENGTH, after_dot, dot_key, dot_of};
 use super::time::Reading;
 use bytes::Bytes;
-use fulcrum_types::{DataId, Dot, Mono, NodeId, codec};
+use fulcrum_types::{DataId, Direction, Dot, Mono, NodeId, codec};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -293,7 +293,7 @@ fn look_up(
     let dot = |counter| Dot { actor, counter };
     let end = after_dot(dot(last.saturating_add(RUN_LENGTH as u64)));
     let (mut is_damaged, mut next) = (false, first);
-    step.store.scan(Table::Dots, &dot_key(dot(first)), &end, &mut |name, record| {
+    step.store.scan(Table::Dots, &dot_key(dot(first)), &end, Direction::Forward, &mut |name, record| {
         let Some(record) = record.filter(|_| name.len() == DOT_BYTES) else {
             return true;
         };

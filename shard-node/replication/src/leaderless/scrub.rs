@@ -11,7 +11,7 @@ use super::message::{Body, Entry, Fetch, Header, Page};
 use super::object::Version;
 use super::records::decode;
 use bytes::Bytes;
-use fulcrum_types::{Mono, NodeId};
+use fulcrum_types::{Direction, Mono, NodeId};
 
 /// The scrub ignores values that expire within this time.
 const EXPIRY_MARGIN_MS: u64 = 3_600_000;
@@ -61,6 +61,7 @@ impl Core {
                 id: self.next_id(),
                 start: scrub.start.clone(),
                 end: next.clone().unwrap_or_default(),
+                direction: Direction::Forward,
                 limit: PAGE_OBJECTS,
                 max_bytes: 2 * page_bytes,
                 checksum: Some(checksum(&records)?),

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use fulcrum_test_support::Rng;
 use fulcrum_test_support::encodings::Encodings;
 use fulcrum_types::{
-    Conflicts, DataId, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, Slot, VersionVector, WriteOp, WriteRequest,
-    codec,
+    Conflicts, DataId, Direction, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, Slot, VersionVector, WriteOp,
+    WriteRequest, codec,
 };
 use std::collections::BTreeSet;
 
@@ -218,7 +218,7 @@ impl Store for DeletedRecords {
         Ok(None)
     }
 
-    fn scan(&mut self, _: Table, _: &[u8], _: &[u8], visit: Visitor<'_>) -> Result<(), Fault> {
+    fn scan(&mut self, _: Table, _: &[u8], _: &[u8], _: Direction, visit: Visitor<'_>) -> Result<(), Fault> {
         while self.0 < 100_000 && visit(&self.0.to_be_bytes(), None) {
             self.0 += 1;
         }

@@ -2,9 +2,11 @@
 
 use super::StateMachine;
 use super::value::Summary;
-use crate::storage::{Reader, SEEK_WORK, Space, StateKind, StorageError, Store, state_key, state_range};
+use crate::storage::{
+    BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
+};
 use bytes::Bytes;
-use fulcrum_types::{ReplicatedTime, SlotSet, Versioned};
+use fulcrum_types::{Direction, KeyRange, ReplicatedTime, ScanQuery, SlotSet, Versioned};
 use xxhash_rust::xxh3::Xxh3;
 
 /// After this many consecutive keys of other slots, a scan jumps past their partition. During a slot move, a group can
@@ -17,9 +19,9 @@ const SKIPPED_MAX: usize = 2_048;
 /// The result of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// Rows in key order.
+    /// Rows in the direction of the scan.
     pub rows: Vec<(Bytes, Versioned)>,
-    /// The first key that the scan did not cover. `None` if it reached the end of the range.
+    /// The boundary at which the scan ended. `None` if it reached the end of the range.
     pub next: Option<Bytes>,
 }
 
@@ -43,66 +45,72 @@ impl StateMachine {
         Ok(self.read_record(store, key)?.and_then(|record| record.visible(at)))
     }
 
-    /// Returns the rows from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
+    /// Returns one page of a scan. Its first row may exceed the byte limit.
     ///
-    /// It returns at most `limit` rows and approximately `max_bytes`. The first row may be larger. If `slots` is set,
-    /// it skips the keys of other slots. It ends early, even without a row, if it has skipped many records.
-    pub fn scan(
-        &self,
-        store: &Store,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        max_bytes: usize,
-        slots: Option<&SlotSet>,
-    ) -> Result<Rows, StorageError> {
-        let (first, after) = state_range(self.group, self.generation, StateKind::Value);
-        let from = state_key(self.group, self.generation, StateKind::Value, start);
-        let to = if end.is_empty() { after } else { state_key(self.group, self.generation, StateKind::Value, end) };
-        let at = self.time();
+    /// If `slots` is set, it skips the keys of other slots. It ends early, even without a row, if it has skipped many
+    /// records.
+    pub fn scan(&self, store: &Store, scan: &ScanQuery, slots: Option<&SlotSet>) -> Result<Rows, StorageError> {
+        let (direction, at) = (scan.direction, self.time());
         // Replicated time never goes back, so an expired value stays hidden.
         let is_hidden = |stored: &Bytes| Summary::decode(stored.clone()).is_ok_and(|found| found.current(at).is_none());
+        let walk = |range: &KeyRange| store.visible(self.value_range(range), direction, is_hidden);
         let (mut found, mut bytes, mut skipped, mut foreign) = (Rows::default(), 0, 0, 0);
-        let mut records = store.visible(&from, &to, is_hidden);
+        let mut records = walk(&scan.range);
         while let Some(record) = records.next().transpose()? {
-            let key = record.key.slice(first.len()..);
+            let key = record.key.slice(STATE_PREFIX..);
             skipped += record.wasted();
             match &record.value {
                 None => {}
                 Some(_) if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key))) => {
                     skipped += record.work() - record.wasted();
                     foreign += 1;
-                    if let Some(next) = (foreign >= SEEK_AFTER).then(|| self.after_partition(&key)).flatten() {
+                    if let Some(next) = (foreign >= SEEK_AFTER).then(|| self.after_partition(&key, direction)).flatten()
+                    {
                         skipped += SEEK_WORK;
-                        (records, foreign) = (store.visible(&next, &to, is_hidden), 0);
+                        (records, foreign) = (walk(&scan.range.rest(direction, next)), 0);
                     }
                 }
                 Some(stored) => {
-                    let length = Summary::decode(stored.clone())?.length.unwrap_or(0);
+                    let summary = Summary::decode(stored.clone())?;
+                    let length = summary.length.filter(|_| !scan.keys_only).unwrap_or(0);
                     (bytes, foreign) = (bytes + key.len() + length, 0);
-                    if found.rows.len() == limit || (bytes > max_bytes && !found.rows.is_empty()) {
-                        found.next = Some(key);
+                    let is_too_large = bytes > scan.max_bytes as usize && !found.rows.is_empty();
+                    if found.rows.len() == scan.limit as usize || is_too_large {
+                        found.next = Some(direction.before(&key));
                         break;
                     }
-                    let row = self.place().record(store, &key, stored.clone())?.visible(at);
+                    let row = if scan.keys_only {
+                        skipped += stored.len() / BYTES_PER_WORK;
+                        let (value, expires_at_ms) = (Bytes::new(), summary.due_ms);
+                        summary.current(at).map(|version| Versioned { value, version, expires_at_ms })
+                    } else {
+                        self.place().record(store, &key, stored.clone())?.visible(at)
+                    };
                     found.rows.extend(row.map(|row| (key.clone(), row)));
                 }
             }
             if skipped >= SKIPPED_MAX {
-                found.next = Some([&key, &[0][..]].concat().into());
+                found.next = Some(direction.after(&key));
                 break;
             }
         }
         Ok(found)
     }
 
-    /// Returns the first state key after all keys that begin like `key`, up to the end of its partition key. All these
-    /// keys are in one slot. Returns `None` if the whole key is the partition key.
-    fn after_partition(&self, key: &[u8]) -> Option<Bytes> {
-        let partition = self.limits.partitioning.partition_key(key);
-        let end = partition.as_ptr_range().end.addr() - key.as_ptr().addr();
-        let after = key.get(end)?.checked_add(1)?;
-        Some(self.value_key(&[&key[..end], &[after]].concat()))
+    /// Returns the state keys of the values in a range.
+    pub(super) fn value_range(&self, range: &KeyRange) -> KeyRange {
+        let end = match &range.end[..] {
+            [] => state_range(self.group, self.generation, StateKind::Value).1,
+            end => self.value_key(end),
+        };
+        KeyRange::new(self.value_key(&range.start), end)
+    }
+
+    /// Returns the boundary after all keys that begin like `key`, up to the end of its partition key. All these keys
+    /// are in one slot. Returns `None` if the whole key is the partition key.
+    fn after_partition(&self, key: &[u8], direction: Direction) -> Option<Bytes> {
+        let KeyRange { start, end } = KeyRange::prefix(self.limits.partitioning.partition_prefix(key)?);
+        Some(if direction == Direction::Forward { end } else { start })
     }
 
     /// Returns a hash of the whole state, including retry table and tombstones. Replicas that applied the same entries

@@ -14,8 +14,8 @@ use crate::storage::{GroupStore, MemoryDisk, Store};
 use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_types::{
-    ClientId, DataSize, Epoch, IdempotencyKey, LogPosition, Mutation, RecordedOutcome, Sequence, Slot, Version,
-    WriteOp, WriteRequest,
+    ClientId, DataSize, Epoch, IdempotencyKey, KeyRange, LogPosition, Mutation, RecordedOutcome, ScanQuery, Sequence,
+    Slot, Version, WriteOp, WriteRequest,
 };
 use std::sync::Arc;
 
@@ -236,12 +236,17 @@ fn scans_return_rows_in_order_and_within_their_limits() {
         bench.write(1, None, put(key, "0123456789"));
     }
     bench.write(1, None, delete("b"));
-    let scan = |limit, bytes| bench.machine.scan(&bench.store, b"a", b"d", limit, bytes, None).unwrap();
+    let scan = |limit, bytes| {
+        bench.machine.scan(&bench.store, &ScanQuery::new(KeyRange::new("a", "d"), limit, bytes), None).unwrap()
+    };
     let keys = |rows: &Rows| rows.rows.iter().map(|(k, _)| k.clone()).collect::<Vec<_>>();
     assert_eq!((keys(&scan(10, 1000)), scan(10, 1000).next.is_none()), (vec!["a".into(), "c".into()], true));
     assert_eq!((keys(&scan(1, 1000)), scan(1, 1000).next.is_none()), (vec!["a".into()], false));
     assert_eq!((keys(&scan(10, 5)), scan(10, 5).next.is_none()), (vec!["a".into()], false));
-    assert_eq!(keys(&bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap()), ["a", "c", "d"]);
+    assert_eq!(
+        keys(&bench.machine.scan(&bench.store, &ScanQuery::new(KeyRange::default(), 10, 1000), None).unwrap()),
+        ["a", "c", "d"]
+    );
 }
 
 #[test]
@@ -255,7 +260,10 @@ fn a_scan_passes_deleted_and_expired_keys_in_short_steps_and_only_once() {
         let (mut start, mut work) = (Bytes::new(), 0);
         bench.store.take_work();
         loop {
-            let page = bench.machine.scan(&bench.store, &start, b"", 1, 1000, None).unwrap();
+            let page = bench
+                .machine
+                .scan(&bench.store, &ScanQuery::new(KeyRange::new(start.clone(), ""), 1, 1000), None)
+                .unwrap();
             let took = bench.store.take_work();
             assert!(took < 2_500, "one page took {took}");
             work += took;

@@ -9,7 +9,8 @@ use crate::storage::{BYTES_PER_WORK, Record};
 use bytes::{Bytes, BytesMut};
 use fulcrum_replication::leaderless::{Request, Table};
 use fulcrum_types::{
-    Epoch, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime, Seal, SlotSet, Version,
+    Direction, Epoch, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime, Seal,
+    SlotSet, Version,
 };
 
 /// The numbers of changes start at the wall clock in microseconds, so they exceed those that an earlier move has left.
@@ -166,7 +167,7 @@ impl LeaderlessService {
         budget: &mut Budget,
         selection: &mut Selection,
     ) -> Result<Option<Bytes>, ReplicaFault> {
-        for record in self.records.range(&node.io.store, table, start, &[]) {
+        for record in self.records.range(&node.io.store, table, start, &[], Direction::Forward) {
             let Record { key, value: record, overhead } = record?;
             if budget.is_used_up() {
                 return Ok(Some(key));

@@ -1,13 +1,13 @@
 //! Deleted records: no step reads many of them, and no walk reads them again.
 
-use super::mirror::open_with;
+use super::mirror::{live, open_with};
 use crate::storage::{
     Durability, Generation, GroupStore, Kept, MemoryDisk, Reader, SnapshotSource, Space, StateKind, Store, state_key,
     state_range,
 };
 use bytes::Bytes;
 use fastrand::Rng;
-use fulcrum_types::GroupId;
+use fulcrum_types::{Direction, GroupId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ fn in_memory() -> Store {
 fn walk(reader: &impl Reader, from: u32) -> (Vec<Bytes>, usize) {
     let (_, end) = state_range(GROUP, Generation(0), StateKind::Value);
     let records: Vec<_> = reader.records(Space::State, &key(from), &end).map(Result::unwrap).collect();
-    let live = records.iter().filter(|record| record.value.is_some());
-    (live.map(|record| record.key.clone()).collect(), records.len())
+    let present = records.iter().filter(|record| record.value.is_some());
+    (present.map(|record| record.key.clone()).collect(), records.len())
 }
 
 #[test]
@@ -42,8 +42,12 @@ fn tombstones_in_the_tables_are_read_once() {
     // Opening moves the journal into a table.
     let store = open();
     assert_eq!(walk(&store, 0), (vec![key(KEYS)], KEYS as usize + 1));
-    let (live, read) = walk(&store, 0);
-    assert!(live == [key(KEYS)] && read <= 512, "the second walk read {read} records");
+    let (found, read) = walk(&store, 0);
+    assert!(found == [key(KEYS)] && read <= 512, "the second walk read {read} records");
+    drop(store);
+    let store = open();
+    let [first, second] = [(); 2].map(|()| store.walk(Space::State, &key(0), &key(KEYS), Direction::Reverse).count());
+    assert!(first == KEYS as usize && second <= 512, "the reverse walks read {first} and {second} records");
 }
 
 #[test]
@@ -55,7 +59,12 @@ fn walks_find_every_key_that_is_put_among_deleted_ones() {
         store.put(Space::State, key(number), "value".into());
         model.insert(number);
         let from = random.u32(..KEYS);
-        assert_eq!(walk(&store, from).0, Vec::from_iter(model.range(from..).copied().map(key)));
+        if random.bool() {
+            assert_eq!(walk(&store, from).0, Vec::from_iter(model.range(from..).copied().map(key)));
+        } else {
+            let found = live(store.walk(Space::State, &key(0), &key(KEYS + from), Direction::Reverse));
+            assert!(found.map(|(key, _)| key).eq(model.range(..KEYS + from).rev().copied().map(key)));
+        }
         if model.len() > 3 {
             std::mem::take(&mut model).into_iter().for_each(|number| store.delete(Space::State, key(number)));
         }

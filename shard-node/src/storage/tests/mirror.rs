@@ -4,7 +4,7 @@ use super::files;
 use crate::storage::*;
 use bytes::Bytes;
 use fastrand::Rng;
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_types::{Direction, GroupId, KeyRange, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
@@ -61,21 +61,26 @@ fn same_range<'a>(
     space: Space,
     start: &[u8],
     end: &[u8],
+    direction: Direction,
 ) -> RecordIter<'a> {
-    let mut memory = memory.range(space, start, end);
-    let compared = disk.range(space, start, end).map(Some).chain([None]).map_while(move |record| {
+    let mut memory = live(memory.walk(space, start, end, direction));
+    let compared = live(disk.walk(space, start, end, direction)).map(Some).chain([None]).map_while(move |record| {
         assert_eq!(record, memory.next());
         record
     });
-    Box::new(compared.map(|record| record.map(|(key, value)| crate::storage::Record::new(key, Some(value)))))
+    Box::new(compared.map(|(key, value)| Ok(crate::storage::Record::new(key, Some(value)))))
+}
+
+pub(super) fn live(records: RecordIter<'_>) -> impl Iterator<Item = (Bytes, Bytes)> {
+    records.map(Result::unwrap).filter_map(|record| Some((record.key, record.value?)))
 }
 
 impl Reader for Mirror {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         same_get(&self.disk, &self.memory, space, key)
     }
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        same_range(&self.disk, &self.memory, space, start, end)
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        same_range(&self.disk, &self.memory, space, start, end, direction)
     }
 }
 
@@ -83,8 +88,8 @@ impl Reader for MirrorView {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         same_get(&*self.disk, &*self.memory, space, key)
     }
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        same_range(&*self.disk, &*self.memory, space, start, end)
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        same_range(&*self.disk, &*self.memory, space, start, end, direction)
     }
 }
 
@@ -131,6 +136,11 @@ fn check_all(reader: &impl Reader, model: &Model) {
         let expected: Vec<_> =
             model.iter().filter(|((s, _), _)| *s == space).map(|((_, k), v)| (k.clone(), v.clone())).collect();
         assert_eq!(found, expected);
+        for (start, end) in [("", ""), ("key17", "key43")] {
+            let reversed = live(reader.walk(space, start.as_bytes(), end.as_bytes(), Direction::Reverse));
+            let within = expected.iter().filter(|(key, _)| KeyRange::new(start, end).contains(key));
+            assert!(reversed.eq(within.rev().cloned()), "{space:?} from {start:?} to {end:?} in reverse");
+        }
     }
 }
 

@@ -2,8 +2,7 @@
 
 use super::script::{A, B, BLIND, C, ONE, group};
 use super::world::World;
-use bytes::Bytes;
-use fulcrum_types::{Answer, Conflicts, Level, Mutation, Query, ReadRequest};
+use fulcrum_types::{Answer, Conflicts, KeyRange, Level, Mutation, Query, ReadRequest, ScanQuery};
 
 /// Each replica has 2 MiB of siblings that the others lack.
 fn partitioned() -> World {
@@ -19,7 +18,7 @@ fn partitioned() -> World {
 
 /// The number of siblings in each row that all replicas return together.
 fn scan(world: &mut World) -> Vec<usize> {
-    let query = Query::Scan { start: "k".into(), end: Bytes::new(), limit: 10, max_bytes: 1 << 20 };
+    let query = Query::Scan(ScanQuery::new(KeyRange::new("k", ""), 10, 1 << 20));
     let mut request = ReadRequest::new(Level::Eventual, query);
     request.quorum = 3;
     match world.ask(A, request).unwrap().answer {

@@ -5,8 +5,8 @@ use super::world::{World, options};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{Imported, Input, MemoryStore, Message, Store, Table, context_entries};
 use fulcrum_types::{
-    Answer, Conflicts, GroupId, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest, RequestError,
-    StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Conflicts, GroupId, KeyRange, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest, RequestError,
+    ScanQuery, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::time::Duration;
 
@@ -304,7 +304,7 @@ fn scan_merges_replicas_and_continues_past_many_tombstones() {
     let (mut start, mut found) = (Bytes::new(), Vec::new());
     loop {
         let (end, limit, max_bytes) = (Bytes::new(), 7, 1 << 20);
-        let scan = Query::Scan { start, end, limit, max_bytes };
+        let scan = Query::Scan(ScanQuery::new(KeyRange::new(start, end), limit, max_bytes));
         let answer = world.ask(C, ReadRequest::new(Level::Session, scan)).unwrap().answer;
         let Answer::ObjectRows { rows, next } = answer else { panic!("{answer:?}") };
         found.extend(rows.iter().map(|(key, row)| (key.to_vec(), vec![row.values[0].value.clone()])));
@@ -560,7 +560,7 @@ fn scan_skips_many_tombstones_in_several_steps() {
     world.run(200);
     let (mut next, mut pages, mut found) = (Some(Bytes::new()), 0, 0);
     while let Some(start) = next {
-        let scan = Query::Scan { start, end: Bytes::new(), limit: 10, max_bytes: 1 << 20 };
+        let scan = Query::Scan(ScanQuery::new(KeyRange::new(start, ""), 10, 1 << 20));
         let answer = world.ask(A, ReadRequest::new(Level::Eventual, scan)).unwrap().answer;
         let Answer::ObjectRows { rows, next: rest } = answer else { panic!("{answer:?}") };
         (next, pages, found) = (rest, pages + 1, found + rows.len());

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use fulcrum_replication::leaderless::{MemoryStore, Reply, RequestId};
 use fulcrum_test_support::Rng;
 use fulcrum_types::{
-    Answer, Conflicts, DataId, Level, Mutation, NodeId, Query, ReadRequest, RequestError, Siblings, VersionVector,
-    WriteOp, WriteOutcome, WriteRequest,
+    Answer, Conflicts, DataId, KeyRange, Level, Mutation, NodeId, Query, ReadRequest, RequestError, ScanQuery,
+    Siblings, VersionVector, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -255,12 +255,11 @@ impl Run {
         let level = [Level::Eventual, Level::Session, Level::Session, bounded][rng.index(4)];
         let keys = key..key + 1 + rng.index(KEYS - key);
         let query = if rng.chance(30) {
-            Query::Scan {
-                start: name(keys.start),
-                end: name(keys.end),
-                limit: 1 + rng.below(6) as u32,
-                max_bytes: [1, 100, 10_000][rng.index(3)],
-            }
+            Query::Scan(ScanQuery::new(
+                KeyRange::new(name(keys.start), name(keys.end)),
+                1 + rng.below(6) as u32,
+                [1, 100, 10_000][rng.index(3)],
+            ))
         } else {
             Query::get(keys.clone().map(name).collect())
         };

@@ -4,7 +4,7 @@ use super::*;
 use crate::kv::state_machine::changes_of;
 use crate::storage::{Durability, Noted};
 use fulcrum_replication::LogChange;
-use fulcrum_types::{Change, ChangeKind};
+use fulcrum_types::{Change, ChangeKind, KeyRange, ScanQuery};
 use std::collections::BTreeMap;
 
 /// A state machine and its log.
@@ -186,7 +186,11 @@ fn replayed_changes_produce_the_state() {
             for change in logged.changes(index) {
                 play(&mut model, change, seed);
             }
-            let rows = logged.machine.scan(&logged.store, b"", b"", 100, 1 << 20, None).unwrap().rows;
+            let rows = logged
+                .machine
+                .scan(&logged.store, &ScanQuery::new(KeyRange::default(), 100, 1 << 20), None)
+                .unwrap()
+                .rows;
             let seen: BTreeMap<Bytes, (u64, Bytes, u64)> = rows
                 .into_iter()
                 .map(|(key, found)| (key, (found.version.0, found.value, found.expires_at_ms)))

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::storage::Durability;
+use fulcrum_types::{KeyRange, ScanQuery};
 
 const KEYS: usize = 40;
 /// The work of reading one of the values.
@@ -75,7 +76,7 @@ fn a_scan_reads_only_the_large_values_that_it_returns() {
     let mut bench = filled();
     let deletes = (0..KEYS - 2).map(|number| WriteOp::new(key(number), Mutation::Delete));
     apply_cheaply(&mut bench, 2, deletes.collect());
-    let page = bench.machine.scan(&bench.store, b"", b"", 10, 1_000, None).unwrap();
+    let page = bench.machine.scan(&bench.store, &ScanQuery::new(KeyRange::default(), 10, 1_000), None).unwrap();
     assert!(bench.store.take_work() < 2 * VALUE_WORK);
     let rows: Vec<_> = page.rows.into_iter().map(|(key, row)| (key, row.value)).collect();
     assert!(rows == [(key(KEYS - 2), large(7))] && page.next == Some(key(KEYS - 1)));

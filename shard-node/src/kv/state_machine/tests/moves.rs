@@ -3,8 +3,8 @@
 use super::*;
 use fulcrum_cluster::key::slot_of;
 use fulcrum_types::{
-    AbortCause, Decide, Decision, Fingerprint, KeyWrite, MoveId, MoveOperation, MovePage, MoveRequest, MoveStep, Part,
-    PrepareRequest, Priority, Pull, Resolution, Seal, SlotSet, Transact, Verdict, Vote,
+    AbortCause, Decide, Decision, Fingerprint, KeyRange, KeyWrite, MoveId, MoveOperation, MovePage, MoveRequest,
+    MoveStep, Part, PrepareRequest, Priority, Pull, Resolution, ScanQuery, Seal, SlotSet, Transact, Verdict, Vote,
 };
 
 const MOVE: MoveId = MoveId(1);
@@ -408,7 +408,11 @@ fn a_scan_jumps_over_partitions_of_other_slots_and_misses_no_key() {
         bench.write(NOW, None, WriteOp::new(key, Mutation::put("v")));
     }
     let scan = |end: &[u8]| {
-        let found = bench.machine.scan(&bench.store, b"", end, 10, 1_000, Some(&(SlotSet::ALL - moving())));
+        let found = bench.machine.scan(
+            &bench.store,
+            &ScanQuery::new(KeyRange::new("", end.to_vec()), 10, 1_000),
+            Some(&(SlotSet::ALL - moving())),
+        );
         found.unwrap().rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
     };
     assert_eq!(scan(b""), ["{a|}", "{a~}", "{x}1"]);

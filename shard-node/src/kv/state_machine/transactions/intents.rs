@@ -10,7 +10,8 @@ use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{
-    Fingerprint, KeyWrite, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId, Version, Versioned,
+    Direction, Fingerprint, KeyRange, KeyWrite, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId,
+    Version, Versioned,
 };
 
 /// An intent that a read has found.
@@ -117,18 +118,17 @@ impl StateMachine {
         found.map(|intent| self.seen(intent)).transpose()
     }
 
-    /// Returns up to `limit` intents from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
+    /// Returns the first `limit` intents of a range, in a direction.
     pub fn intents_between(
         &self,
         store: &Store,
-        start: &[u8],
-        end: &[u8],
+        range: &KeyRange,
+        direction: Direction,
         limit: usize,
     ) -> Result<Vec<(Bytes, Intent)>, StorageError> {
-        let locked = self.transactions.locks.exclusive_from(start);
+        let locked = direction.order(self.transactions.locks.exclusive_in(range));
         let intent = |key: &Bytes| Ok(self.intent_on(store, key)?.map(|intent| (key.clone(), intent)));
-        let within = locked.take_while(|key| end.is_empty() || &key[..] < end);
-        within.filter_map(|key| intent(key).transpose()).take(limit).collect()
+        locked.filter_map(|key| intent(key).transpose()).take(limit).collect()
     }
 
     fn seen(&self, intent: Bytes) -> Result<Intent, StorageError> {

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_types::TransactionId;
-use std::collections::{BTreeSet, HashMap};
+use fulcrum_types::{KeyRange, TransactionId};
+use std::collections::{BTreeSet, HashMap, btree_set};
 use std::ops::Bound;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +56,11 @@ impl Locks {
         }
     }
 
-    /// Returns the keys with an exclusive lock in order, beginning at `start`.
-    pub(super) fn exclusive_from(&self, start: &[u8]) -> impl Iterator<Item = &Bytes> {
-        self.exclusive.range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+    /// Returns the keys of a range that have an exclusive lock, in order.
+    pub(super) fn exclusive_in(&self, range: &KeyRange) -> btree_set::Range<'_, Bytes> {
+        let KeyRange { start, end } = range;
+        let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) };
+        self.exclusive.range::<Bytes, _>((Bound::Included(start), end))
     }
 
     /// Takes a lock. The caller has checked that no other lock conflicts with it.

@@ -5,6 +5,7 @@ mod placement;
 use super::*;
 use crate::storage::{Generation, Space, StateKind, state_key};
 use bytes::Bytes;
+use fulcrum_types::{KeyRange, ScanQuery};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -107,7 +108,7 @@ fn coalesced_requests_and_scans_have_one_result_per_key() {
     let keys = ["c", "missing", "a"].map(Bytes::from).into();
     let Answer::Objects(objects) = read(Query::Get { keys, coalesced: true }) else { panic!("expected objects") };
     assert_eq!(objects.iter().map(|o| o.values.len()).collect::<Vec<_>>(), [1, 0, 1]);
-    let scan = Query::Scan { start: "b".into(), end: Bytes::new(), limit: 0, max_bytes: 0 };
+    let scan = Query::Scan(ScanQuery::new(KeyRange::new("b", ""), 0, 0));
     let Answer::ObjectRows { rows, next: None } = read(scan) else { panic!("expected all rows") };
     assert_eq!(rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["b", "c"]);
 }

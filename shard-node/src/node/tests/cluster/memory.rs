@@ -1,6 +1,7 @@
 //! Limits in bytes on what requests can make a node hold.
 
 use super::*;
+use fulcrum_types::{KeyRange, ScanQuery};
 
 fn large(key: &'static str, fill: u8) -> WriteOp {
     WriteOp::new(bytes::Bytes::from(key), Mutation::put(vec![fill; 1 << 20]))
@@ -31,7 +32,7 @@ fn large_results_beyond_32_mib_in_one_iteration_are_throttled_and_small_ones_pas
     world.ask(NodeId(1), write(ops)).unwrap();
     // Gets have a lower limit of their own.
     let scan = |start: &'static str| {
-        let query = Query::Scan { start: start.into(), end: bytes::Bytes::new(), limit: 1, max_bytes: 1 << 20 };
+        let query = Query::Scan(ScanQuery::new(KeyRange::new(start, ""), 1, 1 << 20));
         Operation::Read(ReadRequest::new(Level::Eventual, query))
     };
     let (now, node) = (at(world.ms), world.nodes.get_mut(&NodeId(1)).unwrap());

@@ -14,8 +14,9 @@ use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    Answer, Answered, CommitRequest, ErrorAction, InKeyspace, KeyWrite, KeyspaceId, Level, LogPosition, Mode, Mutation,
-    NodeId, Operation, Priority, Query, ReadRequest, Receipt, RequestError, TransactionId, WriteOp, WriteRequest,
+    Answer, Answered, CommitRequest, ErrorAction, InKeyspace, KeyRange, KeyWrite, KeyspaceId, Level, LogPosition, Mode,
+    Mutation, NodeId, Operation, Priority, Query, ReadRequest, Receipt, RequestError, ScanQuery, TransactionId,
+    WriteOp, WriteRequest,
 };
 
 pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -273,7 +274,7 @@ impl Stage {
     /// Scans the first group. Returns the number of keys.
     pub(super) fn scan(&mut self, client: &str) -> Result<usize, String> {
         let (since, node) = (self.world.now, self.primary()?);
-        let query = Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 100, max_bytes: 1 << 20 };
+        let query = Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1 << 20));
         let response = self.insist(0, node, &Operation::Read(ReadRequest::new(Level::Linearizable, query)));
         self.report(since, &format!("{client} scans all keys of g1"), &in_words(&response));
         match response.map(|answered| answered.answer) {

@@ -16,9 +16,9 @@ use crate::sim::world::{SimulationEvent, World};
 use bytes::Bytes;
 use fulcrum_api::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
 use fulcrum_types::{
-    Answer, Answered, ClientId, Conflicts, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyspaceId, Level,
-    Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, Sequence, Siblings, StalenessBasis,
-    VersionVector, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, ClientId, Conflicts, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyRange, KeyspaceId,
+    Level, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, ScanQuery, Sequence, Siblings,
+    StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -499,7 +499,7 @@ impl World {
 }
 
 fn scan(limit: u32) -> Query {
-    Query::Scan { start: Bytes::new(), end: Bytes::new(), limit, max_bytes: 1 << 20 }
+    Query::Scan(ScanQuery::new(KeyRange::default(), limit, 1 << 20))
 }
 
 fn mutation(write: &KeyWrite, number: usize) -> Mutation {

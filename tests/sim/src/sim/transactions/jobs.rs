@@ -6,7 +6,8 @@ use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::{CommitRequest, InKeyspace};
 use fulcrum_types::{
-    Condition, KeyCondition, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query, ReadRequest, Version,
+    Condition, KeyCondition, KeyRange, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query, ReadRequest,
+    ScanQuery, Version,
 };
 
 /// A client's job. Items are identified by their index in the workload.
@@ -111,12 +112,10 @@ pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, 
 pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeout: Time) -> ClientAction {
     let key = item.key.key.clone();
     let query = match job {
-        Job::Plain { scan: true, .. } => {
-            Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 100, max_bytes: 1 << 20 }
-        }
+        Job::Plain { scan: true, .. } => Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1 << 20)),
         _ => Query::get(vec![key]),
     };
-    let is_scan = matches!(query, Query::Scan { .. });
+    let is_scan = matches!(query, Query::Scan(_));
     let keyspace = map.and_then(|map| map.keyspace(item.at.keyspace)).filter(|_| is_scan);
     let read = ReadRequest {
         slots: keyspace.map(|keyspace| Box::new(keyspace.slots.set_of(item.at.group))),

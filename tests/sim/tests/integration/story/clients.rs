@@ -8,8 +8,8 @@ use fulcrum_sim::sim::transactions::STORY_WAITS;
 use fulcrum_sim::sim::transactions::workload::{CoordinatorRequest, reads_of};
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    AbortCause, Answer, Decision, KeyWrite, Level, Mutation, Observed, Operation, Priority, Query, ReadRequest,
-    RequestError, SessionToken, TransactionId, TransactionState,
+    AbortCause, Answer, Decision, KeyRange, KeyWrite, Level, Mutation, Observed, Operation, Priority, Query,
+    ReadRequest, RequestError, ScanQuery, SessionToken, TransactionId, TransactionState,
 };
 
 impl Story {
@@ -51,7 +51,7 @@ impl Story {
 
     pub(super) fn scan(&mut self, name: &str, key: &str) -> CommandOutput {
         let at = self.item(key)?.at;
-        let query = Query::Scan { start: Bytes::new(), end: Bytes::new(), limit: 100, max_bytes: 1 << 20 };
+        let query = Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1 << 20));
         let operation = Operation::Read(ReadRequest::new(Level::Linearizable, query));
         match self.world.ask_group_from_script(at, operation).map(|answered| answered.map(|a| a.answer)) {
             Some(Ok(Answer::Rows { rows, .. })) => Ok(vec![format!("{name} finds {} keys", rows.len())]),

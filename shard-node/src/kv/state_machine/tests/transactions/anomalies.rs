@@ -1,6 +1,7 @@
 //! Anomalies that serializable isolation forbids, one per test.
 
 use super::*;
+use fulcrum_types::{KeyRange, ScanQuery};
 
 /// Two transactions write the same two keys in two groups. Afterwards, both values must come from the same transaction.
 #[test]
@@ -33,7 +34,10 @@ fn dirty_read() {
     bench.write(T, None, put("x", "old"));
     bench.prepare(id(1), part().put("x", "dirty"));
     assert_eq!(bench.get("x").unwrap().0, "old");
-    assert_eq!(bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap().rows[0].1.value, "old");
+    assert_eq!(
+        bench.machine.scan(&bench.store, &ScanQuery::new(KeyRange::default(), 10, 1000), None).unwrap().rows[0].1.value,
+        "old"
+    );
     bench.abort(id(1));
     assert_eq!(bench.get("x"), Some(("old".into(), 1)));
 }
@@ -134,7 +138,14 @@ fn long_fork() {
 #[test]
 fn phantoms_are_possible_unless_a_key_represents_the_range() {
     let mut bench = Bench::new(Limits::default());
-    assert!(bench.machine.scan(&bench.store, b"r/", b"r0", 10, 1000, None).unwrap().rows.is_empty());
+    assert!(
+        bench
+            .machine
+            .scan(&bench.store, &ScanQuery::new(KeyRange::new("r/", "r0"), 10, 1000), None)
+            .unwrap()
+            .rows
+            .is_empty()
+    );
     bench.transact(T, id(1), part().put("r/new", "1"));
     assert_eq!(
         bench.transact(T, id(2), part().put("sum", "0")),

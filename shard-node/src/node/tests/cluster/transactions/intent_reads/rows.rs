@@ -1,6 +1,7 @@
 //! Scans and initial watch reads that encounter intents.
 
 use super::*;
+use fulcrum_types::{KeyRange, ScanQuery};
 
 #[test]
 fn scans_return_committed_intents_in_their_range() {
@@ -18,7 +19,7 @@ fn scans_return_committed_intents_in_their_range() {
             level: Level::Linearizable,
             acceptable: vec![],
             seen: None,
-            query: Query::Scan { start: Bytes::new(), end: Bytes::new(), limit, max_bytes: 0 },
+            query: Query::Scan(ScanQuery::new(KeyRange::default(), limit, 0)),
             quorum: 0,
             seen_clock: Default::default(),
         })
@@ -50,7 +51,7 @@ fn current() -> Operation {
         level: Level::Linearizable,
         acceptable: vec![],
         seen: None,
-        query: Query::Current { start: Bytes::new(), end: Bytes::new(), limit: 0, max_bytes: 0 },
+        query: Query::Current(ScanQuery::new(KeyRange::default(), 0, 0)),
         quorum: 0,
         seen_clock: Default::default(),
     })
