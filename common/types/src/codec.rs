@@ -3,12 +3,13 @@
 //! Types derive their encoding with `serde`, in the format of `postcard`. The format has no field tags, so the order of
 //! fields and variants is part of it. `docs/decisions/2026-12-27-derived-codec.md` lists the changes that are allowed.
 //!
-//! Decoding trusts no input and never panics. It copies byte strings, except for those that [`take_bytes`] reads.
+//! Decoding trusts no input and never panics. It copies byte strings, except for [`shared`] fields and [`take_bytes`].
 
 use bytes::{Buf, BufMut, Bytes};
 use postcard::ser_flavors::{Flavor, Size};
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize};
+use std::cell::RefCell;
 use std::fmt;
 
 /// For `#[serde(with)]`: encodes a number with all its bytes. A random number is shorter that way.
@@ -16,6 +17,14 @@ pub use postcard::fixint::be as fixed;
 
 /// Version of the encoding. It is the first byte of every command, message and record with a checksum.
 pub const FORMAT: u8 = 7;
+
+/// A shorter [`shared`] field is copied, because a slice keeps its whole input in memory.
+const SHARED_MIN: usize = 256 * 1024;
+
+thread_local! {
+    /// The input of the running call of [`sharing`]. `serde` has no argument that could carry it to a field.
+    static INPUT: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };
+}
 
 /// Why bytes cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,9 +135,28 @@ pub fn decode_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malforme
     }
 }
 
+/// Runs a decoder so that large [`shared`] fields become slices of `input`.
+pub fn sharing<T>(input: &Bytes, decode: impl FnOnce(&[u8]) -> T) -> T {
+    if input.len() < SHARED_MIN {
+        return decode(input);
+    }
+    let outer = INPUT.replace(input.clone());
+    let value = decode(input);
+    INPUT.set(outer);
+    value
+}
+
+/// For `#[serde(deserialize_with)]`: decodes a byte string that can be large. Within [`sharing`], it needs no copy.
+pub fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+    let bytes = <&[u8]>::deserialize(from)?;
+    let slice_of = |input: &Bytes| input.as_ptr_range().contains(&bytes.as_ptr()).then(|| input.slice_ref(bytes));
+    let slice = if bytes.len() < SHARED_MIN { None } else { INPUT.with_borrow(slice_of) };
+    Ok(slice.unwrap_or_else(|| Bytes::copy_from_slice(bytes)))
+}
+
 /// Removes a value from the start of `rest`.
 pub fn take<T: DeserializeOwned>(rest: &mut Bytes) -> Result<T, Malformed> {
-    let (value, left) = split(rest)?;
+    let (value, left) = sharing(rest, split)?;
     rest.advance(rest.len() - left);
     Ok(value)
 }
@@ -176,7 +204,9 @@ pub mod millis {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DataId, Dot, Level, Operation, SLOTS, Slot, SlotSet, VersionVector};
+    use crate::{
+        Command, DataId, Dot, Level, Mutation, Operation, SLOTS, Slot, SlotSet, VersionVector, WriteOp, WriteRequest,
+    };
     use std::time::Duration;
 
     #[test]
@@ -200,6 +230,17 @@ mod tests {
         assert_eq!(decode::<Vec<Dot>>(&length), Err(Malformed::TooShort));
         assert_eq!(decode::<Bytes>(&length), Err(Malformed::TooShort));
         assert_eq!(take_bytes(&mut length), Err(Malformed::TooShort));
+    }
+
+    #[test]
+    fn only_a_large_value_shares_the_memory_of_its_command() {
+        for (length, is_shared) in [(SHARED_MIN - 1, false), (SHARED_MIN, true)] {
+            let op = WriteOp::new("key", Mutation::put(vec![1; length]));
+            let encoded = Command::Write(vec![WriteRequest::new(None, vec![op.clone()])]).encode();
+            let decoded = Command::decode(&encoded).unwrap().into_writes();
+            assert_eq!(encoded.as_ptr_range().contains(&decoded[0].mutation.value().unwrap().as_ptr()), is_shared);
+            assert_eq!(decoded, [op]);
+        }
     }
 
     #[test]

@@ -72,8 +72,8 @@ impl Command {
     ///
     /// # Errors
     /// The command is damaged, or a newer release encoded it.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        codec::decode_versioned(bytes)
+    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+        codec::sharing(bytes, codec::decode_versioned)
     }
 
     /// Returns the writes that take effect when this command is applied. A prepare returns its writes only in the

@@ -36,7 +36,7 @@ pub enum Payload {
     /// No command. A new primary appends a no-op as its first entry.
     Noop,
     /// An encoded command.
-    Command(Bytes),
+    Command(#[serde(deserialize_with = "crate::codec::shared")] Bytes),
 }
 
 impl Payload {

@@ -57,6 +57,7 @@ pub enum Mutation {
     /// Sets the value. A time to live counts in replicated time.
     Put {
         /// The new value.
+        #[serde(deserialize_with = "crate::codec::shared")]
         value: Bytes,
         /// Time to live. `None` means that the value never expires.
         ttl: Option<Duration>,
@@ -64,6 +65,7 @@ pub enum Mutation {
     /// Sets the value until a fixed point in replicated time. Imports and restores use it to preserve a value's expiry.
     PutUntil {
         /// The new value.
+        #[serde(deserialize_with = "crate::codec::shared")]
         value: Bytes,
         /// Expiry in milliseconds since the Unix epoch. A time in the past is valid, and the value expires at once.
         expires_at_ms: u64,

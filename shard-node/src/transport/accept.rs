@@ -108,7 +108,7 @@ impl PeerService {
                 let context = trace::from_wire(&entry.trace)?;
                 Some((Index(entry.index), context))
             });
-            let message = codec::decode_versioned(&wire.body)?;
+            let message = codec::sharing(&wire.body, codec::decode_versioned)?;
             Ok(FromPeer { from, group: GroupId(wire.group), message, traced: traced.collect() })
         });
         let messages = decoded

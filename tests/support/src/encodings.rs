@@ -143,7 +143,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         visitor.visit_bytes(b"bytes")
     }
 
-    /// Only a set of slots borrows its bytes.
+    /// Sets of slots and large values borrow their bytes. A set of slots needs this length.
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_borrowed_bytes(&[1; 128])
     }

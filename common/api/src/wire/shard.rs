@@ -44,7 +44,7 @@ pub fn push_traced_request(
 /// # Errors
 /// The request is malformed, or a newer release encoded it.
 pub fn request_from_wire(wire: internal::Request) -> Result<GroupRequest, Malformed> {
-    let request: GroupRequest = codec::decode_versioned(&wire.encoded)?;
+    let request: GroupRequest = codec::sharing(&wire.encoded, codec::decode_versioned)?;
     match &request.operation {
         Operation::Write(writes) => {
             writes.iter().flat_map(|write| &write.idempotency).try_for_each(check_idempotency)?

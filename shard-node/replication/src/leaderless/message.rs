@@ -60,6 +60,7 @@ pub(super) struct Entry {
     /// Further marks of this key, whose effects the object shows.
     pub marks: Vec<Mark>,
     /// The encoded object. Empty if the key has no record.
+    #[serde(deserialize_with = "codec::shared")]
     pub object: Bytes,
 }
 

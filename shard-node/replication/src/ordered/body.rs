@@ -197,7 +197,7 @@ pub enum Body {
     NodeHeartbeat(NodeHeartbeat),
     /// An encoded message between the replicas of a `leaderless` group. Its header has only the sender's data id, and
     /// the version of the sender's cluster map. An ordered core ignores it.
-    Leaderless(bytes::Bytes),
+    Leaderless(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
     /// Like [`Body::Leaderless`], but the runner handles it. It confirms a step of a slot move.
     MoveProbe(bytes::Bytes),
 }
