@@ -64,6 +64,8 @@ mod balance;
 mod choose;
 mod cluster_state;
 mod core;
+#[cfg(test)]
+mod tests;
 mod turn;
 mod weights;
 

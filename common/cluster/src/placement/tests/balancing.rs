@@ -1,8 +1,8 @@
 //! Scenarios in which nodes join, and groups differ in size and load.
 
-use crate::KINDS;
-use crate::world::World;
-use fulcrum_cluster::placement::{Effect, Placement, Reason, Usage, assess};
+use super::KINDS;
+use super::world::World;
+use crate::placement::{Effect, Placement, Reason, Usage, assess};
 use fulcrum_types::{GroupId, NodeId, Rate};
 use std::time::Duration;
 

@@ -4,8 +4,8 @@ mod balancing;
 mod leaderless;
 mod world;
 
+use crate::placement::{Effect, Reason, RebuildBlocked, assess};
 use fastrand::Rng;
-use fulcrum_cluster::placement::{Effect, Reason, RebuildBlocked, assess};
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
 use world::World;

@@ -1,8 +1,8 @@
 //! Scenarios with groups that have no primary.
 
-use crate::show;
-use crate::world::World;
-use fulcrum_cluster::placement::RebuildBlocked;
+use super::show;
+use super::world::World;
+use crate::placement::RebuildBlocked;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeSet;
 

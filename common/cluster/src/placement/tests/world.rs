@@ -1,9 +1,7 @@
 //! A simulated cluster whose nodes fail and recover. Its groups fail over, evict replicas and admit replicas as the
 //! `sync`, `raft` or `leaderless` protocol would.
 
-use fulcrum_cluster::placement::{
-    ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, place,
-};
+use crate::placement::{ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, place};
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -277,7 +275,7 @@ impl World {
                 assert!(!busy && receivers.insert(*node), "{node} receives two replicas at a time: {effects:?}");
             }
         }
-        let running = fulcrum_cluster::placement::assess(&self.cluster_state).rebuilds.len();
+        let running = crate::placement::assess(&self.cluster_state).rebuilds.len();
         let most = self.cluster_state.settings.rebuilds;
         assert!(
             receivers.len() <= most.saturating_sub(running),
@@ -296,8 +294,8 @@ impl World {
                     c.in_sync.retain(|m| placed.contains(&m.node));
                 }
                 *c = c.clone().stored_in(c.store_version().next());
-                self.rebuilds += usize::from(*reason == fulcrum_cluster::placement::Reason::Rebuild);
-                self.relocations += usize::from(*reason == fulcrum_cluster::placement::Reason::Rebalance);
+                self.rebuilds += usize::from(*reason == crate::placement::Reason::Rebuild);
+                self.relocations += usize::from(*reason == crate::placement::Reason::Rebalance);
             }
             Effect::HandOver { group, from, to } => {
                 let c = &mut self.cluster_state.groups.get_mut(group).unwrap().configuration;
@@ -324,7 +322,7 @@ impl World {
 
     /// Whether every group has exactly the required number of live replicas.
     pub fn is_whole(&self) -> bool {
-        let assessment = fulcrum_cluster::placement::assess(&self.cluster_state);
+        let assessment = crate::placement::assess(&self.cluster_state);
         let exact = |g: &GroupEntry| g.configuration.replicas.len() == g.wanted && g.placed.len() == g.wanted;
         assessment.under_replicated.is_empty() && self.cluster_state.groups.values().all(exact)
     }
