@@ -55,6 +55,9 @@ pub struct DevArgs {
     /// Encrypt all connections with the files that `fulcrum cert dev` created in this directory
     #[arg(long, value_name = "DIR")]
     pub tls: Option<PathBuf>,
+    /// Read the commands `kill NODE` and `restart NODE` from standard input
+    #[arg(long)]
+    pub interactive: bool,
 }
 
 /// Arguments of `fulcrum bench`.

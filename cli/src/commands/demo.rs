@@ -44,7 +44,7 @@ pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
             cluster.router_address(),
             keyspace_of(Mode::Sync)
         ));
-        serve(&mut cluster, &mut stopping).await?;
+        serve(&mut cluster, &mut stopping, false).await?;
     }
     cluster.stop().await;
     Ok(if results.holds() { Exit::Ok } else { Exit::Violation })

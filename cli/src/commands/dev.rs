@@ -2,6 +2,7 @@
 
 use crate::args::DevArgs;
 use crate::commands::cert::{config_of, exports};
+use crate::commands::failover::node_id;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
@@ -12,6 +13,7 @@ use fulcrum_types::NodeId;
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, SocketAddr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
 
 /// Default port of the web console.
 const CONSOLE_PORT: u16 = 7480;
@@ -52,7 +54,7 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     } else {
         print(welcome(context, &cluster, &console, args))?
     }
-    let result = serve(&mut cluster, &mut stopping).await;
+    let result = serve(&mut cluster, &mut stopping, args.interactive).await;
     note("stopping the cluster");
     drop(console);
     for (node, why) in cluster.stop().await {
@@ -72,20 +74,53 @@ async fn start_console(cluster: &LocalCluster, listen: Option<SocketAddr>) -> Re
     }
 }
 
-/// Runs until a signal arrives or no node is left.
-pub(crate) async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals) -> CommandResult {
-    let mut up: usize = cluster.nodes().filter(|node| cluster.node_address(*node).is_some()).count();
-    while up > 0 {
+/// Runs until a signal arrives or the last node fails. If `is_interactive`, executes the commands on standard input.
+pub(crate) async fn serve(
+    cluster: &mut LocalCluster,
+    stopping: &mut StopSignals,
+    is_interactive: bool,
+) -> CommandResult {
+    let (sender, mut lines) = mpsc::channel(1);
+    if is_interactive {
+        // Tokio's reader of standard input would delay the exit until the next line.
+        std::thread::spawn(move || {
+            std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
+        });
+    }
+    loop {
         let (node, why) = tokio::select! {
             () = stopping.asked() => return Ok(Exit::Ok),
+            Some(line) = lines.recv() => {
+                note(execute(cluster, &line).await);
+                continue;
+            }
             ended = cluster.node_ended() => ended,
         };
         cluster.forget_node(node);
-        up -= 1;
         note(format!("{node} has stopped unexpectedly: {why}"));
+        let up = cluster.nodes().filter(|node| cluster.node_address(*node).is_some()).count();
+        if up == 0 {
+            return Err(CliError::new(Exit::Failed, "STOPPED", "the cluster has stopped", "no node is running"));
+        }
         note(format!("nodes still running: {up}; groups with enough in-sync replicas continue to serve"));
     }
-    Err(CliError::new(Exit::Failed, "STOPPED", "the cluster has stopped", "no node is running"))
+}
+
+/// Executes a line of standard input, and returns the message for the user.
+async fn execute(cluster: &mut LocalCluster, line: &str) -> String {
+    let (verb, name) = line.trim().split_once(' ').unwrap_or_default();
+    let node = node_id(name.trim()).ok().filter(|node| cluster.nodes().any(|known| known == *node));
+    match (verb, node) {
+        ("kill", Some(node)) => {
+            cluster.crash_node(node).await;
+            format!("{node} is down")
+        }
+        ("restart", Some(node)) => match cluster.restart_node(node).await {
+            Ok(()) => format!("{node} is up"),
+            Err(error) => format!("cannot restart {node}: {error}"),
+        },
+        _ => format!("type `kill NODE` or `restart NODE`, with a node from n1 to n{}", cluster.nodes().count()),
+    }
 }
 
 /// Listener for the signals that stop a command: SIGINT (Ctrl-C) and SIGTERM.
@@ -140,6 +175,9 @@ fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, 
         "\n{}\n{flag}  fulcrum keyspace create test\n  fulcrum put test hello world\n  fulcrum get test hello\n  fulcrum status\n\nPress Ctrl-C to stop the cluster.\n",
         paint.dim("In another terminal:")
     ));
+    if args.interactive {
+        text.push_str("Type `kill n1` here to crash a node, and `restart n1` to start it again.\n");
+    }
     text
 }
 
