@@ -1,4 +1,4 @@
-# Rules for the protocol buffers, checked by `cargo xtask interop protos`. Every exception has a reason.
+# Rules for the protocol buffers, checked by `cargo xtask clients protos`. Every exception has a reason.
 version: v2
 lint:
   use:

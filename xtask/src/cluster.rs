@@ -10,7 +10,7 @@
 //! The cluster uses no encryption.
 
 mod ledger;
-pub(crate) mod plan;
+mod plan;
 mod running;
 
 use std::path::{Path, PathBuf};
@@ -151,7 +151,7 @@ fn programs(args: &UpArgs) -> Result<PathBuf> {
 }
 
 /// Removes the logs of the last cluster, and its data unless `keep_data` is set.
-pub(crate) fn begin(folder: &Path, keep_data: bool) -> Result<()> {
+fn begin(folder: &Path, keep_data: bool) -> Result<()> {
     let old: &[&str] = if keep_data { &["logs"] } else { &["logs", "data"] };
     for name in old {
         remove_folder(&folder.join(name))?;

@@ -24,7 +24,7 @@ Examples:
                              try invalid values, and compare k8s/ with the chart
   cargo xtask deploy write   generate the chart's table of values, its alert rules, and k8s/base
 
-Needs Python 3.10 or newer. pip installs Helm's library and a validator into target/deploy/venv.
+Needs Python 3.11 or newer. pip installs Helm's library and a validator into target/deploy/venv.
 kubectl is taken from FULCRUM_KUBECTL or from the path. If it is missing, apt-get downloads it into
 target/deploy.
 

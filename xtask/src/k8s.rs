@@ -30,7 +30,7 @@ Examples:
   cargo xtask k8s status
   cargo xtask k8s down    remove the cluster. The programs stay in target/k8s/bin
 
-Needs root, docker, kubectl, python3 (3.10 or newer, with venv), openssl and ip. apt-get downloads
+Needs root, docker, kubectl, python3 (3.11 or newer, with venv), openssl and ip. apt-get downloads
 Prometheus into target/prometheus if it is missing. The first build also needs Debian 12 with make
 and gcc, and 5 GB in target/k8s, of which 400 MB remain.
 

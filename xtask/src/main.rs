@@ -16,6 +16,7 @@ mod tidy;
 
 mod bench;
 mod chaos;
+mod clients;
 mod cluster;
 mod compose;
 mod console;
@@ -24,9 +25,7 @@ mod dataset;
 mod debian_fetch;
 mod deploy;
 mod etcd;
-mod fences;
 mod image;
-mod interop;
 mod k8s;
 mod npm;
 mod packages;
@@ -46,7 +45,7 @@ use clap::{Args, Parser, Subcommand};
     name = "cargo xtask",
     bin_name = "cargo xtask",
     after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
-                  `.ci/run` also runs `deploy check` and `interop` if their tools are installed.\n\
+                  `.ci/run` also runs `deploy check` and `clients` if their tools are installed.\n\
                   Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]
 struct Cli {
@@ -139,9 +138,9 @@ enum Command {
     /// Make an archive and a Debian package of the programs
     #[command(after_help = packages::HELP)]
     Package(packages::PackageArgs),
-    /// Test a real cluster with third-party gRPC clients, and run the code of the client guides
-    #[command(after_help = interop::HELP)]
-    Interop(interop::InteropArgs),
+    /// Build and test the client packages, the examples and the tutorial
+    #[command(after_help = clients::HELP)]
+    Clients(clients::ClientsArgs),
     /// Test the Helm chart on a Kubernetes cluster on this machine
     #[command(after_help = k8s::HELP)]
     K8s(k8s::K8sArgs),
@@ -204,7 +203,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Traces(args) => traces::run(&args),
         Command::Image(args) => image::run(&args),
         Command::Package(args) => packages::run(&args),
-        Command::Interop(args) => interop::run(&args),
+        Command::Clients(args) => clients::run(&args),
         Command::K8s(args) => k8s::run(&args),
         Command::Dataset(args) => dataset::rebuild(&args.table, args.output.as_deref()),
     }

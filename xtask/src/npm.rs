@@ -1,4 +1,4 @@
-//! Installs pinned packages for Node.js below `target`, and finds the tests that use them.
+//! Installs pinned packages for Node.js, and finds the tests that use them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,15 +20,17 @@ pub(crate) fn ensure(pinned: &Path, folder: &Path) -> Result<Option<String>> {
     if process::run(Command::new(&node).args(["-e", new_enough]))? != 0 {
         return Ok(Some(format!("{} is too old; {NODE_NEEDED}", node.display())));
     }
-    let (lock, installed) = (pinned.join("package-lock.json"), folder.join("installed.json"));
+    let (lock, installed) = (pinned.join("package-lock.json"), folder.join("node_modules/installed.json"));
     let wanted = std::fs::read_to_string(&lock).with_context(|| format!("cannot read {}", lock.display()))?;
     if std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
         return Ok(None);
     }
     println!("npm installs into {}", folder.join("node_modules").display());
     std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    for name in ["package.json", "package-lock.json"] {
-        std::fs::copy(pinned.join(name), folder.join(name)).with_context(|| format!("cannot copy {name}"))?;
+    if folder != pinned {
+        for name in ["package.json", "package-lock.json"] {
+            std::fs::copy(pinned.join(name), folder.join(name)).with_context(|| format!("cannot copy {name}"))?;
+        }
     }
     let mut install = Command::new(npm);
     // Skip the packages' install scripts, because the packages work without them.

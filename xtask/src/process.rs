@@ -75,6 +75,13 @@ pub(crate) fn run(command: &mut Command) -> Result<u8> {
     finish(&mut child)
 }
 
+/// Runs a command, and returns its exit code and output.
+pub(crate) fn run_silently(mut command: Command) -> Result<(u8, String)> {
+    let log = tempfile::NamedTempFile::new()?;
+    let code = run(command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?))?;
+    Ok((code, String::from_utf8_lossy(&std::fs::read(log.path())?).into_owned()))
+}
+
 /// Like [`run`]. Passes each line of the standard output to `observe` after printing it.
 pub(crate) fn run_observed(command: &mut Command, mut observe: impl FnMut(&str)) -> Result<u8> {
     let mut child = spawn(command.stdout(Stdio::piped()))?;

@@ -76,8 +76,9 @@ fn seconds(duration: Duration) -> String {
     format!("{:.1} s", duration.as_secs_f64())
 }
 
-#[allow(clippy::disallowed_methods, reason = "measures the duration of a step, which is only printed")]
-fn now() -> Instant {
+/// The time on the monotonic clock.
+#[allow(clippy::disallowed_methods, reason = "xtask is never simulated")]
+pub(crate) fn now() -> Instant {
     Instant::now()
 }
 

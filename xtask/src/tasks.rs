@@ -57,8 +57,9 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     let (names, commands): (Vec<_>, Vec<_>) = computing.into_iter().unzip();
     let (finished, results) = mpsc::channel();
     thread::scope(|scope| {
-        scope
-            .spawn(move || commands.into_iter().map(run_silently).try_for_each(|result| finished.send(result)).is_ok());
+        scope.spawn(move || {
+            commands.into_iter().map(process::run_silently).try_for_each(|result| finished.send(result)).is_ok()
+        });
         for (name, mut command) in timed {
             if left_out.is_some() {
                 command.env(etcd::VARIABLE, etcd::WITHOUT);
@@ -97,13 +98,6 @@ fn simulations(seeds: u64) -> impl Iterator<Item = Job> {
         command.args(flags.split(' '));
         (format!("{} {flags}", binary.name), command)
     })
-}
-
-/// Runs a command, and returns its exit code and output.
-fn run_silently(mut command: Command) -> Result<(u8, String)> {
-    let log = tempfile::NamedTempFile::new()?;
-    let code = process::run(command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?))?;
-    Ok((code, String::from_utf8_lossy(&std::fs::read(log.path())?).into_owned()))
 }
 
 /// `cargo xtask sim`

@@ -3,7 +3,6 @@
 //! Each rule is a function from a [`Tree`] of files to findings. A unit test runs all rules on the repository, so
 //! `cargo test` also reports their findings.
 
-mod guides;
 mod links;
 mod rules;
 
@@ -45,7 +44,6 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::leftovers,
         rules::crates_in_architecture,
         links::relative_links,
-        guides::names_in_guides,
     ];
     rules.iter().flat_map(|rule| rule(tree)).map(|finding| finding.to_string()).collect()
 }
@@ -83,8 +81,8 @@ impl Tree {
     }
 }
 
-/// Lists the files. Without git, for example in an unpacked archive, these are all files outside `target` and hidden
-/// folders.
+/// Lists the files. Without git, for example in an unpacked archive, these are all files outside hidden folders and
+/// the folders of builds.
 pub(crate) fn listed(root: &Path) -> Result<Vec<String>> {
     let mut git = Command::new("git");
     git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
@@ -107,6 +105,7 @@ fn walk(root: &Path, folder: &str, files: &mut Vec<String>) -> Result<()> {
         match is_folder {
             true if name.starts_with('.') && name != ".ci" && name != ".cargo" => {}
             true if folder.is_empty() && name.starts_with("target") => {}
+            true if ["node_modules", "__pycache__", "dist"].contains(&name.as_str()) => {}
             true => walk(root, &path, files)?,
             false => files.push(path),
         }

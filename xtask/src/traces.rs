@@ -20,7 +20,7 @@ pub(crate) const HELP: &str = "\
 Examples:
   cargo xtask traces check   send traces through rotel and grpcio, and check every span
 
-Needs Python 3.10 or newer. pip installs both collectors into target/traces/venv.
+Needs Python 3.11 or newer. pip installs both collectors into target/traces/venv.
 
 Exit codes: 0 all tests passed, 3 Python is missing or pip cannot install the collectors, otherwise
 the code of the tests.";

@@ -26,8 +26,13 @@ impl Cluster {
 
     /// Kills a process with SIGKILL.
     pub(crate) fn kill(&self, name: &str) -> Result<()> {
+        self.signal(name, Signal::KILL)
+    }
+
+    /// Sends a signal to a process.
+    pub(crate) fn signal(&self, name: &str, signal: Signal) -> Result<()> {
         let started = self.ledger.running(name).with_context(|| format!("{name} is not running"))?;
-        started.process.signal(Signal::KILL);
+        started.process.signal(signal);
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! Creates a Python environment below `target` with the packages of a requirements file.
 //!
-//! The chart checks, the trace collectors and the Python clients each have their own environment.
+//! The chart checks, the trace collectors and the Python package each have their own environment.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,7 +19,7 @@ pub(crate) enum Python {
     Missing(String),
 }
 
-const NEEDED: &str = "install python3, version 3.10 or newer, with its venv module, then run this command again";
+const NEEDED: &str = "install python3, version 3.11 or newer, with its venv module, then run this command again";
 
 /// Like [`ensure`]. If Python cannot be used, prints the reason and returns `None`.
 ///
@@ -50,7 +50,7 @@ pub(crate) fn ensure(folder: &Path, requirements: &Path) -> Result<Python> {
     if program.exists() && std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
         return Ok(Python::There(program));
     }
-    let new_enough = "import sys, venv; sys.exit(sys.version_info < (3, 10))";
+    let new_enough = "import sys, venv; sys.exit(sys.version_info < (3, 11))";
     if process::run(Command::new(&system).args(["-c", new_enough]))? != 0 {
         return Ok(Python::Missing(format!("{} is too old or has no venv module; {NEEDED}", system.display())));
     }
@@ -61,7 +61,7 @@ pub(crate) fn ensure(folder: &Path, requirements: &Path) -> Result<Python> {
         return Ok(Python::Missing(format!("{} cannot create an environment; {NEEDED}", system.display())));
     }
     let mut pip = Command::new(&program);
-    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r"]);
+    pip.args(["-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "-r"]);
     if let Err(error) = succeeds(pip.arg(requirements)) {
         return Ok(Python::Missing(format!(
             "pip cannot install the packages in {} ({error:#}): check the connection to its registry",

@@ -19,9 +19,11 @@ pub(super) fn module_docs(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
-/// Reports Rust files with more than `MAX_LINES` lines.
+/// Reports source files with more than `MAX_LINES` lines. Generated ones are exempt.
 pub(super) fn file_length(tree: &Tree) -> Vec<Finding> {
-    let lengths = tree.texts_ending_in(".rs").map(|(path, text)| (path, text.lines().count()));
+    let sources = [".rs", ".py", ".ts", ".mts"].into_iter().flat_map(|ending| tree.texts_ending_in(ending));
+    let written = sources.filter(|(path, _)| !path.contains("_pb") && !path.contains("/generated/"));
+    let lengths = written.map(|(path, text)| (path, text.lines().count()));
     let too_long = lengths.filter(|(_, lines)| *lines > MAX_LINES);
     too_long
         .map(|(path, lines)| {
@@ -54,7 +56,7 @@ pub(super) fn crates_in_architecture(tree: &Tree) -> Vec<Finding> {
 }
 
 fn each_line(tree: &Tree, rule: impl Fn(&str) -> Option<String>) -> Vec<Finding> {
-    let texts = tree.texts.iter().filter(|(path, _)| !path.ends_with(".lock"));
+    let texts = tree.texts.iter().filter(|(path, _)| !path.ends_with(".lock") && !path.ends_with("-lock.json"));
     let lines = texts.flat_map(|(path, text)| text.lines().enumerate().map(move |(index, line)| (path, index, line)));
     lines.filter_map(|(path, index, line)| Some(finding(path, index + 1, &rule(line)?))).collect()
 }

@@ -1,0 +1,231 @@
+//! `cargo xtask clients`: installs, lints, builds and tests the client packages, the examples and the tutorial.
+//!
+//! The command builds the packages in parallel, and then runs their tests in parallel. [`survival`] runs last and alone,
+//! because no call of it may miss its deadline. `clients/README.md` describes the tests that the packages share.
+
+mod survival;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
+use fulcrum_test_support::process::search_path;
+
+use crate::cluster::UpArgs;
+use crate::deploy::python::{self, Python};
+use crate::etcd::{self, Etcd};
+use crate::npm;
+use crate::process::{run_silently, succeeds};
+use crate::report::Report;
+use crate::workspace::{self, cargo, root};
+
+/// Exit code if a tool is missing.
+const MISSING: u8 = 3;
+const PYTHON: &str = "clients/python";
+const TYPESCRIPT: &str = "clients/typescript";
+const INTEROP: &str = "tests/interop";
+
+pub(crate) const HELP: &str = "\
+Examples:
+  cargo xtask clients                             all parts
+  cargo xtask clients python documents            only these parts
+  cargo xtask clients survival --survive-for 150  run beyond the retention of idempotency keys
+  cargo xtask clients protos --against v0.1.0     also check compatibility with a git revision
+
+Needs python3 (3.11 or newer), and Node.js (20 or newer) with npm. The tools and the built packages
+go into target/clients and clients/typescript/node_modules. If etcd is missing, apt-get downloads it.
+`cargo test` runs the scenarios of the Rust package.
+
+Exit codes: 0 success, 1 a check failed, 3 a tool is missing or its packages cannot be installed.";
+
+#[derive(Args)]
+pub(crate) struct ClientsArgs {
+    /// The parts to run [default: all]
+    #[arg(value_enum, value_name = "PART")]
+    parts: Vec<Part>,
+    /// Use the programs that `cargo test` has built in this folder, and do not run cargo
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
+    /// Port of the first router of `survival`. The other processes use ports up to 200 above it
+    #[arg(long, default_value_t = 17_600, value_name = "PORT")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1024..=60_000))]
+    base_port: u16,
+    /// Repeat the faults of `survival` for at least this many seconds
+    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    survive_for: u64,
+    /// Check that the protocol buffers are compatible with this git revision
+    #[arg(long, value_name = "REVISION")]
+    against: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Lints, types, tests and examples of the Python package
+    Python,
+    /// Types, tests and examples of the TypeScript package
+    Typescript,
+    /// The commands and the code of the README, the tutorial and the guide for other languages
+    Documents,
+    /// The style of the protocol buffers
+    Protos,
+    /// The workloads of all packages during faults, and the Rust examples
+    Survival,
+}
+
+impl ClientsArgs {
+    fn has_any(&self, parts: &[Part]) -> bool {
+        self.parts.is_empty() || parts.iter().any(|part| self.parts.contains(part))
+    }
+}
+
+/// Shell commands that run one after the other, in a folder of the repository.
+struct Script {
+    name: &'static str,
+    folder: &'static str,
+    commands: String,
+}
+
+/// The environment of all scripts.
+struct Shell {
+    /// The folder for tools, built packages and the cluster. Scripts have it in `$OUT`.
+    out: PathBuf,
+    /// Starts with the folders of Fulcrum's programs and of the installed tools.
+    path: OsString,
+}
+
+impl Shell {
+    fn new(out: PathBuf, programs: &Path) -> Result<Self> {
+        let own = [programs.to_owned(), out.join("venv/bin"), out.join("buf/node_modules/.bin")];
+        Ok(Self { out, path: std::env::join_paths(own.into_iter().chain(search_path()))? })
+    }
+
+    fn command(&self, folder: &str, commands: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-exc", commands]).current_dir(root().join(folder));
+        command.env("PATH", &self.path).env("OUT", &self.out).env_remove("FULCRUM_ROUTER");
+        command
+    }
+
+    /// Runs the scripts in parallel. Each becomes a step of the report, with the time that it outlasts the previous ones.
+    fn run(&self, report: &mut Report, scripts: &[Script]) -> Result<()> {
+        thread::scope(|scope| {
+            let commands = scripts.iter().map(|script| self.command(script.folder, &script.commands));
+            let running: Vec<_> = commands.map(|command| scope.spawn(move || run_silently(command))).collect();
+            scripts.iter().zip(running).try_for_each(|(script, thread)| {
+                report.step(script.name, || {
+                    let (code, output) = thread.join().ok().context("the thread of the script panicked")??;
+                    print!("{output}");
+                    Ok(code)
+                })
+            })
+        })
+    }
+}
+
+/// `cargo xtask clients ...`
+///
+/// # Errors
+/// A folder cannot be written, or the programs cannot be built.
+pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
+    let out = root().join("target/clients");
+    if let Some(missing) = install_tools(args, &out)? {
+        eprintln!("error: {missing}");
+        return Ok(MISSING);
+    }
+    let programs = programs(args)?;
+    let shell = Shell::new(out, &programs)?;
+    let mut report = Report::new("clients");
+    shell.run(&mut report, &builds(args))?;
+    shell.run(&mut report, &tests(args))?;
+    if args.has_any(&[Part::Survival]) {
+        let (base_port, programs) = (Some(args.base_port), Some(programs));
+        let cluster = UpArgs { routers: Some(2), base_port, programs, ..UpArgs::default() };
+        report
+            .step("survival", || survival::run(&shell, cluster, Duration::from_secs(args.survive_for)).map(|()| 0))?;
+    }
+    Ok(report.finish())
+}
+
+const NEED_PYTHON: [Part; 3] = [Part::Python, Part::Documents, Part::Survival];
+const NEED_TYPESCRIPT: [Part; 2] = [Part::Typescript, Part::Survival];
+const NEED_BUF: [Part; 2] = [Part::Documents, Part::Protos];
+
+/// Installs the tools of the selected parts. Returns a message if this machine lacks one.
+fn install_tools(args: &ClientsArgs, out: &Path) -> Result<Option<String>> {
+    let (python, typescript, buf) = thread::scope(|scope| {
+        let node = |parts: &[Part], pinned: &str, folder: PathBuf| {
+            let (is_needed, pinned) = (args.has_any(parts), root().join(pinned));
+            scope.spawn(move || if is_needed { npm::ensure(&pinned, &folder) } else { Ok(None) })
+        };
+        let typescript = node(&NEED_TYPESCRIPT, TYPESCRIPT, root().join(TYPESCRIPT));
+        let buf = node(&NEED_BUF, INTEROP, out.join("buf"));
+        let requirements = root().join(PYTHON).join("requirements-dev.txt");
+        (args.has_any(&NEED_PYTHON).then(|| python::ensure(out, &requirements)), typescript.join(), buf.join())
+    });
+    if let Some(Python::Missing(reason)) = python.transpose()? {
+        return Ok(Some(reason));
+    }
+    for installed in [typescript, buf] {
+        if let Some(reason) = installed.ok().context("the thread that runs npm panicked")?? {
+            return Ok(Some(reason));
+        }
+    }
+    if args.has_any(&[Part::Survival])
+        && let Etcd::LeftOut(reason) = etcd::ensure(root())?
+    {
+        return Ok(Some(format!("etcd is missing: {reason}")));
+    }
+    Ok(None)
+}
+
+/// Returns the folder of the programs, which has the Rust examples in its folder `examples`.
+fn programs(args: &ClientsArgs) -> Result<PathBuf> {
+    if let Some(built) = &args.programs {
+        return built.canonicalize().with_context(|| format!("cannot open {}", built.display()));
+    }
+    if args.has_any(&[Part::Survival]) {
+        succeeds(&mut cargo(&["build", "--locked", "--package", "fulcrum-client", "--examples"]))?;
+    }
+    if args.parts == [Part::Protos] { Ok(workspace::target()) } else { workspace::programs(false) }
+}
+
+fn script(is_selected: bool, name: &'static str, folder: &'static str, commands: &[&str]) -> Option<Script> {
+    is_selected.then(|| Script { name, folder, commands: commands.join("\n") })
+}
+
+/// The scripts that build the packages. The Python tests use the installed wheel, so they notice a file that it lacks.
+fn builds(args: &ClientsArgs) -> Vec<Script> {
+    let wheel = [
+        "rm -rf \"$OUT/wheel\"",
+        "export PIP_QUIET=1 PIP_DISABLE_PIP_VERSION_CHECK=1",
+        "pip wheel --no-deps --wheel-dir \"$OUT/wheel\" .",
+        "pip install --force-reinstall --no-compile \"$OUT\"/wheel/*.whl",
+    ];
+    let tarball = ["npm run --silent build", "npm pack --silent --ignore-scripts --pack-destination \"$OUT\""];
+    let scripts = [
+        script(args.has_any(&NEED_PYTHON), "python: build", PYTHON, &wheel),
+        script(args.has_any(&NEED_TYPESCRIPT), "typescript: build", TYPESCRIPT, &tarball),
+    ];
+    scripts.into_iter().flatten().collect()
+}
+
+/// The scripts that test the packages, the documents and the protocol buffers.
+fn tests(args: &ClientsArgs) -> Vec<Script> {
+    let has = |part| args.has_any(&[part]);
+    let lints = ["ruff check . ../../examples/python", "ruff format --check . ../../examples/python", "mypy"];
+    let breaking = args.against.as_ref().map_or_else(String::new, |revision| {
+        format!("buf breaking common/proto --against '.git#ref={revision},subdir=common/proto'")
+    });
+    let scripts = [
+        script(has(Part::Python), "python: lints and types", PYTHON, &lints),
+        script(has(Part::Python), "python: tests", PYTHON, &["pytest"]),
+        script(has(Part::Typescript), "typescript: tests", TYPESCRIPT, &["npm test --silent"]),
+        script(has(Part::Documents), "documents", INTEROP, &["pytest -q -p no:cacheprovider"]),
+        script(has(Part::Protos), "protos", ".", &["buf lint common/proto", &breaking]),
+    ];
+    scripts.into_iter().flatten().collect()
+}

@@ -1,0 +1,172 @@
+//! Injects faults into a cluster while the workloads of all client packages run, and then compares their counters.
+//!
+//! `clients/README.md` defines the workload. After each fault, every worker must continue. At the end, each counter must
+//! equal the number of writes that its worker saw acknowledged.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::process::Signal;
+use fulcrum_test_support::wait::{TIMEOUT, until};
+use serde_json::Value;
+
+use super::{PYTHON, Shell, TYPESCRIPT};
+use crate::cluster::{Cluster, UpArgs};
+use crate::process::{Background, output_of, succeeds};
+use crate::report::now;
+
+/// The name, folder and command of each workload.
+const WORKLOADS: [(&str, &str, &str); 3] = [
+    ("rust", ".", "exec \"$EXAMPLES/survive\""),
+    ("python", PYTHON, "exec python tests/survive.py"),
+    ("typescript", TYPESCRIPT, "exec npm run --silent survive"),
+];
+const WORKERS: u32 = 8;
+const RUST_EXAMPLES: [&str; 2] = ["orders", "lock"];
+/// Longer than the pause of a worker. Shorter than the time after which a silent replica leaves the in-sync set.
+const PAUSE: Duration = Duration::from_millis(400);
+
+/// The values of the keyspace that are numbers, by key.
+type Counters = BTreeMap<String, u64>;
+
+struct Survival {
+    workloads: Vec<(&'static str, Background)>,
+    cluster: Cluster,
+    routers: String,
+}
+
+/// Causes each fault once, and repeats them all until `at_least` has passed.
+pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration) -> Result<()> {
+    let mut survival = Survival::start(shell, args)?;
+    let began = now();
+    for groups in ["4", "3"].into_iter().cycle() {
+        survival.cause_faults(groups)?;
+        if began.elapsed() >= at_least {
+            break;
+        }
+    }
+    survival.stop_workloads()?;
+    compare(&survival.counters()?)?;
+    for name in RUST_EXAMPLES {
+        let mut example = Command::new(survival.cluster.programs.join("examples").join(name));
+        succeeds(example.env("FULCRUM_ROUTER", &survival.routers))?;
+    }
+    // The data is no longer needed, and an orderly shutdown takes seconds.
+    let Survival { cluster, .. } = survival;
+    cluster.ledger.started.iter().try_for_each(|started| cluster.kill(&started.name))
+}
+
+impl Survival {
+    fn start(shell: &Shell, args: UpArgs) -> Result<Self> {
+        let cluster = Cluster::start(shell.out.join("cluster"), args)?;
+        let routers = cluster.ledger.started.iter().filter(|one| one.role == Role::Router);
+        let routers = routers.map(|router| router.address.as_str()).collect::<Vec<_>>().join(",");
+        let mut survival = Self { workloads: Vec::new(), cluster, routers };
+        survival.fulcrum(&["keyspace", "create", "survival", "--groups", "3", "--idempotency-retention", "1m"])?;
+        for (name, folder, commands) in WORKLOADS {
+            let mut command = shell.command(folder, commands);
+            command.env("FULCRUM_ROUTER", &survival.routers);
+            command.env("EXAMPLES", survival.cluster.programs.join("examples"));
+            survival.workloads.push((name, Background::start(&mut command)?));
+        }
+        survival.await_progress("the start")?;
+        Ok(survival)
+    }
+
+    fn cause_faults(&mut self, groups: &str) -> Result<()> {
+        // A client can prefer either router, so both die in turn.
+        for router in ["router-1", "router-2"] {
+            // A stopped replica delays all writes. The router then dies between their append and their response.
+            self.cluster.signal("node-1", Signal::STOP)?;
+            pause();
+            let killed = self.cluster.kill(router);
+            self.cluster.signal("node-1", Signal::CONT)?;
+            killed?;
+            self.await_progress(&format!("the kill of {router}"))?;
+            self.cluster.repair()?;
+        }
+        // All clients now use this router. Their open streams must not keep it from stopping.
+        self.cluster.signal("router-1", Signal::TERM)?;
+        until(TIMEOUT, || self.cluster.ledger.running("router-1").is_none()).context("router-1 does not stop")?;
+        self.await_progress("the shutdown of router-1")?;
+        self.cluster.repair()?;
+        let status = self.fulcrum(&["status", "survival"])?;
+        let primary = status["groups"][0]["primary"].as_u64().context("the first group has no primary")?;
+        self.cluster.kill(&format!("node-{primary}"))?;
+        self.await_progress(&format!("the kill of the primary node-{primary}"))?;
+        self.cluster.repair()?;
+        self.fulcrum(&["keyspace", "scale", "survival", "--groups", groups])?;
+        self.await_progress(&format!("the scale to {groups} groups"))
+    }
+
+    /// Waits until every worker has completed a round that began after this call.
+    fn await_progress(&mut self, event: &str) -> Result<()> {
+        let (before, began) = (self.counters()?, now());
+        let plain = |counters: &Counters, worker: &str| counters.get(&format!("{worker}/plain")).copied().unwrap_or(0);
+        loop {
+            pause();
+            for (name, workload) in &mut self.workloads {
+                if let Some(code) = workload.ended()? {
+                    bail!("the workload of {name} ended with exit code {code} after {event}");
+                }
+            }
+            let after = self.counters()?;
+            let Some(stalled) = workers().find(|worker| plain(&after, worker) < plain(&before, worker) + 2) else {
+                println!("all workers continued after {event}");
+                return Ok(());
+            };
+            ensure!(began.elapsed() < TIMEOUT, "the worker {stalled} made no progress after {event}");
+        }
+    }
+
+    fn stop_workloads(&mut self) -> Result<()> {
+        self.fulcrum(&["put", "survival", "stop", "now"])?;
+        for (name, workload) in &mut self.workloads {
+            let code = until(TIMEOUT, || workload.ended().transpose());
+            let code = code.with_context(|| format!("the workload of {name} does not end"))??;
+            ensure!(code == 0, "the workload of {name} ended with exit code {code}");
+        }
+        Ok(())
+    }
+
+    fn counters(&self) -> Result<Counters> {
+        let scan = self.fulcrum(&["scan", "survival", "--limit", "1000"])?;
+        let counter = |row: &Value| Some((row["key"].as_str()?.to_owned(), row["value"].as_str()?.parse().ok()?));
+        Ok(scan["rows"].as_array().context("the scan printed no rows")?.iter().filter_map(counter).collect())
+    }
+
+    /// Runs the command line, and returns its JSON.
+    fn fulcrum(&self, arguments: &[&str]) -> Result<Value> {
+        let mut command = Command::new(self.cluster.programs.join("fulcrum"));
+        command.args(["--router", &self.routers, "--deadline", "30s", "-o", "json"]).args(arguments);
+        Ok(serde_json::from_slice(&output_of(&mut command)?).unwrap_or_default())
+    }
+}
+
+/// The key prefixes of all workers.
+fn workers() -> impl Iterator<Item = String> {
+    WORKLOADS.into_iter().flat_map(|(name, ..)| (0..WORKERS).map(move |number| format!("{name}/{number}")))
+}
+
+fn compare(counters: &Counters) -> Result<()> {
+    let mut rounds = 0;
+    for worker in workers() {
+        let value = |key: &str| counters.get(&format!("{worker}/{key}")).copied();
+        let acknowledged = value("acknowledged").with_context(|| format!("{worker} did not report its count"))?;
+        for key in ["plain", "read", "blind"] {
+            let found = value(key).unwrap_or(0);
+            ensure!(found == acknowledged, "{worker}/{key} is {found} after {acknowledged} acknowledged writes");
+        }
+        rounds += acknowledged;
+    }
+    println!("{rounds} increments and {rounds} transactions were each applied once");
+    Ok(())
+}
+
+#[allow(clippy::disallowed_methods, reason = "waits for other processes")]
+fn pause() {
+    std::thread::sleep(PAUSE);
+}
