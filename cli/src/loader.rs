@@ -293,7 +293,7 @@ async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
         let wanted = number(&record.value).unwrap_or(0);
         let before = current.insert(&record.key, wanted).or(found).unwrap_or(0);
         let by = wanted.wrapping_sub(before);
-        increments.push(WriteOp::new(record.key.clone(), Mutation::Increment { by }));
+        increments.push(WriteOp::new(record.key.clone(), Mutation::increment(by)));
     }
     keyspace.batch_write(increments).await
 }

@@ -128,8 +128,10 @@ impl LostKey {
         }
         let before = present.cloned();
         let after = self.writes.iter().fold(before.clone(), done);
+        // Lost renewals alone are not replayed. A put would change the version, which the lease's holder relies on.
+        let version = |value: &Option<Versioned>| value.as_ref().map(|value| value.version);
         let action = match after {
-            after if after == before => return ReplayAction::Same,
+            after if version(&after) == version(&before) => return ReplayAction::Same,
             None => ReplayAction::Delete,
             Some(value) => ReplayAction::Put { expires_at_ms: value.expires_at_ms, value: value.value },
         };
@@ -152,21 +154,19 @@ fn done(value: Option<Versioned>, write: &LostWrite) -> Option<Versioned> {
     if !holds(&write.op.condition, current.as_ref()) {
         return value;
     }
-    if let Mutation::Increment { by } = write.op.mutation {
-        let Ok(sum) = Mutation::add_to_counter(current.as_ref().map(|current| &current.value[..]), by) else {
-            return value;
-        };
-        return Some(Versioned {
-            value: sum.to_string().into(),
-            version: write.version,
-            expires_at_ms: current.map_or(0, |current| current.expires_at_ms),
-        });
+    let mutation = &write.op.mutation;
+    let expires_at_ms = mutation.expires_at_ms(write.time_ms, current.as_ref().map(|current| current.expires_at_ms));
+    let written = |value| Versioned { value, version: write.version, expires_at_ms };
+    match *mutation {
+        Mutation::Increment { by, at_least, .. } => {
+            match Mutation::add_to_counter(current.as_ref().map(|current| &current.value[..]), by) {
+                Ok(sum) if at_least.is_none_or(|bound| sum >= bound) => Some(written(sum.to_string().into())),
+                _ => value,
+            }
+        }
+        Mutation::Renew { .. } => current.map(|current| Versioned { expires_at_ms, ..current }),
+        _ => mutation.value().cloned().map(written),
     }
-    write.op.mutation.value().map(|value| Versioned {
-        value: value.clone(),
-        version: write.version,
-        expires_at_ms: write.op.mutation.expires_at_ms(write.time_ms),
-    })
 }
 
 fn holds(condition: &Condition, current: Option<&Versioned>) -> bool {
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn lost_increments_are_added_once_unless_the_counter_was_written_since() {
-        let add = |by| op(Condition::None, Mutation::Increment { by });
+        let add = |by| op(Condition::None, Mutation::increment(by));
         let writes = || vec![(key(1), add(5)), (key(2), add(-2)), (key(1), add(5))];
         assert_eq!(action(writes(), None, 5000), becomes("3"));
         assert_eq!(action(writes(), Some(&value("10", 7)), 5000), becomes("13"));

@@ -6,8 +6,8 @@ use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyCondition, KeyWrite, NamedKey,
-    Observations, Observed, Participant, RequestError, Slot, TransactionRead, Version,
+    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, NamedKey, Observations,
+    Observed, Participant, RequestError, Slot, TransactionRead, Version,
 };
 use std::collections::BTreeMap;
 
@@ -127,7 +127,8 @@ impl Contents<'_> {
         versions.unwrap_or_default()
     }
 
-    /// Finds the failed condition by its position in the part of its group.
+    /// Finds the failed condition by its position in the part of its group. The bounds of increments follow the
+    /// conditions.
     ///
     /// # Errors
     /// That part has no condition at this position, because slots have moved since an earlier request was refused. The
@@ -138,12 +139,14 @@ impl Contents<'_> {
         condition: u32,
         current: Option<Version>,
     ) -> Result<CommitOutcome, RequestError> {
-        let of_group = |one: &&InKeyspace<KeyCondition>| self.group_of(&one.keyspace, &one.what.key) == Some(group);
+        let tested = self.request.conditions.iter().map(|one| (&one.keyspace, &one.what.key));
+        let bounded = self.request.writes.iter().filter(|one| one.what.mutation.at_least().is_some());
+        let all = tested.chain(bounded.map(|one| (&one.keyspace, &one.what.key)));
         let position = usize::try_from(condition).unwrap_or(usize::MAX);
-        let found = self.request.conditions.iter().filter(of_group).nth(position);
-        let found =
+        let found = all.filter(|(keyspace, key)| self.group_of(keyspace, key) == Some(group)).nth(position);
+        let (keyspace, key) =
             found.ok_or(RequestError::Aborted { id: self.request.id, cause: AbortCause::NotPrepared { group } })?;
-        let key = InKeyspace { keyspace: found.keyspace.clone(), what: found.what.key.clone() };
+        let key = InKeyspace { keyspace: keyspace.clone(), what: key.clone() };
         Ok(CommitOutcome::ConditionFailed { key, current })
     }
 }

@@ -57,6 +57,7 @@ mod tag {
     pub(super) const PUT: u8 = 3;
     pub(super) const DELETE: u8 = 4;
     pub(super) const PUT_UNTIL: u8 = 5;
+    pub(super) const INCREMENT: u8 = 16;
 }
 
 struct Split<'a> {
@@ -135,8 +136,13 @@ impl<'a> Split<'a> {
                 placed
             }
             Mutation::Delete => self.place(keyspace, &write.key, tag::DELETE)?,
-            Mutation::Increment { .. } => {
-                let reason = "a transaction cannot increment; nothing was applied; read the key and put the new value";
+            Mutation::Increment { by, ttl, at_least } => {
+                let placed = self.place(keyspace, &write.key, tag::INCREMENT)?;
+                self.hash.update(&fulcrum_types::codec::encode(&(by, ttl, at_least)));
+                placed
+            }
+            Mutation::Renew { .. } => {
+                let reason = "a transaction cannot renew a value; nothing was applied; send the renewal in a batch";
                 return Err(invalid(reason.into()));
             }
         };
@@ -272,6 +278,13 @@ mod tests {
         assert_eq!(of(again), once);
         assert_ne!(of(writes(vec![put("stock", "a")])), once);
         assert_ne!(of(writes(vec![put("orders", "b")])), once);
+        let second = Some(std::time::Duration::from_secs(1));
+        let increments = [(1, None, None), (2, None, None), (1, second, None), (1, None, Some(0))];
+        let fingerprints = increments.map(|(by, ttl, at_least)| {
+            let what = KeyWrite::new("a", Mutation::Increment { by, ttl, at_least });
+            of(writes(vec![InKeyspace { keyspace: "orders".into(), what }]))
+        });
+        assert_eq!(BTreeSet::from(fingerprints).len(), 4);
     }
 
     #[test]

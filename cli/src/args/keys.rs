@@ -70,6 +70,12 @@ pub struct IncrementArgs {
     /// The number to add. A negative number subtracts
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
+    /// Time to live, if the increment creates the key. An existing counter keeps its expiry
+    #[arg(long, value_parser = positive, value_name = "TIME")]
+    pub ttl: Option<Duration>,
+    /// Add only if the counter then has at least this value. Otherwise exit with code 4
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub at_least: Option<i64>,
     /// Leaderless keyspaces: wait for this many replicas [default and minimum: the keyspace's write quorum]
     #[arg(long, value_name = "W", value_parser = value_parser!(u32).range(1..))]
     pub write_quorum: Option<u32>,

@@ -101,7 +101,11 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
                 format!("  put {key} = {}\n", value.escape_ascii())
             }
             Mutation::Delete => format!("  delete {key}\n"),
-            Mutation::Increment { by } => format!("  increment {key} by {by}\n"),
+            Mutation::Increment { by, at_least: None, .. } => format!("  increment {key} by {by}\n"),
+            Mutation::Increment { by, at_least: Some(bound), .. } => {
+                format!("  increment {key} by {by}, at least {bound}\n")
+            }
+            Mutation::Renew { ttl } => format!("  renew {key} for {} ms\n", ttl.as_millis()),
         };
         text.push_str(&line);
     }
@@ -125,7 +129,13 @@ fn entry_json(entry: &LostEntry) -> Value {
                 bytes_field(&mut object, "put", value, Encoding::Text);
             }
             Mutation::Delete => object["delete"] = true.into(),
-            Mutation::Increment { by } => object["increment"] = json!(by),
+            Mutation::Increment { by, at_least, .. } => {
+                object["increment"] = json!(by);
+                if let Some(bound) = at_least {
+                    object["at_least"] = json!(bound);
+                }
+            }
+            Mutation::Renew { ttl } => object["renew_ms"] = json!(ttl.as_millis()),
         }
         object
     });

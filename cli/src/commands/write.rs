@@ -66,6 +66,8 @@ pub async fn increment(context: &Context, args: &IncrementArgs) -> CommandResult
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
     let increment = keyspace.increment(&key, args.by);
+    let increment = args.ttl.into_iter().fold(increment, Write::expires_in);
+    let increment = args.at_least.into_iter().fold(increment, Write::at_least);
     let increment = args.write_quorum.into_iter().fold(increment, Write::quorum);
     show(context, &session, "increment", &args.key.named(), increment.await)
 }

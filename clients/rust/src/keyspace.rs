@@ -214,11 +214,14 @@ impl Keyspace {
     ///
     /// ```no_run
     /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
-    /// let left = orders.increment("apples", -1).await?.counter();
+    /// // `None` if no apple is left.
+    /// let left = orders.increment("apples", -1).at_least(0).await?.counter();
+    /// // The counter starts again one minute after the first call.
+    /// let calls = orders.increment("calls/alice", 1).expires_in(std::time::Duration::from_secs(60)).await?.counter();
     /// # Ok(()) }
     /// ```
     pub fn increment(&self, key: impl IntoBytes, by: i64) -> Write<'_> {
-        self.write(key, Mutation::Increment { by })
+        self.write(key, Mutation::increment(by))
     }
 
     /// Sets the value of a key if the key still has this version. [`WriteResult::applied`] tells whether the write was

@@ -121,8 +121,8 @@ impl Retries {
     }
 
     fn final_error(&self, error: &RequestError) -> FinalError {
-        // An abort of a transaction is final, even if responses of earlier attempts were lost.
-        if self.in_doubt && !matches!(error, RequestError::Aborted { .. }) {
+        // These errors are stored outcomes, so they also hold for earlier attempts whose responses were lost.
+        if self.in_doubt && !matches!(error, RequestError::Aborted { .. } | RequestError::NotIncremented { .. }) {
             return FinalError::Unknown(format!(
                 "an earlier attempt received no response; the last attempt failed: {}",
                 error.why()

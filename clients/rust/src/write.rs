@@ -7,7 +7,7 @@ use crate::keyspace::{IntoBytes, Keyspace, RequestOptions, awaited, deadline};
 use crate::pipeline::{PendingResponse, Pipeline};
 use crate::retry::FinalError;
 use bytes::Bytes;
-use fulcrum_api::wire::types::{condition_to_wire, millis};
+use fulcrum_api::wire::types::{condition_to_wire, ttl_to_wire};
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_types::{Condition, Mutation, RequestError, Sibling, WriteOp};
@@ -73,7 +73,7 @@ impl<'a> Write<'a> {
     }
 
     /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
-    /// Increments and leaderless keyspaces have no conditions.
+    /// Leaderless keyspaces have no conditions, and increments have only [`Write::at_least`].
     pub fn only_if(mut self, condition: Condition) -> Self {
         self.op.condition = condition;
         self
@@ -102,10 +102,20 @@ impl<'a> Write<'a> {
     }
 
     /// Lets the value expire after this time, measured by the group's replicated time. Leaderless groups use their wall
-    /// clocks. Only a put can expire.
+    /// clocks. For an increment, the time applies only if it creates the key, and the keyspace must be ordered. A
+    /// delete ignores it.
     pub fn expires_in(mut self, after: Duration) -> Self {
-        if let Mutation::Put { ttl, .. } = &mut self.op.mutation {
+        if let Mutation::Put { ttl, .. } | Mutation::Increment { ttl, .. } = &mut self.op.mutation {
             *ttl = Some(after);
+        }
+        self
+    }
+
+    /// Applies an increment only if the counter then has at least this value. [`WriteResult::applied`] tells whether it
+    /// was applied. The keyspace must be ordered. Puts and deletes ignore the bound.
+    pub fn at_least(mut self, bound: i64) -> Self {
+        if let Mutation::Increment { at_least, .. } = &mut self.op.mutation {
+            *at_least = Some(bound);
         }
         self
     }
@@ -168,7 +178,8 @@ impl<'a> Write<'a> {
     async fn guess(&mut self, until: Instant) -> Result<Guess, Error> {
         let has_condition = self.op.condition != Condition::None;
         if self.op.is_increment() && (has_condition || !self.op.context.is_empty()) {
-            let reason = "an increment has no condition and no context; it was not sent; omit them".into();
+            let reason =
+                "an increment has no context, and no condition except `at_least`; it was not sent; omit them".into();
             return Err(Error::Config { reason });
         }
         let known = self.options.contexts.take(&self.op.key);
@@ -194,7 +205,7 @@ impl<'a> Write<'a> {
         let (condition, context) = (condition_to_wire(self.op.condition.clone()), self.op.context.clone());
         let write_quorum = self.options.write_quorum;
         let (value, ttl_ms, expires_at_ms) = match &self.op.mutation {
-            Mutation::Put { value, ttl } => (value.clone(), ttl.map_or(0, millis), 0),
+            Mutation::Put { value, ttl } => (value.clone(), ttl_to_wire(*ttl), 0),
             Mutation::PutUntil { value, expires_at_ms } => (value.clone(), 0, (*expires_at_ms).max(1)),
             Mutation::Delete => {
                 return Op::Delete(v1::DeleteRequest {
@@ -207,9 +218,20 @@ impl<'a> Write<'a> {
                     write_quorum,
                 });
             }
-            &Mutation::Increment { by } => {
-                return Op::Increment(v1::IncrementRequest { keyspace, key, by, idempotency, session, write_quorum });
+            &Mutation::Increment { by, ttl, at_least } => {
+                let ttl_ms = ttl_to_wire(ttl);
+                return Op::Increment(v1::IncrementRequest {
+                    keyspace,
+                    key,
+                    by,
+                    idempotency,
+                    session,
+                    write_quorum,
+                    ttl_ms,
+                    at_least,
+                });
             }
+            Mutation::Renew { .. } => unreachable!("only a batch can contain a renewal"),
         };
         Op::Put(v1::PutRequest {
             keyspace,
@@ -280,7 +302,7 @@ impl Keyspace {
 /// In a leaderless keyspace, the client first reads the contexts of all puts and deletes that have none. If several of
 /// these writes have the same key, it sends only the last one, and reports its result for all of them.
 ///
-/// The keys and values of a batch have at most 8 MiB.
+/// The keys and values of a batch have at most 8 MiB. A batch can also extend expiries, with [`WriteOp::renew`].
 ///
 /// ```no_run
 /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {

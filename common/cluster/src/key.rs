@@ -6,12 +6,12 @@
 
 use crate::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use bytes::Bytes;
-use fulcrum_types::{Condition, KeyRange, RequestError, SLOTS, Slot, WriteOp};
+use fulcrum_types::{Condition, KeyRange, Mutation, RequestError, SLOTS, Slot, WriteOp};
 use std::ops::Range;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A key, value or batch that exceeds a limit.
+/// A key, value, write or batch that violates a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LimitError {
     /// The key is empty.
@@ -26,6 +26,9 @@ pub enum LimitError {
     /// The causal context is too large.
     #[error("the causal context has {0} bytes, the limit is {MAX_CONTEXT_BYTES}; use the context of a response")]
     ContextTooLarge(usize),
+    /// A renewal lacks its version or its time to live.
+    #[error("a renewal needs the condition `version` and a time to live of at least 1 ms; nothing was applied")]
+    IncompleteRenewal,
     /// The batch has no operations.
     #[error("the batch is empty; write at least one key")]
     EmptyBatch,
@@ -82,7 +85,8 @@ pub fn bytes_of(op: &WriteOp) -> usize {
     op.key.len() + value + expected + op.context.len()
 }
 
-/// Checks the size limits of one write: its key, new value and causal context, and the value in its condition.
+/// Checks the size limits of one write: its key, new value and causal context, and the value in its condition. Also
+/// checks that a renewal is complete.
 pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     validate_key(&op.key)?;
     if op.context.len() > MAX_CONTEXT_BYTES {
@@ -93,6 +97,11 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     }
     if let Condition::ValueIs(value) = &op.condition {
         validate_value(value)?;
+    }
+    if let Mutation::Renew { ttl } = op.mutation
+        && (ttl.is_zero() || !matches!(op.condition, Condition::VersionIs(_)))
+    {
+        return Err(LimitError::IncompleteRenewal);
     }
     Ok(())
 }
@@ -180,7 +189,6 @@ pub fn slot_of(key: &[u8], partitioning: Partitioning) -> Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::Mutation;
 
     #[test]
     fn keys_values_and_batches_above_a_limit_are_rejected() {

@@ -16,7 +16,7 @@ use std::fmt;
 pub use postcard::fixint::be as fixed;
 
 /// Version of the encoding. It is the first byte of every command, message and record with a checksum.
-pub const FORMAT: u8 = 7;
+pub const FORMAT: u8 = 8;
 
 /// A shorter [`shared`] field is copied, because a slice keeps its whole input in memory.
 const SHARED_MIN: usize = 256 * 1024;

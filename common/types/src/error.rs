@@ -124,7 +124,7 @@ pub enum RequestError {
     },
     /// The put would add a sibling to a key that already has too many.
     TooManySiblings,
-    /// The increment changed nothing.
+    /// The increment changed nothing. If it belongs to a transaction, that transaction is aborted.
     NotIncremented {
         /// Whether the result would overflow. Otherwise the key's value is not a counter.
         overflow: bool,
@@ -225,6 +225,15 @@ impl RequestError {
     pub fn throttled(bytes: usize) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         Self::Throttled { bytes }
+    }
+
+    /// Returns the error that the client of an aborted transaction receives.
+    #[must_use]
+    pub const fn aborted(id: TransactionId, cause: AbortCause) -> Self {
+        match cause {
+            AbortCause::NotIncremented { overflow } => Self::NotIncremented { overflow },
+            cause => Self::Aborted { id, cause },
+        }
     }
 
     /// What the caller should do.
@@ -466,6 +475,9 @@ impl fmt::Display for RequestError {
             RequestError::IllegalLevel { .. } => {
                 "use level bounded, session or eventual, or use a sync, raft or paxos keyspace"
             }
+            RequestError::NotInMode { feature: Feature::Renewals, .. } => {
+                "the request was not applied; use a sync, raft or paxos keyspace"
+            }
             RequestError::NotInMode { feature, .. } if feature.needs_order() => {
                 "the request was not applied; use a sync, async, raft or paxos keyspace"
             }
@@ -475,7 +487,9 @@ impl fmt::Display for RequestError {
             RequestError::TooManySiblings => {
                 "the write was not applied; read the key, merge its siblings, and write the result with their context"
             }
-            RequestError::NotIncremented { .. } => "the increment was not applied; read the key to see its value",
+            RequestError::NotIncremented { .. } => {
+                "the increment was not applied, nor any transaction with it; read the key to see its value"
+            }
             RequestError::UnknownKeyspace { .. } => "see `fulcrum keyspace list`",
             RequestError::OutcomeExpired => {
                 "this attempt was not applied, but an earlier one may have been; read the data before you try again"

@@ -55,6 +55,10 @@ pub enum Feature {
     CausalContexts,
     /// Requests with their own `read_quorum` or `write_quorum`.
     Quorums,
+    /// Increments with a time to live. Without an order of writes, no single increment creates a counter.
+    ExpiringCounters,
+    /// Renewals of an expiry. A lease needs a mode in which no failover loses a write.
+    Renewals,
 }
 
 /// When replicas flush acknowledged writes to disk.
@@ -199,8 +203,15 @@ fn unknown_conflicts(text: &str) -> String {
 
 impl Feature {
     /// All features.
-    pub const ALL: [Self; 5] =
-        [Self::Conditions, Self::Watches, Self::OutcomeLookups, Self::CausalContexts, Self::Quorums];
+    pub const ALL: [Self; 7] = [
+        Self::Conditions,
+        Self::Watches,
+        Self::OutcomeLookups,
+        Self::CausalContexts,
+        Self::Quorums,
+        Self::ExpiringCounters,
+        Self::Renewals,
+    ];
 
     /// The feature's name in errors.
     #[must_use]
@@ -211,10 +222,12 @@ impl Feature {
             Feature::OutcomeLookups => "outcome lookups",
             Feature::CausalContexts => "causal contexts",
             Feature::Quorums => "quorums",
+            Feature::ExpiringCounters => "increments with a time to live",
+            Feature::Renewals => "leases",
         }
     }
 
-    /// Whether the ordered modes have the feature. Otherwise only `leaderless` has it.
+    /// Whether only ordered modes have the feature. Otherwise only `leaderless` has it.
     #[must_use]
     pub const fn needs_order(self) -> bool {
         !matches!(self, Feature::CausalContexts | Feature::Quorums)

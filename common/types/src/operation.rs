@@ -76,6 +76,16 @@ pub enum Mutation {
     Increment {
         /// The amount to add. It can be negative.
         by: i64,
+        /// Time to live, if the increment creates the key. An existing counter keeps its expiry.
+        ttl: Option<Duration>,
+        /// A condition: the counter must have at least this value after the increment.
+        at_least: Option<i64>,
+    },
+    /// Extends the expiry of a value, and never shortens it. Value and version stay the same, and watches report
+    /// nothing. See [`WriteOp::renew`].
+    Renew {
+        /// The value lives for at least this much longer. A value without an expiry gets none.
+        ttl: Duration,
     },
 }
 
@@ -85,6 +95,21 @@ impl Mutation {
     pub fn put(value: impl Into<Bytes>) -> Self {
         let value = value.into();
         Mutation::Put { value, ttl: None }
+    }
+
+    /// Adds to a counter, without a time to live and without a lower bound.
+    #[must_use]
+    pub const fn increment(by: i64) -> Self {
+        Mutation::Increment { by, ttl: None, at_least: None }
+    }
+
+    /// The lower bound of an increment.
+    #[must_use]
+    pub const fn at_least(&self) -> Option<i64> {
+        match self {
+            Mutation::Increment { at_least, .. } => *at_least,
+            _ => None,
+        }
     }
 
     /// The result of adding `by` to the counter in `value`. A key without a value counts as 0.
@@ -99,26 +124,29 @@ impl Mutation {
         sum.ok_or(WriteOutcome::NotIncremented { overflow: true })
     }
 
-    /// The new value. `None` for a delete or an increment.
+    /// The new value. `None` unless the mutation is a put.
     #[must_use]
     pub fn value(&self) -> Option<&Bytes> {
         match self {
             Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => Some(value),
-            Mutation::Delete | Mutation::Increment { .. } => None,
+            Mutation::Delete | Mutation::Increment { .. } | Mutation::Renew { .. } => None,
         }
     }
 
-    /// Expiry of the value if the write is applied at `now_ms`. Both are in milliseconds since the Unix epoch. 0 means
-    /// never.
+    /// Expiry of the key's value after the write is applied at `now_ms`. `current_ms` is the expiry before the write,
+    /// if the key has a value. All times are in milliseconds since the Unix epoch, and 0 means never.
     #[must_use]
-    pub fn expires_at_ms(&self, now_ms: u64) -> u64 {
+    pub fn expires_at_ms(&self, now_ms: u64, current_ms: Option<u64>) -> u64 {
+        let after = |ttl: Duration| {
+            let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+            now_ms.saturating_add(ttl_ms).max(1)
+        };
         match self {
-            Mutation::Put { ttl: Some(ttl), .. } => {
-                let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-                now_ms.saturating_add(ttl_ms).max(1)
-            }
+            Mutation::Put { ttl, .. } => ttl.map_or(0, after),
             Mutation::PutUntil { expires_at_ms, .. } => (*expires_at_ms).max(1),
-            Mutation::Put { ttl: None, .. } | Mutation::Delete | Mutation::Increment { .. } => 0,
+            Mutation::Delete => 0,
+            Mutation::Increment { ttl, .. } => current_ms.unwrap_or_else(|| ttl.map_or(0, after)),
+            Mutation::Renew { ttl } => current_ms.filter(|at| *at != 0).map_or(0, |at| at.max(after(*ttl))),
         }
     }
 }
@@ -155,6 +183,15 @@ impl WriteOp {
         Self { key: key.into(), condition: Condition::None, mutation, context: Bytes::new() }
     }
 
+    /// Renews a value if it still has this version. The outcome is [`WriteOutcome::Applied`] with the same version, or
+    /// [`WriteOutcome::ConditionFailed`] if the value has expired or was replaced. `ttl` must be above 0.
+    ///
+    /// Only batches in `sync`, `raft` and `paxos` keyspaces can renew.
+    #[must_use]
+    pub fn renew(key: impl Into<Bytes>, version: Version, ttl: Duration) -> Self {
+        Self { condition: Condition::VersionIs(version), ..Self::new(key, Mutation::Renew { ttl }) }
+    }
+
     /// This write with a causal context.
     #[must_use]
     pub fn with_context(self, context: Bytes) -> Self {
@@ -187,6 +224,12 @@ impl WriteOp {
     pub fn is_increment(&self) -> bool {
         matches!(self.mutation, Mutation::Increment { .. })
     }
+
+    /// Whether the write only extends an expiry.
+    #[must_use]
+    pub fn is_renewal(&self) -> bool {
+        matches!(self.mutation, Mutation::Renew { .. })
+    }
 }
 
 /// Outcome of one conditional write. It is decided when the command is applied, and is the same on every replica.
@@ -194,7 +237,7 @@ impl WriteOp {
 pub enum WriteOutcome {
     /// The write took effect.
     Applied {
-        /// New version of the key. For a delete, the version of the tombstone.
+        /// New version of the key. For a delete, the version of the tombstone. A renewal keeps the version.
         version: Version,
         /// Whether the key had a value before the write.
         existed: bool,
@@ -434,7 +477,7 @@ impl Operation {
         }
     }
 
-    /// The puts, deletes and increments of a write. Other operations have none.
+    /// The writes of all requests. Other operations have none.
     pub fn write_ops(&self) -> impl Iterator<Item = &WriteOp> {
         let requests = match self {
             Operation::Write(requests) => &requests[..],

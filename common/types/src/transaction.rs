@@ -234,7 +234,8 @@ pub enum AbortCause {
     ConditionFailed {
         /// The group that evaluated the condition.
         group: GroupId,
-        /// Position of the condition in that group's part, starting from 0.
+        /// Position of the condition in that group's part, starting from 0. The lower bounds of the part's increments
+        /// count as further conditions, in the order of the writes.
         condition: u32,
         /// Version of the key at that time, if it had a value.
         current: Option<Version>,
@@ -255,6 +256,11 @@ pub enum AbortCause {
     Operator,
     /// The transaction exceeded the maximum transaction age before the decision.
     Expired,
+    /// An increment was impossible. The client receives [`NotIncremented`](crate::RequestError::NotIncremented).
+    NotIncremented {
+        /// Whether the result would overflow. Otherwise the key's value is not a counter.
+        overflow: bool,
+    },
 }
 
 impl AbortCause {
@@ -267,7 +273,14 @@ impl AbortCause {
     /// Whether the same transaction may commit if it runs again from its first read.
     #[must_use]
     pub const fn is_worth_a_retry(self) -> bool {
-        !matches!(self, AbortCause::ConditionFailed { .. } | AbortCause::Client | AbortCause::Operator)
+        !self.is_caused_by_values() && !matches!(self, AbortCause::Client | AbortCause::Operator)
+    }
+
+    /// Whether the values of keys rule the transaction out. Such a cause is final only if the transaction's reads were
+    /// valid, because its conditions and increments can depend on them.
+    #[must_use]
+    pub const fn is_caused_by_values(self) -> bool {
+        matches!(self, AbortCause::ConditionFailed { .. } | AbortCause::NotIncremented { .. })
     }
 }
 
@@ -284,6 +297,7 @@ impl fmt::Display for AbortCause {
             AbortCause::Client => write!(f, "its client cancelled it"),
             AbortCause::Operator => write!(f, "an operator aborted it"),
             AbortCause::Expired => write!(f, "it exceeded the maximum transaction age"),
+            AbortCause::NotIncremented { .. } => write!(f, "an increment overflowed or found no counter"),
         }
     }
 }

@@ -45,11 +45,12 @@ pub(crate) enum Wanted {
     FailedCondition(Box<FailedCondition>),
 }
 
-/// A failed condition of a transaction that also read in other groups. Those reads are not validated yet.
+/// A failed condition or an impossible increment of a transaction that also read in other groups. Those reads are not
+/// validated yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FailedCondition {
     /// The response for the client if validation finds that all reads are still valid.
-    pub(crate) reply: Reply,
+    pub(crate) reply: Result<Reply, RequestError>,
     /// Number of groups in the transaction.
     pub(crate) participants: usize,
 }
@@ -274,10 +275,10 @@ impl TwoPhase {
         let receipts = receipts.into_iter().flatten().collect();
         let reply = match &read.wanted {
             Wanted::FailedCondition(failed) => failed.reply.clone(),
-            Wanted::Values { .. } => Reply::Values { parts: values, receipts },
-            Wanted::Validity => Reply::Committed { parts: Vec::new(), receipts, rounds: 0, as_planned: true },
+            Wanted::Values { .. } => Ok(Reply::Values { parts: values, receipts }),
+            Wanted::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0, as_planned: true }),
         };
-        self.end_read(request, Ok(reply), Ended::Committed);
+        self.end_read(request, reply, Ended::Committed);
     }
 
     /// Handles a failed validation: a value has changed, so the reads do not form a consistent snapshot.
@@ -450,10 +451,11 @@ fn end_of_failed_condition(
             return (Ended::Aborted(cause), result);
         }
         Err(RequestError::Aborted { cause, .. }) => *cause,
+        Err(RequestError::NotIncremented { overflow }) => AbortCause::NotIncremented { overflow: *overflow },
         Err(RequestError::OutcomeExpired) => AbortCause::Expired,
         _ => AbortCause::OutOfTime,
     };
-    (Ended::Aborted(cause), Err(RequestError::Aborted { id, cause }))
+    (Ended::Aborted(cause), Err(RequestError::aborted(id, cause)))
 }
 
 /// Converts the home group's answer to the verdict that resolves an intent. Returns `None` if the transaction is

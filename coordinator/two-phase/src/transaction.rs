@@ -3,8 +3,8 @@
 use crate::contract::{Plan, PlannedPart, Reply, RequestId, Shape};
 use crate::timers::Wait;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decide, Fingerprint, Mono, Part, Participant, PrepareRequest, ReadCheck, Receipt,
-    RequestError, Slot, Transact, TransactionId, TransactionOperation, Verdict, Version,
+    AbortCause, CommittedPart, Decide, Fingerprint, GroupId, Mono, Part, Participant, PrepareRequest, ReadCheck,
+    Receipt, RequestError, Slot, Transact, TransactionId, TransactionOperation, Verdict, Version,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -264,12 +264,9 @@ impl Transaction {
         votes.all(|(participant, vote_state)| participant == self.plan.home || vote_state.yes.is_some())
     }
 
-    /// If `cause` is a failed condition, returns the transaction's reads in all other groups. These still need
-    /// validation, because the group that evaluated the condition checked only its own reads.
-    pub(crate) fn reads_beside(&self, cause: AbortCause) -> Vec<(Participant, Vec<ReadCheck>)> {
-        let AbortCause::ConditionFailed { group, .. } = cause else {
-            return Vec::new();
-        };
+    /// Returns the transaction's reads outside `group`. If that group has found a failed condition or an impossible
+    /// increment, these reads still need validation, because the group checked only its own.
+    pub(crate) fn reads_beside(&self, group: GroupId) -> Vec<(Participant, Vec<ReadCheck>)> {
         let others = self.plan.parts.iter().filter(|planned| planned.participant.group != group);
         let reads = others.filter(|planned| !planned.part.reads.is_empty());
         reads.map(|planned| (planned.participant, planned.part.reads.clone())).collect()
@@ -334,6 +331,6 @@ pub(crate) fn aborted(id: TransactionId, cause: AbortCause, receipt: &Receipt) -
         AbortCause::ConditionFailed { group, condition, current } => {
             Ok(Reply::ConditionFailed { group, condition, current, receipts: vec![receipt.clone()] })
         }
-        cause => Err(RequestError::Aborted { id, cause }),
+        cause => Err(RequestError::aborted(id, cause)),
     }
 }

@@ -157,16 +157,20 @@ impl TwoPhase {
     /// Handles a participant's durable no vote. The transaction is certainly aborted, because no coordinator can
     /// collect a yes from every participant.
     fn on_no_vote(&mut self, key: Key, part: usize, cause: AbortCause, receipt: Receipt) {
-        let reads = self.transactions.get(&key).map(|known| known.reads_beside(cause)).unwrap_or_default();
+        let Some(transaction) = self.transactions.get(&key) else {
+            return;
+        };
+        let group = transaction.plan.parts.get(part).map_or(receipt.group, |planned| planned.participant.group);
+        let reads = cause.is_caused_by_values().then(|| transaction.reads_beside(group));
         self.drop_votes(key);
-        let cause = match cause {
-            AbortCause::ConditionFailed { group, .. } if !reads.is_empty() => {
+        let cause = match reads {
+            Some(reads) if !reads.is_empty() => {
                 self.validate_reads(key, cause, &receipt, &reads);
                 // Record `NotPrepared` instead of `ConditionFailed` as the abort cause. A later lookup may return the
                 // recorded cause, and a client must not see a failed condition before the reads are validated.
                 AbortCause::NotPrepared { group }
             }
-            cause => cause,
+            _ => cause,
         };
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
@@ -203,9 +207,7 @@ impl TwoPhase {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
         };
-        let Ok(reply) = aborted(key.0, cause, receipt) else {
-            return;
-        };
+        let reply = aborted(key.0, cause, receipt);
         let participants = transaction.plan.parts.len();
         let failed = FailedCondition { reply, participants };
         let read = MultiGroupRead::of_failed_condition(key.0, failed, reads, transaction.began, self.now);

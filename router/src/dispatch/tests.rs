@@ -228,7 +228,7 @@ fn an_increment_in_a_leaderless_group_is_never_sent_after_an_attempt_that_may_ha
         KeyspaceOptions { conflicts: fulcrum_types::Conflicts::Counter, ..KeyspaceOptions::of(Mode::Leaderless, 1) };
     let leaderless = Arc::new(Keyspace { options, ..(*ordered).clone() });
     let increment = |keyspace: &Arc<Keyspace>, in_doubt| {
-        let operation = write(vec![WriteOp::new("k", Mutation::Increment { by: 1 })]);
+        let operation = write(vec![WriteOp::new("k", Mutation::increment(1))]);
         let later = Instant::now() + Duration::from_secs(60);
         let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
         RoutedRequest { in_doubt, ..request }

@@ -12,7 +12,8 @@ use foldhash::fast::RandomState;
 use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
 use fulcrum_types::{
-    GroupRequest, LogPosition, Mono, Now, Operation, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest,
+    Feature, GroupRequest, LogPosition, Mono, Now, Operation, Query, ReadRequest, RequestError, Selection, WriteOp,
+    WriteRequest,
 };
 use std::collections::HashSet;
 
@@ -172,8 +173,13 @@ impl KeyValueService {
         ops: impl Iterator<Item = &'a WriteOp> + Clone,
     ) -> Result<(), RequestError> {
         validate_writes(ops.clone())?;
+        let mode = self.mode();
         for op in ops {
             self.check_owner(node, &op.key)?;
+            // The router's cluster map may not show a change to `async` yet.
+            if op.is_renewal() && !mode.is_strict() {
+                return Err(RequestError::NotInMode { feature: Feature::Renewals, mode });
+            }
         }
         if node.io.store.pending_bytes() > node.settings.staged_bytes_max {
             return Err(RequestError::Overloaded);

@@ -14,10 +14,14 @@ pub(super) type Rank = (Priority, TransactionId);
 pub(super) fn keys_of_writer(command: Command) -> LockKeys {
     match command {
         Command::Transact { request, .. } => LockKeys::of(&request.part),
-        command => LockKeys {
-            exclusive: command.into_writes().into_iter().map(|write| write.key).collect(),
-            shared: Vec::new(),
-        },
+        command => {
+            let mut keys = LockKeys::default();
+            for write in command.into_writes() {
+                let list = if write.is_renewal() { &mut keys.shared } else { &mut keys.exclusive };
+                list.push(write.key);
+            }
+            keys
+        }
     }
 }
 

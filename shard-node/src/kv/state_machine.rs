@@ -67,7 +67,7 @@ use retry::RetryTable;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 use transactions::{Moment, Table};
-use value::{Summary, ValueRecord};
+use value::{Content, Summary, ValueRecord};
 
 /// Maximum number of due records swept per applied entry. An entry with many writes raises the limit to two records per
 /// write. The sweep thus keeps up with the writes without delaying them noticeably.
@@ -428,19 +428,28 @@ impl StateMachine {
 
     /// Writes the record of a key, in place of the record `replaced`.
     fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) {
-        let (summary, mut encoded) = (Summary::from(record.clone()), record.encode());
+        let summary = Summary::from(record.clone());
         self.applied.size.replace(replaced.size(key), summary.size(key));
+        let encoded = summary.encode();
+        let large = match &record.content {
+            Content::Value { value, .. } if summary.is_large() => Some(value),
+            _ => None,
+        };
         if replaced.length.is_none() {
-            self.added += added_cost(key, &encoded);
+            self.added += added_cost(key, large.unwrap_or(&encoded));
         }
-        if summary.is_large() {
-            let large = std::mem::replace(&mut encoded, summary.encode());
-            store.put(Space::State, self.place().key(StateKind::LargeValue, key), large);
+        if let Some(value) = large {
+            store.put(Space::State, self.place().key(StateKind::LargeValue, key), value.clone());
         } else if replaced.is_large() {
             store.delete(Space::State, self.place().key(StateKind::LargeValue, key));
         }
-        self.cache.update(key, &encoded);
-        store.put(Space::State, self.value_key(key), encoded);
+        self.write_stored(store, key, encoded);
+    }
+
+    /// Writes a record of the kind `Value`.
+    fn write_stored(&mut self, store: &mut Store, key: &[u8], stored: Bytes) {
+        self.cache.update(key, &stored);
+        store.put(Space::State, self.value_key(key), stored);
     }
 
     /// Deletes the record of a key without leaving a tombstone.

@@ -122,8 +122,8 @@ impl KeyValueService {
             }
         }
         for write in &part.writes {
-            if matches!(write.mutation, Mutation::Increment { .. }) {
-                return Err(invalid("a transaction cannot increment a key; read the key and put the new value".into()));
+            if matches!(write.mutation, Mutation::Renew { .. }) {
+                return Err(invalid("a transaction cannot renew a value; send the renewal in a batch".into()));
             }
             if let Some(value) = write.mutation.value() {
                 validate_value(value)?;

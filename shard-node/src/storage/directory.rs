@@ -20,7 +20,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// Format version of the data directory. This program reads and writes no other version.
-pub(super) const FORMAT: u64 = 9;
+pub(super) const FORMAT: u64 = 10;
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

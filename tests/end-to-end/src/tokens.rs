@@ -218,7 +218,8 @@ async fn batches(calls: &TokenClients, read: Option<&str>, write: Option<&str>, 
     assert_eq!(said(kv.batch_write(batch("a", None)).await).as_deref(), write);
     assert_eq!(said(kv.batch_write(batch("a", Some(condition()))).await).as_deref(), conditional);
     let mut increments = batch("a", None);
-    increments.writes[0].mutation = Some(v1::write::Mutation::Increment(v1::write::Increment { by: 1 }));
+    increments.writes[0].mutation =
+        Some(v1::write::Mutation::Increment(v1::write::Increment { by: 1, ..Default::default() }));
     assert_eq!(said(kv.batch_write(increments).await).as_deref(), conditional);
 }
 

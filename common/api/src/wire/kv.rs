@@ -88,9 +88,10 @@ impl TryFrom<v1::DeleteRequest> for SingleKeyWrite {
 impl TryFrom<v1::IncrementRequest> for SingleKeyWrite {
     type Error = RequestError;
     fn try_from(wire: v1::IncrementRequest) -> Result<Self, RequestError> {
+        let increment = Mutation::Increment { by: wire.by, ttl: types::ttl(wire.ttl_ms), at_least: wire.at_least };
         Ok(Self {
             keyspace: wire.keyspace,
-            op: WriteOp::new(wire.key, Mutation::Increment { by: wire.by }),
+            op: WriteOp::new(wire.key, increment),
             idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
             session: wire.session.map(Into::into),
             quorum: wire.write_quorum,

@@ -381,6 +381,7 @@ mod tests {
         let condition = |condition| named(KeyCondition { key: key(), condition });
         let write = |mutation| named(KeyWrite { key: key(), mutation });
         let put = Mutation::Put { value: Bytes::from_static(b"v"), ttl: Some(Duration::from_millis(9)) };
+        let increment = Mutation::Increment { by: -3, ttl: Some(Duration::from_millis(8)), at_least: Some(0) };
         CommitRequest {
             id: attempt(2),
             priority: Priority(attempt(1)),
@@ -391,7 +392,7 @@ mod tests {
                 condition(Condition::VersionIs(Version(6))),
                 condition(Condition::ValueIs(Bytes::from_static(b"w"))),
             ],
-            writes: vec![write(put), write(Mutation::Delete)],
+            writes: vec![write(put), write(Mutation::Delete), write(increment)],
             session: session(),
         }
     }

@@ -52,6 +52,10 @@ impl From<AbortCause> for v1::AbortCause {
             AbortCause::Client => Kind::Client,
             AbortCause::Operator => Kind::Operator,
             AbortCause::Expired => Kind::Expired,
+            AbortCause::NotIncremented { overflow } => {
+                wire.overflow = overflow;
+                Kind::NotIncremented
+            }
         };
         wire.kind = kind.into();
         wire
@@ -82,6 +86,7 @@ impl TryFrom<v1::AbortCause> for AbortCause {
             Kind::Client => AbortCause::Client,
             Kind::Operator => AbortCause::Operator,
             Kind::Expired => AbortCause::Expired,
+            Kind::NotIncremented => AbortCause::NotIncremented { overflow: wire.overflow },
         })
     }
 }
@@ -175,6 +180,7 @@ mod tests {
             AbortCause::Client,
             AbortCause::Operator,
             AbortCause::Expired,
+            AbortCause::NotIncremented { overflow: true },
         ] {
             assert_eq!(v1::AbortCause::from(cause).try_into(), Ok(cause));
         }

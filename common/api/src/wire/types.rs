@@ -23,6 +23,17 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Converts a time to live to the field `ttl_ms`. It becomes at least 1 ms, because 0 means none.
+#[must_use]
+pub fn ttl_to_wire(ttl: Option<Duration>) -> u64 {
+    ttl.map_or(0, |ttl| millis(ttl).max(1))
+}
+
+/// Converts the field `ttl_ms`, in which 0 means none.
+pub(super) fn ttl(ttl_ms: u64) -> Option<Duration> {
+    (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms))
+}
+
 impl From<FailoverPauses> for v1::FailoverPauses {
     fn from(pauses: FailoverPauses) -> Self {
         Self { first_ms: millis(pauses.first), longest_ms: millis(pauses.longest) }
@@ -324,13 +335,16 @@ impl From<WriteOp> for v1::Write {
     fn from(op: WriteOp) -> Self {
         let mutation = match op.mutation {
             Mutation::Put { value, ttl } => {
-                v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: ttl.map_or(0, millis), expires_at_ms: 0 })
+                v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: ttl_to_wire(ttl), expires_at_ms: 0 })
             }
             Mutation::PutUntil { value, expires_at_ms } => {
                 v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: 0, expires_at_ms: expires_at_ms.max(1) })
             }
             Mutation::Delete => v1::write::Mutation::Delete(v1::write::Delete {}),
-            Mutation::Increment { by } => v1::write::Mutation::Increment(v1::write::Increment { by }),
+            Mutation::Increment { by, ttl, at_least } => {
+                v1::write::Mutation::Increment(v1::write::Increment { by, ttl_ms: ttl_to_wire(ttl), at_least })
+            }
+            Mutation::Renew { ttl } => v1::write::Mutation::Renew(v1::write::Renew { ttl_ms: millis(ttl) }),
         };
         Self { key: op.key, condition: condition_to_wire(op.condition), mutation: Some(mutation), context: op.context }
     }
@@ -342,7 +356,10 @@ impl TryFrom<v1::Write> for WriteOp {
         let mutation = match wire.mutation {
             Some(v1::write::Mutation::Put(put)) => mutation(put.value, put.ttl_ms, put.expires_at_ms)?,
             Some(v1::write::Mutation::Delete(_)) => Mutation::Delete,
-            Some(v1::write::Mutation::Increment(increment)) => Mutation::Increment { by: increment.by },
+            Some(v1::write::Mutation::Increment(v1::write::Increment { by, ttl_ms, at_least })) => {
+                Mutation::Increment { by, ttl: ttl(ttl_ms), at_least }
+            }
+            Some(v1::write::Mutation::Renew(renew)) => Mutation::Renew { ttl: Duration::from_millis(renew.ttl_ms) },
             None => return Err(Malformed::missing("write.mutation")),
         };
         Ok(Self { key: wire.key, condition: condition(wire.condition), mutation, context: wire.context })
@@ -355,8 +372,7 @@ impl TryFrom<v1::Write> for WriteOp {
 /// If both times are set.
 pub fn mutation(value: Bytes, ttl_ms: u64, expires_at_ms: u64) -> Result<Mutation, Malformed> {
     match (ttl_ms, expires_at_ms) {
-        (0, 0) => Ok(Mutation::Put { value, ttl: None }),
-        (ttl_ms, 0) => Ok(Mutation::Put { value, ttl: Some(Duration::from_millis(ttl_ms)) }),
+        (ttl_ms, 0) => Ok(Mutation::Put { value, ttl: ttl(ttl_ms) }),
         (0, expires_at_ms) => Ok(Mutation::PutUntil { value, expires_at_ms }),
         _ => Err(Malformed("ttl_ms and expires_at_ms are both set; set only one of them".into())),
     }

@@ -103,13 +103,13 @@ impl Keyspace {
     /// Names the feature, and the modes or options that have it.
     pub fn check_write(&self, op: &WriteOp, quorum: u32) -> Result<(), RequestError> {
         let options = &self.options;
+        self.reject_if(op.is_renewal() && !options.mode.is_strict(), Feature::Renewals)?;
         if options.mode.is_ordered() {
             self.reject_if(!op.context.is_empty() && !op.is_restore(), Feature::CausalContexts)?;
             return self.reject_if(quorum != 0, Feature::Quorums);
         }
-        if op.condition != Condition::None {
-            return Err(needs_order(Feature::Conditions));
-        }
+        self.reject_if(op.condition != Condition::None || op.mutation.at_least().is_some(), Feature::Conditions)?;
+        self.reject_if(matches!(op.mutation, Mutation::Increment { ttl: Some(_), .. }), Feature::ExpiringCounters)?;
         options.check_quorum("write_quorum", quorum, options.write_quorum)?;
         let advice = match (&op.mutation, options.conflicts == Conflicts::Counter) {
             (Mutation::Put { .. } | Mutation::PutUntil { .. }, true) => "use an increment or a delete",
@@ -142,7 +142,7 @@ impl Keyspace {
         }
     }
 
-    /// Rejects a feature of `leaderless` in an ordered keyspace.
+    /// Rejects a feature that the keyspace's mode lacks.
     fn reject_if(&self, is_used: bool, feature: Feature) -> Result<(), RequestError> {
         if !is_used {
             return Ok(());

@@ -84,9 +84,6 @@ impl Needs for v1::IncrementRequest {
 
 impl Needs for v1::BatchWriteRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        let reveals_data = |one: &v1::Write| {
-            is_conditional(one.condition.as_ref()) || matches!(one.mutation, Some(v1::write::Mutation::Increment(_)))
-        };
         (self.writes.iter()).try_for_each(|one| with_context(caller, &self.keyspace, &one.context))?;
         write(caller, &self.keyspace, self.writes.iter().any(reveals_data))
     }
@@ -120,10 +117,9 @@ impl Needs for v1::CommitRequest {
         let reads = self.reads.iter().map(|read| &read.keyspace);
         let conditions = self.conditions.iter().map(|condition| &condition.keyspace);
         reads.chain(conditions).try_for_each(|keyspace| caller.may(Right::Read, keyspace))?;
-        self.writes.iter().try_for_each(|one| {
-            let condition = one.write.as_ref().and_then(|write| write.condition.as_ref());
-            write(caller, &one.keyspace, is_conditional(condition))
-        })
+        self.writes
+            .iter()
+            .try_for_each(|one| write(caller, &one.keyspace, one.write.as_ref().is_some_and(reveals_data)))
     }
 }
 
@@ -144,6 +140,11 @@ impl Needs for v1::ListInDoubtRequest {
             keyspace => caller.may(Right::Read, keyspace),
         }
     }
+}
+
+/// Whether the outcome of a write depends on the key's value.
+fn reveals_data(write: &v1::Write) -> bool {
+    is_conditional(write.condition.as_ref()) || matches!(write.mutation, Some(v1::write::Mutation::Increment(_)))
 }
 
 fn is_conditional(condition: Option<&v1::Condition>) -> bool {

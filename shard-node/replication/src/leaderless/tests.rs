@@ -47,7 +47,7 @@ fn states(rng: &mut Rng, conflicts: Conflicts) -> Vec<Object> {
         let now = Now { mono, wall_ms };
         let mutation = match conflicts {
             _ if rng.chance(25) => Mutation::Delete,
-            Conflicts::Counter => Mutation::Increment { by: number - 10 },
+            Conflicts::Counter => Mutation::increment(number - 10),
             _ => Mutation::put(number.to_string()),
         };
         if rng.chance(40) {

@@ -207,7 +207,7 @@ impl Core {
         };
         version.request = change.request.filter(|_| is_named);
         let added = match change.op.mutation {
-            Mutation::Increment { by } => Some(by),
+            Mutation::Increment { by, .. } => Some(by),
             _ => None,
         };
         let own = change.request.filter(|_| is_marked).map(Mark::applied);
@@ -220,7 +220,7 @@ impl Core {
         let wall_ms = change.arrival.as_ref().map_or(step.now.wall_ms, |(at_ms, _)| *at_ms);
         let at_arrival = change.arrival.as_ref().filter(|_| !change.follows_own_write);
         let at_arrival = at_arrival.map(|(_, object)| object);
-        if let Mutation::Increment { by } = mutation {
+        if let Mutation::Increment { by, .. } = mutation {
             return self.increment(object, *by, wall_ms);
         }
         // A merge can exceed the limit. The contexts of the merged object must still be accepted.
@@ -268,7 +268,7 @@ impl Core {
                 }
                 Content::Value(Value {
                     bytes: value.clone(),
-                    expires_at_ms: mutation.expires_at_ms(wall_ms),
+                    expires_at_ms: mutation.expires_at_ms(wall_ms, None),
                     origin: None,
                 })
             }

@@ -1,8 +1,8 @@
 //! Derives the changes of an applied entry from the entry and its annotation.
 //!
-//! A change is an effect that a reader can observe: a value was set, deleted or expired. Changes from writes come
-//! first, then changes from expiries. The writes of a cross-group transaction become changes at the entry that resolves
-//! the transaction, because they become visible there. That entry's annotation contains the writes.
+//! A change is an effect that a reader can observe: a value was set, deleted or expired. A renewal is no change.
+//! Changes from writes come first, then changes from expiries. The writes of a cross-group transaction become changes
+//! at the entry that resolves the transaction, because they become visible there. Its annotation contains the writes.
 
 use super::annotation::{Became, EntryAnnotation};
 use super::value::{Content, ValueRecord};
@@ -70,7 +70,7 @@ impl Made<'_> {
             for (_, version) in annotation.upon_expired.iter().filter(|(op, _)| *op == number) {
                 self.push(op.key.clone(), ChangeKind::Expire { version: *version });
             }
-            if annotation.unchanged.contains(&number) {
+            if op.is_renewal() || annotation.unchanged.contains(&number) {
                 continue;
             }
             if let Some((_, record)) = incremented.next_if(|(op, _)| *op == number) {
@@ -81,7 +81,7 @@ impl Made<'_> {
                 Some(value) => ChangeKind::Put(Versioned {
                     value: value.clone(),
                     version,
-                    expires_at_ms: op.mutation.expires_at_ms(self.entry.time.0),
+                    expires_at_ms: op.mutation.expires_at_ms(self.entry.time.0, None),
                 }),
                 None => ChangeKind::Delete { version },
             };

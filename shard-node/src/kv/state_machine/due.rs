@@ -1,9 +1,11 @@
 //! Records that are due at a replicated time: values that expire and tombstones that are no longer needed.
 //!
 //! The due index lists times and keys. An entry only says when to look at a key: the key's record decides what is due.
-//! Entries of overwritten records stay in the index, and versions cannot tell them apart, because all writes of a log
-//! entry share one version. Each log entry sweeps a bounded number of due records, the same number on every replica.
-//! Until it is swept, an expired value stays stored but invisible.
+//! A record that is due in the future has an entry at that time or earlier. A write that postpones the time therefore
+//! adds no entry, and the sweep moves an entry that comes too early. Renewals thus do not grow the index.
+//!
+//! Each log entry sweeps a bounded number of due records, the same number on every replica. Until it is swept, an
+//! expired value stays stored but invisible.
 
 use super::place::Place;
 use super::value::{Content, Summary, ValueRecord};
@@ -34,6 +36,22 @@ impl StateMachine {
         let key = state_key(self.group, self.generation, StateKind::Due, &own);
         store.put(Space::State, key, Bytes::new());
         self.next_due_ms = self.next_due_ms.min(at_ms);
+    }
+
+    /// Schedules a record that replaces the record `replaced`, unless the entry of `replaced` comes in time for it. A
+    /// `due_ms` of 0 means never.
+    pub(super) fn schedule_unless_earlier(
+        &mut self,
+        store: &mut Store,
+        key: &[u8],
+        replaced: &Summary,
+        due_ms: u64,
+        now: ReplicatedTime,
+    ) {
+        let has_entry = replaced.due_ms > now.0 && replaced.due_ms <= due_ms;
+        if due_ms != 0 && !has_entry {
+            self.schedule(store, due_ms, key);
+        }
     }
 
     /// Handles up to `most` records that are due at `now`.
@@ -71,6 +89,7 @@ impl StateMachine {
                 self.annotation.expired.push((key, version));
             }
             None if found.is_due_tombstone(now) => self.delete_record(store, &key, &found),
+            None if found.due_ms > now.0 => self.schedule(store, found.due_ms, &key),
             None => {}
         }
         Ok(())
@@ -88,7 +107,7 @@ impl StateMachine {
         let until_ms = now.0.saturating_add(self.limits.tombstone_ms());
         let tombstone = ValueRecord { version, content: Content::Tombstone { until_ms } };
         self.write_record(store, key, replaced, &tombstone);
-        self.schedule(store, until_ms, key);
+        self.schedule_unless_earlier(store, key, replaced, until_ms, now);
     }
 }
 

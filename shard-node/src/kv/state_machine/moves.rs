@@ -24,11 +24,11 @@ pub(in crate::kv) use import::check_records;
 pub(super) use listed::Listed;
 pub(super) use ownership::Ownership;
 
-use super::{StateMachine, VersionBases};
+use super::{StateMachine, VersionBases, read_decoded};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
 use fulcrum_cluster::key::slot_of;
-use fulcrum_types::{MoveId, ReplicatedTime, Slot, SlotSet, Version};
+use fulcrum_types::{MoveId, ReplicatedTime, Slot, SlotSet, Version, codec};
 use ownership::Task;
 
 /// The most that one step copies or deletes, whatever its budget. With one more value, a page still fits in a log entry.
@@ -46,6 +46,10 @@ pub(crate) fn added_cost(key: &[u8], value: &[u8]) -> u64 {
 
 /// The value of an entry in the `Touched` index if the change created the key. Other entries are empty.
 const CREATED: &[u8] = &[1];
+
+/// The first bytes of the keys in the `Touched` index that hold where a key's last renewal is listed. No slot has this
+/// number.
+const RENEWED: [u8; 2] = [u8::MAX, u8::MAX - 1];
 
 /// Length of the slot and the version at the start of a key in the `Touched` index.
 pub(crate) const TOUCHED_PREFIX: usize = 2 + 8;
@@ -174,5 +178,18 @@ impl StateMachine {
         }
         let mark = if previous.is_none() { CREATED } else { &[] };
         store.put(Space::State, listed(version), Bytes::from_static(mark));
+    }
+
+    /// Like [`StateMachine::touch`], for a renewal by the entry with `version`. The record keeps its older version, so
+    /// the index itself must store where the previous renewal is listed.
+    pub(super) fn touch_renewed(&self, store: &mut Store, key: &[u8], version: Version) -> Result<(), StorageError> {
+        if !matches!(self.ownership.task, Task::Source(_)) || !self.is_moving(key) {
+            return Ok(());
+        }
+        let last = self.place().key(StateKind::Touched, &[&RENEWED[..], key].concat());
+        let previous = read_decoded(&*store, &last, "renewed key")?;
+        self.touch(store, key, Some(previous.unwrap_or_default()), version);
+        store.put(Space::State, last, codec::encode(&version));
+        Ok(())
     }
 }

@@ -100,7 +100,7 @@ fn delete(key: &'static str) -> WriteOp {
 }
 
 fn increment(key: &'static str, by: i64) -> WriteOp {
-    WriteOp::new(key, Mutation::Increment { by })
+    WriteOp::new(key, Mutation::increment(by))
 }
 
 fn request(sequence: u64, issued_at_ms: u64, low_water: u64) -> Option<IdempotencyKey> {

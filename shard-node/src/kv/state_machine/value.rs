@@ -1,8 +1,8 @@
 //! The record of a key: a value, or a tombstone. The tombstone preserves the version of a deleted key, so that versions
 //! never repeat.
 //!
-//! A large value has a record of its own, and the key's record holds its [`Summary`]. Writes, expiries and walks over the
-//! keys need only summaries. Otherwise one batch of 1,024 deletes would read up to 1 GiB in one step.
+//! The bytes of a large value have a record of their own, and the key's record holds its [`Summary`]. Writes, renewals,
+//! expiries and walks over the keys need only summaries. Otherwise a batch of 1,024 would read up to 1 GiB in one step.
 
 use super::damaged;
 use super::place::Place;
@@ -123,9 +123,23 @@ impl Summary {
         summary.map_err(|e| damaged("value", e))
     }
 
-    /// Encodes the summary of a large value.
+    /// Encodes a record of the kind `Value`.
     pub(super) fn encode(&self) -> Bytes {
-        codec::encode(&(LARGE, self.version.unwrap_or_default(), self.length.unwrap_or(0), self.due_ms))
+        match self.length {
+            Some(length) if self.is_large() => {
+                codec::encode(&(LARGE, self.version.unwrap_or_default(), length, self.due_ms))
+            }
+            _ => self.record(self.small_value.clone()).encode(),
+        }
+    }
+
+    /// Returns the whole record, given its value. `None` gives a tombstone.
+    fn record(&self, value: Option<Bytes>) -> ValueRecord {
+        let content = match value {
+            Some(value) => Content::Value { value, expires_at_ms: self.due_ms },
+            None => Content::Tombstone { until_ms: self.due_ms },
+        };
+        ValueRecord { version: self.version.unwrap_or_default(), content }
     }
 
     pub(super) fn is_large(&self) -> bool {
@@ -154,12 +168,16 @@ impl Place {
         if stored.first() != Some(&LARGE) {
             return Ok(stored);
         }
-        let large = reader.get(Space::State, &self.key(StateKind::LargeValue, key))?;
-        large.ok_or_else(|| damaged("large value", "the record is missing"))
+        Ok(self.record(reader, key, stored)?.encode())
     }
 
-    /// Like [`Place::load`], and decodes the record.
+    /// Decodes a record of the kind `Value`. Reads the value if it is large.
     pub(super) fn record(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<ValueRecord, StorageError> {
-        ValueRecord::decode(self.load(reader, key, stored)?).map_err(|e| damaged("value", e))
+        if stored.first() != Some(&LARGE) {
+            return ValueRecord::decode(stored).map_err(|e| damaged("value", e));
+        }
+        let large = reader.get(Space::State, &self.key(StateKind::LargeValue, key))?;
+        let large = large.ok_or_else(|| damaged("large value", "the record is missing"))?;
+        Ok(Summary::decode(stored)?.record(Some(large)))
     }
 }

@@ -4,6 +4,7 @@ use super::retry::{Recorded, Seen};
 use super::value::{Content, Summary, ValueRecord};
 use super::{ApplyOutcome, ApplyRejection, Moment, StateMachine};
 use crate::storage::{StorageError, Store};
+use bytes::Bytes;
 use fulcrum_cluster::key::slot_of;
 use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, WriteOp, WriteOutcome};
 use std::collections::{BTreeMap, VecDeque};
@@ -117,10 +118,15 @@ impl StateMachine {
             self.annotation.unchanged.push(number);
             return Ok(WriteOutcome::ConditionFailed { current });
         }
-        let (content, outcome) = effect_of(&op.mutation, current.and(Some(&found)), moment);
-        let Some(content) = content else {
-            self.annotation.unchanged.push(number);
-            return Ok(outcome);
+        if op.is_renewal() {
+            return self.renew(store, moment, op, found);
+        }
+        let (content, outcome) = match effect_of(&op.mutation, &found, moment) {
+            Ok(effect) => effect,
+            Err(outcome) => {
+                self.annotation.unchanged.push(number);
+                return Ok(outcome);
+            }
         };
         if let Some(version) = found.expired(now) {
             // The expired value was not removed yet, and this write replaces it. Record the expiry for watches.
@@ -136,13 +142,31 @@ impl StateMachine {
         };
         let record = ValueRecord { version, content };
         self.write_record(store, &op.key, &found, &record);
-        if expires_at_ms != 0 {
-            self.schedule(store, expires_at_ms, &op.key);
-        }
+        self.schedule_unless_earlier(store, &op.key, &found, expires_at_ms, now);
         if op.is_increment() {
             self.annotation.incremented.push((number, record));
         }
         Ok(outcome)
+    }
+
+    /// Extends the expiry of the value `found`. It writes only the summary of a large value. The key's entry in the due
+    /// index stays, and the sweep moves it to the new expiry.
+    fn renew(
+        &mut self,
+        store: &mut Store,
+        moment: Moment,
+        op: &WriteOp,
+        found: Summary,
+    ) -> Result<WriteOutcome, StorageError> {
+        let Some(version) = found.current(moment.time) else {
+            return Ok(WriteOutcome::ConditionFailed { current: None });
+        };
+        let due_ms = op.mutation.expires_at_ms(moment.time.0, Some(found.due_ms));
+        if due_ms != found.due_ms {
+            self.touch_renewed(store, &op.key, moment.version)?;
+            self.write_stored(store, &op.key, Summary { due_ms, ..found }.encode());
+        }
+        Ok(WriteOutcome::Applied { version, existed: true })
     }
 
     /// Returns the recorded outcome of a request that wrote a key in `slot`, as of the applied position. The outcome
@@ -165,30 +189,30 @@ impl StateMachine {
     }
 }
 
-/// Returns the new content of a key that has the value `current`, and the outcome of the write. The content is `None`
-/// if the key does not change. An increment keeps the expiry time of the value.
-fn effect_of(mutation: &Mutation, current: Option<&Summary>, moment: Moment) -> (Option<Content>, WriteOutcome) {
-    let version = moment.version;
-    let Mutation::Increment { by } = *mutation else {
-        let content = mutation.value().map_or(Content::Tombstone { until_ms: 0 }, |value| Content::Value {
-            value: value.clone(),
-            expires_at_ms: mutation.expires_at_ms(moment.time.0),
-        });
-        let existed = current.is_some();
-        return (Some(content), WriteOutcome::Applied { version, existed });
+/// Returns the new content of a key with the record `found`, and the outcome of a put, delete or increment.
+///
+/// # Errors
+/// The outcome of an increment that changes nothing.
+pub(super) fn effect_of(
+    mutation: &Mutation,
+    found: &Summary,
+    moment: Moment,
+) -> Result<(Content, WriteOutcome), WriteOutcome> {
+    let (version, current) = (moment.version, found.current(moment.time));
+    let expires_at_ms = mutation.expires_at_ms(moment.time.0, current.map(|_| found.due_ms));
+    let Mutation::Increment { by, at_least, .. } = *mutation else {
+        let put = |value: &Bytes| Content::Value { value: value.clone(), expires_at_ms };
+        let content = mutation.value().map_or(Content::Tombstone { until_ms: 0 }, put);
+        return Ok((content, WriteOutcome::Applied { version, existed: current.is_some() }));
     };
     // A large value is not a counter, like an empty one.
-    let counter = current.map(|current| current.small_value.as_deref().unwrap_or_default());
-    match Mutation::add_to_counter(counter, by) {
-        Ok(value) => {
-            let content = Content::Value {
-                value: value.to_string().into(),
-                expires_at_ms: current.map_or(0, |current| current.due_ms),
-            };
-            (Some(content), WriteOutcome::Incremented { version, value })
-        }
-        Err(outcome) => (None, outcome),
+    let counter = current.map(|_| found.small_value.as_deref().unwrap_or_default());
+    let value = Mutation::add_to_counter(counter, by)?;
+    if at_least.is_some_and(|bound| value < bound) {
+        return Err(WriteOutcome::ConditionFailed { current });
     }
+    let content = Content::Value { value: value.to_string().into(), expires_at_ms };
+    Ok((content, WriteOutcome::Incremented { version, value }))
 }
 
 fn without_slots(recorded: Recorded) -> Vec<WriteOutcome> {

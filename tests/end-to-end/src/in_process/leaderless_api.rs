@@ -243,7 +243,7 @@ async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() 
     let not_a_number = RequestError::NotIncremented { overflow: false };
     let answers = pipelined(kv, &["text", "n"].map(|key| Some(Op::Increment(increment(key, 1))))).await;
     assert_eq!(error_of(&answers[&0]), not_a_number);
-    let ops = ["text", "n"].map(|key| WriteOp::new(key, Mutation::Increment { by: 1 }));
+    let ops = ["text", "n"].map(|key| WriteOp::new(key, Mutation::increment(1)));
     let items = ok(kv.batch_write(timed(batch(ops))).await).items;
     use batch_write_response::item::Result::{Error, Outcome};
     let (Some(Error(failed)), Some(Outcome(added))) = (items[0].result.clone(), items[1].result.clone()) else {
@@ -257,7 +257,7 @@ async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() 
     let with_context = kv.put(put("n", "1", &"context".into())).await;
     assert_eq!(error(with_context), RequestError::NotInMode { feature, mode });
     let mut write = support::put(NAME, "n", "");
-    write.what.mutation = Mutation::Increment { by: 1 };
+    write.what.mutation = Mutation::increment(1);
     let transactions = Transactions::at(world.cluster.router_address());
     let committed = transactions.commit(support::writes(vec![write])).await;
     assert!(committed.unwrap_err().to_string().contains("cannot increment"));

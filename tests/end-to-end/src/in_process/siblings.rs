@@ -144,7 +144,7 @@ async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
         tokio::join!(work("a"), work("b"), work("c"), work("d"));
         let merged = union(&sets.get("set").siblings().await.unwrap().values, "e");
         assert_eq!(merged, "a,b,c,d,e", "{}", sets.name());
-        let subtract = WriteOp::new("n", Mutation::Increment { by: -21 });
+        let subtract = WriteOp::new("n", Mutation::increment(-21));
         counters.batch_write([subtract]).await.unwrap().items.remove(0).unwrap();
         assert_eq!(values(counters, "n").await, ["-1"]);
         counters.delete("n").await.unwrap();

@@ -37,7 +37,7 @@ fn increment(world: &mut World, number: u64) -> WriteOutcome {
     };
     let plan = &world.plan.groups[0];
     let to = Participant::new(plan.keyspace, plan.group);
-    let op = WriteOp::new(Bytes::clone(&plan.keys[0]), Mutation::Increment { by: number as i64 });
+    let op = WriteOp::new(Bytes::clone(&plan.keys[0]), Mutation::increment(number as i64));
     let operation = Operation::Write(vec![WriteRequest::new(Some(key), vec![op])]);
     for _ in 0..20 {
         if let Some(Ok(answered)) = world.ask_group_from_script(to, operation.clone()) {

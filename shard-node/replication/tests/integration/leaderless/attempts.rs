@@ -27,7 +27,7 @@ fn expiring(sequence: u64) -> WriteRequest {
 }
 
 fn increment(sequence: u64, by: i64) -> WriteRequest {
-    request(sequence, vec![WriteOp::new("k", Mutation::Increment { by })])
+    request(sequence, vec![WriteOp::new("k", Mutation::increment(by))])
 }
 
 fn delete(sequence: u64, context: Bytes) -> WriteRequest {
@@ -164,7 +164,7 @@ fn retry_does_not_revive_an_expired_value() {
 #[test]
 fn late_delete_spares_later_writes() {
     for (conflicts, later) in
-        [(Conflicts::LastWriterWins, Mutation::put("7")), (Conflicts::Counter, Mutation::Increment { by: 7 })]
+        [(Conflicts::LastWriterWins, Mutation::put("7")), (Conflicts::Counter, Mutation::increment(7))]
     {
         let (mut world, old) = (group(conflicts, MAJORITIES), delete(1, BLIND));
         world.isolate(A);
@@ -179,7 +179,7 @@ fn late_delete_spares_later_writes() {
 #[test]
 fn repeated_increments_count_once() {
     let mut world = group(Conflicts::Counter, MAJORITIES);
-    let both = [1, 10].map(|by| WriteOp::new("k", Mutation::Increment { by }));
+    let both = [1, 10].map(|by| WriteOp::new("k", Mutation::increment(by)));
     let increments = request(1, both.into());
     world.isolate(A);
     world.attempt(B, &increments);

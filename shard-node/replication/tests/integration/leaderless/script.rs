@@ -56,7 +56,7 @@ impl World {
     }
 
     pub fn add(&mut self, node: NodeId, by: i64) -> WriteOutcome {
-        self.apply(node, Mutation::Increment { by }, BLIND)
+        self.apply(node, Mutation::increment(by), BLIND)
     }
 
     pub fn ask(&mut self, node: NodeId, request: ReadRequest) -> Outcome {

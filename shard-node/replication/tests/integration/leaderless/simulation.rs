@@ -224,7 +224,7 @@ impl Run {
         let expires = key >= 5 && !is_delete && conflicts != Conflicts::Counter && rng.chance(30);
         let mutation = match conflicts {
             _ if is_delete => Mutation::Delete,
-            Conflicts::Counter => Mutation::Increment { by: 1 << (2 * at) },
+            Conflicts::Counter => Mutation::increment(1 << (2 * at)),
             _ => Mutation::Put {
                 value: at.to_string().into(),
                 ttl: expires.then(|| Duration::from_millis(rng.below(3000))),

@@ -46,7 +46,7 @@ fn writes_and_expiries_do_not_read_the_values_that_they_replace() {
     let op = |number| match number % 5 {
         0 => WriteOp { key: key(number), ..put_if("", "small", Condition::Absent) },
         1 => WriteOp { key: key(number), ..put_if("", "small", Condition::ValueIs("other".into())) },
-        2 => WriteOp::new(key(number), Mutation::Increment { by: 1 }),
+        2 => WriteOp::new(key(number), Mutation::increment(1)),
         3 => WriteOp::new(key(number), Mutation::put("small")),
         _ => WriteOp::new(key(number), Mutation::Delete),
     };

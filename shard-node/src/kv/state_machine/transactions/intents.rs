@@ -1,17 +1,21 @@
 //! Intents: the writes of prepared transactions. They are stored apart from the values and stay invisible until the
 //! decision is known.
+//!
+//! The intent of an increment holds the resulting counter and its expiry, both computed at the prepare. The exclusive
+//! lock keeps that result valid. Reads, watches and backups therefore treat it like the intent of a put.
 
 use super::Moment;
 use super::keys::{ID_BYTES, id_from_key, id_key};
 use super::record::Prepared;
 use crate::kv::state_machine::annotation::Became;
-use crate::kv::state_machine::value::{Content, ValueRecord};
+use crate::kv::state_machine::value::{Content, Summary, ValueRecord};
+use crate::kv::state_machine::writes::effect_of;
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{
-    Direction, Fingerprint, KeyRange, KeyWrite, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId,
-    Version, Versioned,
+    AbortCause, Direction, Fingerprint, KeyRange, KeyWrite, Mutation, Observed, Part, Participant, ReadCheck,
+    ReplicatedTime, TransactionId, Versioned, WriteOutcome,
 };
 
 /// An intent that a read has found.
@@ -33,19 +37,44 @@ impl StateMachine {
         state_key(self.group, self.generation, StateKind::Intent, key)
     }
 
+    /// Returns the abort cause for the first increment of a part that cannot take effect.
+    pub(super) fn objection_to_increments(
+        &mut self,
+        store: &Store,
+        moment: Moment,
+        part: &Part,
+    ) -> Result<Option<AbortCause>, StorageError> {
+        let (group, mut condition) = (self.group, part.conditions.len() as u32);
+        for write in part.writes.iter().filter(|write| matches!(write.mutation, Mutation::Increment { .. })) {
+            match effect_of(&write.mutation, &self.read_summary(store, &write.key)?, moment) {
+                Ok(_) => condition += u32::from(write.mutation.at_least().is_some()),
+                Err(WriteOutcome::ConditionFailed { current }) => {
+                    return Ok(Some(AbortCause::ConditionFailed { group, condition, current }));
+                }
+                Err(outcome) => {
+                    let overflow = outcome == WriteOutcome::NotIncremented { overflow: true };
+                    return Ok(Some(AbortCause::NotIncremented { overflow }));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Stores a write whose part has met no objection in this entry.
     pub(super) fn store_intent(
-        &self,
+        &mut self,
         store: &mut Store,
         id: TransactionId,
-        version: Version,
-        now: ReplicatedTime,
+        moment: Moment,
         write: &KeyWrite,
-    ) {
-        let content = match write.mutation.value() {
-            Some(value) => Content::Value { value: value.clone(), expires_at_ms: write.mutation.expires_at_ms(now.0) },
-            None => Content::Tombstone { until_ms: 0 },
+    ) -> Result<(), StorageError> {
+        let found = match write.mutation {
+            Mutation::Increment { .. } => self.read_summary(store, &write.key)?,
+            _ => Summary::default(),
         };
-        let record = ValueRecord { version, content }.encode();
+        let effect = effect_of(&write.mutation, &found, moment);
+        let (content, _) = effect.map_err(|_| damaged("counter", "it changed during a prepare"))?;
+        let record = ValueRecord { version: moment.version, content }.encode();
         let mut buffer = BytesMut::with_capacity(ID_BYTES + record.len());
         buffer.put_slice(&id_key(id));
         buffer.put_slice(&record);
@@ -53,6 +82,7 @@ impl StateMachine {
         // `put_new` is safe, because the exclusive lock guarantees that the key has no other intent. With `put_new`,
         // an intent that is resolved before its batch is written never reaches the disk.
         store.put_new(Space::State, key, intent);
+        Ok(())
     }
 
     /// Turns the intents of a prepared transaction into values, or deletes them.
@@ -92,9 +122,7 @@ impl StateMachine {
         match &record.content {
             Content::Value { expires_at_ms, .. } => {
                 self.write_record(store, key, replaced, &record);
-                if *expires_at_ms != 0 {
-                    self.schedule(store, *expires_at_ms, key);
-                }
+                self.schedule_unless_earlier(store, key, replaced, *expires_at_ms, now);
             }
             Content::Tombstone { .. } => self.bury(store, key, replaced, record.version, now),
         }

@@ -163,7 +163,7 @@ impl StateMachine {
             return self.commit_at_home(store, moment, request);
         }
         let version = moment.version;
-        self.promise(store, moment, request, keys);
+        self.promise(store, moment, request, keys)?;
         Ok(vote(Vote::Prepared { version }))
     }
 
@@ -201,10 +201,16 @@ impl StateMachine {
         Ok(())
     }
 
-    fn promise(&mut self, store: &mut Store, moment: Moment, request: &PrepareRequest, keys: LockKeys) {
+    fn promise(
+        &mut self,
+        store: &mut Store,
+        moment: Moment,
+        request: &PrepareRequest,
+        keys: LockKeys,
+    ) -> Result<(), StorageError> {
         let version = moment.version;
         for write in &request.part.writes {
-            self.store_intent(store, request.id, version, moment.time, write);
+            self.store_intent(store, request.id, moment, write)?;
         }
         let prepared = Prepared {
             version,
@@ -221,6 +227,7 @@ impl StateMachine {
         self.index_open(store, request.id, true);
         self.transactions.hold(request.id, Arc::new(prepared));
         self.transactions.events.push(TransactionEvent::Prepared(request.id));
+        Ok(())
     }
 
     /// Checks `keys` for lock conflicts. Without a `rank`, the request waits for any holder. With a `rank`, wait-die
@@ -254,7 +261,8 @@ impl StateMachine {
         holders.filter_map(rank).min()
     }
 
-    /// Returns a transaction that holds a lock on one of the written keys.
+    /// Returns a transaction that holds a lock on one of the written keys. A shared lock does not block a renewal,
+    /// which changes neither value nor version.
     pub(in crate::kv::state_machine) fn writes_blocked_by<'a>(
         &self,
         mut ops: impl Iterator<Item = &'a WriteOp>,
@@ -263,11 +271,13 @@ impl StateMachine {
         if locks.is_empty() {
             return None;
         }
-        let first = |op: &WriteOp| locks.in_the_way(&op.key, Mode::Exclusive).first().copied();
+        let mode = |op: &WriteOp| if op.is_renewal() { Mode::Shared } else { Mode::Exclusive };
+        let first = |op: &WriteOp| locks.in_the_way(&op.key, mode(op)).first().copied();
         ops.find_map(first)
     }
 
-    /// Checks the reads and conditions of a transaction part. Returns the abort cause for the first one that fails.
+    /// Checks the reads, conditions and increments of a transaction part. Returns the abort cause for the first one that
+    /// fails.
     fn objection(&mut self, store: &Store, moment: Moment, part: &Part) -> Result<Option<AbortCause>, StorageError> {
         let group = self.group;
         for (read, check) in (0..).zip(&part.reads) {
@@ -281,7 +291,7 @@ impl StateMachine {
                 return Ok(Some(AbortCause::ConditionFailed { group, condition, current: found.current(moment.time) }));
             }
         }
-        Ok(None)
+        self.objection_to_increments(store, moment, part)
     }
 
     fn refused_by_age(&self, id: TransactionId, moment: Moment) -> Option<ApplyRejection> {

@@ -118,7 +118,7 @@ impl Client {
                 let value = (self.is_counter || world.below(4) > 0).then_some(world.ms);
                 self.stage = Stage::Writing(value);
                 let op = match value {
-                    _ if self.is_counter => WriteOp::new(self.key.clone(), Mutation::Increment { by: 1 }),
+                    _ if self.is_counter => WriteOp::new(self.key.clone(), Mutation::increment(1)),
                     Some(value) => {
                         WriteOp::new(self.key.clone(), Mutation::put(value.to_string())).with_context(context)
                     }

@@ -505,7 +505,7 @@ fn scan(limit: u32) -> Query {
 fn mutation(write: &KeyWrite, number: usize) -> Mutation {
     match write.kind {
         Kind::Put(ttl) => Mutation::Put { value: value_of(write.key, number), ttl: ttl.map(Duration::from_nanos) },
-        Kind::Increment => Mutation::Increment { by: amount_of(number) },
+        Kind::Increment => Mutation::increment(amount_of(number)),
         Kind::Delete => Mutation::Delete,
     }
 }
