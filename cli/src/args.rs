@@ -39,7 +39,7 @@ use std::time::Duration;
 /// Display order of rarely used options. `--help` shows them after the other options of a command.
 const LAST: usize = 100;
 
-fn positive(text: &str) -> Result<Duration, String> {
+pub(crate) fn positive(text: &str) -> Result<Duration, String> {
     match duration::parse(text)? {
         Duration::ZERO => Err("must be longer than 0".to_owned()),
         time => Ok(time),
@@ -236,7 +236,9 @@ pub enum Command {
     /// A counter is a decimal 64-bit integer. A key without a value counts as 0. A leaderless keyspace must have been
     /// created with `--conflicts counter`. There, the printed value can lack concurrent increments, and a repeated
     /// increment is applied again.
-    #[command(after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5")]
+    #[command(
+        after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5 --at-least 0\n  fulcrum increment limits alice --ttl 1m"
+    )]
     Increment(IncrementArgs),
     /// Read keys in order
     #[command(after_help = "Example:\n  fulcrum scan users --prefix a --limit 20")]

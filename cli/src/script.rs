@@ -7,10 +7,12 @@
 
 mod words;
 
+use crate::args::positive;
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_types::{Condition, Version};
+use std::time::Duration;
 use words::{Word, words};
 
 /// A line of a script.
@@ -33,6 +35,15 @@ pub enum Verb {
     Put(Bytes),
     /// Delete the key.
     Delete,
+    /// Add to the counter.
+    Increment {
+        /// The amount.
+        by: i64,
+        /// Time to live, if the increment creates the key.
+        ttl: Option<Duration>,
+        /// Commit the transaction only if the counter then has at least this value.
+        at_least: Option<i64>,
+    },
     /// Commit the transaction only if this condition holds.
     If(Condition),
 }
@@ -91,7 +102,7 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
         return Err(ScriptError {
             line,
             column: 1,
-            reason: "no command: a script needs at least one get, put, delete or if".to_owned(),
+            reason: "no command: a script needs at least one get, put, delete, increment or if".to_owned(),
         });
     }
     Ok(commands)
@@ -111,8 +122,8 @@ fn text(line: &[u8]) -> Result<&str, SyntaxError> {
 fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<ScriptCommand>, SyntaxError> {
     let mut words = words;
     let Some(verb) = words.next() else { return Ok(None) };
-    const VERBS: &str = "use get, put, delete or if";
-    if !matches!(verb.text.as_str(), "get" | "put" | "delete" | "if") {
+    const VERBS: &str = "use get, put, delete, increment or if";
+    if !matches!(verb.text.as_str(), "get" | "put" | "delete" | "increment" | "if") {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", shown(&verb.text))));
     }
     let keyspace = words.need("the keyspace")?.text;
@@ -121,10 +132,37 @@ fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<Script
         "get" => Verb::Get,
         "put" => Verb::Put(value(&words.need("the value")?, encodings)?),
         "delete" => Verb::Delete,
+        "increment" => increment(&mut words)?,
         _ => Verb::If(condition(&mut words, encodings)?),
     };
     words.end()?;
     Ok(Some(ScriptCommand { keyspace, key, verb }))
+}
+
+/// Parses `N [at-least N] [ttl TIME]`.
+fn increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
+    let by = integer(&words.need("the number to add")?)?;
+    let (mut ttl, mut at_least) = (None, None);
+    while let Some(option) = words.next() {
+        match option.text.as_str() {
+            "at-least" if at_least.is_none() => at_least = Some(integer(&words.need("the lower bound")?)?),
+            "ttl" if ttl.is_none() => {
+                let time = words.need("the time to live")?;
+                ttl = Some(positive(&time.text).map_err(|why| SyntaxError::at(time.column, format!("ttl: {why}")))?);
+            }
+            other => {
+                let reason = format!("unexpected '{}': use `at-least N` and `ttl TIME`, each once", shown(other));
+                return Err(SyntaxError::at(option.column, reason));
+            }
+        }
+    }
+    Ok(Verb::Increment { by, ttl, at_least })
+}
+
+fn integer(word: &Word) -> Result<i64, SyntaxError> {
+    word.text.parse().map_err(|_| {
+        SyntaxError::at(word.column, format!("invalid number '{}': use a signed 64-bit integer", shown(&word.text)))
+    })
 }
 
 const CONDITIONS: &str = "`exists`, `absent`, `= VALUE` or `version = N`";
@@ -239,6 +277,7 @@ mod tests {
             if stock pears version = 12\n\
             \tdelete stock apples\n\
             put orders 'order 7' \"2\\tapples \\\"red\\\"\\\\\"\n\
+            increment stock pears -2 ttl 1s at-least -5\n\
             put orders a#1 ''";
         assert_eq!(
             read(script).unwrap(),
@@ -250,6 +289,11 @@ mod tests {
                 one("stock", "pears", Verb::If(Condition::VersionIs(Version(12)))),
                 one("stock", "apples", Verb::Delete),
                 one("orders", "order 7", Verb::Put("2\tapples \"red\"\\".into())),
+                one(
+                    "stock",
+                    "pears",
+                    Verb::Increment { by: -2, ttl: Some(Duration::from_secs(1)), at_least: Some(-5) }
+                ),
                 one("orders", "a#1", Verb::Put("".into())),
             ]
         );
@@ -275,6 +319,8 @@ mod tests {
             ("get k a b", 1, 9, "unexpected 'b'"),
             ("put k a", 1, 8, "expected the value"),
             ("put k a two words", 1, 13, "unexpected 'words'"),
+            ("increment k a one", 1, 15, "invalid number 'one'"),
+            ("increment k a 1 ttl 1s ttl 2s", 1, 24, "each once"),
             ("if k a", 1, 7, "`exists`, `absent`"),
             ("if k a =", 1, 9, "expected the value"),
             ("if k a =1", 1, 8, "put a space before and after `=`"),

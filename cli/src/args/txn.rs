@@ -27,6 +27,7 @@ Script commands, one per line:
   get KEYSPACE KEY                  print the value
   put KEYSPACE KEY VALUE            write the value
   delete KEYSPACE KEY               delete the key
+  increment KEYSPACE KEY N          add to a counter; `at-least N` and `ttl TIME` may follow
   if KEYSPACE KEY exists            require that the key has a value
   if KEYSPACE KEY absent            require that the key has no value
   if KEYSPACE KEY = VALUE           require this value

@@ -97,7 +97,7 @@ pub use session::{NotASession, Session};
 pub use token::Token;
 pub use tokens::NewToken;
 pub use transaction::{
-    Commit, ConditionFailed, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
+    Commit, ConditionFailed, Increment, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
     Transactions, UnfinishedTransaction,
 };
 pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};

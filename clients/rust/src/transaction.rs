@@ -21,11 +21,13 @@ mod answer;
 mod commit;
 mod controller;
 mod handle;
+mod increment;
 mod look_up;
 mod one_shot;
 
 pub use answer::{ConditionFailed, PhaseTimes, Snapshot, TransactionResult};
 pub use handle::{Put, Transaction};
+pub use increment::Increment;
 pub use look_up::{TransactionLookUp, UnfinishedTransaction};
 pub use one_shot::Commit;
 

@@ -71,6 +71,15 @@ async fn perform(t: &Transaction, commands: &[ScriptCommand]) -> Result<ReadValu
                 Verb::Get => {}
                 Verb::Put(value) => drop(t.put(keyspace, key, value)),
                 Verb::Delete => t.delete(keyspace, key),
+                Verb::Increment { by, ttl, at_least } => {
+                    let mut increment = t.increment(keyspace, key, *by);
+                    if let Some(ttl) = ttl {
+                        increment.expires_in(*ttl);
+                    }
+                    if let Some(bound) = at_least {
+                        increment.at_least(*bound);
+                    }
+                }
                 Verb::If(condition) => t.only_if(keyspace, key, condition.clone()),
             }
         }

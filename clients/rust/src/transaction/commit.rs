@@ -82,7 +82,7 @@ impl ClientInner {
             }
             TransactionOutcome::Aborted(cause) => {
                 let id = unfinished.id();
-                Err(Error::Request(RequestError::Aborted { id, cause }))
+                Err(Error::Request(RequestError::aborted(id, cause)))
             }
             TransactionOutcome::Undecided | TransactionOutcome::NotSeen | TransactionOutcome::Expired => {
                 return Err(unfinished.unknown(reason).into());

@@ -2,6 +2,7 @@
 //! commit.
 
 use super::commit::CommitError;
+use super::increment::{self, Increment};
 use crate::answer::check_count;
 use crate::client::Client;
 use crate::error::Error;
@@ -54,8 +55,8 @@ struct AttemptContents {
     writes: Vec<InKeyspace<KeyWrite>>,
     /// Index in `writes` of each written key.
     written: BTreeMap<NamedKey, usize>,
-    /// The error of the first read that failed. The closure may have made decisions without that read's result, so the
-    /// attempt must not commit.
+    /// The error of the first read or increment that failed. The closure may have made decisions without that result,
+    /// so the attempt must not commit.
     failed: Option<Error>,
 }
 
@@ -79,7 +80,7 @@ impl Transaction {
     }
 
     /// Returns the value of a key. If this transaction has written the key, returns the written value. Repeated reads
-    /// return the first result.
+    /// return the first result. After an increment, the call reads the counter, which the commit then validates.
     ///
     /// # Errors
     /// [`Error::Request`] if the keyspace has no transactions, or if the key cannot be read before the deadline. After
@@ -107,7 +108,7 @@ impl Transaction {
                 }
             }
         }
-        Ok(self.attempt.with(|contents| keys.iter().map(|key| contents.value(key)).collect()))
+        self.attempt.with(|contents| keys.iter().map(|key| contents.value(key)).collect())
     }
 
     /// Sets the value of a key when the transaction commits. The group of the first written key records the decision.
@@ -122,6 +123,26 @@ impl Transaction {
     /// Deletes a key when the transaction commits.
     pub fn delete(&self, keyspace: &str, key: impl IntoBytes) {
         self.write(keyspace, key, Mutation::Delete);
+    }
+
+    /// Adds to a counter when the transaction commits. A counter is a decimal `i64` in ASCII, and an absent key counts
+    /// as 0. The increment reads nothing, so other writes of the counter do not invalidate the transaction.
+    ///
+    /// ```no_run
+    /// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+    /// let transfer = client.transaction(async |t| -> Result<_, fulcrum_client::Error> {
+    ///     t.increment("accounts", "alice", -10).at_least(0);
+    ///     t.increment("accounts", "bob", 10);
+    ///     Ok(())
+    /// });
+    /// println!("Alice had enough: {}", transfer.await?.committed());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// If the value is not a counter or would overflow, the transaction fails with [`RequestError::NotIncremented`]. To
+    /// put or delete the key after an increment with a bound, first get it. Otherwise the result is [`Error::Config`].
+    pub fn increment<'a>(&'a self, keyspace: &'a str, key: impl IntoBytes, by: i64) -> Increment<'a> {
+        Increment { transaction: self, keyspace, key: key.into_bytes(), by, ttl: None, at_least: None }
     }
 
     pub(super) fn write(&self, keyspace: &str, key: impl IntoBytes, mutation: Mutation) {
@@ -215,7 +236,8 @@ impl Attempt {
 
 impl AttemptContents {
     fn missing(&self, keys: &[NamedKey]) -> Vec<NamedKey> {
-        let unknown = |key: &&NamedKey| !self.written.contains_key(*key) && !self.reads.contains_key(*key);
+        let depends_on_read = |key: &NamedKey| matches!(self.mutation(key), None | Some(Mutation::Increment { .. }));
+        let unknown = |key: &&NamedKey| depends_on_read(key) && !self.reads.contains_key(*key);
         let missing: BTreeSet<&NamedKey> = keys.iter().filter(unknown).collect();
         missing.into_iter().cloned().collect()
     }
@@ -233,17 +255,53 @@ impl AttemptContents {
         self.failed.get_or_insert_with(|| error.clone());
     }
 
-    fn value(&self, key: &NamedKey) -> Option<Bytes> {
-        let Some(at) = self.written.get(key) else {
-            return self.reads.get(key)?.value.as_ref().map(|found| found.value.clone());
+    fn mutation(&self, key: &NamedKey) -> Option<&Mutation> {
+        Some(&self.writes.get(*self.written.get(key)?)?.what.mutation)
+    }
+
+    /// Returns the value of a key before the transaction, if the transaction has read the key.
+    fn read_value(&self, key: &NamedKey) -> Option<Option<&Bytes>> {
+        Some(self.reads.get(key)?.value.as_ref().map(|found| &found.value))
+    }
+
+    fn value(&mut self, key: &NamedKey) -> Result<Option<Bytes>, Error> {
+        let stored = self.read_value(key).flatten().cloned();
+        self.value_over(key, stored)
+    }
+
+    /// Returns the value that the transaction sees for a key whose value before the transaction is `stored`.
+    fn value_over(&mut self, key: &NamedKey, stored: Option<Bytes>) -> Result<Option<Bytes>, Error> {
+        match self.mutation(key) {
+            None => Ok(stored),
+            Some(&Mutation::Increment { by, .. }) => {
+                let counter = increment::add(stored.as_ref(), by).inspect_err(|error| self.fail(error))?;
+                Ok(Some(counter.to_string().into()))
+            }
+            Some(mutation) => Ok(mutation.value().cloned()),
+        }
+    }
+
+    /// Adds a write to the buffered write of the same key, which is at index `at`.
+    fn write_again(&mut self, key: NamedKey, at: usize, mutation: Mutation) {
+        let write = &self.writes[at].what;
+        let (combined, holds) = match increment::combine(&write.mutation, mutation, self.read_value(&key)) {
+            Ok(combined) => combined,
+            Err(error) => return self.fail(&error),
         };
-        self.writes.get(*at)?.what.mutation.value().cloned()
+        self.writes[at].what.mutation = combined;
+        if holds {
+            return;
+        }
+        // One of these conditions must fail. The servers report that only after they have validated the reads.
+        for condition in [Condition::Absent, Condition::Exists] {
+            let what = KeyCondition { key: key.what.clone(), condition };
+            self.conditions.push(InKeyspace { keyspace: key.keyspace.clone(), what });
+        }
     }
 
     fn write(&mut self, key: NamedKey, mutation: Mutation) {
-        if let Some(write) = self.written.get(&key).and_then(|at| self.writes.get_mut(*at)) {
-            write.what.mutation = mutation;
-            return;
+        if let Some(&at) = self.written.get(&key) {
+            return self.write_again(key, at, mutation);
         }
         self.written.insert(key.clone(), self.writes.len());
         let InKeyspace { keyspace, what: key } = key;

@@ -72,6 +72,16 @@ impl Commit {
         self.step(keyspace, key, StepAction::Do(Mutation::Delete))
     }
 
+    /// Adds to a counter. See [`Transaction::increment`].
+    pub fn increment(self, keyspace: &str, key: impl IntoBytes, by: i64) -> Self {
+        self.step(keyspace, key, StepAction::Do(Mutation::increment(by)))
+    }
+
+    /// Adds to a counter, and commits only if the counter then has at least the value `bound`.
+    pub fn increment_at_least(self, keyspace: &str, key: impl IntoBytes, by: i64, bound: i64) -> Self {
+        self.step(keyspace, key, StepAction::Do(Mutation::Increment { by, ttl: None, at_least: Some(bound) }))
+    }
+
     /// Commits only if the key has a value. All conditions are checked against the values before the writes.
     pub fn if_exists(self, keyspace: &str, key: impl IntoBytes) -> Self {
         self.only_if(keyspace, key, Condition::Exists)

@@ -1,0 +1,130 @@
+//! Increments in a transaction. A commit has one write per key, so the client combines the writes of a key.
+
+use super::handle::Transaction;
+use crate::error::Error;
+use bytes::Bytes;
+use fulcrum_types::{Mutation, RequestError, WriteOutcome};
+use std::time::Duration;
+
+/// An increment in a transaction, with its options. See [`Transaction::increment`].
+///
+/// The transaction buffers the increment when this object is dropped, normally at the end of the statement.
+pub struct Increment<'a> {
+    pub(super) transaction: &'a Transaction,
+    pub(super) keyspace: &'a str,
+    pub(super) key: Bytes,
+    pub(super) by: i64,
+    pub(super) ttl: Option<Duration>,
+    pub(super) at_least: Option<i64>,
+}
+
+impl Increment<'_> {
+    /// Commits only if the counter has at least this value after the increment. The bound is a condition, so a failure
+    /// is reported in [`TransactionResult::outcome`](super::TransactionResult::outcome).
+    pub fn at_least(&mut self, bound: i64) -> &mut Self {
+        self.at_least = Some(bound);
+        self
+    }
+
+    /// Lets the counter expire after this time, if the increment creates it. An existing counter keeps its expiry.
+    pub fn expires_in(&mut self, after: Duration) -> &mut Self {
+        self.ttl = Some(after);
+        self
+    }
+}
+
+impl Drop for Increment<'_> {
+    fn drop(&mut self) {
+        let increment = Mutation::Increment { by: self.by, ttl: self.ttl, at_least: self.at_least };
+        self.transaction.write(self.keyspace, &self.key, increment);
+    }
+}
+
+/// Adds to the counter in `value`.
+pub(super) fn add(value: Option<&Bytes>, by: i64) -> Result<i64, Error> {
+    Mutation::add_to_counter(value.map(|value| &value[..]), by)
+        .map_err(|outcome| not_incremented(outcome == WriteOutcome::NotIncremented { overflow: true }))
+}
+
+fn not_incremented(overflow: bool) -> Error {
+    Error::Request(RequestError::NotIncremented { overflow })
+}
+
+/// Returns one write with the effect of two writes of a key, and whether the bounds that it drops hold. `read` is the
+/// key's value before the transaction, if the transaction has read the key.
+pub(super) fn combine(
+    earlier: &Mutation,
+    later: Mutation,
+    read: Option<Option<&Bytes>>,
+) -> Result<(Mutation, bool), Error> {
+    match (earlier, later) {
+        (&Mutation::Increment { by: first, ttl, at_least: bound }, Mutation::Increment { by, at_least, .. }) => {
+            let sum = first.checked_add(by).ok_or_else(|| not_incremented(true))?;
+            let bound = bound.map(|bound| bound.saturating_add(by));
+            Ok((Mutation::Increment { by: sum, ttl, at_least: bound.max(at_least) }, true))
+        }
+        (_, Mutation::Increment { by, ttl, at_least }) => {
+            let counter = add(earlier.value(), by)?;
+            let ttl = match earlier {
+                Mutation::Put { ttl, .. } => *ttl,
+                _ => ttl,
+            };
+            let put = Mutation::Put { value: counter.to_string().into(), ttl };
+            Ok((put, at_least.is_none_or(|bound| counter >= bound)))
+        }
+        (&Mutation::Increment { by, at_least: Some(bound), .. }, later) => {
+            let reason = "the transaction overwrites an increment with `at_least`, so that bound cannot be checked; \
+                          nothing was applied; get the key before you overwrite it";
+            let value = read.ok_or_else(|| Error::Config { reason: reason.into() })?;
+            Ok((later, add(value, by)? >= bound))
+        }
+        (_, later) => Ok((later, true)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Option<Duration> = Some(Duration::from_secs(1));
+    const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
+
+    fn increment(by: i64, ttl: Option<Duration>, at_least: Option<i64>) -> Mutation {
+        Mutation::Increment { by, ttl, at_least }
+    }
+
+    fn put(value: &'static str, ttl: Option<Duration>) -> Mutation {
+        Mutation::Put { value: value.into(), ttl }
+    }
+
+    #[test]
+    fn combined_writes_keep_every_bound_and_the_first_expiry() {
+        for (earlier, later, combined, holds) in [
+            (increment(-5, SECOND, Some(0)), increment(3, MINUTE, Some(1)), increment(-2, SECOND, Some(3)), true),
+            (increment(5, None, None), increment(-3, MINUTE, Some(1)), increment(2, None, Some(1)), true),
+            (put("7", None), increment(-7, MINUTE, Some(0)), put("0", None), true),
+            (put("7", SECOND), increment(-8, MINUTE, Some(0)), put("-1", SECOND), false),
+            (Mutation::Delete, increment(2, MINUTE, None), put("2", MINUTE), true),
+            (increment(1, None, None), Mutation::Delete, Mutation::Delete, true),
+        ] {
+            assert_eq!(combine(&earlier, later, None).unwrap(), (combined, holds), "after {earlier:?}");
+        }
+    }
+
+    #[test]
+    fn an_overwritten_bound_is_checked_against_the_read_value() {
+        let overwrite = |read| combine(&increment(-1, None, Some(0)), Mutation::Delete, read);
+        let one = Bytes::from("1");
+        assert_eq!(overwrite(Some(Some(&one))).unwrap(), (Mutation::Delete, true));
+        assert_eq!(overwrite(Some(None)).unwrap(), (Mutation::Delete, false));
+        assert_eq!(overwrite(None).unwrap_err().code(), "CONFIG");
+    }
+
+    #[test]
+    fn impossible_increments_are_errors() {
+        for (earlier, overflow) in [(put("text", None), false), (Mutation::increment(i64::MAX), true)] {
+            let error = combine(&earlier, Mutation::increment(1), None).unwrap_err();
+            assert_eq!(error.request_error(), Some(&RequestError::NotIncremented { overflow }));
+        }
+    }
+}
