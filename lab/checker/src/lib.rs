@@ -14,11 +14,12 @@
 //! | [`epochs`] | each epoch has one primary, and old primaries are fenced | Fulcrum's replication protocol |
 //! | [`receipts`] | no receipt claims more than what happened | Fulcrum's receipts |
 //! | [`serializability`] | transactions are strictly serializable | Adya 1999; Kingsbury & Alvaro 2020 |
+//! | [`serial_order`] | the same with ranges, counters, leases and locks, for few clients | Lowe 2017 |
 //! | [`bank`] | transfers are applied completely and once, and the total is constant | Jepsen's bank workload |
 //! | [`convergence`] | replicas that applied the same entries hold the same data | Fulcrum's state machine |
 //!
-//! A [`History`] covers one keyspace. A [`TransactionHistory`] covers the transactions over all keyspaces. Expiring
-//! values are not supported: an expired key looks like a lost write.
+//! A [`History`] covers one keyspace. A [`TransactionHistory`] covers the transactions over all keyspaces. Only
+//! [`serial_order`] supports expiring values. To the other checkers, an expired key looks like a lost write.
 //!
 //! ```
 //! use fulcrum_checker::{Call, ClientLog, History, Outcome, Seen, ValueId, linearizability};
@@ -44,6 +45,7 @@ pub mod durability;
 pub mod epochs;
 pub mod linearizability;
 pub mod receipts;
+pub mod serial_order;
 pub mod serializability;
 pub mod sessions;
 pub mod staleness;
