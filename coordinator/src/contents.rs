@@ -1,102 +1,124 @@
 //! Maps the groups' answers back to the client's request.
 //! Groups identify a key by its position in their own part of the request.
 
-use fulcrum_cluster::ClusterMap;
-use fulcrum_cluster::key::validate_key;
+use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_range_limit};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, NamedKey, Observations,
-    Observed, Participant, RequestError, Slot, TransactionRead, Version,
+    Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, Slot, TransactionRead, TransactionValues,
+    Version,
 };
 use std::collections::BTreeMap;
+
+/// Finds a keyspace that takes part in a transaction.
+fn keyspace_of<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Keyspace, RequestError> {
+    let keyspace = map.keyspace_by_name(name).ok_or_else(|| map.missing_keyspace(name))?;
+    if !keyspace.may_hold_transactions() {
+        return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
+    }
+    Ok(keyspace)
+}
 
 /// Finds the group and the slot of a key that takes part in a transaction.
 ///
 /// # Errors
 /// The keyspace is unknown or has always been `async`, or the key exceeds a limit.
 pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Slot), RequestError> {
-    let Some(keyspace) = map.keyspace_by_name(&key.keyspace) else {
-        return Err(map.missing_keyspace(&key.keyspace));
-    };
-    if !keyspace.may_hold_transactions() {
-        return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
-    }
+    let keyspace = keyspace_of(map, &key.keyspace)?;
     validate_key(&key.what)?;
     let slot = keyspace.slot_of(&key.what);
     Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), slot))
 }
 
-/// A read, split by group.
-#[derive(Debug)]
-pub(crate) struct SplitRead {
-    pub(crate) parts: Vec<PlannedRead>,
-    /// For each requested key: the index of its part, and its index within that part.
-    positions: Vec<(usize, usize)>,
+/// Finds the group of a range read, and builds the request to it.
+fn place_range(map: &ClusterMap, read: &InKeyspace<RangeRead>) -> Result<(Participant, RangeQuery), RequestError> {
+    let keyspace = keyspace_of(map, &read.keyspace)?;
+    let partitioning = keyspace.options.partitioning();
+    partitioning.partition_prefix(&read.what.prefix).ok_or(LimitError::RangeWithoutPartitionKey)?;
+    validate_key(&read.what.prefix)?;
+    let query = read.what.query();
+    validate_range_limit(&query)?;
+    let slot = validate_range(&query.range, partitioning)?;
+    Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), query))
 }
 
-impl SplitRead {
-    /// Splits a read by group.
-    ///
-    /// # Errors
-    /// A key cannot take part in a transaction, or the read exceeds a limit.
-    pub(crate) fn new(map: &ClusterMap, read: &TransactionRead) -> Result<Self, RequestError> {
-        let count = read.keys.len();
-        if !(1..=MAX_TRANSACTION_KEYS).contains(&count) {
-            return Err(invalid(format!(
-                "the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}"
-            )));
-        }
-        let mut parts: Vec<PlannedRead> = Vec::new();
-        let mut known: BTreeMap<Participant, usize> = BTreeMap::new();
-        let mut positions = Vec::with_capacity(count);
-        for key in &read.keys {
-            let (participant, _) = place(map, key)?;
-            let part = *known.entry(participant).or_insert_with(|| {
-                parts.push(PlannedRead {
-                    participant,
-                    seen: read.session.groups.get(&participant.group).copied(),
-                    keys: Vec::new(),
-                });
-                parts.len() - 1
-            });
-            positions.push((part, parts[part].keys.len()));
-            parts[part].keys.push(key.what.clone());
-        }
-        if parts.len() > MAX_PARTICIPANTS {
-            return Err(invalid(format!(
-                "the keys are in {} shard groups, at most {MAX_PARTICIPANTS} are allowed; read them in several requests",
-                parts.len()
-            )));
-        }
-        Ok(Self { parts, positions })
-    }
+/// For each requested key and range: the index of its part, and its index within that part.
+#[derive(Debug, Default)]
+pub(crate) struct Positions {
+    keys: Vec<(usize, usize)>,
+    ranges: Vec<(usize, usize)>,
+}
 
-    /// Returns the values in the order of the requested keys.
-    ///
-    /// # Errors
-    /// The values exceed the maximum response size, or a group did not answer for every key.
-    pub(crate) fn values(
-        positions: &[(usize, usize)],
-        parts: Vec<Observations>,
-    ) -> Result<Vec<Observed>, RequestError> {
-        let bytes = |observed: &Observed| observed.value.as_ref().map_or(0, |value| value.value.len());
-        let all = parts.iter().flat_map(|part| &part.observed);
-        if all.map(bytes).sum::<usize>() > MAX_TRANSACTION_BYTES {
-            return Err(invalid(format!(
-                "the values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; read fewer keys per request"
-            )));
-        }
-        let value = |(part, key): &(usize, usize)| parts.get(*part)?.observed.get(*key).cloned();
-        let values: Option<Vec<_>> = positions.iter().map(value).collect();
-        values.ok_or_else(|| RequestError::Unknown {
-            reason: "internal error: a group did not return a value for every key".into(),
+/// Splits a read by group.
+///
+/// # Errors
+/// A key or a range cannot take part in a transaction, or the read exceeds a limit.
+pub(crate) fn split_read(
+    map: &ClusterMap,
+    read: &TransactionRead,
+) -> Result<(Vec<PlannedRead>, Positions), RequestError> {
+    let count = read.keys.len();
+    if count > MAX_TRANSACTION_KEYS || count + read.ranges.len() == 0 {
+        return Err(invalid(format!("the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}")));
+    }
+    validate_range_count(read.ranges.len())?;
+    let (mut parts, mut positions) = (Vec::new(), Positions::default());
+    let mut known: BTreeMap<Participant, usize> = BTreeMap::new();
+    let mut part_of = |parts: &mut Vec<PlannedRead>, participant: Participant| {
+        *known.entry(participant).or_insert_with(|| {
+            let seen = read.session.groups.get(&participant.group).copied();
+            parts.push(PlannedRead { participant, seen, keys: Vec::new(), ranges: Vec::new() });
+            parts.len() - 1
         })
+    };
+    for key in &read.keys {
+        let part = part_of(&mut parts, place(map, key)?.0);
+        positions.keys.push((part, parts[part].keys.len()));
+        parts[part].keys.push(key.what.clone());
     }
+    for range in &read.ranges {
+        let (participant, query) = place_range(map, range)?;
+        let part = part_of(&mut parts, participant);
+        positions.ranges.push((part, parts[part].ranges.len()));
+        parts[part].ranges.push(query);
+    }
+    if parts.len() > MAX_PARTICIPANTS {
+        return Err(invalid(format!(
+            "the keys are in {} shard groups, at most {MAX_PARTICIPANTS} are allowed; read them in several requests",
+            parts.len()
+        )));
+    }
+    Ok((parts, positions))
+}
 
-    /// Returns the per-group reads for the two-phase commit core, and the key positions that [`Self::values`] needs.
-    pub(crate) fn into_parts(self) -> (Vec<PlannedRead>, Vec<(usize, usize)>) {
-        (self.parts, self.positions)
+impl Positions {
+    /// Returns the groups' results in the order of the request.
+    ///
+    /// # Errors
+    /// The results exceed the maximum response size, or a group did not answer for every key and range.
+    pub(crate) fn arrange(
+        &self,
+        mut parts: Vec<Observations>,
+        receipts: Vec<Receipt>,
+    ) -> Result<TransactionValues, RequestError> {
+        let values = parts.iter().flat_map(|part| &part.observed).flat_map(|observed| &observed.value);
+        let rows = parts.iter().flat_map(|part| &part.ranges).flat_map(|range| &range.rows);
+        let sizes = values.map(|found| found.value.len()).chain(rows.map(|(key, row)| key.len() + row.value.len()));
+        if sizes.sum::<usize>() > MAX_TRANSACTION_BYTES {
+            return Err(LimitError::ReadTooLarge.into());
+        }
+        let value = |&(part, key): &(usize, usize)| parts.get(part)?.observed.get(key).cloned();
+        let observed: Option<Vec<_>> = self.keys.iter().map(value).collect();
+        let range = |&(part, range): &(usize, usize)| {
+            Some(RangeRows::from(std::mem::take(parts.get_mut(part)?.ranges.get_mut(range)?)))
+        };
+        let ranges: Option<Vec<_>> = self.ranges.iter().map(range).collect();
+        let (observed, ranges) = observed.zip(ranges).ok_or_else(|| RequestError::Unknown {
+            reason: "internal error: a group did not return a result for every key and range".into(),
+        })?;
+        Ok(TransactionValues { observed, ranges, receipts })
     }
 }
 

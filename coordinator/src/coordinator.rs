@@ -1,6 +1,6 @@
 //! The coordinator's API for reads and commits. A request that meets a moved slot is planned again with the newer map.
 
-use crate::contents::{Contents, SplitRead};
+use crate::contents::{Contents, split_read};
 use crate::effects::Effects;
 use crate::event::{ClientRequest, Event, Wanted};
 use crate::event_loop::EventLoop;
@@ -99,7 +99,8 @@ impl Coordinator {
         }))
     }
 
-    /// Reads keys and returns their values with versions. `trace` is the parent span, if the request is traced.
+    /// Reads keys and ranges, and returns their values with versions. `trace` is the parent span, if the request is
+    /// traced.
     ///
     /// # Errors
     /// The values could not be read. A read takes no locks, so nothing needs to be released.
@@ -123,7 +124,7 @@ impl Coordinator {
         let mut map = self.map_for(&read.session, until).await?;
         let (id, consistent) = (read.id, read.consistent);
         let (reply, positions) = loop {
-            let (parts, positions) = SplitRead::new(&map, &read)?.into_parts();
+            let (parts, positions) = split_read(&map, &read)?;
             let wanted = Wanted::Read { id, parts, consistent };
             match self.ask(wanted, until, trace).await {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
@@ -131,9 +132,7 @@ impl Coordinator {
             }
         };
         match reply {
-            Reply::Values { parts, receipts } => {
-                Ok(TransactionValues { observed: SplitRead::values(&positions, parts)?, receipts })
-            }
+            Reply::Values { parts, receipts } => positions.arrange(parts, receipts),
             other => Err(unfit(&other)),
         }
     }

@@ -1,13 +1,13 @@
 //! Splits a client's request by group into a plan. No other module applies the cluster map to a transaction.
 
 use bytes::Bytes;
-use fulcrum_cluster::key::{validate_key, validate_value};
+use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
     CommitRequest, Condition, Fingerprint, GroupId, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, Mutation, Part,
-    Participant, ReadCheck, RequestError, Slot,
+    Participant, RangeCheck, ReadCheck, RequestError, Slot, codec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
@@ -18,9 +18,13 @@ use xxhash_rust::xxh3::Xxh3;
 /// A keyspace is unknown or `async`, a key is written twice, or a limit is exceeded. No request has been sent to any
 /// group.
 pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
+    validate_range_count(request.ranges.len())?;
     let mut split = Split::new(map);
     for InKeyspace { keyspace, what } in request.reads {
         split.read(&keyspace, what)?;
+    }
+    for InKeyspace { keyspace, what } in request.ranges {
+        split.range(&keyspace, &what)?;
     }
     for InKeyspace { keyspace, what } in request.conditions {
         split.condition(&keyspace, what)?;
@@ -52,6 +56,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
 
 /// Tags that precede each item in the fingerprint, so that a read never hashes like a write.
 mod tag {
+    pub(super) const RANGE: u8 = 0;
     pub(super) const READ: u8 = 1;
     pub(super) const CONDITION: u8 = 2;
     pub(super) const PUT: u8 = 3;
@@ -90,6 +95,21 @@ impl<'a> Split<'a> {
         self.number(read.version.0);
         self.number(read.exists.into());
         self.parts.entry(at).or_default().reads.push(read);
+        Ok(())
+    }
+
+    /// Adds a range check. The client can have forged it, so it must pass the checks of a range read again.
+    fn range(&mut self, keyspace: &str, encoded: &[u8]) -> Result<(), RequestError> {
+        let keyspace = self.begin_item(keyspace, tag::RANGE)?;
+        let check: RangeCheck = codec::decode_versioned(encoded).map_err(|error| {
+            invalid(format!(
+                "cannot decode a range check ({error}); nothing was applied; send it as the read returned it"
+            ))
+        })?;
+        let slot = validate_range(&check.range, keyspace.options.partitioning())?;
+        self.text(encoded);
+        let at = Participant::new(keyspace.id, keyspace.slots.group_of(slot));
+        self.parts.entry(at).or_default().ranges.push(check);
         Ok(())
     }
 
@@ -159,18 +179,24 @@ impl<'a> Split<'a> {
         Ok(())
     }
 
-    /// Finds the group of a key. Adds the key to the fingerprint and to the totals that the limits apply to.
-    fn place(&mut self, keyspace: &str, key: &Bytes, tag: u8) -> Result<(&'a Keyspace, Participant), RequestError> {
+    /// Finds the keyspace of an item, and adds it to the fingerprint.
+    fn begin_item(&mut self, keyspace: &str, tag: u8) -> Result<&'a Keyspace, RequestError> {
         let Some(keyspace) = self.map.keyspace_by_name(keyspace) else {
             return Err(self.map.missing_keyspace(keyspace));
         };
         if !keyspace.options.mode.is_strict() {
             return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
         }
-        validate_key(key)?;
-        self.keys += 1;
         self.hash.update(&[tag]);
         self.number(keyspace.id.0);
+        Ok(keyspace)
+    }
+
+    /// Finds the group of a key. Adds the key to the fingerprint and to the totals that the limits apply to.
+    fn place(&mut self, keyspace: &str, key: &Bytes, tag: u8) -> Result<(&'a Keyspace, Participant), RequestError> {
+        let keyspace = self.begin_item(keyspace, tag)?;
+        validate_key(key)?;
+        self.keys += 1;
         self.text(key);
         let group: GroupId = keyspace.group_of(key);
         let at = Participant::new(keyspace.id, group);
@@ -213,7 +239,7 @@ mod tests {
     use super::*;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
     use fulcrum_two_phase::Shape;
-    use fulcrum_types::{ErrorAction, Mode, NodeId, TransactionId, Version};
+    use fulcrum_types::{ErrorAction, KeyRange, Mode, NodeId, TransactionId, Version};
 
     fn map() -> ClusterMap {
         let mut map = ClusterMap::new(ClusterId::of_number(1));
@@ -285,6 +311,35 @@ mod tests {
             of(writes(vec![InKeyspace { keyspace: "orders".into(), what }]))
         });
         assert_eq!(BTreeSet::from(fingerprints).len(), 4);
+    }
+
+    fn ranges(ranges: &[KeyRange], digest: u128) -> CommitRequest {
+        let check = |range: &KeyRange| RangeCheck { range: range.clone(), since: Version(1), digest };
+        let named = |check| InKeyspace { keyspace: "orders".into(), what: codec::encode_versioned(&check) };
+        CommitRequest { ranges: ranges.iter().map(check).map(named).collect(), ..CommitRequest::default() }
+    }
+
+    #[test]
+    fn a_range_check_goes_to_the_group_of_its_partition_key_and_changes_the_fingerprint() {
+        let map = map();
+        let [one, other] = [1, 2].map(|digest| plan(&map, ranges(&[KeyRange::prefix(b"a/{b}/")], digest)).unwrap());
+        assert_eq!(one.parts[0].participant.group, map.keyspace_by_name("orders").unwrap().group_of(b"{b}"));
+        assert_eq!((one.shape(), one.parts[0].part.ranges.len()), (Shape::ReadOnly, 1));
+        assert_ne!(one.fingerprint, other.fingerprint);
+    }
+
+    #[test]
+    fn forged_range_checks_are_rejected() {
+        let map = map();
+        let reason = |request| plan(&map, request).unwrap_err().to_string();
+        for (start, end) in [("", ""), ("", "\0"), ("{a}", ""), ("{a}", "{b}"), ("a", "b"), ("{a}2", "{a}1")] {
+            assert!(reason(ranges(&[KeyRange::new(start, end)], 0)).contains("one partition key"), "{start}..{end}");
+        }
+        assert!(reason(ranges(&[KeyRange::new("{a}", "{a}".repeat(2000))], 0)).contains("6000 bytes"));
+        assert!(reason(ranges(&vec![KeyRange::prefix(b"{a}"); 17], 0)).contains("17 ranges"));
+        let mut damaged = ranges(&[KeyRange::prefix(b"{a}")], 0);
+        damaged.ranges[0].what.truncate(5);
+        assert!(reason(damaged).contains("cannot decode a range check"));
     }
 
     #[test]

@@ -98,7 +98,7 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
         TransactionOperation::Resolve(all) => TransactionAnswer::Resolved(vec![Resolved::Now; all.len()]),
         TransactionOperation::Read { keys, .. } => TransactionAnswer::Observations(Observations {
             observed: keys.iter().map(|key| Observed { version: Version(key.len() as u64), value: None }).collect(),
-            met_intents: false,
+            ..Observations::default()
         }),
         TransactionOperation::List { .. } => {
             TransactionAnswer::List(vec![info(to, Pending::InDoubt, to.group.0), info(to, Pending::Unresolved, 50)])

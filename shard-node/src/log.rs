@@ -251,6 +251,12 @@ impl ReplicatedLog {
         Some(entry)
     }
 
+    /// Takes back the last entry of [`ReplicatedLog::next_committed`], which the service has not applied yet.
+    pub(crate) fn put_back(&mut self, entry: Entry) {
+        self.unapplied_bytes += entry.size();
+        self.unapplied.push_front(entry);
+    }
+
     /// Size of the entries that the service has not applied yet, committed or not.
     pub(crate) fn unapplied_bytes(&self) -> usize {
         self.unapplied_bytes

@@ -79,6 +79,7 @@ pub use directory::DataDirectoryOwner;
 pub use disk::{DiskBackend, DiskOptions};
 pub use disk_version::{disk_version, dropped_tail, put_disk_version};
 pub use error::StorageError;
+pub use gaps::GAP_WORK;
 pub use group::{GroupStore, Kept, LogBase, OpenedGroup, RemovalCursor};
 pub use history::Noted;
 pub(crate) use keys::STATE_PREFIX;

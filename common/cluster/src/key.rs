@@ -4,14 +4,17 @@
 //! the partition key: the part inside the first non-empty `{...}`, or the part before a delimiter. If a key has no such
 //! part, the whole key is the partition key. Keys with the same partition key always share a slot, and thus a group.
 
-use crate::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::limits::{
+    MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES,
+    MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
+};
 use bytes::Bytes;
-use fulcrum_types::{Condition, KeyRange, Mutation, RequestError, SLOTS, Slot, WriteOp};
+use fulcrum_types::{Condition, KeyRange, Mutation, RangeQuery, RequestError, SLOTS, Slot, WriteOp};
 use std::ops::Range;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A key, value, write or batch that violates a limit.
+/// A key, value, write, batch or range that violates a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LimitError {
     /// The key is empty.
@@ -38,6 +41,24 @@ pub enum LimitError {
     /// The keys and values of the batch are too large together.
     #[error("the batch has {0} bytes, the limit is {MAX_BATCH_BYTES}; split it")]
     BatchTooLarge(usize),
+    /// A range of a transaction does not lie within one partition key.
+    #[error(
+        "a range in a transaction must lie within one partition key; nothing was applied; use a prefix that contains a \
+         whole partition key, such as `order/{{1001}}/`, or scan outside the transaction"
+    )]
+    RangeWithoutPartitionKey,
+    /// The transaction has too many ranges.
+    #[error("the transaction has {0} ranges, the limit is {MAX_TRANSACTION_RANGES}; nothing was applied; split it")]
+    TooManyRanges(usize),
+    /// A range of a transaction has too many rows, or asks for too many.
+    #[error(
+        "a range in a transaction returns at most {MAX_RANGE_ROWS} rows; nothing was applied; narrow the range, or set \
+         a limit of at most {MAX_RANGE_ROWS}"
+    )]
+    TooManyRows,
+    /// The result of a transaction's read is too large.
+    #[error("the values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; read fewer keys or rows per request")]
+    ReadTooLarge,
 }
 
 impl From<LimitError> for RequestError {
@@ -124,6 +145,31 @@ pub fn validate_writes<'a>(ops: impl Iterator<Item = &'a WriteOp>) -> Result<(),
 pub fn validate_keys<K: AsRef<[u8]>>(keys: &[K]) -> Result<(), LimitError> {
     validate_batch(keys.len(), 0)?;
     keys.iter().try_for_each(|key| validate_key(key.as_ref()))
+}
+
+/// Checks a range of a transaction, and returns its slot. A bound can be the successor of the longest key.
+pub fn validate_range(range: &KeyRange, partitioning: Partitioning) -> Result<Slot, LimitError> {
+    if let Some(bound) = [&range.start, &range.end].into_iter().find(|bound| bound.len() > MAX_KEY_BYTES + 1) {
+        return Err(LimitError::KeyTooLong(bound.len()));
+    }
+    let slot = slot_of_range(range, partitioning).filter(|_| !range.start.is_empty() && range.start <= range.end);
+    slot.ok_or(LimitError::RangeWithoutPartitionKey)
+}
+
+/// Checks the number of ranges in a transaction.
+pub const fn validate_range_count(ranges: usize) -> Result<(), LimitError> {
+    if ranges > MAX_TRANSACTION_RANGES {
+        return Err(LimitError::TooManyRanges(ranges));
+    }
+    Ok(())
+}
+
+/// Checks the limit of a range read.
+pub const fn validate_range_limit(query: &RangeQuery) -> Result<(), LimitError> {
+    if query.limit as usize > MAX_RANGE_ROWS {
+        return Err(LimitError::TooManyRows);
+    }
+    Ok(())
 }
 
 /// Determines which part of a key selects its slot. This option of a keyspace never changes.

@@ -24,6 +24,10 @@ pub const MAX_BATCH_BYTES: usize = 8 * 1024 * 1024;
 pub const MAX_TRANSACTION_KEYS: usize = 1024;
 /// Maximum total size of keys and values in a transaction.
 pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum number of ranges that a transaction reads.
+pub const MAX_TRANSACTION_RANGES: usize = 16;
+/// Maximum number of rows in one range of a transaction.
+pub const MAX_RANGE_ROWS: usize = 1024;
 /// Maximum number of groups that a transaction touches.
 pub const MAX_PARTICIPANTS: usize = 32;
 /// Maximum time from the start of a transaction attempt to its decision. An attempt starts before its first read.

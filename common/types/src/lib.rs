@@ -17,6 +17,7 @@
 //! - [`watch`] - watch requests and their responses.
 //! - [`slots`] and [`slot_move`]: sets of slots, and how they move between groups.
 //! - [`transaction_request`] - transactions as clients see them, without groups.
+//! - [`range_read`] - range reads in transactions.
 //! - [`codec`] - the binary encoding of all these types.
 
 pub mod ids;
@@ -34,6 +35,7 @@ pub mod error;
 pub mod mode;
 pub mod operation;
 pub mod range;
+pub mod range_read;
 pub mod receipt;
 pub mod right;
 pub mod session;
@@ -61,6 +63,7 @@ pub use operation::{
     RecordedOutcome, ScanQuery, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
 };
 pub use range::{Direction, KeyRange};
+pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows};
 pub use receipt::{QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use right::Right;
 pub use session::SessionToken;

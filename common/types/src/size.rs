@@ -3,6 +3,7 @@
 use crate::causal::Siblings;
 use crate::cut::CutAnswer;
 use crate::operation::{Answer, Condition, Mutation, Operation, Query, Versioned, WriteOp};
+use crate::range::KeyRange;
 use crate::transaction::{Part, TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, ChangeKind};
 use bytes::Bytes;
@@ -48,8 +49,13 @@ fn of_write(op: &WriteOp) -> usize {
     op.key.len() + op.context.len() + of_mutation(&op.mutation) + of_condition(&op.condition)
 }
 
+fn of_range(range: &KeyRange) -> usize {
+    range.start.len() + range.end.len()
+}
+
 fn of_part(part: &Part) -> usize {
     total(&part.reads, |read| read.key.len())
+        + total(&part.ranges, |check| of_range(&check.range))
         + total(&part.conditions, |one| one.key.len() + of_condition(&one.condition))
         + total(&part.writes, |write| write.key.len() + of_mutation(&write.mutation))
 }
@@ -66,7 +72,9 @@ impl Operation {
             Operation::Write(requests) => requests.iter().map(|request| total(&request.ops, of_write)).sum(),
             Operation::Transaction(TransactionOperation::Transact(request)) => of_part(&request.part),
             Operation::Transaction(TransactionOperation::Prepare(request)) => of_part(&request.part),
-            Operation::Transaction(TransactionOperation::Read { keys, .. }) => total(keys, Bytes::len),
+            Operation::Transaction(TransactionOperation::Read { keys, ranges, .. }) => {
+                total(keys, Bytes::len) + total(ranges, |query| of_range(&query.range))
+            }
             _ => 0,
         }
     }
@@ -85,6 +93,7 @@ impl Answer {
             Answer::Changes { changes, .. } => total(changes, of_change),
             Answer::Transaction(TransactionAnswer::Observations(found)) => {
                 total(&found.observed, |observed| of_value(observed.value.as_ref()))
+                    + total(&found.ranges, |range| of_range(&range.check.range) + total(&range.rows, of_row))
             }
             Answer::Cut(CutAnswer::Page(page)) => total(&page.rows, of_row),
             _ => 0,
@@ -111,6 +120,7 @@ impl Answer {
             }
             Answer::Transaction(TransactionAnswer::Observations(found)) => {
                 found.observed.iter_mut().flat_map(|one| &mut one.value).for_each(|found| visit(&mut found.value));
+                found.ranges.iter_mut().flat_map(|range| &mut range.rows).flat_map(row_strings).for_each(visit);
             }
             Answer::Cut(CutAnswer::Page(page)) => {
                 let intents = page.intents.iter_mut().flat_map(|intent| &mut intent.becomes);

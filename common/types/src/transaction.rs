@@ -11,6 +11,7 @@
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
 use crate::operation::{Condition, Mutation, Version, Versioned};
+use crate::range_read::{ObservedRange, RangeCheck, RangeQuery};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -150,12 +151,14 @@ impl KeyWrite {
 }
 
 /// A transaction's reads, conditions and writes in one group. Written keys are locked exclusively, and all other keys
-/// get shared locks. A key that is both read and written is locked once, exclusively. The group takes all locks
-/// together or none.
+/// and ranges get shared locks. A key that is both read and written is locked once, exclusively. The group takes all
+/// locks together or none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     /// Reads that must still be valid.
     pub reads: Vec<ReadCheck>,
+    /// Range reads that must still be valid.
+    pub ranges: Vec<RangeCheck>,
     /// Conditions that must hold.
     pub conditions: Vec<KeyCondition>,
     /// Writes.
@@ -222,11 +225,11 @@ pub enum AbortCause {
         /// The transaction that held the lock.
         by: TransactionId,
     },
-    /// A key that the transaction read has changed.
+    /// A key or a range that the transaction read has changed.
     ReadInvalidated {
         /// The group that detected the change.
         group: GroupId,
-        /// Position of the read in that group's part, starting from 0.
+        /// Position of the read in that group's part, starting from 0. The ranges follow the keys.
         read: u32,
     },
     /// A condition did not hold. The client receives this as an outcome, not as an error, because a retry alone does
@@ -440,6 +443,8 @@ pub enum TransactionState {
 pub struct Observations {
     /// One observation per requested key, in order.
     pub observed: Vec<Observed>,
+    /// One observation per requested range, in order.
+    pub ranges: Vec<ObservedRange>,
     /// Whether the read found an intent and had to ask the intent's home group for the decision. If so, the
     /// observations may come from different points in time.
     pub met_intents: bool,
@@ -461,7 +466,7 @@ pub enum Validation {
     Valid,
     /// One read is no longer valid.
     Invalidated {
-        /// Position of the read in the request, starting from 0.
+        /// Position of the read in the request, starting from 0. The ranges follow the keys.
         read: u32,
     },
     /// The keys have intents. They must be resolved first.
@@ -494,7 +499,7 @@ pub struct TransactionInfo {
     pub age: Duration,
     /// Time since this primary last received a heartbeat from the coordinator. `None` if it never did.
     pub silent: Option<Duration>,
-    /// Number of keys that the transaction has locked in this group.
+    /// Number of keys and ranges that the transaction has locked in this group.
     pub keys: u32,
 }
 
@@ -528,7 +533,7 @@ pub enum TransactionOperation {
         /// The slot of the transaction's first written key.
         home_slot: Slot,
     },
-    /// Reads keys, linearizably. The response is [`TransactionAnswer::Observations`].
+    /// Reads keys and ranges, linearizably. The response is [`TransactionAnswer::Observations`].
     Read {
         /// Start of the transaction. The group rejects a start time that is ahead of its replicated time or too old.
         begun_at_ms: u64,
@@ -536,6 +541,8 @@ pub enum TransactionOperation {
         seen: Option<LogPosition>,
         /// The keys.
         keys: Vec<Bytes>,
+        /// The ranges.
+        ranges: Vec<RangeQuery>,
     },
     /// Validates earlier reads, linearizably. This is the second round of a read-only transaction. The response is
     /// [`TransactionAnswer::Validation`].
@@ -544,6 +551,8 @@ pub enum TransactionOperation {
         begun_at_ms: u64,
         /// Reads that must still be valid.
         reads: Vec<ReadCheck>,
+        /// Ranges that must not have changed at any time since they were read.
+        ranges: Vec<RangeCheck>,
     },
     /// Lists the pending transactions of the group, linearizably. Transactions in doubt come before unresolved ones,
     /// and each kind is sorted oldest first. The response is [`TransactionAnswer::List`].

@@ -5,6 +5,7 @@
 
 use crate::ids::GroupId;
 use crate::operation::Version;
+use crate::range_read::{RangeRead, RangeRows};
 use crate::receipt::Receipt;
 use crate::session::SessionToken;
 use crate::transaction::{
@@ -35,6 +36,8 @@ pub struct TransactionRead {
     pub id: TransactionId,
     /// The keys.
     pub keys: Vec<NamedKey>,
+    /// The ranges.
+    pub ranges: Vec<InKeyspace<RangeRead>>,
     /// Whether all values must come from one consistent snapshot.
     pub consistent: bool,
     /// The client's session token.
@@ -46,6 +49,8 @@ pub struct TransactionRead {
 pub struct TransactionValues {
     /// One observation per key, in the order of the request.
     pub observed: Vec<Observed>,
+    /// One result per range, in the order of the request.
+    pub ranges: Vec<RangeRows>,
     /// One receipt per group.
     pub receipts: Vec<Receipt>,
 }
@@ -59,6 +64,8 @@ pub struct CommitRequest {
     pub priority: Priority,
     /// Reads that must still be valid.
     pub reads: Vec<Checked>,
+    /// The [`RangeRows::check`] of each range read that must still be valid.
+    pub ranges: Vec<InKeyspace<Bytes>>,
     /// Conditions, including those of the writes.
     pub conditions: Vec<InKeyspace<KeyCondition>>,
     /// Writes, at most one per key. The group of the first written key is the home group.

@@ -74,6 +74,7 @@ async fn a_read_follows_its_keys() {
     let read = TransactionRead {
         id: attempt(1),
         keys: NAMES.map(|name| named(key(name))).to_vec(),
+        ranges: Vec::new(),
         consistent: true,
         session: SessionToken::default(),
     };

@@ -8,13 +8,14 @@
 //! the intent. If that transaction is undecided, the coordinator pauses instead. In both cases, it then repeats the
 //! validation. If a value has changed, a read request starts over, and a commit request is aborted.
 
-use crate::contract::{CallId, Ended, Observation, Phase, Plan, PlannedRead, Reply, RequestId};
+use crate::contract::{CallId, Ended, Observation, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
 use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unexpected_response};
 use crate::timers::{Timer, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Decision, IntentSeen, LogPosition, Mono, Observations, Participant, ReadCheck, Receipt, RequestError,
-    Resolution, TransactionAnswer, TransactionId, TransactionOperation, TransactionState, Validation, Verdict,
+    AbortCause, Decision, IntentSeen, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck,
+    Receipt, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation, TransactionState,
+    Validation, Verdict,
 };
 use std::collections::BTreeSet;
 
@@ -61,8 +62,10 @@ pub(crate) struct ReadPart {
     participant: Participant,
     seen: Option<LogPosition>,
     keys: Vec<Bytes>,
+    ranges: Vec<RangeQuery>,
     /// The versions that the second round checks.
     checks: Vec<ReadCheck>,
+    range_checks: Vec<RangeCheck>,
     values: Observations,
     receipt: Option<Receipt>,
     second: bool,
@@ -80,6 +83,7 @@ impl MultiGroupRead {
             participant: read.participant,
             seen: read.seen,
             keys: read.keys,
+            ranges: read.ranges,
             ..ReadPart::default()
         };
         let parts = parts.into_iter().map(part).collect();
@@ -87,14 +91,7 @@ impl MultiGroupRead {
     }
 
     pub(crate) fn of_commit(plan: Plan, now: Mono) -> Self {
-        let part = |planned: crate::contract::PlannedPart| ReadPart {
-            participant: planned.participant,
-            seen: planned.seen,
-            checks: planned.part.reads,
-            second: true,
-            ..ReadPart::default()
-        };
-        let parts = plan.parts.into_iter().map(part).collect();
+        let parts = plan.parts.into_iter().map(ReadPart::validating).collect();
         Self::new(plan.id, Wanted::Validity, parts, now)
     }
 
@@ -103,17 +100,11 @@ impl MultiGroupRead {
     pub(crate) fn of_failed_condition(
         id: TransactionId,
         failed: FailedCondition,
-        reads: &[(Participant, Vec<ReadCheck>)],
+        reads: Vec<PlannedPart>,
         began: Mono,
         now: Mono,
     ) -> Self {
-        let part = |(participant, checks): &(Participant, Vec<ReadCheck>)| ReadPart {
-            participant: *participant,
-            checks: checks.clone(),
-            second: true,
-            ..ReadPart::default()
-        };
-        let parts = reads.iter().map(part).collect();
+        let parts = reads.into_iter().map(ReadPart::validating).collect();
         let read = Self::new(id, Wanted::FailedCondition(Box::new(failed)), parts, now);
         Self { began, ..read }
     }
@@ -134,17 +125,33 @@ impl MultiGroupRead {
 }
 
 impl ReadPart {
+    /// Creates a part that begins with the second round.
+    fn validating(planned: PlannedPart) -> Self {
+        let PlannedPart { participant, seen, part } = planned;
+        Self { participant, seen, checks: part.reads, range_checks: part.ranges, second: true, ..Self::default() }
+    }
+
     fn operation(&self, begun_at_ms: u64) -> TransactionOperation {
         if self.second {
-            TransactionOperation::Validate { begun_at_ms, reads: self.checks.clone() }
+            TransactionOperation::Validate {
+                begun_at_ms,
+                reads: self.checks.clone(),
+                ranges: self.range_checks.clone(),
+            }
         } else {
-            TransactionOperation::Read { begun_at_ms, seen: self.seen, keys: self.keys.clone() }
+            TransactionOperation::Read {
+                begun_at_ms,
+                seen: self.seen,
+                keys: self.keys.clone(),
+                ranges: self.ranges.clone(),
+            }
         }
     }
 
     fn take_values(&mut self, values: Observations, receipt: Receipt) {
         let check = |(key, seen): (&Bytes, &fulcrum_types::Observed)| seen.check(key.clone());
         self.checks = self.keys.iter().zip(&values.observed).map(check).collect();
+        self.range_checks = values.ranges.iter().map(|range| range.check.clone()).collect();
         self.values = values;
         self.receipt = Some(receipt);
         self.done = true;
@@ -201,7 +208,8 @@ impl TwoPhase {
         asked.wait = Wait::Nothing;
         match result {
             Ok((TransactionAnswer::Observations(values), receipt))
-                if !asked.second && values.observed.len() == asked.keys.len() =>
+                if !asked.second
+                    && (values.observed.len(), values.ranges.len()) == (asked.keys.len(), asked.ranges.len()) =>
             {
                 asked.take_values(values, receipt);
             }
@@ -312,9 +320,11 @@ impl TwoPhase {
             return;
         };
         let own = self.reads.get(&request).map(|read| read.id);
-        if intents.iter().any(|intent| Some(intent.id) == own) {
+        let has_ranges = self.read_part(request, part).is_some_and(|asked| !asked.range_checks.is_empty());
+        if !has_ranges && intents.iter().any(|intent| Some(intent.id) == own) {
             // An intent belongs to the validating transaction itself. That transaction has locked every key that it
-            // read in this group, so these reads are valid.
+            // read in this group, so these reads are valid. A prepare proves less about a range: a key may have been
+            // inserted and deleted before it.
             if let Some(asked) = self.read_part(request, part) {
                 asked.done = true;
             }

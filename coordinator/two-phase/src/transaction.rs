@@ -3,8 +3,8 @@
 use crate::contract::{Plan, PlannedPart, Reply, RequestId, Shape};
 use crate::timers::Wait;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decide, Fingerprint, GroupId, Mono, Part, Participant, PrepareRequest, ReadCheck,
-    Receipt, RequestError, Slot, Transact, TransactionId, TransactionOperation, Verdict, Version,
+    AbortCause, CommittedPart, Decide, Fingerprint, GroupId, Mono, Part, Participant, PrepareRequest, Receipt,
+    RequestError, Slot, Transact, TransactionId, TransactionOperation, Verdict, Version,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -266,10 +266,9 @@ impl Transaction {
 
     /// Returns the transaction's reads outside `group`. If that group has found a failed condition or an impossible
     /// increment, these reads still need validation, because the group checked only its own.
-    pub(crate) fn reads_beside(&self, group: GroupId) -> Vec<(Participant, Vec<ReadCheck>)> {
+    pub(crate) fn reads_beside(&self, group: GroupId) -> Vec<PlannedPart> {
         let others = self.plan.parts.iter().filter(|planned| planned.participant.group != group);
-        let reads = others.filter(|planned| !planned.part.reads.is_empty());
-        reads.map(|planned| (planned.participant, planned.part.reads.clone())).collect()
+        others.filter(|planned| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty()).cloned().collect()
     }
 
     /// Returns whether no earlier call to this participant had an unknown outcome. Only in that case does an error from

@@ -3,14 +3,12 @@
 //! `docs/reference/transactions.md` has a table of the votes and their effects. A one-group transaction has no second
 //! phase: the group's vote is the decision.
 
-use crate::contract::{Effect, Ended, Observation, Phase, Plan, RequestId};
+use crate::contract::{Effect, Ended, Observation, Phase, Plan, PlannedPart, RequestId};
 use crate::core::{PendingCall, StepResult, Subject, TwoPhase, is_final, keep_reason, unexpected_response};
 use crate::reads::{FailedCondition, MultiGroupRead};
 use crate::timers::{Timer, Wait};
 use crate::transaction::{Evidence, Key, LookUpCause, Outcome, Stage, Transaction, aborted};
-use fulcrum_types::{
-    AbortCause, Mono, Participant, ReadCheck, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote,
-};
+use fulcrum_types::{AbortCause, Mono, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote};
 
 impl TwoPhase {
     /// Starts a transaction. If the same attempt is already in flight, the request joins it.
@@ -165,7 +163,7 @@ impl TwoPhase {
         self.drop_votes(key);
         let cause = match reads {
             Some(reads) if !reads.is_empty() => {
-                self.validate_reads(key, cause, &receipt, &reads);
+                self.validate_reads(key, cause, &receipt, reads);
                 // Record `NotPrepared` instead of `ConditionFailed` as the abort cause. A later lookup may return the
                 // recorded cause, and a client must not see a failed condition before the reads are validated.
                 AbortCause::NotPrepared { group }
@@ -197,13 +195,7 @@ impl TwoPhase {
 
     /// Validates the reads in other groups after a condition failed. The failed condition is the outcome only if all
     /// reads were valid at that moment. The transaction is aborted at once, but its callers wait for the validation.
-    fn validate_reads(
-        &mut self,
-        key: Key,
-        cause: AbortCause,
-        receipt: &Receipt,
-        reads: &[(Participant, Vec<ReadCheck>)],
-    ) {
+    fn validate_reads(&mut self, key: Key, cause: AbortCause, receipt: &Receipt, reads: Vec<PlannedPart>) {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
         };

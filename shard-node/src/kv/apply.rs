@@ -71,10 +71,14 @@ impl KeyValueService {
         while self.may_apply(node)
             && let Some(entry) = self.log.next_committed()
         {
-            let outcome = self.machine.apply_next(&mut node.io.store, &entry)?;
-            let work = 1 + node.io.store.take_work().max(outcome.writes());
+            let outcome = self.machine.apply_step(&mut node.io.store, &entry)?;
+            let work = 1 + node.io.store.take_work().max(outcome.as_ref().map_or(0, ApplyOutcome::writes));
             self.apply_work += work;
             node.work += work;
+            let Some(outcome) = outcome else {
+                self.log.put_back(entry);
+                continue;
+            };
             if let ApplyOutcome::Cut(answer) = &outcome {
                 self.note_cut(node, now.mono, &entry, answer);
             }

@@ -156,6 +156,13 @@ impl KeyValueService {
             ) => {
                 let values = found.observed.iter().map(|observed| observed.value.as_ref());
                 keys.iter().zip(values).for_each(|(key, value)| count(key, value));
+                for range in &found.ranges {
+                    self.count_key(
+                        now,
+                        &range.check.range.start,
+                        range.rows.iter().map(|(_, row)| row.value.len()).sum(),
+                    );
+                }
             }
             (_, Answer::Rows { rows, .. }) => rows.iter().for_each(|(key, value)| count(key, Some(value))),
             _ => {}

@@ -18,6 +18,9 @@
 //! must not replace them. Instead, the read waits until the committed transactions are resolved here, and is evaluated
 //! again.
 //!
+//! **Ranges in transactions** wait in the same way. The second evaluation can reach further before its limit ends it,
+//! so the replica asks about the intents of the whole requested range.
+//!
 //! **Coalesced reads** do not wait. They fail immediately with `Locked`, so that one intent does not delay all keys.
 //! The router retries each get separately.
 
@@ -32,8 +35,8 @@ use crate::kv::state_machine::Intent;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Level, Now, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId,
-    TransactionOperation, TransactionState, Verdict, Versioned,
+    AbortCause, Answer, Answered, Level, Now, Observed, Query, RangeQuery, RequestError, ScanQuery, TransactionAnswer,
+    TransactionId, TransactionOperation, TransactionState, Verdict, Versioned,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +50,8 @@ enum Spot {
     Key(usize),
     /// The row of this key.
     Row(Bytes),
+    /// Some rows of a transaction's range. The intent stands for all of its transaction there, and has no value.
+    Range,
 }
 
 /// The intents that can affect the result of a read.
@@ -78,11 +83,13 @@ impl KeyValueService {
             Level::Linearizable | Level::Bounded(_) => u64::MAX,
         };
         let mut found = match (&read.kind, answer) {
+            (ReadKind::Query(Query::Get { keys, .. }), _) => self.intents_on(node, keys)?,
             (
-                ReadKind::Query(Query::Get { keys, .. })
-                | ReadKind::Transactional(TransactionRead::Observe { keys, .. }),
-                _,
-            ) => self.intents_on(node, keys)?,
+                ReadKind::Transactional(TransactionRead::Observe { keys, ranges, .. }),
+                Answer::Transaction(TransactionAnswer::Observations(found)),
+            ) if found.met_intents => {
+                self.intents_on(node, keys)?.into_iter().chain(self.intents_of_ranges(ranges)).collect()
+            }
             (ReadKind::Query(Query::Scan(scan) | Query::Current(scan)), Answer::Rows { rows, next }) => {
                 self.intents_in(node, scan, rows, next)?
             }
@@ -103,6 +110,14 @@ impl KeyValueService {
             }
         }
         Ok(found)
+    }
+
+    fn intents_of_ranges(&self, ranges: &[RangeQuery]) -> impl Iterator<Item = (Spot, Intent)> {
+        let writers = ranges.iter().flat_map(move |query| self.machine.writers_in(&query.range));
+        writers.map(|(id, prepared)| {
+            let becomes = Observed { version: prepared.version, value: None };
+            (Spot::Range, Intent { id, fingerprint: prepared.fingerprint, home: prepared.home, becomes })
+        })
     }
 
     fn intents_in(
@@ -274,7 +289,11 @@ impl KeyValueService {
         let saw_all = found.len() < INTENTS_PER_SCAN;
         let committed = |intent: &Intent| known.get(&intent.id) == Some(&Verdict::Commit(intent.fingerprint));
         let mut committed = found.into_iter().filter(|(_, intent)| committed(intent)).peekable();
-        if committed.peek().is_some() && matches!(evaluated.read.kind, ReadKind::Query(Query::Current(_))) {
+        let needs_one_index = match &evaluated.read.kind {
+            ReadKind::Transactional(TransactionRead::Observe { ranges, .. }) => !ranges.is_empty(),
+            kind => matches!(kind, ReadKind::Query(Query::Current(_))),
+        };
+        if needs_one_index && committed.peek().is_some() {
             let committed = committed.map(|(_, intent)| intent.id).collect();
             evaluated.read.past_intents = saw_all;
             self.wait_until_resolved(evaluated.id, evaluated.read, committed);
@@ -289,7 +308,6 @@ impl KeyValueService {
                 }
             }
             Ok(Answer::Transaction(TransactionAnswer::Observations(observations))) => {
-                observations.met_intents = true;
                 for (spot, intent) in committed {
                     if let Spot::Key(number) = spot {
                         observations.observed[number] = intent.becomes;

@@ -4,7 +4,7 @@
 use crate::event::RequestId;
 use crate::kv::state_machine::{Command, LockKeys};
 use bytes::Bytes;
-use fulcrum_types::{Mono, PrepareRequest, Priority, TransactionId};
+use fulcrum_types::{KeyRange, Mono, PrepareRequest, Priority, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Orders transactions by age. A smaller rank means an older transaction.
@@ -23,6 +23,16 @@ pub(super) fn keys_of_writer(command: Command) -> LockKeys {
             keys
         }
     }
+}
+
+/// Returns the values of the keys in a range of a transaction. Such a range has an end, which is not below its start.
+fn within<'a, T>(map: &'a BTreeMap<Bytes, T>, range: &KeyRange) -> impl Iterator<Item = &'a T> + use<'a, T> {
+    map.range::<Bytes, _>(&range.start..&range.end).map(|(_, value)| value)
+}
+
+/// Whether a range contains one of the keys, which must be sorted.
+fn contains_any(range: &KeyRange, sorted: &[Bytes]) -> bool {
+    sorted.get(sorted.partition_point(|key| *key < range.start)).is_some_and(|key| range.contains(key))
 }
 
 /// The rank of a waiting prepare and the keys that it needs to lock.
@@ -76,6 +86,9 @@ pub(super) struct LockQueue {
     claimed: BTreeMap<Bytes, BTreeSet<Rank>>,
     /// Keys on which a waiting plain write or one-group transaction has precedence over new prepares.
     precedences: BTreeMap<Bytes, BTreeMap<RequestId, Precedence>>,
+    /// Ranges in which a waiting one-group transaction has precedence over new prepares that write. The rank is that of
+    /// the oldest transaction that blocks it.
+    range_precedences: BTreeMap<RequestId, (Vec<KeyRange>, Rank)>,
     /// Prepares that have left this queue to be proposed again and are not applied yet.
     woken: BTreeMap<TransactionId, RequestId>,
 }
@@ -96,18 +109,23 @@ impl LockQueue {
 
     /// The older transaction to which a new prepare must give way, if any.
     pub(super) fn gives_way_to(&self, request: &PrepareRequest) -> Option<TransactionId> {
-        if self.claimed.is_empty() && self.precedences.is_empty() {
+        if self.claimed.is_empty() && self.precedences.is_empty() && self.range_precedences.is_empty() {
             return None;
         }
         let claim = Claim::of(request);
         let oldest_claim = |key: &Bytes| self.claimed.get(key)?.first().copied();
         let claims = claim.keys.shared.iter().filter_map(oldest_claim);
+        let claimed_in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.claimed, range));
+        let claims = claims.chain(claimed_in_ranges.filter_map(|ranks| ranks.first().copied()));
         let precedences = |key: &Bytes| self.precedences.get(key).into_iter().flat_map(BTreeMap::values);
         let of_shared = claim.keys.shared.iter().flat_map(precedences);
-        let of_shared = of_shared.filter(|precedence| precedence.exclusive);
+        let in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.precedences, range));
+        let of_shared = of_shared.chain(in_ranges.flat_map(BTreeMap::values)).filter(|precedence| precedence.exclusive);
         let of_exclusive = claim.keys.exclusive.iter().flat_map(precedences);
         let holders = of_shared.chain(of_exclusive).map(|precedence| precedence.oldest);
-        let rival = claims.chain(holders).min()?;
+        let is_written = |range: &KeyRange| contains_any(range, &claim.keys.exclusive);
+        let of_ranges = self.range_precedences.values().filter(|(ranges, _)| ranges.iter().any(is_written));
+        let rival = claims.chain(holders).chain(of_ranges.map(|(_, oldest)| *oldest)).min()?;
         (rival < claim.rank).then_some(rival.1)
     }
 
@@ -125,6 +143,9 @@ impl LockQueue {
                 let precedences = self.precedences.entry(key.clone()).or_default();
                 precedences.insert(id, Precedence { exclusive, oldest });
             }
+        }
+        if !keys.ranges.is_empty() {
+            self.range_precedences.insert(id, (keys.ranges.clone(), oldest));
         }
         waiter.precedence = keys;
         self.insert(id, waiter);
@@ -144,6 +165,7 @@ impl LockQueue {
     pub(super) fn take(&mut self, id: RequestId) -> Option<LockWaiter> {
         let waiter = self.waiters.remove(&id)?;
         self.deadlines.remove(&(waiter.until, id));
+        self.range_precedences.remove(&id);
         if let Some(others) = self.by_holder.get_mut(&waiter.by) {
             others.remove(&id);
             if others.is_empty() {
@@ -249,6 +271,7 @@ impl LockQueue {
 struct Granted {
     exclusive: BTreeMap<Bytes, TransactionId>,
     shared: BTreeMap<Bytes, TransactionId>,
+    ranges: Vec<(KeyRange, TransactionId)>,
 }
 
 impl Granted {
@@ -261,12 +284,18 @@ impl Granted {
         let read = |key: &Bytes| self.shared.get(key).copied().filter(another);
         let mut exclusive = claim.keys.exclusive.iter();
         let rival = exclusive.find_map(|key| written(key).or_else(|| read(key)));
-        rival.or_else(|| claim.keys.shared.iter().find_map(written))
+        let written_in = |range: &KeyRange| within(&self.exclusive, range).copied().find(another);
+        let locked = self.ranges.iter().filter(|(range, _)| contains_any(range, &claim.keys.exclusive));
+        rival
+            .or_else(|| claim.keys.shared.iter().find_map(written))
+            .or_else(|| claim.keys.ranges.iter().find_map(written_in))
+            .or_else(|| locked.map(|(_, id)| *id).find(another))
     }
 
     fn add(&mut self, claim: &Claim) {
         let id = claim.rank.1;
-        let LockKeys { exclusive, shared } = &claim.keys;
+        let LockKeys { exclusive, shared, ranges } = &claim.keys;
+        self.ranges.extend(ranges.iter().map(|range| (range.clone(), id)));
         self.exclusive.extend(exclusive.iter().map(|key| (key.clone(), id)));
         self.shared.extend(shared.iter().map(|key| (key.clone(), id)));
     }

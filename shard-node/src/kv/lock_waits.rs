@@ -19,7 +19,8 @@
 //!   older than the new prepare. Wait-die would also abort the new prepare if that prepare wanted an exclusive lock on
 //!   the key.
 //!
-//! A prepare that yields aborts instead of waiting for the writer, so these rules cause no deadlock.
+//! A range counts like a shared lock on each key in it. A prepare that yields aborts instead of waiting for the
+//! writer, so these rules cause no deadlock.
 
 use super::KeyValueService;
 use super::lock_queue::{Claim, LockWaiter, keys_of_writer};

@@ -136,10 +136,13 @@ impl KeyValueService {
         let machine = &self.machine;
         let wanted = read.slots.as_deref().unwrap_or(&self.mapped_slots);
         Some(match &read.kind {
-            ReadKind::Query(Query::Get { keys, .. })
-            | ReadKind::Transactional(TransactionRead::Observe { keys, .. }) => machine.serves_keys(keys.iter()),
-            ReadKind::Transactional(TransactionRead::Validate { reads, .. }) => {
-                machine.serves_keys(reads.iter().map(|read| &read.key))
+            ReadKind::Query(Query::Get { keys, .. }) => machine.serves_keys(keys.iter()),
+            ReadKind::Transactional(TransactionRead::Observe { keys, ranges, .. }) => {
+                machine.serves_keys(keys.iter().chain(ranges.iter().map(|query| &query.range.start)))
+            }
+            ReadKind::Transactional(TransactionRead::Validate { reads, ranges, .. }) => {
+                let starts = ranges.iter().map(|check| &check.range.start);
+                machine.serves_keys(reads.iter().map(|read| &read.key).chain(starts))
             }
             ReadKind::Outcome(_, slot) | ReadKind::Transactional(TransactionRead::LookUp(_, Some(slot))) => {
                 machine.serves(*slot)

@@ -7,8 +7,8 @@ use foldhash::fast::RandomState;
 use fulcrum_api::budget::Share;
 use fulcrum_replication::ReadPermit;
 use fulcrum_types::{
-    Answer, IdempotencyKey, Index, Level, LogPosition, Mode, Mono, MoveId, Pull, Query, ReadCheck, RequestError, Role,
-    Slot, SlotSet, TransactionId,
+    Answer, IdempotencyKey, Index, Level, LogPosition, Mode, Mono, MoveId, Pull, Query, RangeCheck, RangeQuery,
+    ReadCheck, RequestError, Role, Slot, SlotSet, TransactionId,
 };
 use std::collections::{BTreeSet, HashMap};
 
@@ -33,9 +33,9 @@ pub(super) enum TransactionRead {
     /// The state of a transaction. If a slot is given, the group must serve it.
     LookUp(TransactionId, Option<Slot>),
     /// Values with their versions.
-    Observe { begun_at_ms: u64, keys: Vec<Bytes> },
+    Observe { begun_at_ms: u64, keys: Vec<Bytes>, ranges: Vec<RangeQuery> },
     /// Checks whether the transaction's earlier reads are still valid.
-    Validate { begun_at_ms: u64, reads: Vec<ReadCheck> },
+    Validate { begun_at_ms: u64, reads: Vec<ReadCheck>, ranges: Vec<RangeCheck> },
     /// The pending transactions.
     List { limit: u32 },
 }

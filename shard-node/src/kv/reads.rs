@@ -92,12 +92,17 @@ impl KeyValueService {
                 if ready && node.allows_work(self.reads.work, WORK_PER_ITERATION) {
                     return self.evaluate(node, id, read, permit);
                 }
-                self.reads.due.insert((permit.at, id));
-                read.permit = Some(permit);
-                self.reads.waiting.insert(id, read);
+                self.await_turn(id, read, permit);
             }
         }
         Ok(())
+    }
+
+    /// Queues a read until its index is applied and an iteration has room for its work.
+    fn await_turn(&mut self, id: RequestId, mut read: Read, permit: ReadPermit) {
+        self.reads.due.insert((permit.at, id));
+        read.permit = Some(permit);
+        self.reads.waiting.insert(id, read);
     }
 
     /// Tries the next acceptable level. If there is none, answers with an error.
@@ -165,7 +170,15 @@ impl KeyValueService {
             Some(error) => Err(error),
             // The replication mode changed while the read waited, and the new mode does not support the read's level.
             None if !self.offers(&read) => Err(self.illegal_level(&read)),
-            None => self.look_up(node, &read)?,
+            None => match self.look_up(node, &read)? {
+                Some(answer) => answer,
+                None => {
+                    let work = node.io.store.take_work();
+                    (self.reads.work, node.work) = (self.reads.work + work, node.work + work);
+                    self.await_turn(id, read, permit);
+                    return Ok(());
+                }
+            },
         };
         let intents = match &mut answer {
             Ok(answer) => self.find_intents(node, &read, answer)?,
@@ -210,9 +223,14 @@ impl KeyValueService {
         Ok(())
     }
 
-    fn look_up(&mut self, node: &NodeContext, read: &Read) -> Result<Result<Answer, RequestError>, ReplicaFault> {
-        Ok(match &read.kind {
-            ReadKind::Transactional(wanted) => self.read_for_transaction(node, read.arrived, wanted)?,
+    /// Returns `None` if the read must be evaluated again.
+    fn look_up(
+        &mut self,
+        node: &NodeContext,
+        read: &Read,
+    ) -> Result<Option<Result<Answer, RequestError>>, ReplicaFault> {
+        Ok(Some(match &read.kind {
+            ReadKind::Transactional(wanted) => return self.read_for_transaction(node, read.arrived, wanted),
             ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(&node.io.store, key, *slot)?)),
             ReadKind::Pull { id, pull, budget } => {
                 let state = self.machine.pull(&node.io.store, *id, pull, *budget)?;
@@ -232,7 +250,7 @@ impl KeyValueService {
                 }
                 Ok(Answer::Rows { rows, next })
             }
-        })
+        }))
     }
 
     /// Rejects a read if this replica's history contradicts what the session has seen (rule "session history"). A log

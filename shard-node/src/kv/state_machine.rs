@@ -48,7 +48,7 @@ pub(super) use moves::check_records;
 pub(crate) use moves::{TOUCHED_PREFIX, added_cost, touched_end, touched_key};
 pub use read::Rows;
 pub(crate) use transactions::pinned::verdicts;
-pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent};
+pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent, TransactionReadError};
 pub use versions::VersionBases;
 
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};
@@ -293,6 +293,7 @@ impl StateMachine {
     ) -> Result<Self, StorageError> {
         let place = Place { group, generation };
         let applied = Applied::read(store, group, generation)?;
+        let partitioning = limits.partitioning;
         let mut machine = StateMachine {
             group,
             generation,
@@ -302,7 +303,7 @@ impl StateMachine {
             next_due_ms: due::first_due(store, place, StateKind::Due)?,
             cache: Cache::new(cache_bytes),
             annotation: EntryAnnotation::default(),
-            transactions: Table::load(store, place)?,
+            transactions: Table::load(store, place, partitioning)?,
             pause: cut::Pause::load(store, group, generation)?,
             ownership: Ownership::load(store, place)?,
             added: 0,
@@ -340,6 +341,20 @@ impl StateMachine {
     /// Call [`StateMachine::stage_applied`] before the event loop iteration ends. One call is enough for many entries.
     /// Call it after an error, too, because earlier entries were applied.
     pub fn apply_next(&mut self, store: &mut Store, entry: &Entry) -> Result<ApplyOutcome, ApplyError> {
+        loop {
+            if let Some(outcome) = self.apply_step(store, entry)? {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    /// Like [`StateMachine::apply_next`], but returns `None` if the range checks of the entry need more work than one
+    /// step may do. Nothing has changed then, and the next call with the same entry continues the checks.
+    pub(in crate::kv) fn apply_step(
+        &mut self,
+        store: &mut Store,
+        entry: &Entry,
+    ) -> Result<Option<ApplyOutcome>, ApplyError> {
         let index = entry.position.index;
         let due = self.applied.position.index.next();
         if index != due {
@@ -351,13 +366,21 @@ impl StateMachine {
             time: entry.time,
             version: self.version_bases().version_at(index),
         };
-        self.advance_retry_clock(entry.time);
-        let outcome = match &entry.payload {
-            Payload::Noop => ApplyOutcome::Noop,
+        let command = match &entry.payload {
+            Payload::Noop => None,
             Payload::Command(bytes) => {
-                let command = Command::decode(bytes).map_err(|error| ApplyError::Command { index, error })?;
-                self.execute(store, moment, &command)?
+                Some(Command::decode(bytes).map_err(|error| ApplyError::Command { index, error })?)
             }
+        };
+        if let Some(command) = &command
+            && !self.walk_ranges(store, entry, command)?
+        {
+            return Ok(None);
+        }
+        self.advance_retry_clock(entry.time);
+        let outcome = match &command {
+            None => ApplyOutcome::Noop,
+            Some(command) => self.execute(store, moment, command)?,
         };
         let sweep = SWEEP_PER_ENTRY.max(2 * outcome.writes());
         self.sweep_due(store, moment, sweep)?;
@@ -369,7 +392,7 @@ impl StateMachine {
             put_annotation(store, self.group, index, &codec::encode(&annotation));
         }
         self.applied = Applied { position: entry.position, time: entry.time, ..self.applied };
-        Ok(outcome)
+        Ok(Some(outcome))
     }
 
     /// Stages the applied position and the changed client records of the retry table. Calling it once for many entries

@@ -5,14 +5,16 @@ use super::KeyValueService;
 use super::read_table::{Read, ReadKind, TransactionRead};
 use super::transactions::{Arrival, invalid};
 use crate::context::NodeContext;
-use crate::kv::state_machine::ApplyRejection;
+use crate::kv::state_machine::{ApplyRejection, TransactionReadError};
 use crate::log::ReplicaFault;
+use crate::storage::StorageError;
 use bytes::Bytes;
-use fulcrum_cluster::key::validate_key;
+use fulcrum_cluster::key::{LimitError, validate_key, validate_range_limit};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_types::{
-    Answer, IntentSeen, Level, LogPosition, Mono, Now, Observations, Pending, ReadCheck, ReplicatedTime, RequestError,
-    TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionState, Validation,
+    Answer, IntentSeen, Level, LogPosition, Mono, Now, Observations, Pending, RangeCheck, RangeQuery, ReadCheck,
+    ReplicatedTime, RequestError, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation,
+    TransactionState, Validation,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -56,28 +58,31 @@ impl KeyValueService {
                 None => Ok(()),
             }
         };
-        let check = |keys: &mut dyn Iterator<Item = &Bytes>| {
+        let check = |keys: &mut dyn Iterator<Item = &Bytes>, ranges: usize| {
             let mut count = 0;
             for key in keys {
                 count += 1;
                 validate_key(key)?;
                 self.check_owner(node, key)?;
             }
-            if (1..=MAX_TRANSACTION_KEYS).contains(&count) {
+            if count <= MAX_TRANSACTION_KEYS && count + ranges > 0 {
                 return Ok(());
             }
             Err(invalid(format!("the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}")))
         };
         Ok(match operation {
-            TransactionOperation::Read { begun_at_ms, seen, keys } => {
+            TransactionOperation::Read { begun_at_ms, seen, keys, ranges } => {
                 in_time(begun_at_ms)?;
-                check(&mut keys.iter())?;
-                (TransactionRead::Observe { begun_at_ms, keys }, seen)
+                check(&mut keys.iter(), ranges.len())?;
+                self.check_ranges(node, ranges.iter().map(|query| &query.range))?;
+                ranges.iter().try_for_each(validate_range_limit)?;
+                (TransactionRead::Observe { begun_at_ms, keys, ranges }, seen)
             }
-            TransactionOperation::Validate { begun_at_ms, reads } => {
+            TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
                 in_time(begun_at_ms)?;
-                check(&mut reads.iter().map(|read| &read.key))?;
-                (TransactionRead::Validate { begun_at_ms, reads }, None)
+                check(&mut reads.iter().map(|read| &read.key), ranges.len())?;
+                self.check_ranges(node, ranges.iter().map(|check| &check.range))?;
+                (TransactionRead::Validate { begun_at_ms, reads, ranges }, None)
             }
             TransactionOperation::LookUp(id) => (TransactionRead::LookUp(id, None), None),
             TransactionOperation::LookUpBySlot { id, home_slot } => {
@@ -94,27 +99,40 @@ impl KeyValueService {
         Ok(matches!(state, Some(TransactionState::Decided(_))))
     }
 
-    /// Evaluates a read on the current state.
+    /// Evaluates a read on the current state. Returns `None` if the read has reached its limit of work and must be
+    /// evaluated again.
     pub(super) fn read_for_transaction(
         &mut self,
         node: &NodeContext,
         now: Mono,
         read: &TransactionRead,
-    ) -> Result<Result<Answer, RequestError>, ReplicaFault> {
+    ) -> Result<Option<Result<Answer, RequestError>>, ReplicaFault> {
         let answer = match read {
             TransactionRead::LookUp(id, slot) => match self.machine.state_of(&node.io.store, *id)? {
                 // The slot may have moved here from the home group. The transaction then ends as an abort there.
                 Some(TransactionState::Promised { .. }) if slot.is_some() && self.machine.has_moved() => {
-                    Err(RequestError::SlotMoving)
+                    Err(TransactionReadError::Rejected(RequestError::SlotMoving))
                 }
                 Some(state) => Ok(TransactionAnswer::State(state)),
-                None => Err(not_its_home(*id)),
+                None => Err(TransactionReadError::Rejected(not_its_home(*id))),
             },
-            TransactionRead::Observe { begun_at_ms, keys } => self.observe(node, *begun_at_ms, keys)?,
-            TransactionRead::Validate { begun_at_ms, reads } => self.validate(node, *begun_at_ms, reads)?,
+            TransactionRead::Observe { begun_at_ms, .. } | TransactionRead::Validate { begun_at_ms, .. }
+                if self.is_past(*begun_at_ms) =>
+            {
+                Err(TransactionReadError::Rejected(RequestError::OutcomeExpired))
+            }
+            TransactionRead::Observe { keys, ranges, .. } => self.observe(node, keys, ranges),
+            TransactionRead::Validate { reads, ranges, .. } => {
+                self.validate(node, reads, ranges).map(TransactionAnswer::Validation)
+            }
             TransactionRead::List { limit } => Ok(TransactionAnswer::List(self.list(now, *limit))),
         };
-        Ok(answer.map(Answer::Transaction))
+        match answer {
+            Ok(answer) => Ok(Some(Ok(Answer::Transaction(answer)))),
+            Err(TransactionReadError::Rejected(error)) => Ok(Some(Err(error))),
+            Err(TransactionReadError::Unfinished) => Ok(None),
+            Err(TransactionReadError::Storage(error)) => Err(error.into()),
+        }
     }
 
     /// Whether a transaction that began at `begun_at_ms` has exceeded the maximum transaction age.
@@ -126,25 +144,26 @@ impl KeyValueService {
     fn observe(
         &mut self,
         node: &NodeContext,
-        begun_at_ms: u64,
         keys: &[Bytes],
-    ) -> Result<Result<TransactionAnswer, RequestError>, ReplicaFault> {
-        if self.is_past(begun_at_ms) {
-            return Ok(Err(RequestError::OutcomeExpired));
-        }
+        ranges: &[RangeQuery],
+    ) -> Result<TransactionAnswer, TransactionReadError> {
         let mut observations = Observations::default();
         let mut bytes = 0;
         for key in keys {
             let observed = self.machine.observe(&node.io.store, key)?;
             bytes += observed.value.as_ref().map_or(0, |value| value.value.len());
             if bytes > MAX_TRANSACTION_BYTES {
-                return Ok(Err(invalid(format!(
-                    "the values exceed the limit of {MAX_TRANSACTION_BYTES} bytes; read fewer keys per request"
-                ))));
+                return Err(LimitError::ReadTooLarge.into());
             }
             observations.observed.push(observed);
         }
-        Ok(Ok(TransactionAnswer::Observations(observations)))
+        for query in ranges {
+            let observed = self.machine.observe_range(&node.io.store, query, &mut bytes)?;
+            observations.met_intents |= self.machine.writers_in(&observed.check.range).next().is_some();
+            observations.ranges.push(observed);
+        }
+        observations.met_intents |= keys.iter().any(|key| self.machine.has_intent(key));
+        Ok(TransactionAnswer::Observations(observations))
     }
 
     /// Checks that the transaction's earlier reads are still valid and that none of their keys has an intent. An intent
@@ -152,31 +171,40 @@ impl KeyValueService {
     fn validate(
         &mut self,
         node: &NodeContext,
-        begun_at_ms: u64,
         reads: &[ReadCheck],
-    ) -> Result<Result<TransactionAnswer, RequestError>, ReplicaFault> {
-        if self.is_past(begun_at_ms) {
-            return Ok(Err(RequestError::OutcomeExpired));
-        }
-        let intents = self.intents_seen(node, reads)?;
+        ranges: &[RangeCheck],
+    ) -> Result<Validation, TransactionReadError> {
+        let intents = self.intents_seen(node, reads, ranges)?;
         if !intents.is_empty() {
-            let validation = Validation::Intents(intents.into_iter().collect());
-            return Ok(Ok(TransactionAnswer::Validation(validation)));
+            return Ok(Validation::Intents(intents.into_iter().collect()));
         }
-        for (number, read) in (0..).zip(reads) {
-            if !self.machine.is_unchanged(&node.io.store, read, self.machine.time())? {
-                let invalidated = Validation::Invalidated { read: number };
-                return Ok(Ok(TransactionAnswer::Validation(invalidated)));
+        let mut read = 0;
+        for check in reads {
+            if !self.machine.is_unchanged(&node.io.store, check, self.machine.time())? {
+                return Ok(Validation::Invalidated { read });
             }
+            read += 1;
         }
-        Ok(Ok(TransactionAnswer::Validation(Validation::Valid)))
+        for check in ranges {
+            if !self.machine.is_range_untouched(&node.io.store, check)? {
+                return Ok(Validation::Invalidated { read });
+            }
+            read += 1;
+        }
+        Ok(Validation::Valid)
     }
 
-    /// Returns the intents on the keys that the transaction has read. Validation must check intents before it compares
-    /// versions. The transaction may have read a value from an intent, and the state shows that value's version only
-    /// after the intent is resolved.
-    fn intents_seen(&self, node: &NodeContext, reads: &[ReadCheck]) -> Result<BTreeSet<IntentSeen>, ReplicaFault> {
-        let mut intents = BTreeSet::new();
+    /// Returns the intents on the keys and in the ranges that the transaction has read. Validation must check intents
+    /// before it compares versions. The transaction may have read a value from an intent, and the state shows that
+    /// value's version only after the intent is resolved.
+    fn intents_seen(
+        &self,
+        node: &NodeContext,
+        reads: &[ReadCheck],
+        ranges: &[RangeCheck],
+    ) -> Result<BTreeSet<IntentSeen>, StorageError> {
+        let writers = ranges.iter().flat_map(|check| self.machine.writers_in(&check.range));
+        let mut intents: BTreeSet<_> = writers.map(|(id, prepared)| IntentSeen { id, home: prepared.home }).collect();
         for read in reads {
             if let Some(intent) = self.machine.intent_on(&node.io.store, &read.key)? {
                 let (id, home) = (intent.id, intent.home);

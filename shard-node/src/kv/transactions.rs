@@ -10,12 +10,12 @@ use crate::event::RequestId;
 use crate::kv::state_machine::Command;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
-use fulcrum_cluster::key::{validate_key, validate_value};
+use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_replication::Proposal;
 use fulcrum_types::{
-    Answer, Answered, Condition, Mono, Mutation, Now, Part, Participant, PrepareRequest, RequestError, Resolution,
-    Role, TransactionAnswer, TransactionId, TransactionOperation,
+    Answer, Answered, Condition, KeyRange, Mono, Mutation, Now, Part, Participant, PrepareRequest, RequestError,
+    Resolution, Role, TransactionAnswer, TransactionId, TransactionOperation,
 };
 use std::collections::BTreeSet;
 
@@ -100,12 +100,13 @@ impl KeyValueService {
 
     fn check_part(&self, node: &NodeContext, part: &Part) -> Result<(), RequestError> {
         let keys = part.reads.len() + part.conditions.len() + part.writes.len();
-        if !(1..=MAX_TRANSACTION_KEYS).contains(&keys) {
+        if keys > MAX_TRANSACTION_KEYS || keys + part.ranges.len() == 0 {
             return Err(invalid(format!(
                 "the transaction has {keys} operations (reads, conditions and writes) in this group; the allowed \
                  range is 1 to {MAX_TRANSACTION_KEYS}"
             )));
         }
+        self.check_ranges(node, part.ranges.iter().map(|check| &check.range))?;
         let mut bytes = 0;
         let mut check_key = |key: &Bytes| {
             validate_key(key)?;
@@ -143,6 +144,16 @@ impl KeyValueService {
             return Err(RequestError::Overloaded);
         }
         Ok(())
+    }
+
+    /// Checks that the ranges are within the limits, and that each lies in one slot of this group.
+    pub(super) fn check_ranges<'a>(
+        &self,
+        node: &NodeContext,
+        mut ranges: impl ExactSizeIterator<Item = &'a KeyRange>,
+    ) -> Result<(), RequestError> {
+        validate_range_count(ranges.len())?;
+        ranges.try_for_each(|range| self.check_slot(node, validate_range(range, self.keyspace.options.partitioning())?))
     }
 
     fn check_prepare(&self, node: &NodeContext, request: &PrepareRequest) -> Result<(), RequestError> {

@@ -4,7 +4,7 @@ use super::batch::Batch;
 use super::error::StorageError;
 use super::reclaim::Discarded;
 use bytes::Bytes;
-use fulcrum_types::{Direction, GroupId};
+use fulcrum_types::{Direction, GroupId, Version};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,12 +96,14 @@ pub struct Record {
     /// The work of reading large values that the walk does not return. Until a merge drops the older versions of a key,
     /// each walk reads them too.
     pub overhead: usize,
+    /// In a walk of [`Store::visible`](super::Store::visible): the highest version of this record, if it is hidden, and
+    /// of the hidden records that the walk skips after it. Otherwise 0.
+    pub hidden: Version,
 }
 
 impl Record {
     pub(super) fn new(key: Bytes, value: Option<Bytes>) -> Self {
-        let overhead = 0;
-        Self { key, value, overhead }
+        Self { key, value, overhead: 0, hidden: Version(0) }
     }
 
     /// The work of reading this record.

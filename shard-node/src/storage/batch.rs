@@ -226,6 +226,6 @@ impl Iterator for Merge<'_> {
             None => 0,
         };
         let (key, value) = self.changes.next()?;
-        Some(Ok(Record { key, value, overhead }))
+        Some(Ok(Record { overhead, ..Record::new(key, value) }))
     }
 }

@@ -234,7 +234,7 @@ impl Engine {
                 overhead += older.value.len() / BYTES_PER_WORK;
             }
             let value = (!newest.is_tombstone()).then(|| Bytes::copy_from_slice(&newest.value));
-            Ok(Some(Record { key, value, overhead }))
+            Ok(Some(Record { overhead, ..Record::new(key, value) }))
         };
         Box::new(std::iter::from_fn(move || next().map_err(|error: lsm_tree::Error| self.failure(&error)).transpose()))
     }

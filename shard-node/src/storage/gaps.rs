@@ -7,13 +7,13 @@
 use super::backend::{Record, RecordIter};
 use super::error::StorageError;
 use bytes::Bytes;
-use fulcrum_types::{Direction, KeyRange};
+use fulcrum_types::{Direction, KeyRange, Version};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 /// The work that one gap saves. A small record counts 1.
-const GAP_WORK: usize = 512;
+pub const GAP_WORK: usize = 512;
 /// Memory limit of one set of gaps. It is enough for about 15 million short keys.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Estimated memory of a gap in addition to its keys.
@@ -22,33 +22,34 @@ const OVERHEAD_BYTES: usize = 96;
 /// Disjoint gaps.
 #[derive(Default)]
 pub(super) struct Gaps {
-    /// Maps the first key of a gap to the first key after it.
-    ends: BTreeMap<Bytes, Bytes>,
+    /// Maps the first key of a gap to the first key after it, and to the highest [`Record::hidden`] in it.
+    ends: BTreeMap<Bytes, (Bytes, Version)>,
     bytes: usize,
 }
 
 impl Gaps {
-    fn containing(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
+    fn containing(&self, key: &[u8]) -> Option<(&Bytes, &(Bytes, Version))> {
         let before = self.ends.range::<[u8], _>((Unbounded, Included(key))).next_back();
-        before.filter(|(_, end)| key < &end[..])
+        before.filter(|(_, (end, _))| key < &end[..])
     }
 
     /// Returns the boundary at which a walk enters the gap that contains `key`, and the one at which it leaves the last
-    /// gap that adjoins it.
-    fn around(&self, key: &[u8], direction: Direction) -> Option<(Bytes, Bytes)> {
-        let (start, end) = self.containing(key)?;
+    /// gap that adjoins it. Also returns the highest version in these gaps.
+    fn around(&self, key: &[u8], direction: Direction) -> Option<(Bytes, Bytes, Version)> {
+        let (start, (end, hidden)) = self.containing(key)?;
+        let mut highest = *hidden;
         let (entry, mut exit, further) = match direction {
             Direction::Forward => (start, end, (Excluded(start), Unbounded)),
             Direction::Reverse => (end, start, (Unbounded, Excluded(start))),
         };
-        for (start, end) in direction.order(self.ends.range::<Bytes, _>(further)) {
+        for (start, (end, hidden)) in direction.order(self.ends.range::<Bytes, _>(further)) {
             let (near, far) = if direction == Direction::Forward { (start, end) } else { (end, start) };
             if near != exit {
                 break;
             }
-            exit = far;
+            (exit, highest) = (far, highest.max(*hidden));
         }
-        Some((entry.clone(), exit.clone()))
+        Some((entry.clone(), exit.clone(), highest))
     }
 
     /// Removes the gap that contains `key`.
@@ -59,13 +60,13 @@ impl Gaps {
     }
 
     fn remove(&mut self, start: &Bytes) {
-        if let Some(end) = self.ends.remove(start) {
+        if let Some((end, _)) = self.ends.remove(start) {
             self.bytes -= start.len() + end.len() + OVERHEAD_BYTES;
         }
     }
 
     /// Adds the gap between two boundaries.
-    fn insert(&mut self, from: Bytes, to: Bytes) {
+    fn insert(&mut self, from: Bytes, to: Bytes, hidden: Version) {
         let (start, end) = if from < to { (from, to) } else { (to, from) };
         if self.bytes > BYTES_MAX {
             // Most of the old gaps cover records that merges have dropped. Walks find the others again.
@@ -76,7 +77,7 @@ impl Gaps {
             self.remove(&overlap.0.clone());
         }
         self.bytes += start.len() + end.len() + OVERHEAD_BYTES;
-        self.ends.insert(start, end);
+        self.ends.insert(start, (end, hidden));
     }
 }
 
@@ -88,8 +89,8 @@ pub(super) struct Walk<'a, F> {
     /// Returns the records of a part of the range. A record must stay dead until its key is put again.
     seek: F,
     records: RecordIter<'a>,
-    /// The boundary since which all records were dead, and the work of reading them.
-    run: Option<(Bytes, usize)>,
+    /// The boundary since which all records were dead, the work of reading them, and their highest version.
+    run: Option<(Bytes, usize, Version)>,
 }
 
 impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
@@ -97,23 +98,24 @@ impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
         Self { gaps, records: seek(&range), range, direction, seek, run: None }
     }
 
-    fn pass_dead(&mut self, record: &Record) {
+    fn pass_dead(&mut self, record: &mut Record) {
         let (key, direction, mut gaps) = (&record.key, self.direction, self.gaps.borrow_mut());
-        let (from, work) = self.run.take().unwrap_or_else(|| (direction.before(key), 0));
+        let (from, work, hidden) = self.run.take().unwrap_or_else(|| (direction.before(key), 0, Version(0)));
         self.run = Some(match gaps.around(key, direction) {
-            Some((entry, exit)) => {
+            Some((entry, exit, skipped)) => {
                 if direction.compare(&from, &entry).is_lt() {
-                    gaps.insert(from, entry);
+                    gaps.insert(from, entry, hidden);
                 }
                 self.records = (self.seek)(&self.range.rest(direction, exit.clone()));
-                (exit, 0)
+                record.hidden = skipped;
+                (exit, 0, Version(0))
             }
             None if work + record.work() >= GAP_WORK => {
                 let to = direction.after(key);
-                gaps.insert(from, to.clone());
-                (to, 0)
+                gaps.insert(from, to.clone(), hidden.max(record.hidden));
+                (to, 0, Version(0))
             }
-            None => (from, work + record.work()),
+            None => (from, work + record.work(), hidden.max(record.hidden)),
         });
     }
 }
@@ -122,8 +124,8 @@ impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Iterator for Walk<'a, F> {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let record = self.records.next()?;
-        match &record {
+        let mut record = self.records.next()?;
+        match &mut record {
             Ok(record) if record.value.is_none() => self.pass_dead(record),
             _ => self.run = None,
         }

@@ -6,7 +6,7 @@ use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::reclaim::Discarded;
 use bytes::Bytes;
-use fulcrum_types::{Direction, GroupId, KeyRange};
+use fulcrum_types::{Direction, GroupId, KeyRange, Version};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::iter::once;
@@ -112,17 +112,20 @@ impl Store {
         }
     }
 
-    /// Like [`Reader::walk`] over the state, but treats the records that `is_hidden` selects as deleted. The store
-    /// remembers where they are, so a hidden record must stay hidden until its key is put again.
+    /// Like [`Reader::walk`] over the state, but treats some records as deleted: those for which `hidden_version`
+    /// returns a version. The store remembers where they are, so a hidden record must stay hidden until its key is put
+    /// again.
     pub fn visible<'a>(
         &'a self,
         range: KeyRange,
         direction: Direction,
-        is_hidden: impl Fn(&Bytes) -> bool + Copy + 'a,
+        hidden_version: impl Fn(&Bytes) -> Option<Version> + Copy + 'a,
     ) -> RecordIter<'a> {
         let hide = move |mut record: Record| {
-            let hidden = record.value.take_if(|value| is_hidden(value));
-            record.overhead += hidden.map_or(0, |value| value.len() / BYTES_PER_WORK);
+            if let Some(version) = record.value.as_ref().and_then(hidden_version) {
+                record.overhead += record.value.take().map_or(0, |value| value.len() / BYTES_PER_WORK);
+                record.hidden = version;
+            }
             record
         };
         Box::new(Walk::new(&self.hidden, range, direction, move |rest: &KeyRange| -> RecordIter<'a> {

@@ -124,6 +124,7 @@ fn prepare(id: TransactionId) -> TransactionOperation {
         votes: vec![],
         part: Part {
             reads: vec![],
+            ranges: vec![],
             conditions: vec![],
             writes: vec![KeyWrite::new("order", Mutation::Put { value, ttl: None })],
         },

@@ -210,8 +210,13 @@ impl Attempt {
     /// Reads the current values of `keys` from the servers, even if this attempt has read them before.
     pub(super) async fn read(&self, keys: Vec<NamedKey>, consistent: bool) -> Result<TransactionValues, Error> {
         let asked = keys.len();
-        let request =
-            v1::TransactionReadRequest::from(TransactionRead { id: self.id, keys, consistent, session: self.seen() });
+        let request = v1::TransactionReadRequest::from(TransactionRead {
+            id: self.id,
+            keys,
+            ranges: Vec::new(),
+            consistent,
+            session: self.seen(),
+        });
         let answer = self.client.inner.call_router(request, self.until, Retries::new(false)).await?;
         let values = TransactionValues::try_from(answer)?;
         check_count("values", values.observed.len(), asked)?;
@@ -368,6 +373,7 @@ impl FinishedAttempt {
             id: self.id,
             priority,
             reads: reads.iter().map(checked).collect(),
+            ranges: Vec::new(),
             conditions: conditions.clone(),
             writes: writes.clone(),
             session: self.session.clone(),

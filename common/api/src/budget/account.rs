@@ -5,7 +5,7 @@
 
 use super::pools::{Awaits, Call, Charge, ClientConnection, Demand, Pool};
 use bytes::Bytes;
-use fulcrum_cluster::limits::LARGE_BYTES;
+use fulcrum_cluster::limits::{LARGE_BYTES, MAX_RANGE_ROWS};
 use fulcrum_types::{CutOperation, Operation, Query, RequestError, TransactionOperation};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -258,7 +258,11 @@ impl Shape {
                 // Most polls of a watch wait long and find nothing, so they must not reserve a page.
                 Query::Changes(_) => (1, 0, 0),
             },
-            Operation::Transaction(TransactionOperation::Read { keys, .. }) => (keys.len(), 0, 0),
+            Operation::Transaction(TransactionOperation::Read { keys, ranges, .. }) => {
+                let rows =
+                    ranges.iter().map(|query| if query.limit == 0 { MAX_RANGE_ROWS } else { query.limit as usize });
+                (keys.len() + ranges.len(), 0, rows.sum())
+            }
             Operation::Cut(CutOperation::Read { max_bytes, .. }) => page(max_bytes / 64, *max_bytes),
             _ => return None,
         };

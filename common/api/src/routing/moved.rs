@@ -25,8 +25,12 @@ pub fn has_moved(map: &ClusterMap, to: Participant, operation: &Operation) -> bo
         Operation::Transaction(step) => match step {
             TransactionOperation::Transact(transact) => keys_of(&transact.part).any(key_left),
             TransactionOperation::Prepare(prepare) => keys_of(&prepare.part).any(key_left),
-            TransactionOperation::Read { keys, .. } => keys.iter().any(key_left),
-            TransactionOperation::Validate { reads, .. } => reads.iter().any(|read| key_left(&read.key)),
+            TransactionOperation::Read { keys, ranges, .. } => {
+                keys.iter().chain(ranges.iter().map(|query| &query.range.start)).any(key_left)
+            }
+            TransactionOperation::Validate { reads, ranges, .. } => {
+                reads.iter().map(|read| &read.key).chain(ranges.iter().map(|check| &check.range.start)).any(key_left)
+            }
             _ => home_slot(operation).is_some_and(slot_left),
         },
         Operation::Cut(_) | Operation::Move(_) => false,
@@ -53,7 +57,7 @@ fn read_has_moved(read: &ReadRequest, key_left: impl Fn(&Bytes) -> bool, owned: 
 }
 
 fn keys_of(part: &Part) -> impl Iterator<Item = &Bytes> {
-    let reads = part.reads.iter().map(|read| &read.key);
+    let reads = part.reads.iter().map(|read| &read.key).chain(part.ranges.iter().map(|check| &check.range.start));
     let conditions = part.conditions.iter().map(|condition| &condition.key);
     reads.chain(conditions).chain(part.writes.iter().map(|write| &write.key))
 }

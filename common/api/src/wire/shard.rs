@@ -226,6 +226,7 @@ mod tests {
         let sibling = Sibling { value: "secret".into(), ..Sibling::default() };
         let object = Siblings { values: vec![sibling.clone(), sibling], context: "secret".into() };
         let rows = vec![("secret".into(), value.clone())];
+        let ranges = vec![fulcrum_types::ObservedRange { rows: rows.clone(), ..Default::default() }];
         let observed = vec![Observed::default(), Observed { version: Version(3), value: Some(value.clone()) }];
         let (position, time, kind) = (LogPosition::default(), ReplicatedTime(1), ChangeKind::Put(value.clone()));
         let changes = vec![Change { position, ordinal: 0, time, key: "secret".into(), kind }];
@@ -235,7 +236,7 @@ mod tests {
             Answer::Objects(vec![object.clone(), Siblings::default()]),
             Answer::ObjectRows { rows: vec![("secret".into(), object)], next: None },
             Answer::Changes { changes, reached: Cursor::default(), time, ownership: None },
-            Answer::Transaction(TransactionAnswer::Observations(Observations { observed, met_intents: true })),
+            Answer::Transaction(TransactionAnswer::Observations(Observations { observed, ranges, met_intents: true })),
             Answer::Cut(CutAnswer::Page(CutPage { rows, ..CutPage::default() })),
         ] {
             let answered = Answered { answer, receipt: receipt() };

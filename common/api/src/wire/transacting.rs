@@ -3,10 +3,10 @@
 use super::transactions::{pending_from_wire, pending_to_wire};
 use super::{Malformed, types, v1};
 use fulcrum_types::{
-    CommitOutcome, CommitRequest, Committed, CommittedPart, Condition, GroupId, InDoubt, InKeyspace, KeyCondition,
-    KeyWrite, ListInDoubt, NamedKey, OutcomeRequest, OutcomeResponse, Participant, Priority, ReadCheck, Receipt,
-    ResolveRequest, SessionToken, TransactionId, TransactionOutcome, TransactionRead, TransactionValues, Version,
-    WriteOp,
+    CommitOutcome, CommitRequest, Committed, CommittedPart, Condition, Direction, GroupId, InDoubt, InKeyspace,
+    KeyCondition, KeyRange, KeyWrite, ListInDoubt, NamedKey, OutcomeRequest, OutcomeResponse, Participant, Priority,
+    RangeRead, RangeRows, ReadCheck, Receipt, ResolveRequest, SessionToken, TransactionId, TransactionOutcome,
+    TransactionRead, TransactionValues, Version, WriteOp,
 };
 use v1::commit_request as r;
 use v1::commit_response as c;
@@ -45,11 +45,43 @@ impl From<v1::KeyRef> for NamedKey {
     }
 }
 
+impl From<InKeyspace<RangeRead>> for v1::RangeRead {
+    fn from(InKeyspace { keyspace, what }: InKeyspace<RangeRead>) -> Self {
+        let RangeRead { prefix, within: KeyRange { start, end }, direction, limit } = what;
+        Self { keyspace, prefix, start, end, limit, reverse: direction == Direction::Reverse }
+    }
+}
+
+impl From<v1::RangeRead> for InKeyspace<RangeRead> {
+    fn from(wire: v1::RangeRead) -> Self {
+        let v1::RangeRead { keyspace, prefix, start, end, limit, reverse } = wire;
+        let (within, direction) = (KeyRange { start, end }, Direction::reverse_if(reverse));
+        Self { keyspace, what: RangeRead { prefix, within, direction, limit } }
+    }
+}
+
+impl From<RangeRows> for v1::RangeRows {
+    fn from(range: RangeRows) -> Self {
+        let rows = range.rows.into_iter().map(|(key, value)| v1::range_rows::Row { key, value: Some(value.into()) });
+        Self { rows: rows.collect(), check: range.check }
+    }
+}
+
+impl TryFrom<v1::RangeRows> for RangeRows {
+    type Error = Malformed;
+    fn try_from(wire: v1::RangeRows) -> Result<Self, Malformed> {
+        let rows = wire.rows.into_iter().map(|row| Some((row.key, row.value?.into())));
+        let rows = rows.collect::<Option<_>>().ok_or_else(|| Malformed::missing("ranges.rows.value"))?;
+        Ok(Self { rows, check: wire.check })
+    }
+}
+
 impl From<TransactionRead> for v1::TransactionReadRequest {
     fn from(read: TransactionRead) -> Self {
         Self {
             id: Some(read.id.into()),
             keys: read.keys.into_iter().map(Into::into).collect(),
+            ranges: read.ranges.into_iter().map(Into::into).collect(),
             session: session_to_wire(&read.session),
             consistent: read.consistent,
         }
@@ -62,6 +94,7 @@ impl TryFrom<v1::TransactionReadRequest> for TransactionRead {
         Ok(Self {
             id: id(wire.id)?,
             keys: wire.keys.into_iter().map(Into::into).collect(),
+            ranges: wire.ranges.into_iter().map(Into::into).collect(),
             consistent: wire.consistent,
             session: session_from_wire(wire.session),
         })
@@ -72,6 +105,7 @@ impl From<TransactionValues> for v1::TransactionReadResponse {
     fn from(values: TransactionValues) -> Self {
         Self {
             observed: values.observed.into_iter().map(Into::into).collect(),
+            ranges: values.ranges.into_iter().map(Into::into).collect(),
             receipts: receipts_to_wire(values.receipts),
         }
     }
@@ -82,6 +116,7 @@ impl TryFrom<v1::TransactionReadResponse> for TransactionValues {
     fn try_from(wire: v1::TransactionReadResponse) -> Result<Self, Malformed> {
         Ok(Self {
             observed: wire.observed.into_iter().map(Into::into).collect(),
+            ranges: wire.ranges.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             receipts: receipts_from_wire(wire.receipts)?,
         })
     }
@@ -104,11 +139,13 @@ impl From<CommitRequest> for v1::CommitRequest {
             let op = WriteOp::new(what.key, what.mutation);
             r::KeyWrite { keyspace, write: Some(op.into()) }
         };
+        let range = |InKeyspace { keyspace, what }| r::CheckedRange { keyspace, check: what };
         let again = request.priority.0 != request.id;
         Self {
             id: Some(request.id.into()),
             first_attempt: again.then(|| request.priority.0.into()),
             reads: request.reads.into_iter().map(read).collect(),
+            ranges: request.ranges.into_iter().map(range).collect(),
             conditions: request.conditions.into_iter().map(condition).collect(),
             writes: request.writes.into_iter().map(write).collect(),
             session: session_to_wire(&request.session),
@@ -126,6 +163,7 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
             keyspace: read.keyspace,
             what: ReadCheck { key: read.key, version: Version(read.version), exists: read.exists },
         };
+        let range = |r::CheckedRange { keyspace, check }| InKeyspace { keyspace, what: check };
         let condition = |one: r::KeyCondition| InKeyspace {
             keyspace: one.keyspace,
             what: KeyCondition { key: one.key, condition: types::condition(one.condition) },
@@ -149,6 +187,7 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
             id,
             priority: Priority(wire.first_attempt.map_or(id, Into::into)),
             reads: wire.reads.into_iter().map(read).collect(),
+            ranges: wire.ranges.into_iter().map(range).collect(),
             conditions,
             writes,
             session: session_from_wire(wire.session),
@@ -386,6 +425,7 @@ mod tests {
             id: attempt(2),
             priority: Priority(attempt(1)),
             reads: vec![named(ReadCheck { key: key(), version: Version(5), exists: true })],
+            ranges: vec![named(Bytes::from_static(b"check"))],
             conditions: vec![
                 condition(Condition::Absent),
                 condition(Condition::Exists),
@@ -402,6 +442,12 @@ mod tests {
         survives::<_, v1::TransactionReadRequest>(TransactionRead {
             id: attempt(1),
             keys: vec![named(key())],
+            ranges: vec![named(RangeRead {
+                prefix: key(),
+                within: KeyRange::new("a", "b"),
+                direction: Direction::Reverse,
+                limit: 3,
+            })],
             consistent: true,
             session: session(),
         });
@@ -430,7 +476,8 @@ mod tests {
         let value = Versioned { value: key(), version: Version(1), expires_at_ms: 2 };
         let seen = |value| Observed { version: Version(1), value };
         survives::<_, v1::TransactionReadResponse>(TransactionValues {
-            observed: vec![seen(Some(value)), seen(None)],
+            observed: vec![seen(Some(value.clone())), seen(None)],
+            ranges: vec![RangeRows { rows: vec![(key(), value)], check: Bytes::from_static(b"check") }],
             receipts: vec![receipt()],
         });
         let committed = CommitOutcome::Committed { versions: vec![Version(3), Version(4)], rounds: 2 };

@@ -108,13 +108,14 @@ impl Needs for v1::pipeline_op::Op {
 
 impl Needs for v1::TransactionReadRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        self.keys.iter().try_for_each(|key| caller.may(Right::Read, &key.keyspace))
+        self.keys.iter().try_for_each(|key| caller.may(Right::Read, &key.keyspace))?;
+        self.ranges.iter().try_for_each(|range| caller.may(Right::Read, &range.keyspace))
     }
 }
 
 impl Needs for v1::CommitRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        let reads = self.reads.iter().map(|read| &read.keyspace);
+        let reads = self.reads.iter().map(|read| &read.keyspace).chain(self.ranges.iter().map(|range| &range.keyspace));
         let conditions = self.conditions.iter().map(|condition| &condition.keyspace);
         reads.chain(conditions).try_for_each(|keyspace| caller.may(Right::Read, keyspace))?;
         self.writes

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::key::bytes_of;
-use fulcrum_types::{Answer, Operation, Part, Query, Siblings, TransactionOperation};
+use fulcrum_types::{Answer, Operation, Part, Query, Siblings, TransactionAnswer, TransactionOperation};
 
 /// The work of any request. One key of a get counts 1.
 pub(super) const REQUEST: u64 = 16;
@@ -20,7 +20,9 @@ pub(super) fn request_cost(operation: &Operation) -> Option<(u64, bool)> {
     let written = |bytes: usize| WRITE + (bytes / WRITTEN_BYTES) as u64;
     let of_part = |part: &Part| {
         let sizes = part.writes.iter().map(|write| write.key.len() + write.mutation.value().map_or(0, Bytes::len));
-        (part.reads.len() + part.conditions.len()) as u64 + sizes.map(written).sum::<u64>()
+        (part.reads.len() + part.conditions.len()) as u64
+            + SCAN * part.ranges.len() as u64
+            + sizes.map(written).sum::<u64>()
     };
     let (cost, is_write) = match operation {
         Operation::Read(read) => match &read.query {
@@ -35,7 +37,12 @@ pub(super) fn request_cost(operation: &Operation) -> Option<(u64, bool)> {
         Operation::Outcome { .. } => (1, false),
         Operation::Transaction(TransactionOperation::Transact(transact)) => (of_part(&transact.part), true),
         Operation::Transaction(TransactionOperation::Prepare(prepare)) => (of_part(&prepare.part), true),
-        Operation::Transaction(TransactionOperation::Read { keys, .. }) => (keys.len() as u64, false),
+        Operation::Transaction(TransactionOperation::Read { keys, ranges, .. }) => {
+            (keys.len() as u64 + SCAN * ranges.len() as u64, false)
+        }
+        Operation::Transaction(TransactionOperation::Validate { ranges, .. }) if !ranges.is_empty() => {
+            (SCAN * ranges.len() as u64, false)
+        }
         Operation::Transaction(_) | Operation::Cut(_) | Operation::Move(_) => return None,
     };
     Some((REQUEST + cost, is_write))
@@ -54,6 +61,9 @@ pub fn answer_cost(answer: &Answer) -> u64 {
         Answer::Objects(objects) => (0, objects.iter().map(size).sum()),
         Answer::Rows { rows, next } => (page(rows.len(), next), rows.iter().map(|row| row.1.value.len()).sum()),
         Answer::ObjectRows { rows, next } => (page(rows.len(), next), rows.iter().map(|row| size(&row.1)).sum()),
+        Answer::Transaction(TransactionAnswer::Observations(found)) => {
+            (found.ranges.iter().map(|range| page(range.rows.len(), &None)).sum(), answer.read_bytes())
+        }
         _ => (0, 0),
     };
     rows + (bytes / READ_BYTES) as u64

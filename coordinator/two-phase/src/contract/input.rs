@@ -33,7 +33,7 @@ pub enum Input {
         request: RequestId,
         /// The transaction that reads.
         id: TransactionId,
-        /// The keys by group. Not empty.
+        /// The keys and ranges by group. Not empty.
         parts: Vec<PlannedRead>,
         /// Whether all values must come from one consistent snapshot. A consistent read takes two rounds: the first
         /// reads the values, and the second checks that they are unchanged. The core repeats both rounds until the

@@ -1,7 +1,7 @@
 //! A client's request, split by group. The caller builds the plan from the request and the cluster map.
 
 use bytes::Bytes;
-use fulcrum_types::{Fingerprint, LogPosition, Part, Participant, Priority, Slot, TransactionId};
+use fulcrum_types::{Fingerprint, LogPosition, Part, Participant, Priority, RangeQuery, Slot, TransactionId};
 
 /// A transaction to commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +44,8 @@ pub struct PlannedRead {
     pub seen: Option<LogPosition>,
     /// The keys.
     pub keys: Vec<Bytes>,
+    /// The ranges.
+    pub ranges: Vec<RangeQuery>,
 }
 
 /// How a plan is executed.

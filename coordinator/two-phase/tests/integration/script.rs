@@ -379,6 +379,11 @@ fn reads(words: &[&str]) -> Result<Vec<PlannedRead>, String> {
         let keys = parts.entry(number('g', Some(&group))?).or_default();
         keys.push(Bytes::copy_from_slice(key.as_bytes()));
     }
-    let planned = parts.into_iter().map(|(group, keys)| PlannedRead { participant: place(group), seen: None, keys });
+    let planned = parts.into_iter().map(|(group, keys)| PlannedRead {
+        participant: place(group),
+        seen: None,
+        keys,
+        ranges: Vec::new(),
+    });
     Ok(planned.collect())
 }

@@ -314,6 +314,7 @@ impl Simulation {
             participant: place(group),
             seen: None,
             keys: vec![key(counter)],
+            ranges: Vec::new(),
         });
         let parts = parts.collect();
         self.send(Asked::Values { counter, consistent }, |this, request| Input::Read {

@@ -3,7 +3,7 @@
 use super::StateMachine;
 use super::value::Summary;
 use crate::storage::{
-    BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
+    BYTES_PER_WORK, Reader, RecordIter, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, ReplicatedTime, ScanQuery, SlotSet, Versioned};
@@ -51,9 +51,7 @@ impl StateMachine {
     /// records.
     pub fn scan(&self, store: &Store, scan: &ScanQuery, slots: Option<&SlotSet>) -> Result<Rows, StorageError> {
         let (direction, at) = (scan.direction, self.time());
-        // Replicated time never goes back, so an expired value stays hidden.
-        let is_hidden = |stored: &Bytes| Summary::decode(stored.clone()).is_ok_and(|found| found.current(at).is_none());
-        let walk = |range: &KeyRange| store.visible(self.value_range(range), direction, is_hidden);
+        let walk = |range: &KeyRange| self.visible_values(store, range, direction);
         let (mut found, mut bytes, mut skipped, mut foreign) = (Rows::default(), 0, 0, 0);
         let mut records = walk(&scan.range);
         while let Some(record) = records.next().transpose()? {
@@ -95,6 +93,22 @@ impl StateMachine {
             }
         }
         Ok(found)
+    }
+
+    /// Walks over the values of a range. Tombstones and expired values count as deleted records.
+    pub(super) fn visible_values<'a>(
+        &self,
+        store: &'a Store,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> RecordIter<'a> {
+        // Replicated time never goes back, so an expired value stays hidden.
+        let at = self.time();
+        let hidden_version = move |stored: &Bytes| {
+            let found = Summary::decode(stored.clone()).ok()?;
+            found.version.filter(|_| found.current(at).is_none())
+        };
+        store.visible(self.value_range(range), direction, hidden_version)
     }
 
     /// Returns the state keys of the values in a range.

@@ -8,7 +8,7 @@
 //! **Protocol.** Each transaction has one [`record`] per group, and transaction commands change that record.
 //! `docs/reference/transactions.md` lists all commands and states. A prepare takes all locks of its part or none
 //! ([`locks`]), and stores its writes as [`intents`]. When the commit is known, the intents become values. They get the
-//! version of the prepare.
+//! version of the prepare. A transaction can also read and lock [`ranges`].
 //!
 //! A command that needs a locked key is *blocked*. A prepare is rejected instead if an older transaction holds the
 //! lock. The state machine records nothing for a blocked command. One age check decides both when a transaction's
@@ -28,6 +28,7 @@ mod locks;
 mod markers;
 pub(super) mod pinned;
 mod prepare;
+mod ranges;
 mod record;
 mod resolve;
 mod sweep;
@@ -35,6 +36,7 @@ mod table;
 
 pub use intents::Intent;
 pub use prepare::LockKeys;
+pub use ranges::TransactionReadError;
 pub use record::{Committed, Prepared};
 pub use table::TransactionEvent;
 
@@ -207,7 +209,7 @@ impl StateMachine {
         self.transactions.unresolved.get(&id)
     }
 
-    /// Number of locked keys.
+    /// Number of locked keys and ranges.
     #[must_use]
     pub fn locked_keys(&self) -> usize {
         self.transactions.locks.len()

@@ -168,7 +168,7 @@ impl LeaderlessService {
         selection: &mut Selection,
     ) -> Result<Option<Bytes>, ReplicaFault> {
         for record in self.records.range(&node.io.store, table, start, &[], Direction::Forward) {
-            let Record { key, value: record, overhead } = record?;
+            let Record { key, value: record, overhead, .. } = record?;
             if budget.is_used_up() {
                 return Ok(Some(key));
             }

@@ -149,7 +149,7 @@ impl Transactions for FakeServer {
             let observed = observed.collect();
             transactions.reads.push(read);
             let receipts = vec![self.receipt(transactions.version).try_into().unwrap()];
-            TransactionValues { observed, receipts }
+            TransactionValues { observed, ranges: Vec::new(), receipts }
         });
         conclude(self.next_reaction(), Response::new(values.into())).await
     }

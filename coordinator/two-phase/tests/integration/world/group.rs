@@ -396,5 +396,5 @@ fn collide(held: &Part, wanted: &Part) -> bool {
 
 /// Builds the answer to a read. `met_intents` is true if the group looked up intents on these keys.
 pub fn values(observed: Vec<Observed>, met_intents: bool) -> TransactionAnswer {
-    TransactionAnswer::Observations(Observations { observed, met_intents })
+    TransactionAnswer::Observations(Observations { observed, ranges: Vec::new(), met_intents })
 }

@@ -130,7 +130,7 @@ impl StateMachine {
         };
         let (_, end) = state_range(self.group, self.generation, StateKind::Value);
         for record in store.records(Space::State, &self.value_key(start), &end) {
-            let Record { key, value, overhead } = record?;
+            let Record { key, value, overhead, .. } = record?;
             let key = key.slice(STATE_PREFIX..);
             if page.is_full() {
                 return Ok(ControlFlow::Break(key));

@@ -159,6 +159,18 @@ impl StateMachine {
         locked.filter_map(|key| intent(key).transpose()).take(limit).collect()
     }
 
+    /// Whether a key has an intent.
+    #[must_use]
+    pub fn has_intent(&self, key: &[u8]) -> bool {
+        self.transactions.locks.writer(key).is_some()
+    }
+
+    /// Returns the transactions that have an intent in a range. It reads no values.
+    pub fn writers_in<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = (TransactionId, &'a Prepared)> + use<'a> {
+        let writers = self.transactions.locks.writers_in(range).into_iter();
+        writers.filter_map(move |id| Some((id, &**self.transactions.prepared.get(&id)?)))
+    }
+
     fn seen(&self, intent: Bytes) -> Result<Intent, StorageError> {
         let (id, record) = decode(intent)?;
         let prepared = self.transactions.prepared.get(&id);

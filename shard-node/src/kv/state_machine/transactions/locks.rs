@@ -1,9 +1,11 @@
-//! Table of locked keys. It exists only in memory and is rebuilt from the prepared transactions when a state is opened.
+//! Table of locked keys and ranges. It exists only in memory and is rebuilt from the prepared transactions when a state
+//! is opened.
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_types::{KeyRange, TransactionId};
-use std::collections::{BTreeSet, HashMap, btree_set};
+use fulcrum_cluster::key::{Partitioning, slot_of};
+use fulcrum_types::{KeyRange, Slot, TransactionId};
+use std::collections::{BTreeMap, BTreeSet, HashMap, btree_set};
 use std::ops::Bound;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,25 +29,38 @@ pub(in crate::kv::state_machine) struct Locks {
     by_key: HashMap<Bytes, Lock, RandomState>,
     /// The keys with an exclusive lock. Scans find intents here, because the store also holds the deleted ones.
     exclusive: BTreeSet<Bytes>,
+    /// The ranges with a shared lock, by their slot. Such a lock also blocks writes of new keys.
+    ranges: BTreeMap<Slot, Vec<(TransactionId, KeyRange)>>,
+    partitioning: Partitioning,
 }
 
 impl Locks {
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_key.is_empty()
+    pub(super) fn new(partitioning: Partitioning) -> Self {
+        Self { partitioning, ..Self::default() }
     }
 
-    /// Number of locked keys.
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_key.is_empty() && self.ranges.is_empty()
+    }
+
+    /// Number of locked keys and ranges.
     pub(super) fn len(&self) -> usize {
-        self.by_key.len()
+        self.by_key.len() + self.ranges.values().map(Vec::len).sum::<usize>()
     }
 
     /// Returns the transactions that hold conflicting locks, oldest first.
     pub(super) fn in_the_way(&self, key: &[u8], mode: Mode) -> Vec<TransactionId> {
-        match (self.by_key.get(key), mode) {
+        let mut holders = match (self.by_key.get(key), mode) {
             (None, _) | (Some(Lock::Shared(_)), Mode::Shared) => Vec::new(),
             (Some(Lock::Exclusive(holder)), _) => vec![*holder],
             (Some(Lock::Shared(holders)), Mode::Exclusive) => holders.iter().copied().collect(),
+        };
+        if mode == Mode::Exclusive && !self.ranges.is_empty() {
+            let ranges = self.ranges.get(&slot_of(key, self.partitioning)).into_iter().flatten();
+            holders.extend(ranges.filter(|(_, range)| range.contains(key)).map(|(holder, _)| *holder));
+            holders.sort_unstable();
         }
+        holders
     }
 
     /// Returns the transaction that holds the exclusive lock on the key.
@@ -61,6 +76,26 @@ impl Locks {
         let KeyRange { start, end } = range;
         let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) };
         self.exclusive.range::<Bytes, _>((Bound::Included(start), end))
+    }
+
+    /// Returns the transactions that hold an exclusive lock on a key of the range.
+    pub(super) fn writers_in(&self, range: &KeyRange) -> BTreeSet<TransactionId> {
+        self.exclusive_in(range).filter_map(|key| self.writer(key)).collect()
+    }
+
+    /// Takes a shared lock on a range within one slot. The caller has checked that no key in it has an exclusive lock
+    /// of another transaction.
+    pub(super) fn take_range(&mut self, range: &KeyRange, id: TransactionId) {
+        self.ranges.entry(slot_of(&range.start, self.partitioning)).or_default().push((id, range.clone()));
+    }
+
+    pub(super) fn release_range(&mut self, range: &KeyRange, id: TransactionId) {
+        let slot = slot_of(&range.start, self.partitioning);
+        let Some(held) = self.ranges.get_mut(&slot) else { return };
+        held.retain(|(holder, locked)| (*holder, locked) != (id, range));
+        if held.is_empty() {
+            self.ranges.remove(&slot);
+        }
     }
 
     /// Takes a lock. The caller has checked that no other lock conflicts with it.

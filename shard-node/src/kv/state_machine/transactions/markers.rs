@@ -80,7 +80,9 @@ impl StateMachine {
     /// Whether a transaction holds a lock in one of these slots.
     pub(in crate::kv::state_machine) fn has_locks_in(&self, slots: &SlotSet) -> bool {
         let prepared = self.transactions.prepared.values();
-        let mut keys = prepared.flat_map(|prepared| prepared.exclusive.iter().chain(&prepared.shared));
+        let mut keys = prepared.flat_map(|prepared| {
+            prepared.exclusive.iter().chain(&prepared.shared).chain(prepared.ranges.iter().map(|range| &range.start))
+        });
         keys.any(|key| slots.contains(self.slot_of(key)))
     }
 

@@ -14,8 +14,8 @@ use crate::storage::{StorageError, Store};
 use bytes::Bytes;
 use fulcrum_types::command::writes_of;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, Part, Participant, PrepareRequest, Priority, Transact, TransactionId, Vote,
-    WriteOp,
+    AbortCause, CommittedPart, Decision, KeyRange, Part, Participant, PrepareRequest, Priority, Transact,
+    TransactionId, Vote, WriteOp,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,13 +27,15 @@ enum Judged {
     Dies(TransactionId),
 }
 
-/// The keys that a request locks.
+/// The keys and ranges that a request locks.
 #[derive(Clone, Debug, Default)]
 pub struct LockKeys {
     /// Keys that the request writes.
     pub exclusive: Vec<Bytes>,
     /// Keys that the request only reads or tests in a condition.
     pub shared: Vec<Bytes>,
+    /// Ranges that the request reads.
+    pub ranges: Vec<KeyRange>,
 }
 
 impl LockKeys {
@@ -44,11 +46,16 @@ impl LockKeys {
         let read = part.reads.iter().map(|read| &read.key);
         let tested = part.conditions.iter().map(|condition| &condition.key);
         let shared: BTreeSet<&Bytes> = read.chain(tested).filter(|key| !exclusive.contains(key)).collect();
-        Self { exclusive: exclusive.into_iter().cloned().collect(), shared: shared.into_iter().cloned().collect() }
+        Self {
+            exclusive: exclusive.into_iter().cloned().collect(),
+            shared: shared.into_iter().cloned().collect(),
+            ranges: part.ranges.iter().map(|check| check.range.clone()).collect(),
+        }
     }
 
+    /// Returns all keys, and for each range a key in its slot.
     fn iter(&self) -> impl Iterator<Item = &Bytes> {
-        self.exclusive.iter().chain(&self.shared)
+        self.exclusive.iter().chain(&self.shared).chain(self.ranges.iter().map(|range| &range.start))
     }
 
     fn with_modes(&self) -> impl Iterator<Item = (&Bytes, Mode)> {
@@ -222,6 +229,7 @@ impl StateMachine {
             bytes: bytes_of(&request.part),
             exclusive: keys.exclusive,
             shared: keys.shared,
+            ranges: keys.ranges,
         };
         self.put_transaction(store, request.id, TransactionRecord::Prepared(prepared.clone()).encode());
         self.index_open(store, request.id, true);
@@ -233,32 +241,34 @@ impl StateMachine {
     /// Checks `keys` for lock conflicts. Without a `rank`, the request waits for any holder. With a `rank`, wait-die
     /// applies: the request waits for younger holders and is rejected if a holder is older.
     fn judge(&self, keys: &LockKeys, rank: Option<(Priority, TransactionId)>) -> Judged {
-        let locks = &self.transactions.locks;
-        if locks.is_empty() {
+        if self.transactions.locks.is_empty() {
             return Judged::Free;
         }
         let mut judged = Judged::Free;
-        for (key, mode) in keys.with_modes() {
-            for holder in locks.in_the_way(key, mode) {
-                let held_by = self.transactions.prepared.get(&holder);
-                let older = held_by.is_some_and(|held| rank.is_some_and(|rank| (held.priority, holder) < rank));
-                if older {
-                    return Judged::Dies(holder);
-                }
-                if matches!(judged, Judged::Free) {
-                    judged = Judged::Blocked(holder);
-                }
+        for holder in self.holders(keys) {
+            let held_by = self.transactions.prepared.get(&holder);
+            let older = held_by.is_some_and(|held| rank.is_some_and(|rank| (held.priority, holder) < rank));
+            if older {
+                return Judged::Dies(holder);
+            }
+            if matches!(judged, Judged::Free) {
+                judged = Judged::Blocked(holder);
             }
         }
         judged
     }
 
+    /// Returns the transactions that hold a conflicting lock, possibly more than once.
+    fn holders(&self, keys: &LockKeys) -> impl Iterator<Item = TransactionId> {
+        let locks = &self.transactions.locks;
+        let of_keys = keys.with_modes().flat_map(move |(key, mode)| locks.in_the_way(key, mode));
+        of_keys.chain(keys.ranges.iter().flat_map(move |range| locks.writers_in(range)))
+    }
+
     /// Returns the oldest transaction that holds a conflicting lock on one of these keys.
     pub fn oldest_holder(&self, keys: &LockKeys) -> Option<(Priority, TransactionId)> {
-        let holders = keys.with_modes();
-        let holders = holders.flat_map(|(key, mode)| self.transactions.locks.in_the_way(key, mode));
         let rank = |id| self.transactions.prepared.get(&id).map(|held| (held.priority, id));
-        holders.filter_map(rank).min()
+        self.holders(keys).filter_map(rank).min()
     }
 
     /// Returns a transaction that holds a lock on one of the written keys. A shared lock does not block a renewal,
@@ -284,6 +294,10 @@ impl StateMachine {
             if !self.is_unchanged(store, check, moment.time)? {
                 return Ok(Some(AbortCause::ReadInvalidated { group, read }));
             }
+        }
+        if let Some(range) = self.changed_range(&part.ranges) {
+            let read = u32::try_from(part.reads.len() + range).unwrap_or(u32::MAX);
+            return Ok(Some(AbortCause::ReadInvalidated { group, read }));
         }
         for (condition, test) in (0..).zip(&part.conditions) {
             let found = self.read_summary(store, &test.key)?;
@@ -339,7 +353,7 @@ fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareReques
 fn is_same_part(prepared: &Prepared, request: &PrepareRequest) -> bool {
     let keys = LockKeys::of(&request.part);
     (prepared.home, &prepared.participants) == (request.home, &request.participants)
-        && (&prepared.exclusive, &prepared.shared) == (&keys.exclusive, &keys.shared)
+        && (&prepared.exclusive, &prepared.shared, &prepared.ranges) == (&keys.exclusive, &keys.shared, &keys.ranges)
 }
 
 fn bytes_of(part: &Part) -> u64 {

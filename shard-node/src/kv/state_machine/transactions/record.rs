@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use fulcrum_types::codec;
-use fulcrum_types::{AbortCause, CommittedPart, Decision, Fingerprint, Participant, Priority, Version};
+use fulcrum_types::{AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, Priority, Version};
 use serde::{Deserialize, Serialize};
 
 /// State of a transaction in this group. `Committed` and `Aborted` occur only in the home group.
@@ -41,13 +41,15 @@ pub struct Prepared {
     pub(in crate::kv::state_machine) exclusive: Vec<Bytes>,
     /// Keys that were only read or tested, in order.
     pub(in crate::kv::state_machine) shared: Vec<Bytes>,
+    /// Ranges that were read.
+    pub(in crate::kv::state_machine) ranges: Vec<KeyRange>,
 }
 
 impl Prepared {
-    /// Number of locked keys.
+    /// Number of locked keys and ranges.
     #[must_use]
     pub fn keys(&self) -> usize {
-        self.exclusive.len() + self.shared.len()
+        self.exclusive.len() + self.shared.len() + self.ranges.len()
     }
 }
 

@@ -2,11 +2,13 @@
 
 use super::keys::id_from_key;
 use super::locks::{Locks, Mode};
+use super::ranges::EntryRanges;
 use super::record::{Committed, Prepared, TransactionRecord};
 use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::first_due;
 use crate::kv::state_machine::place::Place;
 use crate::storage::{Reader, Space, StateKind, StorageError, state_range};
+use fulcrum_cluster::key::Partitioning;
 use fulcrum_types::{AbortCause, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,11 +47,17 @@ pub(in crate::kv::state_machine) struct Table {
     /// No transaction record is due for removal before this replicated time.
     pub(super) next_due_ms: u64,
     pub(super) events: Vec<TransactionEvent>,
+    pub(super) entry_ranges: EntryRanges,
 }
 
 impl Table {
-    pub(in crate::kv::state_machine) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
-        let mut table = Table { next_due_ms: first_due(reader, place, StateKind::TransactionDue)?, ..Table::default() };
+    pub(in crate::kv::state_machine) fn load(
+        reader: &impl Reader,
+        place: Place,
+        partitioning: Partitioning,
+    ) -> Result<Self, StorageError> {
+        let next_due_ms = first_due(reader, place, StateKind::TransactionDue)?;
+        let mut table = Table { next_due_ms, locks: Locks::new(partitioning), ..Table::default() };
         let (start, end) = state_range(place.group, place.generation, StateKind::OpenTransaction);
         for record in reader.range(Space::State, &start, &end) {
             let id = id_from_key(&record?.0[start.len()..]).map_err(|e| damaged("open transaction", e))?;
@@ -72,6 +80,9 @@ impl Table {
         for key in &prepared.shared {
             self.locks.take(key, Mode::Shared, id);
         }
+        for range in &prepared.ranges {
+            self.locks.take_range(range, id);
+        }
         self.prepared.insert(id, prepared);
     }
 
@@ -82,6 +93,9 @@ impl Table {
         };
         for key in prepared.exclusive.iter().chain(&prepared.shared) {
             self.locks.release(key, id);
+        }
+        for range in &prepared.ranges {
+            self.locks.release_range(range, id);
         }
     }
 }

@@ -52,6 +52,7 @@ fn write_of(key: &'static str, value: &'static str) -> KeyWrite {
 fn part(reads: &[&'static str], writes: &[(&'static str, &'static str)]) -> Part {
     Part {
         reads: reads.iter().map(|key| ReadCheck { key: (*key).into(), version: Version(0), exists: false }).collect(),
+        ranges: Vec::new(),
         conditions: Vec::new(),
         writes: writes.iter().map(|(key, value)| write_of(key, value)).collect(),
     }
@@ -254,14 +255,24 @@ fn invalid_transaction_requests_are_rejected_and_take_no_locks() {
         with_votes(prepare(id, part(&[], &[("a", "1")])), vec![yes(here(), 1)]),
         Operation::Transaction(TransactionOperation::Resolve(vec![])),
         Operation::Transaction(TransactionOperation::Forget(vec![id, id])),
-        Operation::Transaction(TransactionOperation::Read { begun_at_ms: id.begun_at_ms, seen: None, keys: vec![] }),
+        Operation::Transaction(TransactionOperation::Read {
+            begun_at_ms: id.begun_at_ms,
+            seen: None,
+            keys: vec![],
+            ranges: vec![],
+        }),
     ];
     for operation in invalid {
         assert_eq!(codes(&mut world, operation), "INVALID");
     }
     let old = TransactionId { begun_at_ms: 1, ..id };
     let read = |begun_at_ms| {
-        Operation::Transaction(TransactionOperation::Read { begun_at_ms, seen: None, keys: vec!["a".into()] })
+        Operation::Transaction(TransactionOperation::Read {
+            begun_at_ms,
+            seen: None,
+            keys: vec!["a".into()],
+            ranges: vec![],
+        })
     };
     assert_eq!(codes(&mut world, transact(old, part(&[], &[("a", "1")]))), "OUTCOME_EXPIRED");
     assert_eq!(codes(&mut world, read(1)), "OUTCOME_EXPIRED");

@@ -116,6 +116,7 @@ pub fn reads_of(items: &[Item], session: &SessionToken) -> (Vec<PlannedRead>, Ve
         participant: *participant,
         seen: session.groups.get(&participant.group).copied(),
         keys: places.iter().map(|place| items[*place].key.key.clone()).collect(),
+        ranges: Vec::new(),
     };
     (groups.iter().map(read).collect(), groups.values().cloned().collect())
 }

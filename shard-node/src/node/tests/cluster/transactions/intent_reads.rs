@@ -254,7 +254,7 @@ fn a_transaction_can_read_a_group_that_was_idle_for_90_seconds() {
     world.pass(90_000);
     let read = |begun_at_ms| {
         let (seen, keys) = (None, vec!["a".into()]);
-        Operation::Transaction(TransactionOperation::Read { begun_at_ms, seen, keys })
+        Operation::Transaction(TransactionOperation::Read { begun_at_ms, seen, keys, ranges: vec![] })
     };
     let now = world.id(1).begun_at_ms;
     assert!(world.ask(primary, read(now)).is_ok(), "the replicated time of an idle group may lag behind");
@@ -274,6 +274,7 @@ fn validation_reports_intents_before_outdated_reads() {
         begun_at_ms,
         seen: None,
         keys: vec!["a".into(), "none".into()],
+        ranges: vec![],
     });
     let read = world.begin(primary, observe.clone());
     let (node, call) = looked_up(&mut world, id);
@@ -286,7 +287,7 @@ fn validation_reports_intents_before_outdated_reads() {
     let reads = vec![check("a", &seen.observed[0]), check("none", &seen.observed[1])];
     let validated = |world: &mut World, reads: &[ReadCheck]| {
         let reads = reads.to_vec();
-        let validate = TransactionOperation::Validate { begun_at_ms, reads };
+        let validate = TransactionOperation::Validate { begun_at_ms, reads, ranges: vec![] };
         match answer_of(world.ask(primary, Operation::Transaction(validate))) {
             TransactionAnswer::Validation(validation) => validation,
             other => panic!("{other:?}"),

@@ -1,0 +1,269 @@
+//! Range reads in transactions, and their checks.
+//!
+//! **Guarantees.** A prepare or a one-group transaction passes only if each of its ranges has the same keys and
+//! versions as at the read. That is enough, because all its reads are valid together at the commit. A validation takes
+//! no locks, so it must also prove that no key was inserted and removed in between. Such a key leaves a tombstone or an
+//! expired value above [`RangeCheck::since`], which outlives the transaction.
+//!
+//! **Work.** A walk jumps over the runs of removed keys that the store knows. Replicas know different runs, so the work
+//! of a walk and [`Tally::removed`] must never affect replicated state. A replica spreads a long walk over several
+//! steps.
+
+use crate::kv::state_machine::value::Summary;
+use crate::kv::state_machine::{Command, StateMachine};
+use crate::storage::{GAP_WORK, STATE_PREFIX, StorageError, Store};
+use bytes::Bytes;
+use fulcrum_cluster::key::LimitError;
+use fulcrum_cluster::limits::{MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES};
+use fulcrum_types::{
+    Direction, Entry, KeyRange, LogPosition, ObservedRange, RangeCheck, RangeQuery, ReplicatedTime, RequestError,
+    Version,
+};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+/// Maximum work that a read spends on the removed keys of one range, and that one step spends on the ranges of a log
+/// entry. A small record counts 1.
+const WORK_MAX: usize = 8_192;
+/// Maximum work that one removed key counts in a read. One record must not exhaust the limit of every attempt.
+const REMOVED_WORK_MAX: usize = 64;
+
+/// Why a read or a validation of a transaction has no result.
+#[derive(Debug, PartialEq, Eq)]
+pub enum TransactionReadError {
+    /// Storage failed.
+    Storage(StorageError),
+    /// The walk over a range has reached its limit of work. The next attempt gets further.
+    Unfinished,
+    /// The request fails with this error.
+    Rejected(RequestError),
+}
+
+impl From<StorageError> for TransactionReadError {
+    fn from(error: StorageError) -> Self {
+        TransactionReadError::Storage(error)
+    }
+}
+
+impl From<LimitError> for TransactionReadError {
+    fn from(error: LimitError) -> Self {
+        TransactionReadError::Rejected(error.into())
+    }
+}
+
+/// A record that a walk has found.
+struct RangeRecord {
+    key: Bytes,
+    /// The stored record. `None` if the key is deleted or its value has expired.
+    stored: Option<Bytes>,
+    /// For a run of removed keys, this is their highest version.
+    version: Version,
+    work: usize,
+}
+
+/// The sum of the records of a walk.
+#[derive(Default)]
+struct Tally {
+    rows: usize,
+    digest: u128,
+    /// No removed key of the range has a higher version. It can come from a key just outside the range.
+    removed: Version,
+}
+
+impl Tally {
+    fn add(&mut self, record: &RangeRecord) {
+        if record.stored.is_none() {
+            self.removed = self.removed.max(record.version);
+            return;
+        }
+        self.rows += 1;
+        self.digest = self.digest.wrapping_add(xxh3_128_with_seed(&record.key, record.version.0));
+    }
+
+    /// Whether the range has more rows than any read returns, so that the walk can end.
+    fn is_overfull(&self) -> bool {
+        self.rows > MAX_RANGE_ROWS
+    }
+
+    fn has_same_rows(&self, check: &RangeCheck) -> bool {
+        !self.is_overfull() && self.digest == check.digest
+    }
+}
+
+/// Limits the work that a read spends on removed keys.
+#[derive(Default)]
+struct SkipBudget {
+    spent: usize,
+    /// The work since the last row.
+    run: usize,
+    /// Whether the store has learned of a run of removed keys, which the next attempt jumps over.
+    has_progressed: bool,
+}
+
+impl SkipBudget {
+    fn spend(&mut self, record: &RangeRecord) -> Result<(), TransactionReadError> {
+        if record.stored.is_some() {
+            self.run = 0;
+            return Ok(());
+        }
+        let work = record.work.min(REMOVED_WORK_MAX);
+        (self.spent, self.run) = (self.spent + work, self.run + work);
+        self.has_progressed |= self.run >= GAP_WORK;
+        if self.spent <= WORK_MAX {
+            return Ok(());
+        }
+        if self.has_progressed {
+            return Err(TransactionReadError::Unfinished);
+        }
+        let reason = format!(
+            "too many deleted keys lie between the rows of a range (the limit is {WORK_MAX} small ones); nothing was \
+             applied; narrow the range, set a lower limit, or wait until `tombstone_retention` has passed"
+        );
+        Err(TransactionReadError::Rejected(RequestError::Invalid { reason }))
+    }
+}
+
+/// The walks over the ranges of the next log entry.
+#[derive(Default)]
+pub(super) struct EntryRanges {
+    entry: LogPosition,
+    /// For each range: what the walk has found, and the part of the range that it has not covered.
+    walks: Vec<(Tally, KeyRange)>,
+    finished: usize,
+}
+
+impl StateMachine {
+    /// Walks over a range. Values count as removed if they have expired at `at`, which must not precede the applied
+    /// time.
+    fn range_records<'a>(
+        &self,
+        store: &'a Store,
+        range: &KeyRange,
+        direction: Direction,
+        at: ReplicatedTime,
+    ) -> impl Iterator<Item = Result<RangeRecord, StorageError>> + use<'a> {
+        self.visible_values(store, range, direction).map(move |record| {
+            let record = record?;
+            let (key, work) = (record.key.slice(STATE_PREFIX..), record.work());
+            let Some(stored) = record.value else {
+                return Ok(RangeRecord { key, stored: None, version: record.hidden, work });
+            };
+            let summary = Summary::decode(stored.clone())?;
+            let version = summary.version.unwrap_or_default();
+            Ok(RangeRecord { key, stored: summary.current(at).and(Some(stored)), version, work })
+        })
+    }
+
+    /// Reads a range as of the applied position, without its intents. Adds the size of the rows to `bytes`, which is
+    /// the size of the whole response.
+    pub fn observe_range(
+        &self,
+        store: &Store,
+        query: &RangeQuery,
+        bytes: &mut usize,
+    ) -> Result<ObservedRange, TransactionReadError> {
+        let RangeQuery { range, direction, limit } = query;
+        let (mut tally, mut budget, mut rows, mut next) = (Tally::default(), SkipBudget::default(), Vec::new(), None);
+        for record in self.range_records(store, range, *direction, self.time()) {
+            let record = record?;
+            budget.spend(&record)?;
+            tally.add(&record);
+            let RangeRecord { key, stored: Some(stored), .. } = record else { continue };
+            if tally.is_overfull() {
+                return Err(LimitError::TooManyRows.into());
+            }
+            let row = self.place().record(store, &key, stored)?.visible(self.time());
+            *bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
+            if *bytes > MAX_TRANSACTION_BYTES {
+                return Err(LimitError::ReadTooLarge.into());
+            }
+            rows.extend(row.map(|row| (key.clone(), row)));
+            if tally.rows == *limit as usize {
+                next = Some(direction.after(&key));
+                break;
+            }
+        }
+        let range = range.covered(*direction, next.as_ref());
+        let applied = self.version_bases().version_at(self.applied.position.index);
+        let below_intents = self.writers_in(&range).map(|(_, prepared)| Version(prepared.version.0.saturating_sub(1)));
+        let since = below_intents.fold(applied, Version::min);
+        Ok(ObservedRange { rows, check: RangeCheck { range, since, digest: tally.digest } })
+    }
+
+    /// Whether a range has had the same rows at all times since it was read. The caller must check for intents first.
+    ///
+    /// The result can be false for an unchanged range, if a key just outside of it was removed. It can also be false if
+    /// the read found an intent that was aborted later.
+    pub fn is_range_untouched(&self, store: &Store, check: &RangeCheck) -> Result<bool, TransactionReadError> {
+        let (mut tally, mut budget) = (Tally::default(), SkipBudget::default());
+        for record in self.range_records(store, &check.range, Direction::Forward, self.time()) {
+            let record = record?;
+            budget.spend(&record)?;
+            tally.add(&record);
+            if tally.is_overfull() {
+                break;
+            }
+        }
+        Ok(tally.has_same_rows(check) && tally.removed <= check.since)
+    }
+
+    /// Continues the walks over the ranges that the next entry checks. Returns whether they are complete. The state
+    /// does not change between two calls, because the entry is applied only afterwards.
+    pub(in crate::kv::state_machine) fn walk_ranges(
+        &mut self,
+        store: &Store,
+        entry: &Entry,
+        command: &Command,
+    ) -> Result<bool, StorageError> {
+        let checks = match command {
+            Command::Transact { request, .. } => &request.part.ranges,
+            Command::Prepare { request, .. } => &request.part.ranges,
+            _ => return Ok(true),
+        };
+        let mut ranges = std::mem::take(&mut self.transactions.entry_ranges);
+        if ranges.entry != entry.position {
+            let walks = checks.iter().map(|check| (Tally::default(), check.range.clone())).collect();
+            ranges = EntryRanges { entry: entry.position, walks, finished: 0 };
+        }
+        let mut work = 0;
+        while work < WORK_MAX
+            && let Some((tally, rest)) = ranges.walks.get_mut(ranges.finished)
+        {
+            match self.continue_walk(store, rest, entry.time, tally, &mut work)? {
+                Some(next) => rest.start = next,
+                None => ranges.finished += 1,
+            }
+        }
+        let is_complete = ranges.finished == ranges.walks.len();
+        self.transactions.entry_ranges = ranges;
+        Ok(is_complete)
+    }
+
+    /// Adds records to `tally` until `work` reaches its limit. Returns the key at which the walk continues, if any.
+    fn continue_walk(
+        &self,
+        store: &Store,
+        range: &KeyRange,
+        at: ReplicatedTime,
+        tally: &mut Tally,
+        work: &mut usize,
+    ) -> Result<Option<Bytes>, StorageError> {
+        for record in self.range_records(store, range, Direction::Forward, at) {
+            let record = record?;
+            tally.add(&record);
+            *work += record.work;
+            if tally.is_overfull() {
+                break;
+            }
+            if *work >= WORK_MAX {
+                return Ok(Some(Direction::Forward.after(&record.key)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the position of the first range of the current entry whose rows have changed since the read.
+    pub(super) fn changed_range(&self, checks: &[RangeCheck]) -> Option<usize> {
+        let walks = &self.transactions.entry_ranges.walks;
+        walks.iter().zip(checks).position(|((tally, _), check)| !tally.has_same_rows(check))
+    }
+}
