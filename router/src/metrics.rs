@@ -29,6 +29,7 @@ fulcrum_server::declare_metrics! {
             "Staleness bound of reads, as proved by their receipts. A coalesced request counts once.",
         downgrades_total: IntCounterVec[keyspace, mode, level] =
             "Reads served at a weaker consistency level than requested. Only reads that allow it are downgraded.",
+        range_deleted_keys_total: IntCounterVec[keyspace] = "Keys that range deletes have deleted.",
         watches: IntGaugeVec[keyspace] = "Open watches.",
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
         watches_ended_total: IntCounterVec[keyspace, cause] =
@@ -131,6 +132,11 @@ impl Metrics {
     /// Counts a withheld response.
     pub(crate) fn receipt_violated(&self, reason: ViolationReason) {
         self.receipts_violated_total.with_label_values(&[reason.name()]).inc();
+    }
+
+    /// Counts keys that a range delete has deleted.
+    pub(crate) fn range_deleted(&self, keyspace: &str, keys: u64) {
+        self.range_deleted_keys_total.with_label_values(&[keyspace]).inc_by(keys);
     }
 
     /// Counts a new watch and returns the incremented gauge. The caller must decrement that gauge when the watch ends.

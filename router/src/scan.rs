@@ -1,7 +1,10 @@
-//! Scans all groups of a keyspace and returns their rows in key order, page by page.
+//! Scans a range of keys in either direction, page by page.
 //!
-//! Keys are distributed over the groups by hash, so a scan reads all groups side by side. [`merge`] plans the reads and
-//! buffers their rows. The resume token is a key. It needs no state in the router, so any router can continue the scan.
+//! Keys are distributed over the groups by hash, so a scan reads all groups side by side. A range within one partition
+//! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. The resume token is a key. It
+//! needs no state in the router, so any router can continue the scan.
+//!
+//! A count reads keys without their values. It still merges them, so that its resume token is one key too.
 //!
 //! Each read names the slots that its group owns in one version of the cluster map. If one of them has moved, the read
 //! fails, and the scan continues with the new map.
@@ -15,11 +18,14 @@ use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::ReadConsistency;
-use fulcrum_types::{Answer, Answered, GroupId, KeyRange, MapVersion, Query, RequestError, ScanQuery};
+use fulcrum_types::{
+    Answer, Answered, Direction, GroupId, KeyRange, MapVersion, Query, RequestError, ScanQuery, Slot, TraceContext,
+};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use merge::{Merge, Page, Read, Row};
+use merge::{Merge, Page, Read, Row, rank};
 use std::collections::BTreeMap;
+use std::iter::once;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -35,7 +41,7 @@ const ROUNDS_TRACED: u64 = 8;
 const UNRESERVED_ROWS: u64 = 24;
 const DECODED_ROW_BYTES: usize = 256;
 
-/// The first byte of a resume token says whether the scan continues after the token's key, or at it.
+/// The first byte of a resume token says whether the scan continues after a key, or at a boundary.
 const RESUME_AFTER: u8 = 1;
 const RESUME_AT: u8 = 2;
 
@@ -47,7 +53,14 @@ pub(crate) struct Scan {
     service: KvService,
     keyspace: Arc<Keyspace>,
     consistency: ReadConsistency,
-    end: Bytes,
+    range: KeyRange,
+    direction: Direction,
+    /// The slot of all keys of the range, if they share one partition key.
+    slot: Option<Slot>,
+    keys_only: bool,
+    count_only: bool,
+    /// Maximum number of rows in a page.
+    page_rows: usize,
     merge: Merge,
     /// The map version by which the slots in `merge` are assigned.
     assigned: Option<MapVersion>,
@@ -55,48 +68,55 @@ pub(crate) struct Scan {
     receipts: BTreeMap<GroupId, v1::Receipt>,
     /// Number of rounds of reads so far.
     rounds: u64,
-    until: Instant,
-    span: Span,
 }
 
 impl Scan {
-    pub(crate) fn new(service: KvService, request: v1::ScanRequest, until: Instant) -> Result<Self, RequestError> {
+    pub(crate) fn new(service: KvService, request: v1::ScanRequest) -> Result<Self, RequestError> {
         let keyspace = service.keyspace(&request.keyspace)?;
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
-        let (start, end) = range(request.start, request.end, &request.prefix)?;
-        let start = start.max(resume_at(&request.resume_token)?);
+        if !request.end.is_empty() && request.start > request.end {
+            return Err(RequestError::Invalid { reason: "start is greater than end".into() });
+        }
+        let direction = Direction::reverse_if(request.reverse);
+        let range = KeyRange::prefix(&request.prefix).intersect(KeyRange::new(request.start, request.end));
+        let slot = keyspace.slot_of_range(&range);
+        let range = range.rest(direction, resume_at(&request.resume_token, direction)?);
         // An oversized range can fill the pool by itself. The charge below would then report a retryable error.
-        validate_bound(&start).and(validate_bound(&end))?;
+        validate_bound(&range.start).and(validate_bound(&range.end))?;
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-        let groups = service.dispatch.table.view().map.groups_of(keyspace.id).count();
+        let groups = if slot.is_some() { 1 } else { service.dispatch.table.view().map.groups_of(keyspace.id).count() };
         let rows = limit.min(groups as u64 * UNRESERVED_ROWS) as usize;
         charge_call(groups * GROUP_BYTES + rows * DECODED_ROW_BYTES)?;
         Ok(Self {
             service,
             keyspace,
             consistency,
-            end,
-            merge: Merge::new(start, limit),
+            merge: Merge::new(&range, direction, limit),
+            range,
+            direction,
+            slot,
+            keys_only: request.keys_only || request.count_only,
+            count_only: request.count_only,
+            page_rows: usize::MAX,
             assigned: None,
             receipts: BTreeMap::new(),
             rounds: 0,
-            until,
-            span: Span::none(),
         })
     }
 
-    /// Adds the span of the scan. It ends with the scan.
-    pub(crate) fn under(self, span: Span) -> Self {
-        Self { span, ..self }
+    /// Limits the number of rows in a page.
+    pub(crate) fn with_page_rows(self, page_rows: usize) -> Self {
+        Self { page_rows, ..self }
     }
 
-    pub(crate) async fn run(mut self, pages: PageSender) {
+    /// Sends all pages. The span ends with the scan.
+    pub(crate) async fn run(mut self, until: Instant, span: Span, pages: PageSender) {
         let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
-        if let Err(error) = self.service.catch_up(seen, self.until).await {
-            return self.end(0, Err(error), &pages).await;
+        if let Err(error) = self.service.catch_up(seen, until).await {
+            return end(span, 0, Err(error), &pages).await;
         }
         for given in 0.. {
-            match self.page().await {
+            match self.next_page(until, span.context()).await {
                 Ok(page) if !self.merge.is_finished() => {
                     // A failed send means that the client cancelled the scan. The span records the cancellation when it
                     // is dropped.
@@ -104,55 +124,64 @@ impl Scan {
                         return;
                     }
                 }
-                last => return self.end(given + 1, last, &pages).await,
+                last => return end(span, given + 1, last, &pages).await,
             }
         }
     }
 
-    /// Ends the scan by sending the last page or an error. Ends the scan's span before sending, because the caller's
-    /// span may end as soon as the response arrives.
-    async fn end(mut self, asked: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
-        self.span.set("fulcrum.pages", asked);
-        self.span.end(last.as_ref().err());
-        let last = last.map_err(|error| status::error_to_status(&error));
-        // The client may have disconnected.
-        let _ = pages.send(last).await;
-    }
-
-    async fn page(&mut self) -> Result<v1::ScanPage, RequestError> {
-        let mut page = Page::default();
+    /// Returns the next page. Its resume token is empty at the end of the range.
+    pub(crate) async fn next_page(
+        &mut self,
+        until: Instant,
+        asked_by: Option<TraceContext>,
+    ) -> Result<v1::ScanPage, RequestError> {
+        let mut page = Page::new(self.page_rows);
         self.merge.fill(&mut page);
         for _ in 0..ROUNDS_PER_PAGE {
             if page.is_ready() || (self.assigned.is_some() && self.merge.is_finished()) {
                 break;
             }
-            self.read_round().await?;
+            self.read_round(until, asked_by).await?;
             self.merge.fill(&mut page);
         }
         let resume_token = match page.rows.last() {
             _ if self.merge.is_exhausted() => Bytes::new(),
             Some((key, _)) => token(key),
-            None => [&[RESUME_AT], &self.merge.position()[..]].concat().into(),
+            None => self.resume_token(),
         };
-        let rows = page.rows.into_iter().map(|(key, values)| values.into_row(key));
-        Ok(v1::ScanPage { rows: rows.collect(), resume_token, receipts: self.receipts.values().cloned().collect() })
+        let count = page.rows.len() as u64;
+        let rows = page.rows.into_iter().filter(|_| !self.count_only).map(|(key, values)| values.into_row(key));
+        Ok(v1::ScanPage {
+            rows: rows.collect(),
+            resume_token,
+            receipts: self.receipts.values().cloned().collect(),
+            count,
+        })
+    }
+
+    /// Returns a token for the rows that no page has contained yet. It is never empty.
+    pub(crate) fn resume_token(&self) -> Bytes {
+        [&[RESUME_AT], &self.merge.position()[..]].concat().into()
     }
 
     /// Runs one round of reads in parallel.
-    async fn read_round(&mut self) -> Result<(), RequestError> {
-        let asked_by = self.span.context().filter(|_| self.rounds < ROUNDS_TRACED);
+    async fn read_round(&mut self, until: Instant, asked_by: Option<TraceContext>) -> Result<(), RequestError> {
+        let asked_by = asked_by.filter(|_| self.rounds < ROUNDS_TRACED);
         self.rounds += 1;
         let dispatch = &self.service.dispatch;
         let map = dispatch.table.view().map.clone();
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
         if self.assigned.replace(map.version()) != Some(map.version()) {
-            let groups = map.groups_of(keyspace.id);
-            self.merge.assign(groups.map(|group| (group, keyspace.slots.set_of(group))));
+            let (groups, owners) = (map.groups_of(keyspace.id), &keyspace.slots);
+            match self.slot {
+                Some(slot) => self.merge.assign(once((owners.group_of(slot), once(slot).collect()))),
+                None => self.merge.assign(groups.map(|group| (group, owners.set_of(group)))),
+            }
         }
         let mut responses = FuturesUnordered::new();
         for read in self.merge.plan() {
-            let request = self.request(keyspace.clone(), &read);
+            let request = self.request(keyspace.clone(), &read, until);
             responses.push(async move { (read, dispatch.ask(request, asked_by).await) });
         }
         while let Some((read, response)) = responses.next().await {
@@ -160,26 +189,28 @@ impl Scan {
                 Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > map.version() => continue,
                 response => response?,
             };
-            let (rows, next) = rows_of(answer, &read.start)?;
+            let (rows, next) = rows_of(answer, self.direction, &read.from)?;
             self.merge.add(read.group, rows, next);
             self.receipts.insert(read.group, receipt.into());
         }
         Ok(())
     }
 
-    fn request(&self, keyspace: Arc<Keyspace>, read: &Read) -> RoutedRequest {
-        let query = Query::Scan(ScanQuery::new(
-            KeyRange::new(read.start.clone(), self.end.clone()),
-            read.limit,
-            read.max_bytes,
-        ));
+    fn request(&self, keyspace: Arc<Keyspace>, read: &Read, until: Instant) -> RoutedRequest {
+        let query = Query::Scan(ScanQuery {
+            range: self.range.rest(self.direction, read.from.clone()),
+            direction: self.direction,
+            keys_only: self.keys_only,
+            limit: read.limit,
+            max_bytes: read.max_bytes,
+        });
         RoutedRequest {
             keyspace,
             group: read.group,
             operation: self.consistency.request_of_slots(read.group, read.slots, query),
             kind: self.consistency.kind(read.group),
             name: "scan",
-            until: self.until,
+            until,
             passthrough: false,
             in_doubt: false,
             session: None,
@@ -187,10 +218,20 @@ impl Scan {
     }
 }
 
-/// Returns the rows of a response, and the start of the next read. That key must be above `start`, or the scan would
-/// never end.
-fn rows_of(answer: Answer, start: &Bytes) -> Result<(Vec<Row>, Option<Bytes>), RequestError> {
-    let advances = |next: &Option<Bytes>| next.as_ref().is_none_or(|next| next > start);
+/// Ends a scan by sending the last page or an error. Ends the scan's span before sending, because the caller's span
+/// may end as soon as the response arrives.
+async fn end(mut span: Span, asked: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
+    span.set("fulcrum.pages", asked);
+    span.end(last.as_ref().err());
+    // The client may have disconnected.
+    let _ = pages.send(last.map_err(|error| status::error_to_status(&error))).await;
+}
+
+/// Returns the rows of a response, and the boundary at which the next read starts. It must lie beyond `from`, or the
+/// scan would never end.
+fn rows_of(answer: Answer, direction: Direction, from: &Bytes) -> Result<(Vec<Row>, Option<Bytes>), RequestError> {
+    let advances =
+        |next: &Option<Bytes>| next.as_ref().is_none_or(|next| rank(direction, next) > rank(direction, from));
     match answer {
         Answer::Rows { rows, next } if advances(&next) => {
             let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
@@ -204,49 +245,16 @@ fn rows_of(answer: Answer, start: &Bytes) -> Result<(Vec<Row>, Option<Bytes>), R
     }
 }
 
-/// Returns the smallest key above `key`.
-pub(crate) fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
-}
-
-/// Returns the smallest key above all keys with this prefix. An empty result means that there is none.
-pub(crate) fn after_prefix(prefix: &[u8]) -> Bytes {
-    let kept = prefix.iter().rposition(|byte| *byte != u8::MAX).map_or(0, |last| last + 1);
-    let mut end = prefix[..kept].to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end.into()
-}
-
-fn range(start: Bytes, end: Bytes, prefix: &Bytes) -> Result<(Bytes, Bytes), RequestError> {
-    if !prefix.is_empty() {
-        if !start.is_empty() || !end.is_empty() {
-            return Err(RequestError::Invalid {
-                reason: "set either `prefix` or a range (`start`, `end`), but not both".into(),
-            });
-        }
-        return Ok((prefix.clone(), after_prefix(prefix)));
-    }
-    if !end.is_empty() && start > end {
-        return Err(RequestError::Invalid { reason: "start is greater than end".into() });
-    }
-    Ok((start, end))
-}
-
 /// Returns the resume token for the rows after `key`.
 pub(crate) fn token(key: &[u8]) -> Bytes {
     [&[RESUME_AFTER], key].concat().into()
 }
 
-/// Returns the first key that a scan with this resume token may return.
-fn resume_at(token: &Bytes) -> Result<Bytes, RequestError> {
+/// Returns the boundary at which a scan with this resume token continues. It is empty at the beginning.
+fn resume_at(token: &Bytes, direction: Direction) -> Result<Bytes, RequestError> {
     match token.split_first() {
         None => Ok(Bytes::new()),
-        Some((&RESUME_AFTER, key)) => Ok(successor(key)),
+        Some((&RESUME_AFTER, key)) => Ok(direction.after(key)),
         Some((&RESUME_AT, _)) => Ok(token.slice(1..)),
         Some(_) => Err(RequestError::Invalid {
             reason: "this release cannot read the resume token; start the scan again".into(),
@@ -264,24 +272,19 @@ mod tests {
         let (pools, service) = (Pools::new(1 << 20), crate::pipeline::tests::service());
         let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
         let request = v1::ScanRequest { keyspace: "k".into(), ..Default::default() };
-        let start = |_| Scan::new(service.clone(), request.clone(), Instant::now()).err();
+        let start = |_| Scan::new(service.clone(), request.clone()).err();
         let errors = account.enter(|| [(); 5].map(start));
         assert_eq!(errors, [None, None, None, None, Some(RequestError::Overloaded)]);
         assert_eq!(pools.used(), 0, "the charges end with the call");
     }
 
     #[test]
-    fn the_range_of_a_prefix_ends_at_the_next_prefix() {
-        assert_eq!(after_prefix(b"ab").as_ref(), b"ac");
-        assert_eq!(after_prefix(b"a\xff\xff").as_ref(), b"b");
-        assert_eq!(after_prefix(b"\xff").as_ref(), b"");
-    }
-
-    #[test]
-    fn a_resume_token_continues_after_or_at_its_key() {
-        assert_eq!(resume_at(&token(b"k")).unwrap(), "k\0");
-        assert_eq!(resume_at(&Bytes::from_static(&[RESUME_AT, b'k'])).unwrap(), "k");
-        assert!(resume_at(&Bytes::from_static(b"\x09k")).is_err());
-        assert_eq!(resume_at(&Bytes::new()).unwrap(), "");
+    fn a_resume_token_continues_after_its_key_or_at_its_boundary() {
+        for (direction, after_k) in [(Direction::Forward, "k\0"), (Direction::Reverse, "k")] {
+            assert_eq!(resume_at(&token(b"k"), direction).unwrap(), after_k);
+            assert_eq!(resume_at(&Bytes::from_static(&[RESUME_AT, b'k']), direction).unwrap(), "k");
+            assert!(resume_at(&Bytes::from_static(b"\x09k"), direction).is_err());
+            assert_eq!(resume_at(&Bytes::new(), direction).unwrap(), "");
+        }
     }
 }

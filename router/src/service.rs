@@ -1,6 +1,7 @@
 //! The public key-value API: decodes requests, finds the group, sends the request and encodes the response.
 
 use crate::batch;
+use crate::delete_range::RangeDelete;
 use crate::dispatch::{Dispatch, RoutedRequest};
 use crate::pipeline;
 use crate::requests;
@@ -236,12 +237,31 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/Scan", &request);
         let until = until(&request, self.default_deadline);
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
-        let scan = match scan::Scan::new(self.clone(), permitted(request)?, until) {
+        let scan = match scan::Scan::new(self.clone(), permitted(request)?) {
             Ok(scan) => scan,
             Err(error) => return end(span, Err(error)),
         };
         let context = span.context();
-        Account::current().spawn(scan.under(span).run(pages));
+        Account::current().spawn(scan.run(until, span, pages));
+        wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
+    }
+
+    type DeleteRangeStream = ReceiverStream<Result<v1::DeleteRangeProgress, Status>>;
+
+    async fn delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<Self::DeleteRangeStream>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/DeleteRange", &request);
+        // A range can have any size, so the time limit applies to each page.
+        let page_time = self.until(&request).saturating_duration_since(Instant::now());
+        let (progress, stream) = mpsc::channel(PAGES_AHEAD);
+        let delete = match RangeDelete::new(self, permitted(request)?, page_time).await {
+            Ok(delete) => delete,
+            Err(error) => return end(span, Err(error)),
+        };
+        let context = span.context();
+        Account::current().spawn(delete.run(span, progress));
         wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
     }
 

@@ -10,6 +10,8 @@
 //! only its own watch and fills no buffers. Requests go to the primary first, because it has the newest changes, and to
 //! another replica if the primary fails.
 //!
+//! A watch within one partition key follows only the owner of its slot.
+//!
 //! The watch token contains the whole state of a watch. The first message contains the positions of all groups. Each
 //! later message contains the new position of one group.
 //!
@@ -40,6 +42,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -138,10 +141,7 @@ pub(crate) async fn open(
             new.token().await?
         }
     };
-    let slot = match &selection {
-        Selection::Key(key) if token.groups.len() == 1 => Some(keyspace.slot_of(key)),
-        _ => None,
-    };
+    let slot = keyspace.slot_of_range(&selection.range()).filter(|_| token.groups.len() == 1);
     token.slot = slot;
     let (responses, stream) = mpsc::channel(AHEAD);
     let frontier = Mutex::new(WatchFrontier::new(token, slot));
@@ -149,7 +149,7 @@ pub(crate) async fn open(
         service: service.clone(),
         keyspace,
         selection,
-        output: WatchOutput { responses, frontier },
+        output: WatchOutput { responses, frontier, current_complete: AtomicBool::new(false) },
         pages: Semaphore::new(PAGES_MAX),
     };
     Account::current().spawn(watch.run(ends, watched_groups));

@@ -165,8 +165,16 @@ pub struct WatchToken {
     pub map_version: MapVersion,
     /// Progress in every group that the watch covers.
     pub groups: BTreeMap<GroupId, WatchPosition>,
-    /// The key's slot, if the token follows only one key. Such a token cannot resume a watch of other slots.
+    /// The slot, if the token follows only one partition key. Such a token cannot resume a watch of other slots.
     pub slot: Option<Slot>,
+}
+
+impl WatchToken {
+    /// Whether the watch has current values left to send.
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
+        self.groups.values().any(|position| !position.loading.is_empty())
+    }
 }
 
 /// Error for text that is not a watch token.
@@ -183,7 +191,7 @@ impl std::error::Error for NotAToken {}
 
 /// Formats the token without spaces: `w1;<map version>;<group>=<epoch>.<index>[+<part>][~<key>:<slots>]...,...`.
 /// `<part>` is [`Cursor::part`]. `<key>` and `<slots>` are an entry of [`WatchPosition::loading`] in hexadecimal. The
-/// token of one key ends with `;<slot>`.
+/// token of one partition key ends with `;<slot>`.
 impl fmt::Display for WatchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "w1;{};", self.map_version.0)?;

@@ -1,7 +1,7 @@
-//! Decides what a scan reads next, and merges the rows of the groups in key order.
+//! Decides what a scan reads next, and merges the rows of the groups in the direction of the scan.
 //!
-//! Each group has a buffer of rows, and a key at which its next read starts. The smallest of these keys is the
-//! **frontier**. The rows below it have no gaps and can be returned. The other rows stay in their buffers, so the scan
+//! Each group has a buffer of rows, and a boundary at which its next read starts. The first of these boundaries is the
+//! **frontier**. The rows before it have no gaps and can be returned. The other rows stay in their buffers, so the scan
 //! reads each row once.
 //!
 //! A group returns a row above the byte limit only if the read starts at that row's key. The scan therefore learns the
@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
-use fulcrum_types::{GroupId, SlotSet};
+use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet};
 use prost::Message;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -34,25 +34,47 @@ const ROW_BYTES: usize = 32;
 
 pub(super) type Row = (Bytes, KeyValues);
 
+/// Sorts keys and boundaries in the order in which a scan reaches them.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// The empty boundary. A scan without a bound begins there, in both directions.
+    Beginning,
+    Forward(Bytes),
+    Reverse(Reverse<Bytes>),
+}
+
+pub(super) fn rank(direction: Direction, key: &Bytes) -> Rank {
+    match direction {
+        _ if key.is_empty() => Rank::Beginning,
+        Direction::Forward => Rank::Forward(key.clone()),
+        Direction::Reverse => Rank::Reverse(Reverse(key.clone())),
+    }
+}
+
 /// A request to one group.
 pub(super) struct Read {
     pub(super) group: GroupId,
     pub(super) slots: SlotSet,
-    pub(super) start: Bytes,
+    /// The boundary at which the read starts.
+    pub(super) from: Bytes,
     pub(super) limit: u32,
     pub(super) max_bytes: u32,
 }
 
 /// Rows for the client.
-#[derive(Default)]
 pub(super) struct Page {
     pub(super) rows: Vec<Row>,
+    rows_max: usize,
     bytes: usize,
     /// The next row did not fit.
     is_full: bool,
 }
 
 impl Page {
+    pub(super) fn new(rows_max: usize) -> Self {
+        Self { rows: Vec::new(), rows_max, bytes: 0, is_full: false }
+    }
+
     pub(super) fn is_ready(&self) -> bool {
         self.is_full || self.rows.len() >= PAGE_ROWS || self.bytes >= PAGE_BYTES / 3
     }
@@ -84,7 +106,8 @@ impl Buffer {
 /// The state of a scan between its reads.
 pub(super) struct Merge {
     buffers: BTreeMap<GroupId, Buffer>,
-    /// All rows below this key were returned.
+    direction: Direction,
+    /// All rows before this boundary were returned.
     position: Bytes,
     /// Number of rows that may still be returned.
     left: u64,
@@ -94,8 +117,9 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    pub(super) fn new(start: Bytes, limit: u64) -> Self {
-        Self { buffers: BTreeMap::new(), position: start, left: limit, returned: 0, streak: (GroupId(0), 0) }
+    pub(super) fn new(range: &KeyRange, direction: Direction, limit: u64) -> Self {
+        let position = if direction == Direction::Forward { range.start.clone() } else { range.end.clone() };
+        Self { buffers: BTreeMap::new(), direction, position, left: limit, returned: 0, streak: (GroupId(0), 0) }
     }
 
     /// Sets the groups and their slots. A group whose slots have changed starts again at the position, so that each key
@@ -136,12 +160,12 @@ impl Merge {
         responses.map(|(_, bytes)| bytes).sum()
     }
 
-    /// Plans one round of reads. Call it when [`Self::fill`] has taken all rows below the frontier.
+    /// Plans one round of reads. Call it when [`Self::fill`] has taken all rows before the frontier.
     pub(super) fn plan(&mut self) -> Vec<Read> {
         let open = self.buffers.iter();
         let open = open.filter_map(|(group, buffer)| Some((buffer.next.as_ref()?, *group, buffer)));
         let mut open: Vec<_> = open.collect();
-        open.sort_unstable_by_key(|(next, ..)| *next);
+        open.sort_by_cached_key(|(next, ..)| rank(self.direction, next));
         let Some(&(_, first, _)) = open.first() else {
             return Vec::new();
         };
@@ -156,7 +180,7 @@ impl Merge {
         let doublings = if self.streak.0 == first { self.streak.1 + 1 } else { 0 }.min(9);
         self.streak = (first, doublings);
         let mut reads = Vec::new();
-        for &(start, group, buffer) in &open {
+        for &(from, group, buffer) in &open {
             let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
             let has_room = free > 0 && (reads.len() as u64) < PARALLEL_READS.min(self.left);
             let (limit, max_bytes) = match buffer.was_read {
@@ -169,7 +193,7 @@ impl Merge {
             reads.push(Read {
                 group,
                 slots: buffer.slots,
-                start: start.clone(),
+                from: from.clone(),
                 limit: limit.min(READ_ROWS).min(self.left) as u32,
                 max_bytes: max_bytes.min(READ_BYTES) as u32,
             });
@@ -177,7 +201,7 @@ impl Merge {
         reads
     }
 
-    /// Adds the response to a read. It covers the keys below `next`.
+    /// Adds the response to a read. It covers the keys before `next`.
     pub(super) fn add(&mut self, group: GroupId, rows: Vec<Row>, next: Option<Bytes>) {
         if let Some(buffer) = self.buffers.get_mut(&group) {
             let bytes = rows.iter().map(size).sum();
@@ -189,23 +213,26 @@ impl Merge {
         }
     }
 
-    /// Moves the rows below the frontier into `page`, as far as they fit.
+    /// Moves the rows before the frontier into `page`, as far as they fit.
     pub(super) fn fill(&mut self, page: &mut Page) {
-        let frontier = self.buffers.values().filter_map(|buffer| buffer.next.clone()).min();
+        let (direction, open) = (self.direction, self.buffers.values().filter_map(|buffer| buffer.next.as_ref()));
+        let frontier = open.min_by_key(|next| rank(direction, next)).cloned();
         let mut buffers: Vec<_> = self.buffers.values_mut().collect();
         let head = |buffer: &Buffer, number: usize| {
             let (key, _) = buffer.rows.front()?;
-            let is_gapless = frontier.as_ref().is_none_or(|frontier| key < frontier);
-            is_gapless.then(|| Reverse((key.clone(), number)))
+            let is_gapless = frontier.as_ref().is_none_or(|at| !at.is_empty() && direction.has_covered(at, key));
+            is_gapless.then(|| Reverse((rank(direction, key), number)))
         };
         let heads = buffers.iter().enumerate();
         let mut heads: BinaryHeap<_> = heads.filter_map(|(number, buffer)| head(buffer, number)).collect();
-        while let Some(Reverse((key, number))) = heads.pop() {
+        while let Some(Reverse((_, number))) = heads.pop() {
             let buffer = &mut *buffers[number];
-            let bytes = buffer.rows.front().map_or(0, size);
-            page.is_full = self.left == 0 || (page.bytes + bytes > PAGE_BYTES && !page.rows.is_empty());
+            let Some(row) = buffer.rows.front() else { continue };
+            let bytes = size(row);
+            let is_too_large = page.bytes + bytes > PAGE_BYTES && !page.rows.is_empty();
+            page.is_full = self.left == 0 || page.rows.len() == page.rows_max || is_too_large;
             if page.is_full {
-                self.position = key;
+                self.position = direction.before(&row.0);
                 return;
             }
             page.rows.extend(buffer.pop());
@@ -243,6 +270,8 @@ mod tests {
         deleted: u64,
         /// Slots below this one have moved to group 1.
         moved: u16,
+        /// The keys descend with their numbers in a reverse scan.
+        direction: Direction,
     }
 
     #[derive(Debug, Default)]
@@ -253,14 +282,23 @@ mod tests {
     }
 
     fn keyspace(keys: u64, groups: u64, value_bytes: usize) -> Keyspace {
-        Keyspace { keys, groups, value: vec![0; value_bytes].into(), run: 1, deleted: 0, moved: 0 }
-    }
-
-    fn key(number: u64) -> Bytes {
-        number.to_be_bytes().to_vec().into()
+        Keyspace {
+            keys,
+            groups,
+            value: vec![0; value_bytes].into(),
+            run: 1,
+            deleted: 0,
+            moved: 0,
+            direction: Direction::Forward,
+        }
     }
 
     impl Keyspace {
+        fn key(&self, number: u64) -> Bytes {
+            let number = if self.direction == Direction::Forward { number } else { !number };
+            number.to_be_bytes().to_vec().into()
+        }
+
         fn slot(&self, number: u64) -> Slot {
             let mixed = (number / self.run).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             Slot(((mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93) >> 54) as u16)
@@ -277,29 +315,31 @@ mod tests {
 
         /// Responds like a shard-node that examines at most 100 deleted keys per read.
         fn read(&self, read: &Read) -> (Vec<Row>, Option<Bytes>) {
-            let start = u64::from_be_bytes(read.start[..].try_into().unwrap());
+            let start = read.from.first_chunk().map_or(0, |key| u64::from_be_bytes(*key));
+            let start = if self.direction == Direction::Forward || read.from.is_empty() { start } else { !start };
             let numbers = (start..self.keys).filter(|number| read.slots.contains(self.slot(*number)));
             let mut rows = Vec::new();
             for (examined, number) in numbers.enumerate() {
                 let is_large = (rows.len() + 1) * (8 + self.value.len()) > read.max_bytes as usize;
                 let is_full = rows.len() == read.limit as usize || (is_large && number != start);
                 if examined - rows.len() == 100 || (is_full && number >= self.deleted) {
-                    return (rows, Some(key(number)));
+                    return (rows, Some(self.direction.before(&self.key(number))));
                 }
                 let value = Versioned { value: self.value.clone(), version: Version(1), expires_at_ms: 0 };
-                rows.extend((number >= self.deleted).then(|| (key(number), Some(value).into())));
+                rows.extend((number >= self.deleted).then(|| (self.key(number), Some(value).into())));
             }
             (rows, None)
         }
 
         /// Scans up to `limit` rows and checks them. `moves` slots move before each round.
         fn scan(&mut self, limit: u64, moves: u16) -> Cost {
-            let (mut merge, mut cost, mut keys) = (Merge::new(key(0), limit), Cost::default(), Vec::new());
+            let (mut merge, mut cost, mut keys) =
+                (Merge::new(&KeyRange::default(), self.direction, limit), Cost::default(), Vec::new());
             merge.assign(self.slots());
             while !merge.is_finished() {
-                let mut page = Page::default();
+                let mut page = Page::new(1_024);
                 merge.fill(&mut page);
-                assert!(page.bytes <= PAGE_BYTES);
+                assert!(page.bytes <= PAGE_BYTES && page.rows.len() <= 1_024);
                 keys.extend(page.rows.iter().map(|(key, _)| key.clone()));
                 if page.is_full || merge.is_finished() {
                     continue;
@@ -316,7 +356,7 @@ mod tests {
                 }
                 cost.most_buffered = cost.most_buffered.max(merge.buffered());
             }
-            let expected = (self.deleted..self.keys).take(limit as usize).map(key);
+            let expected = (self.deleted..self.keys).take(limit as usize).map(|number| self.key(number));
             assert!(keys.into_iter().eq(expected), "rows are missing, repeated or out of order");
             cost
         }
@@ -341,6 +381,17 @@ mod tests {
         for (limit, value_bytes, most) in [(1, MIB, 1), (10, 20_000, 20), (10, 10, 64 + 20), (1_000, 10, 1_400)] {
             let cost = keyspace(10_000, 64, value_bytes).scan(limit, 0);
             assert!(cost.rows <= most && cost.rounds <= 20, "limit {limit}: {cost:?}");
+        }
+    }
+
+    #[test]
+    fn a_reverse_scan_reads_as_much_as_a_forward_scan() {
+        for (value_bytes, limit, moves) in [(10, u64::MAX, 0), (10, 10, 0), (20_000, u64::MAX, 1), (MIB, 40, 16)] {
+            let [forward, reverse] = [Direction::Forward, Direction::Reverse].map(|direction| {
+                let cost = Keyspace { direction, deleted: 900, ..keyspace(3_000, 8, value_bytes) }.scan(limit, moves);
+                (cost.rows, cost.rounds)
+            });
+            assert_eq!(forward, reverse);
         }
     }
 

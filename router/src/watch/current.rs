@@ -20,10 +20,10 @@
 //! together. It discards a page if the group releases or adopts slots before P.
 
 use super::follow::{GroupWatcher, OwnershipEntry, WatchPage};
-use crate::scan::{after_prefix, successor};
 use crate::service::unexpected;
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
+use fulcrum_types::range::successor;
 use fulcrum_types::{
     Answer, Cursor, KeyRange, Level, LogPosition, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, ScanQuery,
     Selection, SlotSet, Versioned,
@@ -51,10 +51,10 @@ impl GroupWatcher<'_> {
             return Ok(None);
         };
         let stop = loading.next().map(|(through, _)| through);
-        let (start, end) = range(self.selection, sent_through, stop);
+        let range = range(self.selection, sent_through, stop);
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
         let level = if self.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
-        let query = Query::Current(ScanQuery::new(KeyRange::new(start, end), PAGE_ROWS, PAGE_BYTES));
+        let query = Query::Current(ScanQuery::new(range, PAGE_ROWS, PAGE_BYTES));
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
         let answered = match self.ask(read).await {
@@ -110,17 +110,9 @@ impl WatchPage {
 }
 
 /// Returns the range of the selected keys after `sent_through`, up to and including `stop`.
-fn range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> (Bytes, Bytes) {
-    let (start, end) = match selection {
-        Selection::All => (Bytes::new(), Bytes::new()),
-        Selection::Prefix(prefix) => (prefix.clone(), after_prefix(prefix)),
-        Selection::Key(key) => (key.clone(), successor(key)),
-    };
-    let end = match stop.map(|stop| successor(stop)) {
-        Some(stop) if end.is_empty() || stop < end => stop,
-        _ => end,
-    };
-    if sent_through.is_empty() { (start, end) } else { (successor(sent_through), end) }
+fn range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> KeyRange {
+    let start = if sent_through.is_empty() { Bytes::new() } else { successor(sent_through) };
+    selection.range().intersect(KeyRange::new(start, stop.map(|stop| successor(stop)).unwrap_or_default()))
 }
 
 /// Returns whether the cursor has not yet passed all changes of the log entry at `position`.

@@ -17,10 +17,11 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::understood;
 use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, OwnershipChange, Query,
-    ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, WatchFrontier, WatchPosition,
+    ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, WatchFrontier, WatchPosition, WatchToken,
 };
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -43,11 +44,20 @@ pub(super) struct WatchOutput {
     pub(super) responses: mpsc::Sender<Result<v1::WatchResponse, Status>>,
     /// Changes only together with a message, so that a message with the whole token agrees with all earlier messages.
     pub(super) frontier: Mutex<WatchFrontier>,
+    /// Set when the token has nothing left to load. Later messages then need not search its groups.
+    pub(super) current_complete: AtomicBool,
 }
 
 impl WatchOutput {
     pub(super) fn frontier(&self) -> MutexGuard<'_, WatchFrontier> {
         self.frontier.lock()
+    }
+
+    /// Whether the messages that add up to `token` contain all current values.
+    fn is_current_complete(&self, token: &WatchToken) -> bool {
+        let is_complete = self.current_complete.load(Ordering::Relaxed) || !token.is_loading();
+        self.current_complete.store(is_complete, Ordering::Relaxed);
+        is_complete
     }
 
     /// Waits until the queue has room for a message. Never returns if the client has disconnected.
@@ -66,6 +76,7 @@ impl WatchOutput {
         if !groups.is_empty() {
             permit.send(Ok(v1::WatchResponse {
                 start: Some(frontier.token.clone().into()),
+                current_complete: self.is_current_complete(&frontier.token),
                 ..v1::WatchResponse::default()
             }));
         }
@@ -236,11 +247,12 @@ impl GroupWatcher<'_> {
             staleness_us: receipt.staleness.map(micros),
             replica: receipt.replica.0,
             map_version: receipt.map_version.0,
+            current_complete: false,
         };
         let permit = self.output.reserve().await;
         let token = &mut self.output.frontier().token;
         token.map_version = token.map_version.max(receipt.map_version);
         token.groups.insert(self.group, self.position.clone());
-        permit.send(Ok(response));
+        permit.send(Ok(v1::WatchResponse { current_complete: self.output.is_current_complete(token), ..response }));
     }
 }

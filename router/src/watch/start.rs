@@ -24,10 +24,7 @@ const LOADING_MAX: usize = 2 * fulcrum_types::SLOTS as usize;
 
 /// Returns the slots that can contain keys of the selection.
 fn selected_slots(keyspace: &Keyspace, selection: &Selection) -> SlotSet {
-    match selection {
-        Selection::Key(key) => std::iter::once(keyspace.slot_of(key)).collect(),
-        Selection::All | Selection::Prefix(_) => SlotSet::ALL,
-    }
+    keyspace.slot_of_range(&selection.range()).map_or(SlotSet::ALL, |slot| std::iter::once(slot).collect())
 }
 
 /// Returns the groups that own keys of the selection.
@@ -52,7 +49,7 @@ pub(super) fn resumed(
     }
     let selected = selected_slots(keyspace, selection);
     if token.slot.is_some_and(|slot| selected != std::iter::once(slot).collect::<SlotSet>()) {
-        return Err(invalid("belongs to a watch of one other key".into()));
+        return Err(invalid("belongs to a watch of another partition key".into()));
     }
     // Only a group that has never taken part in a move is known to have had the same slots when the token was issued.
     let is_unchanged = |group: &GroupId| keyspace.scaling.last_move(*group) == MoveId::ZERO;
@@ -61,7 +58,7 @@ pub(super) fn resumed(
     if let Some(group) = missing.find(|group| is_unchanged(group) || token.groups.is_empty()) {
         return Err(invalid(format!("has no position for group {group}")));
     }
-    if matches!(selection, Selection::Key(_)) && owners.iter().all(is_unchanged) {
+    if selected != SlotSet::ALL && owners.iter().all(is_unchanged) {
         token.groups.retain(|group, _| owners.contains(group));
     }
     for (group, position) in &mut token.groups {
@@ -177,7 +174,8 @@ mod tests {
         let slot = fulcrum_cluster::slot_of(b"a", KeyspaceOptions::of(Mode::Sync, 1).partitioning());
         let token = format!("w1;0;1=1.5,2=1.6;{}", slot.0);
         assert!(resume(&token, &Selection::Key("a".into())).is_ok());
-        for other in [Selection::Key("b".into()), Selection::All] {
+        assert!(resume(&token, &Selection::Prefix("x/{a}/".into())).is_ok(), "the prefix has the same slot");
+        for other in [Selection::Key("b".into()), Selection::Prefix("{b}".into()), Selection::All] {
             assert_eq!(resume(&token, &other).unwrap_err().code(), "INVALID");
         }
     }

@@ -189,6 +189,15 @@ impl v1::kv_server::Kv for KvService {
         only_at_routers("scan")
     }
 
+    type DeleteRangeStream = BoxStream<'static, Result<v1::DeleteRangeProgress, Status>>;
+
+    async fn delete_range(
+        &self,
+        _: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<Self::DeleteRangeStream>, Status> {
+        only_at_routers("range delete")
+    }
+
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {

@@ -340,6 +340,7 @@ impl Kv for FakeServer {
                     context: Default::default(),
                 }],
                 resume_token: token.into(),
+                count: 1,
                 receipts: vec![self.receipt(state.index)],
             }));
         }
@@ -349,6 +350,27 @@ impl Kv for FakeServer {
         if let Reaction::Lose = reaction {
             pages.truncate(1);
             pages.push(Err(lost()));
+        }
+        Ok(Response::new(stream::iter(pages).boxed()))
+    }
+
+    type DeleteRangeStream = BoxStream<'static, Result<v1::DeleteRangeProgress, Status>>;
+
+    /// Reports three pages of 10 deleted keys. The length of a token is the number of pages before it. Any reaction but
+    /// an answer ends the stream after its first page.
+    async fn delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<Self::DeleteRangeStream>, Status> {
+        let page = |done: usize| v1::DeleteRangeProgress {
+            deleted: 10,
+            resume_token: vec![0; (done + 1) % 3].into(),
+            ..Default::default()
+        };
+        let mut pages: Vec<_> = (request.get_ref().resume_token.len()..3).map(page).map(Ok).collect();
+        if let Err(status) = conclude(self.next_reaction(), ()).await {
+            pages.truncate(1);
+            pages.push(Err(status));
         }
         Ok(Response::new(stream::iter(pages).boxed()))
     }

@@ -56,6 +56,13 @@ impl Needs for v1::ScanRequest {
     }
 }
 
+impl Needs for v1::DeleteRangeRequest {
+    /// The counts and the resume tokens reveal keys.
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        write(caller, &self.keyspace, true)
+    }
+}
+
 impl Needs for v1::WatchRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.may(Right::Read, &self.keyspace)

@@ -22,13 +22,13 @@ use std::collections::BTreeMap;
 pub struct WatchFrontier {
     /// The positions up to which the watch has reported changes.
     pub token: WatchToken,
-    /// The key's slot, if the watch selects one key and follows only that key's group.
+    /// The slot, if the watch selects one partition key and follows only its group.
     slot: Option<Slot>,
     waiting: BTreeMap<GroupId, (LogPosition, OwnershipChange)>,
 }
 
 impl WatchFrontier {
-    /// Starts at `token`. `slot` is the key's slot if the watch selects one key.
+    /// Starts at `token`. `slot` is set if the watch selects one partition key.
     #[must_use]
     pub fn new(token: WatchToken, slot: Option<Slot>) -> Self {
         Self { slot: slot.filter(|_| token.groups.len() == 1), token, waiting: BTreeMap::new() }
@@ -56,7 +56,7 @@ impl WatchFrontier {
         self.waiting.len() == self.token.groups.len()
     }
 
-    /// Passes an entry for a watch of one key. Returns the group that owns the key afterwards.
+    /// Passes an entry for a watch of one partition key. Returns the group that owns its slot afterwards.
     fn follow_slot(&mut self, slot: Slot, group: GroupId, at: LogPosition, change: &OwnershipChange) -> GroupId {
         match change {
             OwnershipChange::Released { slots, to, adoption, .. } if slots.contains(slot) => {
