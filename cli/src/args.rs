@@ -240,9 +240,17 @@ pub enum Command {
         after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5 --at-least 0\n  fulcrum increment limits alice --ttl 1m"
     )]
     Increment(IncrementArgs),
-    /// Read keys in order
-    #[command(after_help = "Example:\n  fulcrum scan users --prefix a --limit 20")]
+    /// Read or count keys in order
+    #[command(
+        after_help = "Examples:\n  fulcrum scan users --prefix a --reverse --limit 20\n  fulcrum scan users --count"
+    )]
     Scan(ScanArgs),
+    /// Delete the keys of a range
+    ///
+    /// The delete is not atomic, and keys that are written meanwhile can remain. If the command stops early, it prints
+    /// a token for `--resume`.
+    #[command(after_help = "Example:\n  fulcrum delete-range users --prefix tenant/acme/")]
+    DeleteRange(DeleteRangeArgs),
     /// Print changes until stopped. Each change is printed once, in the log order of its shard group
     #[command(after_help = "Example:\n  fulcrum watch users --prefix a --include-current")]
     Watch(WatchArgs),

@@ -18,6 +18,7 @@ pub mod status;
 pub mod token;
 pub mod tradeoff;
 
+pub mod delete_range;
 pub mod get;
 pub mod outcome;
 pub mod scan;

@@ -106,6 +106,7 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Cas(args) => commands::write::cas(&context, &args).await,
         Command::Increment(args) => commands::write::increment(&context, &args).await,
         Command::Scan(args) => commands::scan::run(&context, &args).await,
+        Command::DeleteRange(args) => commands::delete_range::run(&context, &args).await,
         Command::Watch(args) => commands::watch::run(&context, &args).await,
         Command::Txn(command) => commands::txn::run(&context, &command).await,
         Command::Import(args) => commands::import::run(&context, &args).await,

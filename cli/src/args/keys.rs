@@ -4,6 +4,7 @@ use super::{EncodingArgs, KeyArgs, ReadArgs, positive};
 use crate::value::Encoding;
 use bytes::Bytes;
 use clap::{Args, value_parser};
+use fulcrum_client::Range;
 use fulcrum_types::WatchToken;
 use std::time::Duration;
 
@@ -124,13 +125,11 @@ pub struct CasArgs {
     pub ttl: Option<Duration>,
 }
 
-/// Arguments of `fulcrum scan`.
+/// Options that select a range of keys.
 #[derive(Debug, Args)]
-pub struct ScanArgs {
-    /// Name of the keyspace
-    pub keyspace: String,
-    /// Only keys with this prefix
-    #[arg(long, conflicts_with_all = ["start", "end"])]
+pub struct RangeArgs {
+    /// Only keys with this prefix. With a whole partition key in it, as in `order/{7}/`, one group is enough
+    #[arg(long)]
     pub prefix: Option<String>,
     /// First key of the range
     #[arg(long, value_name = "KEY")]
@@ -138,6 +137,51 @@ pub struct ScanArgs {
     /// End of the range (exclusive)
     #[arg(long, value_name = "KEY")]
     pub end: Option<String>,
+}
+
+impl RangeArgs {
+    /// Returns the selected range.
+    #[must_use]
+    pub fn range(&self) -> Range {
+        let [prefix, start, end] = [&self.prefix, &self.start, &self.end].map(|key| key.as_deref().unwrap_or_default());
+        Range::prefix(prefix).starting_at(start).ending_before(end)
+    }
+}
+
+/// Arguments of `fulcrum delete-range`.
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("keys").args(["prefix", "start", "end", "all"]).required(true).multiple(true))]
+pub struct DeleteRangeArgs {
+    /// Name of the keyspace
+    pub keyspace: String,
+    /// Keys to delete
+    #[command(flatten)]
+    pub range: RangeArgs,
+    /// Delete every key of the keyspace
+    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
+    pub all: bool,
+    /// Continue an earlier delete of the same range from the token that it printed
+    #[arg(long, value_name = "TOKEN")]
+    pub resume: Option<String>,
+}
+
+/// Arguments of `fulcrum scan`.
+#[derive(Debug, Args)]
+pub struct ScanArgs {
+    /// Name of the keyspace
+    pub keyspace: String,
+    /// Keys to read
+    #[command(flatten)]
+    pub range: RangeArgs,
+    /// Read the keys in descending order
+    #[arg(long)]
+    pub reverse: bool,
+    /// Do not read the values
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Print only the number of keys in the range
+    #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only", "resume"])]
+    pub count: bool,
     /// Maximum number of keys
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..))]
     pub limit: u64,
@@ -168,7 +212,7 @@ pub struct WatchArgs {
     /// Continue an earlier watch of the same keys from the token that it printed
     #[arg(long, value_name = "TOKEN")]
     pub from: Option<WatchToken>,
-    /// Print the current values first, then the changes to them
+    /// Print the current values first, then a line that says that they are complete, then the changes
     #[arg(long, conflicts_with = "from")]
     pub include_current: bool,
     /// Also print the progress of each group, with a token that resumes the watch at that point

@@ -1,4 +1,4 @@
-//! `fulcrum scan`: prints keys in order. If more keys may follow, the command prints a resume token.
+//! `fulcrum scan`: prints or counts keys in order. If more keys may follow, the command prints a resume token.
 //!
 //! A key with siblings has one row for each of them.
 
@@ -8,12 +8,13 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Table, bytes_field, number_of, receipt_json, visible};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{Range, Receipt, Row, Scan};
+use fulcrum_client::{Receipt, Row, Scan};
 use fulcrum_types::GroupId;
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+#[derive(Default)]
 struct ScanResult {
     rows: Vec<Row>,
     resume: Option<Bytes>,
@@ -23,39 +24,42 @@ struct ScanResult {
 /// Scans a keyspace.
 pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
-    let scan = scan_at_levels(keyspace.scan(range(args)).limit(args.limit), &args.read);
-    let scan = match &args.resume {
-        Some(token) => scan.after(resume_token(token)?),
-        None => scan,
-    };
-    let result = read(scan).await.or_fail(format!("cannot scan '{}'", args.keyspace))?;
+    let mut scan = scan_at_levels(keyspace.scan(args.range.range()), &args.read);
+    let what = format!("cannot scan '{}'", args.keyspace);
+    if args.count {
+        let count = scan.count().await.or_fail(what)?;
+        session.save()?;
+        return context.show(json!({"count": count}), format!("{count}\n"));
+    }
+    if args.reverse {
+        scan = scan.reverse();
+    }
+    if args.keys_only {
+        scan = scan.keys_only();
+    }
+    if let Some(token) = &args.resume {
+        scan = scan.after(resume_token(token)?);
+    }
+    let result = read(scan.limit(args.limit)).await.or_fail(what)?;
     session.save()?;
+    let values = (!args.keys_only).then(|| args.encoding.encoding());
     if context.json() {
-        context.print_json(&as_json(&result, args.encoding.encoding()))?
+        context.print_json(&as_json(&result, values))?
     } else {
-        show(context, &result, args.encoding.encoding())?
+        show(context, &result, values)?
     }
     Ok(Exit::Ok)
 }
 
-fn range(args: &ScanArgs) -> Range {
-    match (&args.prefix, &args.start, &args.end) {
-        (Some(prefix), _, _) => Range::prefix(prefix),
-        (None, start, Some(end)) => Range::between(start.as_deref().unwrap_or_default(), end),
-        (None, Some(start), None) => Range::from(start),
-        (None, None, None) => Range::all(),
-    }
-}
-
-fn resume_token(text: &str) -> Result<Bytes, CliError> {
+pub(super) fn resume_token(text: &str) -> Result<Bytes, CliError> {
     let token = Encoding::Hex.decode(text).ok().filter(|token| !token.is_empty());
     token
         .map(Bytes::from)
-        .ok_or_else(|| CliError::usage("--resume", "invalid token: use the token that an earlier scan printed"))
+        .ok_or_else(|| CliError::usage("--resume", "invalid token: use the token that an earlier command printed"))
 }
 
 async fn read(scan: Scan) -> Result<ScanResult, fulcrum_client::Error> {
-    let mut result = ScanResult { rows: Vec::new(), resume: None, receipts: BTreeMap::new() };
+    let mut result = ScanResult::default();
     let mut pages = std::pin::pin!(scan.pages());
     while let Some(page) = pages.try_next().await? {
         result.rows.extend(page.rows);
@@ -65,11 +69,14 @@ async fn read(scan: Scan) -> Result<ScanResult, fulcrum_client::Error> {
     Ok(result)
 }
 
-fn as_json(result: &ScanResult, encoding: Encoding) -> Value {
+/// `values` is the encoding of the values, or `None` if the scan has read only keys.
+fn as_json(result: &ScanResult, values: Option<Encoding>) -> Value {
     let rows = result.rows.iter().map(|row| {
         let mut object = json!({});
         bytes_field(&mut object, "key", &row.key, Encoding::Text);
-        bytes_field(&mut object, "value", &row.value.value, encoding);
+        if let Some(encoding) = values {
+            bytes_field(&mut object, "value", &row.value.value, encoding);
+        }
         if row.context.is_empty() {
             object["version"] = row.value.version.0.into();
         } else {
@@ -88,15 +95,16 @@ fn as_json(result: &ScanResult, encoding: Encoding) -> Value {
     })
 }
 
-fn show(context: &Context, result: &ScanResult, encoding: Encoding) -> Result<(), CliError> {
-    let mut table = Table::new(&["key"]).right(&["version"]).left(&["value"]);
+fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Result<(), CliError> {
+    let mut table = Table::new(&["key"]).right(&["version"]).left(values.map(|_| "value").as_slice());
     for row in &result.rows {
         let version = match row.siblings {
             _ if row.context.is_empty() => row.value.version.0.to_string(),
             1 => "-".to_owned(),
             siblings => format!("{siblings} siblings"),
         };
-        table.row([visible(&row.key), version, encoding.visible(&row.value.value)]);
+        let value = values.map(|encoding| encoding.visible(&row.value.value));
+        table.row([visible(&row.key), version].into_iter().chain(value));
     }
     if !table.is_empty() {
         print(table.render(context.paint))?;

@@ -64,7 +64,7 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
         } else {
             line(&event, token.as_ref(), encoding, context.paint)
         })?;
-        if progress {
+        if progress || event == WatchEvent::CurrentComplete {
             continue;
         }
         left = left.map(|left| left - 1);
@@ -112,6 +112,7 @@ fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -
             }
             object
         }
+        WatchEvent::CurrentComplete => json!({"event": "current_complete"}),
         WatchEvent::Progress(progress) => json!({
             "event": "progress",
             "group": event.group(),
@@ -135,22 +136,23 @@ fn name_of(kind: &ChangeKind) -> &'static str {
 
 /// Formats an event as one line. On a terminal, the line is shortened to the screen width.
 fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, paint: Paint) -> String {
-    let (index, name, what, version) = match event {
-        WatchEvent::Current { row, .. } => {
+    let (group, index, name, what, version) = match event {
+        WatchEvent::Current { group, row } => {
             let what = format!("{} = {}", visible(&row.key), encoding.visible(&row.value.value));
-            (String::new(), "current", what, row.value.version.0)
+            (group, String::new(), "current", what, row.value.version.0)
         }
-        WatchEvent::Change { change, .. } => {
+        WatchEvent::Change { group, change } => {
             let key = visible(&change.key);
             let (what, version) = match &change.kind {
                 ChangeKind::Put(put) => (format!("{key} = {}", encoding.visible(&put.value)), put.version.0),
                 ChangeKind::Delete { version } | ChangeKind::Expire { version } => (key, version.0),
             };
-            (change.position.index.0.to_string(), name_of(&change.kind), what, version)
+            (group, change.position.index.0.to_string(), name_of(&change.kind), what, version)
         }
-        WatchEvent::Progress(progress) => return progress_line(event, progress, token, paint),
+        WatchEvent::CurrentComplete => return format!("{}\n", paint.dim("(end of the current values)")),
+        WatchEvent::Progress(progress) => return progress_line(progress, token, paint),
     };
-    let start = format!("{:<6} {index:>12}  {name:<8} ", event.group().to_string());
+    let start = format!("{:<6} {index:>12}  {name:<8} ", group.to_string());
     let end = format!("  (version {version})");
     let what = match paint.columns() {
         Some(columns) => shorten(&what, columns.saturating_sub(width(&start) + width(&end)).max(VALUE_COLUMNS)),
@@ -159,14 +161,14 @@ fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, pain
     format!("{start}{what}{}\n", paint.dim(&end))
 }
 
-fn progress_line(event: &WatchEvent, progress: &WatchProgress, token: Option<&WatchToken>, paint: Paint) -> String {
+fn progress_line(progress: &WatchProgress, token: Option<&WatchToken>, paint: Paint) -> String {
     let index = progress.position.cursor.position.index.0;
     let fresh = match progress.staleness {
         Some(bound) => format!("at most {} old", latency(bound)),
         None => "age unknown".to_owned(),
     };
     let token = token.map(ToString::to_string).unwrap_or_default();
-    let group = event.group().to_string();
+    let group = progress.group.to_string();
     let line = format!("{group:<6} {index:>12}  {:<8} {fresh}, {token}", "progress");
     format!("{}\n", paint.dim(&line))
 }

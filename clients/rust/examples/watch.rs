@@ -21,6 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     while let Some(event) = events.try_next().await? {
         match event {
             WatchEvent::Current { row, .. } => println!("{:?} is {:?}", row.key, row.value.value),
+            WatchEvent::CurrentComplete => println!("all current values have arrived"),
             WatchEvent::Change { change, .. } => match change.kind {
                 ChangeKind::Put(value) => println!("{:?} became {:?}", change.key, value.value),
                 ChangeKind::Delete { .. } => println!("{:?} was deleted", change.key),

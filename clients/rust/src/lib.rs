@@ -47,6 +47,7 @@
 //!
 //! The client does not cache values. It remembers up to 16 MiB of causal contexts for each leaderless keyspace.
 
+mod delete_range;
 mod keyspace;
 mod pages;
 mod pipeline;
@@ -89,6 +90,7 @@ pub use client::Client;
 pub use config::{Config, Tls};
 #[cfg(feature = "tracing-opentelemetry")]
 pub use current_span::current_span;
+pub use delete_range::{DeleteProgress, DeleteRange};
 pub use error::{Error, UnfinishedWrite};
 pub use keyspace::{BatchGet, BatchGetSiblings, Get, GetSiblings, IntoBytes, Keyspace};
 pub use pipeline::{PendingResponse, Pipeline};

@@ -1,5 +1,5 @@
-//! Streams of pages, for scans and consistent cuts. If a stream breaks, the client opens a new one at the current
-//! position.
+//! Streams of pages, for scans, range deletes and consistent cuts. If a stream breaks, the client opens a new one at the
+//! current position.
 
 use crate::client::ClientInner;
 use crate::error::Error;
@@ -18,6 +18,8 @@ pub(crate) struct Pages<T> {
     /// Deadline for the next page.
     until: Instant,
     retries: Retries,
+    /// Whether a page changes data. A lost page then has an unknown outcome.
+    writes: bool,
     stream: Option<Streaming<T>>,
     span: Span,
 }
@@ -25,7 +27,12 @@ pub(crate) struct Pages<T> {
 impl<T> Pages<T> {
     /// Creates a reader that has no stream yet. `until` is the deadline for the first page.
     pub(crate) fn new(until: Instant) -> Self {
-        Self { until, retries: Retries::new(false), stream: None, span: Span::none() }
+        Self { until, retries: Retries::new(false), writes: false, stream: None, span: Span::none() }
+    }
+
+    /// Like [`Self::new`], for pages that report writes.
+    pub(crate) fn of_writes(until: Instant) -> Self {
+        Self { retries: Retries::new(true), writes: true, ..Self::new(until) }
     }
 
     /// Attaches a span that covers all pages, from the first to the last.
@@ -46,7 +53,7 @@ impl<T> Pages<T> {
     /// Sets the deadline for the next page and resets the retries.
     pub(crate) fn renew(&mut self, until: Instant) {
         self.until = until;
-        self.retries = Retries::new(false);
+        self.retries = Retries::new(self.writes);
     }
 
     /// Returns the next page. If no stream is open, the closure `open` opens one at the current position. It receives

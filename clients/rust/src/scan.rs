@@ -20,12 +20,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Request;
 
-/// The keys to scan.
+/// A range of keys. A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
+///
+/// ```
+/// let recent = fulcrum_client::Range::prefix("order/{1001}/").starting_at("order/{1001}/2026");
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Range {
-    start: Bytes,
-    end: Bytes,
-    prefix: Bytes,
+    pub(crate) start: Bytes,
+    pub(crate) end: Bytes,
+    pub(crate) prefix: Bytes,
 }
 
 impl Range {
@@ -52,6 +56,18 @@ impl Range {
     pub fn prefix(prefix: impl IntoBytes) -> Self {
         Self { prefix: prefix.into_bytes(), ..Self::default() }
     }
+
+    /// Leaves out the keys below `start`.
+    #[must_use]
+    pub fn starting_at(self, start: impl IntoBytes) -> Self {
+        Self { start: start.into_bytes(), ..self }
+    }
+
+    /// Leaves out `end` and the keys above it.
+    #[must_use]
+    pub fn ending_before(self, end: impl IntoBytes) -> Self {
+        Self { end: end.into_bytes(), ..self }
+    }
 }
 
 /// A key and its value. A key with siblings has one row for each of them, consecutively and on one page.
@@ -77,8 +93,10 @@ impl Row {
 /// A page of rows, with a token to resume after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The rows, in key order.
+    /// The rows, in the order of the scan.
     pub rows: Vec<Row>,
+    /// Number of keys in the page.
+    pub keys: u64,
     /// Token for [`Scan::after`], to continue after this page. `None` at the end of the range.
     pub resume: Option<Bytes>,
     /// One receipt per group.
@@ -104,20 +122,23 @@ impl Page {
         }
         Ok(Self {
             rows,
+            keys: wire.count,
             resume: Some(wire.resume_token).filter(|token| !token.is_empty()),
             receipts: receipts(wire.receipts)?,
         })
     }
 }
 
-/// A scan. Read it with [`rows`](Scan::rows) or [`pages`](Scan::pages).
+/// A scan. Read it with [`rows`](Scan::rows), [`pages`](Scan::pages) or [`count`](Scan::count).
 ///
 /// ```no_run
 /// use fulcrum_client::{Client, Config, Range};
 /// use futures::TryStreamExt;
 ///
 /// # async fn example(client: Client) -> Result<(), fulcrum_client::Error> {
-/// let mut rows = std::pin::pin!(client.keyspace("orders").scan(Range::prefix("order:")).limit(100).rows());
+/// let orders = client.keyspace("orders").scan(Range::prefix("order/{alice}/"));
+/// println!("{} orders, and the last 20 are:", orders.clone().count().await?);
+/// let mut rows = std::pin::pin!(orders.reverse().limit(20).rows());
 /// while let Some(row) = rows.try_next().await? {
 ///     println!("{:?} = {:?}", row.key, row.value.value);
 /// }
@@ -131,6 +152,9 @@ pub struct Scan {
     options: RequestOptions,
     limit: Option<u64>,
     resume: Bytes,
+    reverse: bool,
+    keys_only: bool,
+    count_only: bool,
 }
 
 impl Scan {
@@ -138,7 +162,28 @@ impl Scan {
     deadline!();
 
     pub(crate) fn new(keyspace: Keyspace, range: Range) -> Self {
-        Self { options: keyspace.options.clone(), keyspace, range, limit: None, resume: Bytes::new() }
+        Self {
+            options: keyspace.options.clone(),
+            keyspace,
+            range,
+            limit: None,
+            resume: Bytes::new(),
+            reverse: false,
+            keys_only: false,
+            count_only: false,
+        }
+    }
+
+    /// Returns the keys in descending order.
+    pub fn reverse(mut self) -> Self {
+        self.reverse = true;
+        self
+    }
+
+    /// Returns empty values, which saves their transfer. The rows keep their versions, expiries and contexts.
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
     }
 
     /// Returns the rows of at most this many keys.
@@ -153,7 +198,17 @@ impl Scan {
         self
     }
 
-    /// Returns the rows in key order. The deadline applies to each page, not to the whole scan.
+    /// Counts the keys, up to the [`limit`](Scan::limit). The count is not a snapshot. The deadline applies to each
+    /// page.
+    ///
+    /// # Errors
+    /// [`Error::Request`] if the keyspace does not exist, or if a group does not answer before the deadline.
+    pub async fn count(mut self) -> Result<u64, Error> {
+        self.count_only = true;
+        self.pages().try_fold(0, |keys, page| std::future::ready(Ok(keys + page.keys))).await
+    }
+
+    /// Returns the rows in order. The deadline applies to each page, not to the whole scan.
     pub fn rows(self) -> impl Stream<Item = Result<Row, Error>> + Send + 'static {
         self.pages().map_ok(|page| stream::iter(page.rows.into_iter().map(Ok))).try_flatten()
     }
@@ -200,6 +255,9 @@ impl ScanCursor {
             limit: self.left.unwrap_or(0),
             resume_token: scan.resume.clone(),
             options: scan.options.read_options(),
+            reverse: scan.reverse,
+            keys_only: scan.keys_only,
+            count_only: scan.count_only,
         };
         let trace = self.pages.context();
         let open = |router, until: Instant| {
@@ -213,7 +271,6 @@ impl ScanCursor {
     }
 
     fn take(&mut self, wire: v1::ScanPage) -> Result<Page, Error> {
-        let keys = wire.rows.len() as u64;
         for row in &wire.rows {
             self.scan.options.contexts.forget_other(&row.key, &row.context);
         }
@@ -222,7 +279,7 @@ impl ScanCursor {
             self.scan.options.observe(receipt);
         }
         if let Some(left) = &mut self.left {
-            *left = left.saturating_sub(keys);
+            *left = left.saturating_sub(page.keys);
         }
         match &page.resume {
             Some(token) => self.scan.resume = token.clone(),

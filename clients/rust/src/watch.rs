@@ -44,6 +44,9 @@ pub enum WatchEvent {
         /// The key and its value.
         row: Row,
     },
+    /// All current values have been reported. A watch with [`Watch::with_current`] reports this once, even if it has
+    /// found no value. A watch that resumes from an earlier token than this event reports it too.
+    CurrentComplete,
     /// A change of a key.
     Change {
         /// The group that reported the change.
@@ -108,7 +111,7 @@ impl Watch {
         self
     }
 
-    /// Watches only keys with this prefix.
+    /// Watches only keys with this prefix. With a whole partition key in it, the watch needs only one group.
     pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
         self.selection = Selection::Prefix(prefix.into_bytes());
         self
@@ -141,6 +144,7 @@ impl Watch {
         let watching = ActiveWatch {
             last_contact: Instant::now(),
             token: token.clone(),
+            is_loading: self.include_current || self.from.as_ref().is_some_and(WatchToken::is_loading),
             watch: self,
             stream: None,
             retries: Retries::new(false),
@@ -193,7 +197,7 @@ impl Stream for WatchEvents {
 }
 
 /// An event, and the position of its group after the event.
-type PositionedEvent = (WatchEvent, Option<WatchPosition>);
+type PositionedEvent = (WatchEvent, Option<(GroupId, WatchPosition)>);
 
 struct ActiveWatch {
     watch: Watch,
@@ -203,13 +207,15 @@ struct ActiveWatch {
     /// When the last message arrived from a server.
     last_contact: Instant,
     ready: VecDeque<PositionedEvent>,
+    /// Whether [`WatchEvent::CurrentComplete`] is still to come.
+    is_loading: bool,
 }
 
 impl ActiveWatch {
     async fn next(&mut self) -> Result<WatchEvent, Error> {
         loop {
             if let Some((event, position)) = self.ready.pop_front() {
-                self.move_on(&event, position);
+                self.move_on(position);
                 return Ok(event);
             }
             match self.read().await {
@@ -227,9 +233,8 @@ impl ActiveWatch {
         run(&mut self.token.lock())
     }
 
-    fn move_on(&self, event: &WatchEvent, position: Option<WatchPosition>) {
-        let Some(position) = position else { return };
-        let group = event.group();
+    fn move_on(&self, position: Option<(GroupId, WatchPosition)>) {
+        let Some((group, position)) = position else { return };
         self.with_token(|token| {
             if let Some(token) = token {
                 token.groups.insert(group, position);
@@ -280,9 +285,11 @@ impl ActiveWatch {
     }
 
     fn take(&mut self, response: v1::WatchResponse) -> Result<(), Error> {
+        let completes = response.current_complete && std::mem::take(&mut self.is_loading);
         if let Some(start) = response.start {
             // This is the first message, or slots have moved and groups may have joined or left the token.
             self.with_token(|token| *token = Some(start.into()));
+            self.ready.extend(completes.then_some((WatchEvent::CurrentComplete, None)));
             return Ok(());
         }
         let seen = MapVersion(response.map_version);
@@ -291,7 +298,7 @@ impl ActiveWatch {
                 token.map_version = token.map_version.max(seen);
             }
         });
-        self.ready = ready(response)?.into();
+        self.ready = ready(response, completes)?.into();
         Ok(())
     }
 
@@ -313,18 +320,19 @@ impl ActiveWatch {
 }
 
 impl WatchEvent {
-    /// The group of the event.
+    /// The group of the event. [`WatchEvent::CurrentComplete`] has none.
     #[must_use]
-    pub fn group(&self) -> GroupId {
+    pub fn group(&self) -> Option<GroupId> {
         match self {
-            WatchEvent::Current { group, .. } | WatchEvent::Change { group, .. } => *group,
-            WatchEvent::Progress(progress) => progress.group,
+            WatchEvent::Current { group, .. } | WatchEvent::Change { group, .. } => Some(*group),
+            WatchEvent::Progress(progress) => Some(progress.group),
+            WatchEvent::CurrentComplete => None,
         }
     }
 }
 
-/// Converts a message to events.
-fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed> {
+/// Converts a message to events. `completes` says that it ends the current values.
+fn ready(response: v1::WatchResponse, completes: bool) -> Result<Vec<PositionedEvent>, Malformed> {
     let group = GroupId(response.group);
     let position = response.position.ok_or_else(|| Malformed::missing("watch.position"))?;
     let position: WatchPosition = position.into();
@@ -338,9 +346,11 @@ fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed>
         let change = Change::try_from(change)?;
         // If the message contains current values, its changes must not advance the watch position. Only the final
         // progress event advances it, after the whole page is delivered.
-        let behind = (!loads).then(|| behind(&change, &position));
+        let behind = (!loads).then(|| (group, behind(&change, &position)));
         events.push((WatchEvent::Change { group, change }, behind));
     }
+    // The token stops loading only with this event, so a resumed watch neither misses nor repeats it.
+    events.extend(completes.then(|| (WatchEvent::CurrentComplete, Some((group, position.clone())))));
     let progress = WatchProgress {
         group,
         position: position.clone(),
@@ -348,7 +358,7 @@ fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed>
         staleness: response.staleness_us.map(Duration::from_micros),
         replica: NodeId(response.replica),
     };
-    events.push((WatchEvent::Progress(progress), Some(position)));
+    events.push((WatchEvent::Progress(progress), Some((group, position))));
     Ok(events)
 }
 

@@ -88,6 +88,8 @@ struct Observer {
     groups: BTreeSet<GroupId>,
     /// Whether the initial load had reached different keys in the slots of one group.
     was_uneven: bool,
+    /// Whether the watch has said that the current values are complete.
+    is_loaded: bool,
 }
 
 impl Observer {
@@ -100,6 +102,7 @@ impl Observer {
             complete: 0,
             groups: BTreeSet::new(),
             was_uneven: false,
+            is_loaded: false,
         }
     }
 
@@ -121,13 +124,18 @@ impl Observer {
     /// Records the next event. Returns whether it was a progress event.
     async fn step(&mut self) -> bool {
         let event = timeout(LIMIT, self.events.try_next()).await.unwrap().unwrap().unwrap();
-        self.groups.insert(event.group());
+        self.groups.extend(event.group());
         let (key, value) = match event {
             WatchEvent::Progress(progress) => {
                 self.was_uneven |= progress.position.loading.len() > 1;
                 return true;
             }
+            WatchEvent::CurrentComplete => {
+                assert!(!std::mem::replace(&mut self.is_loaded, true), "the current values were complete before");
+                return false;
+            }
             WatchEvent::Current { row, .. } => {
+                assert!(!self.is_loaded, "{row:?} follows the end of the current values");
                 assert!(!self.reported.contains_key(&row.key), "{row:?} is not the first event");
                 self.rows += 1;
                 (row.key, row.value)
@@ -211,7 +219,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
             let mut events = outdated.clone().events();
             loop {
                 match events.try_next().await {
-                    Ok(Some(event)) if event.group() == retired => return None,
+                    Ok(Some(event)) if event.group() == Some(retired) => return None,
                     Ok(_) => {}
                     Err(error) => return Some(error),
                 }

@@ -31,7 +31,7 @@ async fn begin(events: &mut WatchEvents) {
 async fn reported(events: &mut WatchEvents) -> String {
     loop {
         match next(events).await {
-            WatchEvent::Progress(_) => {}
+            WatchEvent::Progress(_) | WatchEvent::CurrentComplete => {}
             WatchEvent::Current { row, .. } => return format!("{} is {}", text(&row.key), text(&row.value.value)),
             WatchEvent::Change { change, .. } => {
                 let key = text(&change.key);
@@ -150,7 +150,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
             }
             key == "zzz"
         }
-        WatchEvent::Progress(_) => false,
+        WatchEvent::Progress(_) | WatchEvent::CurrentComplete => false,
     };
     let writer = async {
         for round in 1..200 {
@@ -195,7 +195,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
             WatchEvent::Current { row, .. } => {
                 state.insert(text(&row.key), (row.value.version.0, text(&row.value.value)));
             }
-            WatchEvent::Progress(_) => {}
+            WatchEvent::Progress(_) | WatchEvent::CurrentComplete => {}
         };
         play_on(next(&mut events).await);
     }
@@ -305,7 +305,7 @@ async fn present_values_are_not_repeated_as_changes_of_transactions() {
                     ChangeKind::Put(value) => break value.version,
                     other => panic!("{other:?}"),
                 },
-                WatchEvent::Progress(_) => {
+                WatchEvent::Progress(_) | WatchEvent::CurrentComplete => {
                     assert!(!writer.is_finished(), "the writer ended before the watch reported a change")
                 }
             }

@@ -1,0 +1,77 @@
+//! `fulcrum delete-range`: deletes the keys of a range. If the command stops early, it prints how to continue.
+
+use super::dev::StopSignals;
+use super::scan::resume_token;
+use crate::args::DeleteRangeArgs;
+use crate::context::{CommandResult, Context};
+use crate::exit::{CliError, Exit};
+use crate::render::{ProgressDisplay, number_of, receipt_json};
+use crate::value::Encoding;
+use fulcrum_client::{DeleteProgress, DeleteRange, Error, Keyspace};
+use futures::TryStreamExt;
+use serde_json::json;
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+/// Time limit for counting the keys. The progress bar of a larger range has no total.
+const COUNT_WITHIN: Duration = Duration::from_secs(2);
+
+/// Deletes a range of keys.
+pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
+    let resume = args.resume.as_deref().map(resume_token).transpose()?;
+    let (keyspace, session) = context.keyspace(&args.keyspace).await?;
+    let delete = if args.all { keyspace.delete_all() } else { keyspace.delete_range(args.range.range()) };
+    let display = ProgressDisplay::start("deleting", count_for_bar(&keyspace, args).await);
+    let mut done = DeleteProgress { resume: resume.clone(), ..DeleteProgress::default() };
+    let mut stopping = StopSignals::listen()?;
+    let ended = tokio::select! {
+        ended = follow(delete.after(resume.unwrap_or_default()), &mut done, &display) => Some(ended),
+        () = stopping.asked() => None,
+    };
+    display.finish();
+    session.save()?;
+    let what = match done.deleted {
+        0 => format!("cannot delete the range of '{}'", args.keyspace),
+        keys => format!("deleted {} of '{}', but not the rest of the range", number_of(keys, "key"), args.keyspace),
+    };
+    let failure = match ended {
+        Some(Ok(())) => return show(context, &done),
+        Some(Err(error)) => CliError::client(what, &error),
+        None => CliError::interrupted(what, "stopped by a signal; the router may have deleted further keys"),
+    };
+    Err(match &done.resume {
+        Some(token) => failure.remedy(format!("repeat the command with --resume {}", Encoding::Hex.encode(token))),
+        None if failure.exit == Exit::Interrupted => failure.remedy("repeat the command"),
+        None => failure,
+    })
+}
+
+/// Counts the keys of the range, if a terminal shows the progress bar.
+async fn count_for_bar(keyspace: &Keyspace, args: &DeleteRangeArgs) -> Option<u64> {
+    if !io::stderr().is_terminal() {
+        return None;
+    }
+    tokio::time::timeout(COUNT_WITHIN, keyspace.scan(args.range.range()).count()).await.ok()?.ok()
+}
+
+async fn follow(delete: DeleteRange, done: &mut DeleteProgress, display: &ProgressDisplay) -> Result<(), Error> {
+    let mut totals = std::pin::pin!(delete.progress());
+    while let Some(total) = totals.try_next().await? {
+        display.add(total.deleted - done.deleted);
+        *done = total;
+    }
+    Ok(())
+}
+
+fn show(context: &Context, done: &DeleteProgress) -> CommandResult {
+    if context.global.verbose > 0 {
+        done.receipts.values().for_each(|receipt| context.show_write_receipt(receipt));
+    }
+    let receipts: Vec<_> = done.receipts.values().map(receipt_json).collect();
+    let deleted = number_of(done.deleted, "key");
+    let text = match done.skipped {
+        0 => format!("deleted {deleted}\n"),
+        skipped => format!("deleted {deleted}, and kept {} that changed meanwhile\n", number_of(skipped, "key")),
+    };
+    context.show(json!({"deleted": done.deleted, "skipped": done.skipped, "receipts": receipts}), text)
+}
