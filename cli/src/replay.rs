@@ -313,6 +313,17 @@ mod tests {
     }
 
     #[test]
+    fn lost_bounds_expiries_and_renewals_act_as_in_the_lost_history() {
+        let ttl = Duration::from_secs(10);
+        let add = |by| (None, op(Condition::None, Mutation::Increment { by, ttl: Some(ttl), at_least: Some(0) }));
+        let created = ReplayAction::Put { value: "1".into(), expires_at_ms: 11_000 };
+        assert_eq!(action(vec![add(2), add(-3), add(-1)], None, 5000), created);
+        let lock = Versioned { expires_at_ms: 1_500, ..value("holder", 7) };
+        let lost = vec![(None, WriteOp::renew("k", Version(7), ttl)), (None, op(Condition::Absent, set("next", None)))];
+        assert_eq!(action(lost, Some(&lock), 1_200), ReplayAction::Same);
+    }
+
+    #[test]
     fn lost_deletes_and_expiry_times_are_restored() {
         let old = value("old", 7);
         let delete = || op(Condition::None, Mutation::Delete);

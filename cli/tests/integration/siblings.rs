@@ -74,6 +74,15 @@ fn counters_are_incremented(dev: &DevProcess) {
         assert_eq!(dev.ok(&["increment", keyspace, "zero", "0"]), "0\n");
     }
     assert_eq!(dev.exit(&words("increment carts apples")), Some(1));
+    assert_eq!(dev.exit(&words("increment orders zero -1 --at-least 0")), Some(4));
+    assert_eq!(dev.ok(&words("increment orders calls -1 --at-least -1 --ttl 1h")), "-1\n");
+    let transfer =
+        ["txn", "run", "-e", "increment orders calls -1 at-least -2", "-e", "increment orders sold 1 ttl 1h"];
+    assert_eq!([dev.exit(&transfer), dev.exit(&transfer)], [Some(0), Some(4)]);
+    for (key, value) in [("calls", "-2"), ("sold", "1")] {
+        let got = dev.json(&["get", "orders", key]);
+        assert!(got["value"] == value && got["expires_at_ms"].as_u64() > Some(0), "{got}");
+    }
 }
 
 fn a_restore_keeps_siblings_counters_and_options(dev: &DevProcess, folder: &Path) {

@@ -220,6 +220,9 @@ async fn batches(calls: &TokenClients, read: Option<&str>, write: Option<&str>, 
     let mut increments = batch("a", None);
     increments.writes[0].mutation =
         Some(v1::write::Mutation::Increment(v1::write::Increment { by: 1, ..Default::default() }));
+    let mut transaction = commit(attempt(), &[], &["a"]);
+    transaction.writes[0].write = increments.writes.first().cloned();
+    assert_eq!(said(calls.transactions.clone().commit(transaction).await).as_deref(), conditional);
     assert_eq!(said(kv.batch_write(increments).await).as_deref(), conditional);
 }
 

@@ -26,7 +26,7 @@
 //! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever slots can move.
 //!
 //! An `ITEM` of a commit is one of these:
-//! - a write: `g1.x=v`
+//! - a write: `g1.x=v`, or `g1.x+1` for an increment of a value that is not a counter
 //! - a condition: `g1.x?absent`, `g1.x?exists`, `g1.x?v@3` (version) or `g1.x?=v` (value)
 //! - an earlier read: `g1.x@3` (version 3) or `g1.x@0` (the key was absent)
 
@@ -363,6 +363,8 @@ fn item(word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
         let mutation = Mutation::put(bytes(value));
         let key = bytes(key);
         part.writes.push(KeyWrite { key, mutation });
+    } else if let Some(key) = what.strip_suffix("+1") {
+        part.writes.push(KeyWrite::new(bytes(key), Mutation::increment(1)));
     } else if let Some((key, version)) = what.split_once('@') {
         let version = Version(plain(Some(&version))?);
         part.reads.push(ReadCheck { key: bytes(key), version, exists: version > Version(0) });

@@ -6,6 +6,7 @@ mod encodings;
 mod increments;
 mod large_values;
 mod moves;
+mod renewals;
 mod retries;
 mod transactions;
 
@@ -101,6 +102,10 @@ fn delete(key: &'static str) -> WriteOp {
 
 fn increment(key: &'static str, by: i64) -> WriteOp {
     WriteOp::new(key, Mutation::increment(by))
+}
+
+fn renew(key: impl Into<Bytes>, version: u64, ms: u64) -> WriteOp {
+    WriteOp::renew(key, Version(version), Duration::from_millis(ms))
 }
 
 fn request(sequence: u64, issued_at_ms: u64, low_water: u64) -> Option<IdempotencyKey> {

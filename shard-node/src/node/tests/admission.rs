@@ -66,7 +66,18 @@ fn errors_for_invalid_requests_name_the_limit() {
     large.mutation = Mutation::put(Bytes::from(vec![0; 1024 * 1024 + 1]));
     says(write(vec![large]), "1048576");
     says(write(vec![put("a", "1"); 1025]), "1024");
+    says(write(vec![WriteOp::renew("a", Version(1), Duration::ZERO)]), "at least 1 ms");
+    says(write(vec![WriteOp::new("a", Mutation::Renew { ttl: Duration::from_secs(1) })]), "condition `version`");
     says(get("", Level::Eventual, vec![]), "key is empty");
+}
+
+#[test]
+fn an_async_group_rejects_a_renewal_that_a_router_let_through() {
+    let mut bench = Bench::new(options(Mode::Async, Fsync::Always));
+    let renewal = write(vec![WriteOp::renew("a", Version(1), Duration::from_secs(1))]);
+    let error = error_of(&mut bench, |r| r.operation = renewal);
+    assert_eq!(error, RequestError::NotInMode { feature: Feature::Renewals, mode: Mode::Async });
+    assert!(error.to_string().ends_with("use a sync, raft or paxos keyspace"), "{error}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests the gRPC API of `leaderless` keyspaces and of `Increment`, at a router and at a shard-node.
+//! Tests the gRPC API of `leaderless` keyspaces and of increments and renewals, at a router and at a shard-node.
 
 use crate::in_process::pipeline::{Kv, error_of, kv, pipelined};
 use crate::in_process::support::{self, Transactions, start, timed};
@@ -8,13 +8,15 @@ use fulcrum_api::wire::v1::admin_client::AdminClient;
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::{self, batch_get_response, batch_write_response};
+use fulcrum_client::{Client, Error};
 use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{
-    Condition, Feature, GroupId, Level, Mode, Mutation, NodeId, Receipt, RequestError, Role, SessionToken, WriteOp,
-    WriteOutcome,
+    Condition, Feature, GroupId, Level, Mode, Mutation, NodeId, Receipt, RequestError, Role, SessionToken, Version,
+    WriteOp, WriteOutcome,
 };
 use std::fmt::Debug;
+use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
@@ -180,12 +182,18 @@ async fn errors_name_the_modes_and_limits_that_apply() {
     assert!(lacks(Feature::Watches).to_string().contains("sync, async, raft or paxos"));
     let conditional = WriteOp { condition: Condition::Absent, ..WriteOp::new("k", Mutation::put("v")) };
     assert_eq!(error(world.kv.batch_write(batch([conditional])).await), lacks(Feature::Conditions));
+    let renewal = WriteOp::renew("k", Version(1), Duration::from_secs(1));
+    assert_eq!(error(world.kv.batch_write(batch([renewal])).await), lacks(Feature::Renewals));
     for mut kv in [world.kv.clone(), world.at(world.replicas[0])] {
         let with = |write_quorum| v1::PutRequest { write_quorum, ..blind("k", "v") };
         for quorum in [1, 4] {
             assert!(error(kv.put(with(quorum)).await).to_string().contains("use 2 to 3"));
         }
         assert!(error(kv.increment(increment("k", 1)).await).to_string().contains("conflicts = counter"));
+        let expiring = v1::IncrementRequest { ttl_ms: 1, ..increment("k", 1) };
+        assert_eq!(error(kv.increment(expiring).await), lacks(Feature::ExpiringCounters));
+        let bounded = v1::IncrementRequest { at_least: Some(0), ..increment("k", 1) };
+        assert_eq!(error(kv.increment(bounded).await), lacks(Feature::Conditions));
         assert_eq!(error(kv.put(timed(put("k", "v", &"damaged".into()))).await).code(), "INVALID");
         let level = Level::Linearizable;
         let linearizable = get_with("k", |options| options.consistency = Some(level.into()));
@@ -256,11 +264,51 @@ async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() 
     let (feature, mode) = (Feature::CausalContexts, Mode::Raft);
     let with_context = kv.put(put("n", "1", &"context".into())).await;
     assert_eq!(error(with_context), RequestError::NotInMode { feature, mode });
-    let mut write = support::put(NAME, "n", "");
-    write.what.mutation = Mutation::increment(1);
-    let transactions = Transactions::at(world.cluster.router_address());
-    let committed = transactions.commit(support::writes(vec![write])).await;
-    assert!(committed.unwrap_err().to_string().contains("cannot increment"));
+
+    let client = support::connect(&world.cluster).await;
+    support::create(&client, "other", Mode::Sync, 1).await;
+    transactions_increment_without_reads(&client).await;
+    only_a_batch_renews(&client, &world.cluster).await;
+}
+
+async fn transactions_increment_without_reads(client: &Client) {
+    let value = async |keyspace: &str, key: &str| client.keyspace(keyspace).get(key).await.unwrap().value.unwrap();
+    client.keyspace("other").put("from", "20").await.unwrap();
+    let transfer = |_| client.commit().increment(NAME, "to", 1).increment_at_least("other", "from", -1, 0).send();
+    let done = futures::future::try_join_all((0..24).map(transfer)).await.unwrap();
+    assert!(done.iter().all(|one| !one.retries.contains_key("read_invalidated")), "{done:?}");
+    let failed: Vec<_> = done.into_iter().filter_map(|one| one.outcome.err()).collect();
+    assert!(failed.len() == 4 && failed.iter().all(|one| one.key == "from"), "{failed:?}");
+    assert_eq!([value(NAME, "to").await.value, value("other", "from").await.value], ["20", "0"]);
+
+    let combined = client.transaction(async |t| -> Result<_, Error> {
+        t.increment(NAME, "to", -5).at_least(15);
+        t.increment(NAME, "to", 1);
+        t.delete("other", "from");
+        t.increment("other", "from", 3).expires_in(Duration::from_secs(600));
+        t.get_many([(NAME, "to"), ("other", "from")]).await
+    });
+    assert_eq!(combined.await.unwrap().outcome, Ok(vec![Some("16".into()), Some("3".into())]));
+    assert!(value(NAME, "to").await.value == "16" && value("other", "from").await.expires_at_ms > 0);
+    let below = client.commit().put(NAME, "to", "0").increment_at_least(NAME, "to", -1, 0).await.unwrap();
+    assert_eq!(below.outcome.unwrap_err().key, "to");
+
+    let no_counter = client.commit().increment("other", "from", 1).increment(NAME, "text", 1).await.unwrap_err();
+    assert!(matches!(no_counter, Error::Request(RequestError::NotIncremented { overflow: false })), "{no_counter}");
+    assert_eq!([value(NAME, "to").await.value, value("other", "from").await.value], ["16", "3"]);
+}
+
+async fn only_a_batch_renews(client: &Client, cluster: &LocalCluster) {
+    let other = client.keyspace("other");
+    let before = other.get("from").await.unwrap().value.unwrap();
+    let renewal = WriteOp::renew("from", before.version, Duration::from_secs(1_200));
+    other.batch_write([renewal.clone()]).await.unwrap();
+    let after = other.get("from").await.unwrap().value.unwrap();
+    assert!(after.version == before.version && after.expires_at_ms >= before.expires_at_ms + 600_000, "{after:?}");
+    let mut write = support::put("other", "from", "");
+    write.what.mutation = renewal.mutation;
+    let committed = Transactions::at(cluster.router_address()).commit(support::writes(vec![write])).await;
+    assert!(committed.unwrap_err().to_string().contains("cannot renew"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -128,6 +128,10 @@ impl Group {
                 return Err(AbortCause::ConditionFailed { group, condition, current });
             }
         }
+        // This model has no counters.
+        if part.writes.iter().any(|write| matches!(write.mutation, fulcrum_types::Mutation::Increment { .. })) {
+            return Err(AbortCause::NotIncremented { overflow: false });
+        }
         Ok(())
     }
 

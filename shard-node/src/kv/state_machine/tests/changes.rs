@@ -43,7 +43,7 @@ impl Logged {
         self.reported(index)
     }
 
-    fn pass(&mut self, time: u64) -> Vec<String> {
+    pub(super) fn pass(&mut self, time: u64) -> Vec<String> {
         let index = self.apply(time, Payload::Noop);
         self.reported(index)
     }

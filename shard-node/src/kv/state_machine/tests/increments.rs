@@ -87,3 +87,26 @@ fn watches_receive_the_result_of_each_increment_that_took_effect() {
     ];
     assert_eq!(logged.command(10, encode_writes(&requests)), ["m=1@2"]);
 }
+
+#[test]
+fn a_time_to_live_applies_only_if_the_increment_creates_the_key() {
+    let mut logged = Logged::new(MemoryDisk::new());
+    let ttl = Some(Duration::from_millis(100));
+    let add = |key: &'static str| WriteOp::new(key, Mutation::Increment { by: 1, ttl, at_least: None });
+    logged.write(0, None, &[put("forever", "0"), add("n")]);
+    assert_eq!(logged.write(99, None, &[add("forever"), add("n")]), ["forever=1@2", "n=2@2"]);
+    assert_eq!(logged.write(100, None, &[add("n")]), ["n expired@2", "n=1@3"]);
+    assert!(logged.pass(199).is_empty());
+    assert_eq!(logged.pass(200), ["n expired@3"]);
+}
+
+#[test]
+fn an_increment_below_its_bound_fails_like_a_condition() {
+    let mut bench = Bench::new(Limits::default());
+    let take = || WriteOp::new("n", Mutation::Increment { by: -2, ttl: None, at_least: Some(0) });
+    assert_eq!(bench.write(10, None, take()), failed(None));
+    bench.write(10, None, put("n", "2"));
+    assert_eq!(bench.write(10, None, take()), ApplyOutcome::Written(incremented(3, 0)));
+    assert_eq!(bench.write(10, None, take()), failed(Some(3)));
+    assert_eq!(bench.get("n"), Some(("0".into(), 3)));
+}

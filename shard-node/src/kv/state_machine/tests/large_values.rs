@@ -64,6 +64,16 @@ fn writes_and_expiries_do_not_read_the_values_that_they_replace() {
 }
 
 #[test]
+fn renewals_do_not_read_their_values() {
+    let mut bench = filled();
+    apply_cheaply(&mut bench, 2, (1..KEYS).map(|number| renew(key(number), 1, 6_000)).collect());
+    apply_cheaply(&mut bench, 6_001, vec![delete("other")]);
+    assert!(bench.get("000").is_none() && bench.get("001") == Some((large(7), 1)));
+    apply_cheaply(&mut bench, 6_002, vec![delete("other")]);
+    assert_eq!(bench.count(StateKind::LargeValue), 0);
+}
+
+#[test]
 fn a_condition_compares_the_whole_large_value() {
     let mut bench = filled();
     let if_equal = |byte| put_if("000", "small", Condition::ValueIs(large(byte)));

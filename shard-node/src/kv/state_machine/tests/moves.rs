@@ -211,6 +211,39 @@ fn large_values_move_in_the_copy_and_in_the_changes() {
 }
 
 #[test]
+fn a_renewed_expiry_moves_and_the_next_holder_gets_a_higher_version() {
+    let mut source = Bench::new(Limits::default());
+    for _ in 0..100 {
+        source.apply(NOW, Payload::Noop).unwrap();
+    }
+    let large = Mutation::Put { value: super::large_values::large(1), ttl: Some(Duration::from_millis(100)) };
+    source.apply(NOW, writes(None, vec![put_for("a", "holder", 100), WriteOp::new("b", large)])).unwrap();
+    let mut run = Move::begin(source);
+    for ttl_ms in 101..=120 {
+        run.source.apply(NOW, writes(None, vec![renew("a", 101, ttl_ms), renew("b", 101, ttl_ms)])).unwrap();
+        if ttl_ms == 110 {
+            run.catch_up();
+        }
+    }
+    assert_eq!(run.source.count(StateKind::Touched), 4, "each key has one change, and one record of its place");
+    run.switch();
+    assert_eq!(run.source.write(NOW, None, renew("a", 101, 500)), MOVING);
+    let destination = &mut run.destination;
+    assert_eq!(destination.write(NOW + 119, None, renew("b", 101, 500)), applied(101, true));
+    assert_eq!(destination.get("a"), Some(("holder".into(), 101)));
+    // After the expiry and the removal of the tombstone, no record has the old version.
+    for time in [NOW + 120, NOW + 100_000, NOW + 200_000] {
+        destination.apply(time, Payload::Noop).unwrap();
+        assert_eq!(destination.get("a"), None);
+    }
+    assert_eq!(destination.count(StateKind::Value), 0);
+    destination.write(NOW + 200_000, None, put_if("a", "next", Condition::Absent));
+    assert!(destination.get("a").unwrap().1 > 101);
+    run.source.end_and_purge(SlotSet::ALL - moving());
+    assert_eq!(run.source.count(StateKind::Touched), 0);
+}
+
+#[test]
 fn a_page_that_is_older_than_an_imported_one_is_refused() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.source.write(NOW, None, put("a", "1"));

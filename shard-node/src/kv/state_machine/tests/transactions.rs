@@ -4,6 +4,8 @@
 mod anomalies;
 mod commands;
 mod cuts;
+mod fencing;
+mod increments;
 mod records;
 
 use super::*;
