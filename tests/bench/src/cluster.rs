@@ -127,6 +127,7 @@ async fn measure_all(sandbox: &Sandbox, plan: Plan, options: &ClusterOptions) ->
         rounds: plan.rounds,
         round_ms: plan.round.as_millis(),
         results,
+        aborts_per_commit: systems.fulcrum.aborts_per_commit(),
         versions: systems.versions(),
         resident_mib: systems.fulcrum.resident_mib(),
         restart_seconds: systems.fulcrum.restart().await?.as_secs_f64(),

@@ -17,7 +17,9 @@ use fastrand::Rng;
 use fulcrum_client::{Client, Config, Keyspace, Pipeline, Range};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -44,6 +46,16 @@ pub(super) struct Fulcrum {
     clients: Vec<(Client, Pipeline)>,
     keys: u64,
     processes: Processes,
+    /// The transactions of each kind of work, by its name.
+    attempts: Rc<RefCell<BTreeMap<&'static str, Attempts>>>,
+}
+
+/// Counts of committed and aborted attempts of transactions.
+#[derive(Default)]
+struct Attempts {
+    commits: u32,
+    /// By the name of the cause.
+    aborts: BTreeMap<&'static str, u32>,
 }
 
 impl Fulcrum {
@@ -67,7 +79,7 @@ impl Fulcrum {
             let pipeline = client.pipeline();
             clients.push((client, pipeline));
         }
-        Ok(Self { control, clients, keys: plan.keys, processes })
+        Ok(Self { control, clients, keys: plan.keys, processes, attempts: Rc::default() })
     }
 
     /// Measures the workload of `turn`, which can be of any kind. Gets and puts use the large keyspace.
@@ -89,8 +101,17 @@ impl Fulcrum {
             value: scenario::value(),
             work: turn.work,
             keys,
+            attempts: self.attempts.clone(),
         });
         driver::measure(callers.collect::<Vec<_>>(), turn, || self.cpu_times()).await
+    }
+
+    /// Returns the mean number of aborts per commit, by kind of work and by cause.
+    pub(super) fn aborts_per_commit(&self) -> BTreeMap<&'static str, BTreeMap<&'static str, f64>> {
+        let means = |all: &Attempts| {
+            all.aborts.iter().map(|(cause, count)| (*cause, f64::from(*count) / f64::from(all.commits))).collect()
+        };
+        self.attempts.borrow().iter().map(|(work, all)| (*work, means(all))).collect()
     }
 
     /// Checks that the balances of all accounts sum to zero.
@@ -181,6 +202,7 @@ struct FulcrumCaller {
     value: Bytes,
     work: Work,
     keys: u64,
+    attempts: Rc<RefCell<BTreeMap<&'static str, Attempts>>>,
 }
 
 impl Caller for FulcrumCaller {
@@ -190,8 +212,8 @@ impl Caller for FulcrumCaller {
             Work::Get => scenario::get(&self.keyspace, draw.u64(..self.keys)).await,
             Work::PipelinedPut => self.pipelined_puts(draw).await,
             Work::PipelinedGet => self.pipelined_gets(draw).await,
-            Work::Transfer => self.transfer(draw, ACCOUNTS).await,
-            Work::HotTransfer => self.transfer(draw, HOT_ACCOUNTS).await,
+            Work::Transfer | Work::Increments => self.transfer(draw, ACCOUNTS).await,
+            Work::HotTransfer | Work::HotIncrements => self.transfer(draw, HOT_ACCOUNTS).await,
         }
     }
 }
@@ -224,19 +246,31 @@ impl FulcrumCaller {
         Ok(())
     }
 
-    /// Draws two of the first `accounts` accounts. Reads both balances in one round, then writes both.
+    /// Draws two of the first `accounts` accounts. Increments both, or reads both in one round and then writes them.
     async fn transfer(&self, draw: &mut Rng, accounts: u64) -> Result<()> {
         let (from, to) = (&scenario::key(draw.u64(..accounts)), &scenario::key(draw.u64(..accounts)));
-        self.client
+        let done = self
+            .client
             .transactions()
             .attempts(u32::MAX)
             .run(async |t| -> Result<()> {
+                if matches!(self.work, Work::Increments | Work::HotIncrements) {
+                    t.increment(DEBIT, from, -1);
+                    t.increment(CREDIT, to, 1);
+                    return Ok(());
+                }
                 let found = t.get_many([(DEBIT, from), (CREDIT, to)]).await?;
                 t.put(DEBIT, from, (balance(found[0].as_deref())? - 1).to_string());
                 t.put(CREDIT, to, (balance(found[1].as_deref())? + 1).to_string());
                 Ok(())
             })
-            .await
-            .map(drop)
+            .await?;
+        let mut attempts = self.attempts.borrow_mut();
+        let all = attempts.entry(self.work.name()).or_default();
+        all.commits += 1;
+        for (cause, count) in done.retries {
+            *all.aborts.entry(cause).or_default() += count;
+        }
+        Ok(())
     }
 }

@@ -55,7 +55,7 @@ impl Postgres {
             servers.extend(start_pair(sandbox, &programs, port).await?);
             create_accounts(port).await?;
         }
-        let transfers = CASES.into_iter().filter(|case| case.work == Work::Transfer);
+        let transfers = CASES.into_iter().filter(|case| matches!(case.work, Work::Transfer | Work::Increments));
         let mut sessions = Vec::new();
         for number in 0..transfers.map(|case| case.callers).max().unwrap_or(0) {
             sessions.push(Rc::new(Mutex::new(Session::open(ports, number).await?)));

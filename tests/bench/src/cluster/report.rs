@@ -17,6 +17,8 @@ pub(super) struct Report {
     pub(super) rounds: u32,
     pub(super) round_ms: u128,
     pub(super) results: Vec<CaseResult>,
+    /// Mean number of aborts per committed transaction, by kind of work and by cause.
+    pub(super) aborts_per_commit: BTreeMap<&'static str, BTreeMap<&'static str, f64>>,
     /// The version of each system that Fulcrum was compared with.
     pub(super) versions: BTreeMap<&'static str, String>,
     /// One line for each system that was selected for comparison but is not installed.
@@ -155,6 +157,11 @@ impl Report {
     }
 
     fn write_notes(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        for (work, causes) in &self.aborts_per_commit {
+            for (cause, mean) in causes {
+                writeln!(out, "{work}: {mean:.3} aborts per commit with the cause {cause}")?;
+            }
+        }
         for (peer, version) in &self.versions {
             writeln!(out, "version of {peer}: {version}")?;
         }

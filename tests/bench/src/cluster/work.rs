@@ -24,6 +24,10 @@ pub(super) enum Work {
     Transfer,
     /// Transfers among 100 accounts, which conflict. An aborted transfer is repeated until it commits
     HotTransfer,
+    /// Like `transfer`, with two increments and no read
+    Increments,
+    /// Like `hot-transfer`, with two increments and no read
+    HotIncrements,
 }
 
 impl Work {
@@ -36,6 +40,8 @@ impl Work {
             Work::PipelinedGet => "pipelined get",
             Work::Transfer => "transfer",
             Work::HotTransfer => "hot transfer",
+            Work::Increments => "increments",
+            Work::HotIncrements => "hot increments",
         }
     }
 
@@ -43,7 +49,7 @@ impl Work {
     pub(super) fn depth(self) -> usize {
         match self {
             Work::PipelinedPut | Work::PipelinedGet => PIPELINE_DEPTH,
-            Work::Put | Work::Get | Work::Transfer | Work::HotTransfer => 1,
+            Work::Put | Work::Get | Work::Transfer | Work::HotTransfer | Work::Increments | Work::HotIncrements => 1,
         }
     }
 
@@ -92,7 +98,7 @@ const fn case(work: Work, callers: usize, peers: &'static [(System, Option<f64>)
 
 /// All cases, in the order of a round.
 #[rustfmt::skip]
-pub(super) const CASES: [Case; 9] = [
+pub(super) const CASES: [Case; 11] = [
     case(Work::Put, 1, &[(System::Etcd, None), (System::Redis, None)]),
     case(Work::Put, 64, &[(System::Etcd, Some(5.0)), (System::Redis, Some(1.5))]),
     case(Work::Put, 256, &[(System::Etcd, Some(8.0)), (System::Redis, None)]),
@@ -102,4 +108,6 @@ pub(super) const CASES: [Case; 9] = [
     case(Work::Transfer, 1, &[(System::Postgres, Some(1.2))]),
     case(Work::Transfer, 64, &[(System::Postgres, Some(3.0))]),
     case(Work::HotTransfer, 64, &[]),
+    case(Work::Increments, 1, &[(System::Postgres, Some(1.2))]),
+    case(Work::HotIncrements, 64, &[]),
 ];
