@@ -13,6 +13,7 @@
 //! - `batch` splits batches by group and merges the responses. `pipeline` serves many operations on one stream, and
 //!   `coalesce` coalesces them.
 //! - `scan` merges the groups' keys in order, and `delete_range` deletes them. `watch` follows the groups' logs.
+//! - `locks` wakes the clients that wait for a lock.
 //! - `admin` serves operators. `primary_change` waits for an operator-requested change of primary to complete.
 //! - [`Inspector`] gives the web console read-only access to these services.
 //! - `backup` makes a consistent cut through all groups and reads it.
@@ -41,6 +42,7 @@ mod delete_range;
 mod dispatch;
 mod drops;
 mod inspector;
+mod locks;
 mod losses;
 mod pipeline;
 mod placing;

@@ -7,6 +7,7 @@ use crate::dispatch::Dispatch;
 use crate::drops::KeyspaceDrops;
 use crate::inspector::Inspector;
 use crate::key_issuer::KeyIssuer;
+use crate::locks::LockQueues;
 use crate::losses::LossLedger;
 use crate::metrics::Metrics;
 use crate::service::KvService;
@@ -86,7 +87,8 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
     };
     tokio::spawn(admin.clone().follow_losses());
     let watches = WatchLimiter::new(dispatch.metrics.clone(), config.watched_groups_max);
-    let kv = KvService { dispatch, clock: cluster_clock, watches, default_deadline, lifecycle };
+    let kv =
+        KvService { dispatch, clock: cluster_clock, watches, locks: LockQueues::new(), default_deadline, lifecycle };
 
     let kv_server = KvServer::new(kv.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let backup_server = BackupServer::new(backup).max_decoding_message_size(MAX_MESSAGE_BYTES);

@@ -3,6 +3,7 @@
 use crate::batch;
 use crate::delete_range::RangeDelete;
 use crate::dispatch::{Dispatch, RoutedRequest};
+use crate::locks::{self, LockQueues};
 use crate::pipeline;
 use crate::requests;
 use crate::scan;
@@ -44,6 +45,8 @@ pub(crate) struct KvService {
     pub(crate) default_deadline: Duration,
     /// The open watches.
     pub(crate) watches: WatchLimiter,
+    /// The clients that wait for locks.
+    pub(crate) locks: Arc<LockQueues>,
     /// The router's lifecycle. Open streams end when the router stops.
     pub(crate) lifecycle: Lifecycle,
 }
@@ -274,6 +277,16 @@ impl v1::kv_server::Kv for KvService {
         let messages = StreamMessages::of(&request);
         let opened = watch::open(self, permitted(request)?, ends, span.context()).await;
         end(span, opened.map(|changes| messages.responses(changes)))
+    }
+
+    type AwaitLockStream = ReceiverStream<Result<v1::AwaitLockResponse, Status>>;
+
+    async fn await_lock(
+        &self,
+        request: Request<v1::AwaitLockRequest>,
+    ) -> Result<Response<Self::AwaitLockStream>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/AwaitLock", &request);
+        end(span, locks::open(self, permitted(request)?))
     }
 
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;

@@ -3,6 +3,7 @@
 //! - [`limits`] and [`key`]: the limits of keys and values, and the slot of a key.
 //! - [`ring`] proposes a group for each slot. [`placement`] proposes the nodes of each group.
 //! - [`keyspace`] and [`map`]: the keyspaces and the cluster map.
+//! - [`lock_queue`]: the keys with which routers wait for locks.
 //! - [`rights`]: what a token may do in a keyspace.
 //! - [`failover_budget`]: the timers that add up to a failover.
 
@@ -10,6 +11,7 @@ pub mod failover_budget;
 pub mod key;
 pub mod keyspace;
 pub mod limits;
+pub mod lock_queue;
 pub mod map;
 pub mod placement;
 pub mod rights;

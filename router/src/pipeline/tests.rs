@@ -11,6 +11,7 @@ pub(crate) fn service() -> KvService {
     let dispatch = dispatch(9).0;
     KvService {
         watches: WatchLimiter::new(dispatch.metrics.clone(), 1),
+        locks: crate::locks::LockQueues::new(),
         dispatch,
         clock: ClusterClock::new(Arc::new(SystemClock)),
         default_deadline: Duration::from_secs(5),

@@ -26,9 +26,10 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::{ApplyError, changes_of, ownership_change_of, resets_slots};
 use crate::log::ReplicaFault;
+use fulcrum_cluster::lock_queue;
 use fulcrum_types::{
     Answer, Change, ChangeKind, ChangesQuery, Cursor, Index, Mono, Now, OwnershipChange, Query, ReplicatedTime,
-    RequestError,
+    RequestError, Selection,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -289,7 +290,7 @@ impl KeyValueService {
             }
             let changes = changes_of(&noted, self.machine.version_bases()).map_err(damaged)?;
             for change in changes.into_iter().skip(sent.unwrap_or(0) as usize) {
-                if query.selection.matches(&change.key) {
+                if is_selected(&query.selection, &change.key) {
                     bytes += size(&change);
                     found.changes.push(change);
                 }
@@ -302,6 +303,11 @@ impl KeyValueService {
         }
         Ok(found)
     }
+}
+
+/// Whether a watch reports `key`. An entry of a lock's queue appears only in a watch of that one key.
+fn is_selected(selection: &Selection, key: &[u8]) -> bool {
+    selection.matches(key) && (matches!(selection, Selection::Key(_)) || !lock_queue::is_entry(key))
 }
 
 /// The first entry to search. If only some changes of the cursor's entry were sent, the search starts with that entry.

@@ -204,6 +204,12 @@ impl v1::kv_server::Kv for KvService {
         only_at_routers("watch")
     }
 
+    type AwaitLockStream = BoxStream<'static, Result<v1::AwaitLockResponse, Status>>;
+
+    async fn await_lock(&self, _: Request<v1::AwaitLockRequest>) -> Result<Response<Self::AwaitLockStream>, Status> {
+        only_at_routers("request for a lock")
+    }
+
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn pipeline(

@@ -388,6 +388,12 @@ impl Kv for FakeServer {
         conclude(reaction, Response::new(messages.boxed())).await
     }
 
+    type AwaitLockStream = BoxStream<'static, Result<v1::AwaitLockResponse, Status>>;
+
+    async fn await_lock(&self, _: Request<v1::AwaitLockRequest>) -> Result<Response<Self::AwaitLockStream>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     /// Answers the requests of each message in reverse order.

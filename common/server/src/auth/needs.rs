@@ -69,6 +69,12 @@ impl Needs for v1::WatchRequest {
     }
 }
 
+impl Needs for v1::AwaitLockRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        write(caller, &self.keyspace, true)
+    }
+}
+
 impl Needs for v1::PutRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
         with_context(caller, &self.keyspace, &self.context)?;

@@ -22,6 +22,7 @@ use crate::storage::{
 };
 use bytes::Bytes;
 use fulcrum_cluster::key::{Partitioning, slot_of};
+use fulcrum_cluster::lock_queue;
 use fulcrum_types::codec;
 use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, ReplicatedTime};
 use serde::{Deserialize, Serialize};
@@ -108,7 +109,7 @@ impl StateMachine {
 
 /// Returns one page of a pinned snapshot's keys in order, beginning at `start`. A page holds about `max_bytes`, and at
 /// least one key if any is left. The value of a key and its intent are always on the same page. Keys of slots that
-/// the group does not own are skipped.
+/// the group does not own are skipped, and so are the queues of locks.
 pub(crate) fn page(
     state: &impl Reader,
     group: GroupId,
@@ -146,6 +147,7 @@ pub(crate) fn page(
         };
         if let Some(stored) = take(&mut values, value)?
             && owned.is_none_or(|owned| owned.contains(slot_of(&key, partitioning)))
+            && !lock_queue::is_entry(&key)
             && Summary::decode(stored.clone())?.current(at).is_some()
             && let Some(versioned) = place.record(state, &key, stored)?.visible(at)
         {

@@ -6,6 +6,7 @@ use crate::storage::{
     BYTES_PER_WORK, Reader, RecordIter, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
 use bytes::Bytes;
+use fulcrum_cluster::lock_queue;
 use fulcrum_types::{Direction, KeyRange, ReplicatedTime, ScanQuery, SlotSet, Versioned};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -59,6 +60,7 @@ impl StateMachine {
             skipped += record.wasted();
             match &record.value {
                 None => {}
+                Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped += 1,
                 Some(_) if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key))) => {
                     skipped += record.work() - record.wasted();
                     foreign += 1;

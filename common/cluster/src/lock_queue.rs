@@ -1,0 +1,70 @@
+//! The keys of the queues in which routers wait for locks.
+//!
+//! A queue lies in the slot of its lock, so that both are available together. Its keys begin with a reserved prefix.
+//! Scans, watches and backups skip them.
+
+use crate::key::{Partitioning, slot_of};
+use bytes::Bytes;
+use fulcrum_types::KeyRange;
+use xxhash_rust::xxh3::xxh3_128;
+
+/// The reserved prefix. It is not valid UTF-8, and it contains no brace and no delimiter, which are ASCII.
+const RESERVED: &[u8] = b"\xff\xff\xe6\xf5\xec\xe3\xf2\xf5\xed\xff";
+
+/// Whether `key` belongs to the queue of a lock.
+#[must_use]
+pub fn is_entry(key: &[u8]) -> bool {
+    key.starts_with(RESERVED)
+}
+
+/// Whether a scan of `range` skips `key`. Only a scan inside the reserved prefix returns the entries of queues.
+#[must_use]
+pub fn is_hidden(key: &[u8], range: &KeyRange) -> bool {
+    is_entry(key) && !(is_entry(&range.start) && is_entry(&range.end))
+}
+
+/// Returns the prefix of the queue's keys for the lock `key`. It has at most 32 bytes, whatever the length of `key`.
+///
+/// The lock's own partition key can be too long, and can contain braces. This function therefore searches for a short
+/// partition key with the same slot, which takes 1,024 hashes on average.
+#[must_use]
+pub fn prefix_of(key: &[u8], partitioning: Partitioning) -> Bytes {
+    let slot = slot_of(key, partitioning);
+    let (mut prefix, tag_at) = match partitioning {
+        Partitioning::HashTag => ([RESERVED, b"{...}"].concat(), RESERVED.len() + 1),
+        Partitioning::Delimiter(delimiter) => ([RESERVED, b"...", &[delimiter]].concat(), RESERVED.len()),
+    };
+    for candidate in 0..1_u32 << 21 {
+        let tag = [14, 7, 0].map(|shift| (candidate >> shift) as u8 | 0x80);
+        prefix[tag_at..tag_at + tag.len()].copy_from_slice(&tag);
+        if slot_of(&prefix, partitioning) == slot {
+            break;
+        }
+    }
+    prefix.extend_from_slice(&xxh3_128(key).to_be_bytes());
+    prefix.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::MAX_KEY_BYTES;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn each_lock_has_its_own_short_queue_in_its_slot() {
+        let long = "k".repeat(MAX_KEY_BYTES);
+        let keys = ["a", "a/b", "a/c", "/", "{a}", "{a}b", "x{}y", "x{open", "}{", "{{a}}", &long].map(str::as_bytes);
+        for partitioning in [Partitioning::HashTag, Partitioning::Delimiter(b'/'), Partitioning::Delimiter(b'{')] {
+            let prefixes = keys.map(|key| prefix_of(key, partitioning));
+            assert_eq!(BTreeSet::from_iter(&prefixes).len(), keys.len());
+            for (key, prefix) in keys.into_iter().zip(prefixes) {
+                let entry = [&prefix[..], b"{x}/y"].concat();
+                assert_eq!(slot_of(&entry, partitioning), slot_of(key, partitioning), "{prefix:?}");
+                assert!(prefix.len() <= 32 && !is_hidden(&entry, &KeyRange::prefix(&prefix)));
+                assert!(is_hidden(&entry, &KeyRange::default()) && is_hidden(&entry, &KeyRange::new(prefix, "")));
+                assert!(!is_hidden(key, &KeyRange::default()));
+            }
+        }
+    }
+}
