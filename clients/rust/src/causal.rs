@@ -8,12 +8,13 @@
 use crate::client::ClientInner;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
+use crate::repeats::RepeatRules;
 use crate::retry::FinalError;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_types::{Feature, Level, Mode, Receipt, RequestError, WriteOp, WriteOutcome};
+use fulcrum_types::{Feature, Level, Mode, Receipt, RequestError, WriteOutcome};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -48,12 +49,12 @@ impl KnownKeyspaces {
 /// The last context of recently used keys of one keyspace. Forgetting a context only costs a read.
 #[derive(Default)]
 pub(crate) struct KnownContexts {
-    /// Set when the client has learned the next two fields.
+    /// Set when the client has learned the next field.
     has_mode: OnceCell<()>,
     is_leaderless: AtomicBool,
-    /// The opposite of [`KeyspaceOptions::recognises_late_attempts`].
-    misses_late_attempts: AtomicBool,
     generations: Mutex<Generations>,
+    /// Locked while the client asks a router. See [`crate::repeats`].
+    pub(crate) repeat_rules: tokio::sync::Mutex<Option<RepeatRules>>,
 }
 
 #[derive(Default)]
@@ -86,21 +87,9 @@ impl KnownContexts {
         self.is_leaderless.load(Ordering::Relaxed)
     }
 
-    /// Like [`KeyspaceOptions::may_repeat`], by what the client knows. The client never repeats a write without an
-    /// idempotency key, so it omits the key of all other writes.
-    pub(crate) fn may_repeat(&self, op: &WriteOp) -> bool {
-        if op.is_increment() {
-            !self.is_leaderless()
-        } else {
-            !self.misses_late_attempts.load(Ordering::Relaxed) || op.is_restore()
-        }
-    }
-
     pub(crate) fn observe_mode(&self, mode: Mode) {
         if self.is_leaderless() == mode.is_ordered() {
             self.is_leaderless.store(!mode.is_ordered(), Ordering::Relaxed);
-            // A receipt lacks the options of a leaderless keyspace, so assume the worst ones.
-            self.misses_late_attempts.store(!mode.is_ordered(), Ordering::Relaxed);
             *self.generations.lock() = Generations::default();
         }
         if mode.is_ordered() && !self.has_mode.initialized() {
@@ -195,9 +184,7 @@ impl Keyspace {
             }
         };
         if let Some(options) = options {
-            let known = &self.options.contexts;
-            known.is_leaderless.store(!options.mode.is_ordered(), Ordering::Relaxed);
-            known.misses_late_attempts.store(!options.recognises_late_attempts(), Ordering::Relaxed);
+            self.options.contexts.is_leaderless.store(!options.mode.is_ordered(), Ordering::Relaxed);
         }
         Ok(())
     }

@@ -170,7 +170,7 @@ impl ClientInner {
                 }
             }
         }
-        let retries = Retries::of(request);
+        let retries = Retries::new(request.is_write());
         self.call_router_in(span, request, until, retries).await
     }
 
@@ -192,7 +192,14 @@ impl ClientInner {
         until: Instant,
         mut retries: Retries,
     ) -> Result<Q::Answer, FinalError> {
+        let mut failed_at = retries.is_in_doubt().then(Instant::now);
         loop {
+            if let Some(failed_at) = failed_at
+                && let Some(writes) = request.writes()
+                && !self.may_repeat(writes, failed_at, until).await
+            {
+                return Err(retries.out_of_time());
+            }
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Err(retries.out_of_time());
@@ -205,6 +212,7 @@ impl ClientInner {
             span.event(|| format!("attempt failed: {failure:?}").into());
             match retries.after(failure) {
                 RetryDecision::Again { elsewhere } => {
+                    failed_at = retries.is_in_doubt().then(Instant::now);
                     if elsewhere {
                         self.routers.failed(&chosen);
                     }

@@ -61,6 +61,7 @@ mod calls;
 mod causal;
 mod client;
 mod client_id;
+mod repeats;
 mod retry;
 
 mod link;

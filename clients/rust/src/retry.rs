@@ -5,10 +5,9 @@
 //! idempotency key.
 //!
 //! Once an attempt of a write may have been applied, the outcome stays unknown despite later errors. Only a successful
-//! response or an abort of the transaction settles the outcome. A write that a leaderless group could apply twice
-//! ends with the first lost response.
+//! response or an abort of the transaction settles the outcome. Before the client repeats such a write, it consults
+//! [`crate::repeats`].
 
-use crate::rpc::Unary;
 use fulcrum_api::routing::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
 
@@ -41,8 +40,6 @@ pub(crate) struct Retries {
     write: bool,
     /// Whether to stop at the first error or lost response. The caller then decides about further attempts.
     once: bool,
-    /// Whether to stop at the first lost response, because a retry could be applied again.
-    is_unrepeatable: bool,
     /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
     failed: u32,
@@ -56,10 +53,6 @@ impl Retries {
         Self { write, ..Self::default() }
     }
 
-    pub(crate) fn of(request: &impl Unary) -> Self {
-        Self { is_unrepeatable: !request.is_repeatable(), ..Self::new(request.is_write()) }
-    }
-
     /// Creates the state for a request that is sent at most once, such as a cut request. Each attempt is expensive for
     /// the cluster, and the request's id is single-use. The client retries only attempts that could not be sent.
     pub(crate) fn once() -> Self {
@@ -68,6 +61,11 @@ impl Retries {
 
     pub(crate) fn failed(&self) -> u32 {
         self.failed
+    }
+
+    /// Whether an earlier attempt of the write may have been applied.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.in_doubt
     }
 
     /// Whether the last attempt could not be sent.
@@ -86,9 +84,7 @@ impl Retries {
                 self.not_sent = Some(reason.clone());
                 RetryDecision::Again { elsewhere: true }
             }
-            AttemptError::Lost(reason) if self.once || self.is_unrepeatable => {
-                RetryDecision::Fail(FinalError::Unknown(reason.clone()))
-            }
+            AttemptError::Lost(reason) if self.once => RetryDecision::Fail(FinalError::Unknown(reason.clone())),
             AttemptError::Lost(_) => {
                 self.in_doubt |= self.write;
                 RetryDecision::Again { elsewhere: true }

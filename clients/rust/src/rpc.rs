@@ -3,6 +3,7 @@
 
 use crate::calls::unexpected_response;
 use crate::link::Link;
+use crate::repeats::WriteKinds;
 use crate::routers::attempt;
 use crate::transport::Transport;
 use fulcrum_api::routing::AttemptError;
@@ -57,9 +58,9 @@ pub(crate) trait Unary: Clone + Send + Sync {
         Self::WRITE
     }
 
-    /// Whether the request can be sent again after a lost response.
-    fn is_repeatable(&self) -> bool {
-        true
+    /// The writes of a request that some keyspaces cannot repeat after a lost response.
+    fn writes(&self) -> Option<WriteKinds<'_>> {
+        None
     }
 
     /// The data needed to find the responsible group. `None` if the request is not for a single key.
@@ -134,14 +135,15 @@ macro_rules! unary {
 
 /// A write of one key.
 macro_rules! key_write {
-    ($method:ident($request:ident) as $op:ident; span: $span:literal) => {
+    ($method:ident($request:ident) as $op:ident; span: $span:literal; |$write:ident| $kinds:expr) => {
         unary!(kv.$method($request) -> WriteResponse, write: true; span: $span;
             streamed: keys(Op::$op) -> (KeyAnswer::Write) unless needs_own_call,
             fn one_key(&self) -> Option<OneKey<'_>> {
                 Some(OneKey { keyspace: &self.keyspace, key: &self.key, level: None, session: self.session.as_ref() })
             },
-            fn is_repeatable(&self) -> bool {
-                self.idempotency.is_some()
+            fn writes(&self) -> Option<WriteKinds<'_>> {
+                let $write = self;
+                Some($kinds)
             }
         );
     };
@@ -161,13 +163,15 @@ unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get
         })
     }
 );
-key_write!(put(PutRequest) as Put; span: "fulcrum.v1.Kv/Put");
-key_write!(delete(DeleteRequest) as Delete; span: "fulcrum.v1.Kv/Delete");
-key_write!(increment(IncrementRequest) as Increment; span: "fulcrum.v1.Kv/Increment");
+key_write!(put(PutRequest) as Put; span: "fulcrum.v1.Kv/Put"; |put| WriteKinds::put(&put.keyspace, &put.context));
+key_write!(delete(DeleteRequest) as Delete; span: "fulcrum.v1.Kv/Delete";
+    |delete| WriteKinds::put(&delete.keyspace, &delete.context));
+key_write!(increment(IncrementRequest) as Increment; span: "fulcrum.v1.Kv/Increment";
+    |increment| WriteKinds::increment(&increment.keyspace));
 unary!(kv.batch_get(BatchGetRequest) -> BatchGetResponse, write: false; span: "fulcrum.v1.Kv/BatchGet");
 unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, write: true; span: "fulcrum.v1.Kv/BatchWrite",
-    fn is_repeatable(&self) -> bool {
-        self.idempotency.is_some()
+    fn writes(&self) -> Option<WriteKinds<'_>> {
+        Some(WriteKinds::of_batch(self))
     }
 );
 unary!(kv.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, write: false; span: "fulcrum.v1.Kv/GetOutcome");

@@ -52,6 +52,12 @@ pub(crate) struct Route {
     is_leaderless: bool,
 }
 
+impl Route {
+    fn is_repeatable(&self) -> bool {
+        !matches!(self.kind, RequestKind::Write { idempotent: false })
+    }
+}
+
 /// Why a request was not answered by a shard-node.
 pub(crate) enum DirectError {
     /// The final result of the request.
@@ -104,7 +110,8 @@ impl SmartRouting {
         let keyspace = view.map.keyspace_by_name(wanted.keyspace)?;
         let group = keyspace.group_of(wanted.key);
         let kind = if Q::WRITE {
-            RequestKind::Write { idempotent: request.is_repeatable() }
+            let idempotent = request.writes().is_none_or(|writes| writes.are_repeatable_with(&keyspace.options));
+            RequestKind::Write { idempotent }
         } else {
             let level = wanted.level.unwrap_or(keyspace.options.default_level);
             let seen = wanted.session.and_then(|session| session.groups.get(&group.0));
@@ -154,7 +161,7 @@ impl SmartRouting {
     ) -> Result<Q::Answer, DirectError> {
         let started = Instant::now();
         let mut attempts = self.attempts(&route);
-        let mut retries = Retries::of(request);
+        let mut retries = Retries::new(request.is_write());
         let mut is_map_stale = false;
         let mut next = attempts.next(&self.table.view());
         loop {
@@ -162,6 +169,10 @@ impl SmartRouting {
                 && !matches!(next, Next::Fail(_))
                 && let Some(newer) = self.route(request).filter(|newer| newer.group != route.group)
             {
+                if retries.is_in_doubt() && !newer.is_repeatable() {
+                    // The keyspace was created again, and would not recognise the earlier attempt.
+                    return Err(DirectError::Final(retries.out_of_time()));
+                }
                 span.event(|| format!("the slot moved to {}", newer.group).into());
                 route = newer;
                 attempts = self.attempts(&route).of_doubt(attempts.is_in_doubt());
@@ -171,8 +182,7 @@ impl SmartRouting {
             next = match next {
                 Next::Send(_) if now >= until => return Err(ended(attempts.out_of_time())),
                 Next::Send(node) => {
-                    let timeout =
-                        if request.is_repeatable() { (until - now).min(ATTEMPT_TIMEOUT) } else { until - now };
+                    let timeout = if route.is_repeatable() { (until - now).min(ATTEMPT_TIMEOUT) } else { until - now };
                     match self.attempt(node, request, timeout, span.context()).await {
                         Ok(answer) => return Ok(answer),
                         Err(failure) => {

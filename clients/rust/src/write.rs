@@ -200,7 +200,7 @@ impl<'a> Write<'a> {
 
     fn request(&self, idempotency: v1::IdempotencyKey) -> Op {
         let (keyspace, key) = (self.keyspace.name.clone(), self.op.key.clone());
-        let idempotency = self.options.contexts.may_repeat(&self.op).then_some(idempotency);
+        let idempotency = Some(idempotency);
         let session = self.options.token();
         let (condition, context) = (condition_to_wire(self.op.condition.clone()), self.op.context.clone());
         let write_quorum = self.options.write_quorum;
@@ -402,12 +402,11 @@ impl<'a> BatchWrite<'a> {
         let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
         keys.iter().for_each(|key| drop(self.options.contexts.take(key)));
         let first = keys.first().cloned().unwrap_or_default();
-        let is_repeatable = ops.iter().all(|op| self.options.contexts.may_repeat(op));
         let send = |idempotency| {
             let request = v1::BatchWriteRequest {
                 keyspace: self.keyspace.name.clone(),
                 writes: ops.iter().cloned().map(Into::into).collect(),
-                idempotency: is_repeatable.then_some(idempotency),
+                idempotency: Some(idempotency),
                 session: self.options.token(),
                 write_quorum: self.options.write_quorum,
             };

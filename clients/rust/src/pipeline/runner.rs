@@ -3,6 +3,7 @@
 use super::{EncodedResponse, PipelineResult};
 use crate::causal::is_wrong_guess;
 use crate::client::ClientInner;
+use crate::repeats::WriteKinds;
 use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::rpc;
 use crate::write::Guess;
@@ -53,12 +54,7 @@ pub(super) struct QueuedRequest {
 
 impl QueuedRequest {
     pub(super) fn new(op: Op, until: Instant, reply: oneshot::Sender<PipelineResult>, span: Span) -> Self {
-        let retries = match &op {
-            Op::Get(get) => Retries::of(get),
-            Op::Put(put) => Retries::of(put),
-            Op::Delete(delete) => Retries::of(delete),
-            Op::Increment(increment) => Retries::of(increment),
-        };
+        let retries = Retries::new(!matches!(op, Op::Get(_)));
         let op = v1::PipelineOp { id: 0, op: Some(op), deadline_ms: 0, trace: to_wire(span.context()) };
         Self { op, until, reply, retries, guess: Guess::None, share: None, span }
     }
@@ -231,7 +227,10 @@ impl Runner {
                     Err(status) => return StreamEnd::Broken(rpc::lost(&status)),
                 },
                 permit = messages.reserve(), if !self.waiting.is_empty() || !self.message.is_empty() => match permit {
-                    Ok(permit) => permit.send(self.message()),
+                    Ok(permit) => {
+                        self.end_unrepeatable_writes().await;
+                        permit.send(self.message());
+                    }
                     Err(_) => return StreamEnd::Broken(AttemptError::Lost("the stream broke".into())),
                 },
                 count = self.queue.recv_many(&mut queued, BATCH), if self.open && room => {
@@ -245,6 +244,22 @@ impl Runner {
             }
         }
         StreamEnd::Done
+    }
+
+    /// Ends the waiting writes that may have been applied, unless their keyspace allows a retry.
+    async fn end_unrepeatable_writes(&mut self) {
+        if !self.waiting.iter().any(|queued| queued.retries.is_in_doubt()) {
+            return;
+        }
+        let now = Instant::now();
+        for queued in std::mem::take(&mut self.waiting) {
+            let writes = queued.op.op.as_ref().filter(|_| queued.retries.is_in_doubt()).and_then(WriteKinds::of_op);
+            let may_send = match writes {
+                Some(writes) => self.inner.may_repeat(writes, now, queued.until).await,
+                None => true,
+            };
+            if may_send { self.waiting.push_back(queued) } else { queued.expire(false) }
+        }
     }
 
     /// Builds a message from the waiting requests, up to the size limits.

@@ -54,23 +54,26 @@ async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
 
 #[tokio::test]
 async fn a_lost_put_without_siblings_is_repeated_only_if_write_quorums_overlap() {
-    for (is_pipelined, write_quorum) in [(false, 1), (true, 1), (false, 2), (true, 2)] {
+    for is_pipelined in [false, true] {
         let (fake, client) = connected().await;
-        let options = KeyspaceOptions {
-            conflicts: Conflicts::LastWriterWins,
-            replication_factor: 3,
-            write_quorum,
-            ..KeyspaceOptions::of(Mode::Leaderless, 1)
-        };
-        fake.with(|state| (state.is_leaderless, state.options) = (true, Some(options)));
-        fake.react([Reaction::Lose]);
-        let (keyspace, pipeline) = (client.keyspace("k"), client.pipeline());
-        let written = if is_pipelined {
-            keyspace.put("a", "v").blind().submit(&pipeline).await.unwrap().await
-        } else {
-            keyspace.put("a", "v").blind().await
-        };
-        assert_eq!(matches!(written, Err(Error::Unknown { .. })), write_quorum == 1, "{written:?}");
-        assert_eq!(fake.with(|state| state.requests), write_quorum as _);
+        // The keyspace is created again for each quorum, and the client stays.
+        for write_quorum in [2, 1, 2] {
+            let options = KeyspaceOptions {
+                conflicts: Conflicts::LastWriterWins,
+                replication_factor: 3,
+                write_quorum,
+                ..KeyspaceOptions::of(Mode::Leaderless, 1)
+            };
+            fake.with(|state| (state.is_leaderless, state.options, state.requests) = (true, Some(options), 0));
+            fake.react([Reaction::Lose]);
+            let (keyspace, pipeline) = (client.keyspace("k"), client.pipeline());
+            let written = if is_pipelined {
+                keyspace.put("a", "v").blind().submit(&pipeline).await.unwrap().await
+            } else {
+                keyspace.put("a", "v").blind().await
+            };
+            assert_eq!(matches!(written, Err(Error::Unknown { .. })), write_quorum == 1, "{written:?}");
+            assert_eq!(fake.with(|state| state.requests), write_quorum as _);
+        }
     }
 }

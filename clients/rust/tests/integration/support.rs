@@ -212,8 +212,7 @@ impl FakeServer {
 
     fn write(&self, request: &v1::PutRequest, apply: bool) -> v1::WriteResponse {
         let mut state = self.state.lock().unwrap();
-        assert!(request.idempotency.is_some() || state.is_leaderless, "an ordered write lacks its idempotency key");
-        let key = request.idempotency.unwrap_or_default();
+        let key = request.idempotency.expect("every write has an idempotency key");
         state.writes.push(key);
         let index = match state.applied.get(&(key.client, key.sequence)) {
             Some(index) => *index,
@@ -475,8 +474,13 @@ macro_rules! not_needed {
 
             async fn get_keyspace(&self, _: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
                 let options = self.with(|state| state.options.clone());
-                let options = Some((&options.unwrap_or_else(|| KeyspaceOptions::of(self.mode(), 1))).into());
-                Ok(Response::new(v1::Keyspace { options, ..Default::default() }))
+                let options = options.unwrap_or_else(|| KeyspaceOptions::of(self.mode(), 1));
+                Ok(Response::new(v1::Keyspace {
+                    options: Some((&options).into()),
+                    may_repeat_puts: options.recognises_late_attempts(),
+                    may_repeat_increments: options.may_repeat_increments(),
+                    ..Default::default()
+                }))
             }
 
             type WatchMapStream = BoxStream<'static, Result<v1::ClusterMap, Status>>;

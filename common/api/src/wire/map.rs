@@ -158,6 +158,8 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcru
         becoming: keyspace.alteration.becoming.as_ref().map(Into::into),
         scaling: keyspace.scaling.running().filter(|_| !keyspace.dropping).map(Into::into),
         retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
+        may_repeat_puts: keyspace.options.recognises_late_attempts(),
+        may_repeat_increments: keyspace.options.may_repeat_increments(),
     }
 }
 

@@ -57,10 +57,20 @@ impl KeyspaceOptions {
             || 2 * self.write_quorum > self.replication_factor
     }
 
+    /// Whether a group recognises a repeated increment before it adds the amount.
+    #[must_use]
+    pub fn may_repeat_increments(&self) -> bool {
+        self.mode.is_ordered()
+    }
+
     /// Whether a write with an idempotency key may be sent again after an attempt that may have been applied.
     #[must_use]
     pub fn may_repeat(&self, op: &WriteOp) -> bool {
-        if op.is_increment() { self.mode.is_ordered() } else { self.recognises_late_attempts() || op.is_restore() }
+        if op.is_increment() {
+            self.may_repeat_increments()
+        } else {
+            self.recognises_late_attempts() || op.is_restore()
+        }
     }
 
     /// Checks the quorum of a request. 0 means `least`.

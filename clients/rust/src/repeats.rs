@@ -1,0 +1,93 @@
+//! Decides whether the client may repeat a write that may have been applied.
+//!
+//! Some leaderless keyspaces would apply such a write twice. A keyspace can be dropped and created again with other
+//! options at any time, so the client asks a router after each lost response. Writes that fail together share one call.
+
+use crate::client::ClientInner;
+use crate::retry::Retries;
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::pipeline_op::Op;
+use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_types::WriteOp;
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+/// The kinds of writes in a request.
+#[derive(Clone, Copy)]
+pub(crate) struct WriteKinds<'a> {
+    keyspace: &'a str,
+    /// Whether there is a put or delete. The writes of a restore do not count, because every keyspace can repeat them.
+    has_put: bool,
+    has_increment: bool,
+}
+
+/// What a router has said about repeated writes to a keyspace.
+#[derive(Clone, Copy)]
+pub(crate) struct RepeatRules {
+    asked: Instant,
+    puts: bool,
+    increments: bool,
+}
+
+impl<'a> WriteKinds<'a> {
+    /// A put or delete with this causal context.
+    pub(crate) fn put(keyspace: &'a str, context: &[u8]) -> Self {
+        Self { keyspace, has_put: WriteOp::restore_floor(context).is_none(), has_increment: false }
+    }
+
+    pub(crate) fn increment(keyspace: &'a str) -> Self {
+        Self { keyspace, has_put: false, has_increment: true }
+    }
+
+    pub(crate) fn of_batch(batch: &'a v1::BatchWriteRequest) -> Self {
+        let mut kinds = Self { keyspace: &batch.keyspace, has_put: false, has_increment: false };
+        for write in &batch.writes {
+            match write.mutation {
+                Some(v1::write::Mutation::Increment(_)) => kinds.has_increment = true,
+                _ => kinds.has_put |= Self::put(&batch.keyspace, &write.context).has_put,
+            }
+        }
+        kinds
+    }
+
+    pub(crate) fn of_op(op: &'a Op) -> Option<Self> {
+        match op {
+            Op::Get(_) => None,
+            Op::Put(put) => Some(Self::put(&put.keyspace, &put.context)),
+            Op::Delete(delete) => Some(Self::put(&delete.keyspace, &delete.context)),
+            Op::Increment(increment) => Some(Self::increment(&increment.keyspace)),
+        }
+    }
+
+    /// Whether the writes may be repeated, according to the cluster map of a smart client.
+    pub(crate) fn are_repeatable_with(self, options: &KeyspaceOptions) -> bool {
+        self.are_repeatable(options.recognises_late_attempts(), options.may_repeat_increments())
+    }
+
+    fn are_repeatable(self, puts: bool, increments: bool) -> bool {
+        (puts || !self.has_put) && (increments || !self.has_increment)
+    }
+}
+
+impl ClientInner {
+    /// Whether the writes may be repeated, according to a router that was asked after `failed_at`. Returns false if no
+    /// router answers before `until`. The future is boxed, because the retry loop calls itself through it.
+    pub(crate) fn may_repeat<'a>(
+        &'a self,
+        writes: WriteKinds<'a>,
+        failed_at: Instant,
+        until: Instant,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let known = self.keyspaces.contexts_of(writes.keyspace);
+            let Ok(mut rules) = tokio::time::timeout_at(until, known.repeat_rules.lock()).await else { return false };
+            if rules.is_none_or(|rules| rules.asked < failed_at) {
+                let (request, asked) = (v1::GetKeyspaceRequest { name: writes.keyspace.to_owned() }, Instant::now());
+                let Ok(found) = self.call_router(request, until, Retries::new(false)).await else { return false };
+                *rules =
+                    Some(RepeatRules { asked, puts: found.may_repeat_puts, increments: found.may_repeat_increments });
+            }
+            rules.is_some_and(|rules| writes.are_repeatable(rules.puts, rules.increments))
+        })
+    }
+}
