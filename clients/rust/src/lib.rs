@@ -9,6 +9,7 @@
 //! - A [`Watch`] streams changes.
 //! - [`Keyspace::update`] reads, merges and writes a key. It resolves the siblings of a leaderless keyspace.
 //! - [`Client::transaction`] reads and writes many keys atomically.
+//! - [`Keyspace::lock`] and [`Keyspace::campaign`] return a [`Lock`]. A [`Lease`] keeps any keys alive.
 //! - [`Admin`] is for operators. A [`Cut`] is the consistent state from which backups are made.
 //!
 //! ```no_run
@@ -49,6 +50,8 @@
 
 mod delete_range;
 mod keyspace;
+mod lease;
+mod lock;
 mod pages;
 mod pipeline;
 mod scan;
@@ -94,6 +97,8 @@ pub use current_span::current_span;
 pub use delete_range::{DeleteProgress, DeleteRange};
 pub use error::{Error, UnfinishedWrite};
 pub use keyspace::{BatchGet, BatchGetSiblings, Get, GetSiblings, IntoBytes, Keyspace};
+pub use lease::Lease;
+pub use lock::{Lock, LockRequest};
 pub use pipeline::{PendingResponse, Pipeline};
 pub use scan::{Page, Range, Row, Scan};
 pub use session::{NotASession, Session};
@@ -122,7 +127,8 @@ pub use fulcrum_types::{
     WriteOutcome,
 };
 
-/// Compiles the examples in `docs/guides/transactions.md` as doctests.
+/// Compiles the examples in the guides as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/transactions.md")]
+#[doc = include_str!("../../../docs/guides/locks.md")]
 struct Documents;

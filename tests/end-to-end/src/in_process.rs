@@ -7,6 +7,7 @@ mod contention;
 mod force;
 mod leaderless_api;
 mod lifecycle;
+mod locks;
 mod metadata_outage;
 mod mode_cycle;
 mod pipeline;

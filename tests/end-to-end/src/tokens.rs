@@ -230,6 +230,9 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     let (mut kv, mut transactions) = (calls.kv.clone(), calls.transactions.clone());
     assert_eq!(needs(kv.scan(scan("a")).await).as_deref(), read);
     assert_eq!(needs(kv.watch(watch("a")).await).as_deref(), read);
+    let lock = v1::AwaitLockRequest { keyspace: "a".into(), key: "k".into() };
+    assert_eq!(needs(kv.await_lock(lock).await).as_deref(), write.or(read));
+    assert_eq!(needs(calls.admin.clone().get_keyspace(v1::GetKeyspaceRequest { name: "a".into() }).await), None);
     assert_eq!(pipelined(calls, Op::Get(get("a"))).await.as_deref(), read);
     assert_eq!(pipelined(calls, Op::Put(put("a"))).await.as_deref(), write);
     let keys = v1::TransactionReadRequest {

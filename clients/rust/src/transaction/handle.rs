@@ -7,6 +7,7 @@ use crate::answer::check_count;
 use crate::client::Client;
 use crate::error::Error;
 use crate::keyspace::IntoBytes;
+use crate::lock::Lock;
 use crate::retry::Retries;
 use crate::session::Session;
 use bytes::Bytes;
@@ -170,6 +171,11 @@ impl Transaction {
     /// Commits only if the key has this version.
     pub fn if_version_is(&self, keyspace: &str, key: impl IntoBytes, version: Version) {
         self.only_if(keyspace, key, Condition::VersionIs(version));
+    }
+
+    /// Commits only while the lock is held, so never after the next holder has acquired it.
+    pub fn fence(&self, lock: &Lock) {
+        self.if_version_is(&lock.keyspace, &lock.key, lock.token());
     }
 
     /// Commits only if this condition holds for the key.

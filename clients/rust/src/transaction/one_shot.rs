@@ -6,6 +6,7 @@ use super::{TransactionOptions, Transactions, options};
 use crate::client::Client;
 use crate::error::Error;
 use crate::keyspace::IntoBytes;
+use crate::lock::Lock;
 use crate::session::Session;
 use bytes::Bytes;
 use fulcrum_types::{Condition, Mutation, Version};
@@ -100,6 +101,11 @@ impl Commit {
     /// Commits only if the key has this version.
     pub fn if_version_is(self, keyspace: &str, key: impl IntoBytes, version: Version) -> Self {
         self.only_if(keyspace, key, Condition::VersionIs(version))
+    }
+
+    /// Commits only while the lock is held, so never after the next holder has acquired it.
+    pub fn fence(self, lock: &Lock) -> Self {
+        self.if_version_is(&lock.keyspace, &lock.key, lock.token())
     }
 
     /// Commits only if this condition holds for the key.

@@ -1,0 +1,302 @@
+//! Leases: keys with a time to live that a background task renews.
+
+use crate::answer::WriteResult;
+use crate::client_id::now;
+use crate::error::Error;
+use crate::keyspace::{IntoBytes, Keyspace};
+use bytes::Bytes;
+use fulcrum_cluster::limits::MAX_BATCH_OPS;
+use fulcrum_types::{Condition, Feature, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot, watch};
+
+/// A set of keys that exist while this process renews them. [`Keyspace::lease`] creates it.
+///
+/// A background task renews all keys in one batch, after a third of the time to live. The lease is **lost** if one of
+/// its keys has changed, or if no renewal has succeeded 10 % before the expiry. It then stays lost. An outage of a
+/// group that lasts longer than the time to live therefore ends its leases.
+///
+/// Dropping the lease deletes its keys in the background. If the process ends first, they expire.
+///
+/// ```no_run
+/// # async fn example(services: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// let lease = services.lease(fulcrum_client::Lease::DEFAULT_TTL).await?;
+/// lease.put("workers/7", "10.0.0.7:8080").await?;
+/// lease.lost().await;
+/// # Ok(()) }
+/// ```
+#[must_use = "dropping a lease deletes its keys"]
+pub struct Lease {
+    shared: Arc<LeaseState>,
+    /// Dropping it stops the renewals.
+    _stop: oneshot::Sender<()>,
+}
+
+struct LeaseState {
+    keyspace: Keyspace,
+    ttl: Duration,
+    keys: Mutex<BTreeMap<Bytes, LeasedKey>>,
+    added: Notify,
+    is_lost: watch::Sender<bool>,
+}
+
+#[derive(Clone, Copy)]
+struct LeasedKey {
+    version: Version,
+    /// When the last successful put or renewal was about to be sent. The key lives at least `ttl` longer.
+    sent: Mono,
+}
+
+impl Keyspace {
+    /// Creates a [`Lease`] without keys. `ttl` is the time to live of its keys, at least 5 s.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if `ttl` is too short. [`RequestError::NotInMode`] in `async` and `leaderless` keyspaces.
+    pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        let lease = Lease::start(self.clone(), ttl)?;
+        self.check_leases().await?;
+        Ok(lease)
+    }
+
+    /// Fails unless the mode has leases. The other modes would apply a put, and reject only its renewal.
+    pub(crate) async fn check_leases(&self) -> Result<(), Error> {
+        match self.client.admin().show_keyspace(&self.name).await?.options.mode {
+            mode if mode.is_strict() => Ok(()),
+            mode => Err(Error::Request(RequestError::NotInMode { feature: Feature::Renewals, mode })),
+        }
+    }
+}
+
+impl Lease {
+    /// The default time to live.
+    pub const DEFAULT_TTL: Duration = Duration::from_secs(10);
+    /// The shortest time to live. A shorter lease would not survive a failover.
+    pub const MIN_TTL: Duration = Duration::from_secs(5);
+
+    pub(crate) fn check_ttl(ttl: Duration) -> Result<(), Error> {
+        if ttl >= Self::MIN_TTL {
+            return Ok(());
+        }
+        let reason = format!("a time to live of {ttl:?} is too short; nothing was written; use at least 5s");
+        Err(Error::Config { reason })
+    }
+
+    pub(crate) fn start(keyspace: Keyspace, ttl: Duration) -> Result<Self, Error> {
+        Self::check_ttl(ttl)?;
+        let is_lost = watch::Sender::new(false);
+        let shared = Arc::new(LeaseState { keyspace, ttl, keys: Mutex::default(), added: Notify::new(), is_lost });
+        let (stop, stopped) = oneshot::channel();
+        tokio::spawn(shared.clone().run(stopped));
+        Ok(Self { shared, _stop: stop })
+    }
+
+    /// Sets the value of a key, and adds the key to the lease. A lease has at most 1,024 keys.
+    ///
+    /// # Errors
+    /// As for [`Write::send`](crate::Write::send). The lease no longer renews the key after an error, or if this call
+    /// is cancelled. [`Error::Config`] if the lease is lost or full.
+    pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteResult, Error> {
+        self.add(key.into_bytes(), value.into_bytes(), Condition::None).await
+    }
+
+    /// Like [`Lease::put`], if the key has no value. [`WriteResult::applied`] tells whether the key was added.
+    ///
+    /// # Errors
+    /// As for [`Lease::put`].
+    pub async fn put_if_absent(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteResult, Error> {
+        self.add(key.into_bytes(), value.into_bytes(), Condition::Absent).await
+    }
+
+    async fn add(&self, key: Bytes, value: Bytes, condition: Condition) -> Result<WriteResult, Error> {
+        let shared = &self.shared;
+        shared.prepare_put(&key, condition == Condition::None)?;
+        let mut sent = now();
+        let written = shared.keyspace.put(&key, value).only_if(condition).expires_in(shared.ttl).send().await?;
+        let Some(version) = written.version().filter(|_| written.applied()) else { return Ok(written) };
+        if now().since(sent) > shared.ttl / 3 {
+            // The put may have been applied at any time since `sent`, so the value may have expired already.
+            let renewal_sent = now();
+            match shared.renew(&[(key.clone(), version)]).await {
+                Ok(outcomes) if outcomes.iter().all(is_applied) => sent = renewal_sent,
+                Ok(outcomes) if outcomes.iter().any(is_replaced) => shared.lose(),
+                _ => {}
+            }
+        }
+        let mut keys = shared.keys.lock();
+        if keys.get(&key).is_none_or(|known| known.version < version) {
+            keys.insert(key, LeasedKey { version, sent });
+        }
+        shared.added.notify_one();
+        Ok(written)
+    }
+
+    /// Whether the lease is lost. This reads the clock, so it is also right after the process was paused.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.shared.check_lost()
+    }
+
+    /// Waits until the lease is lost.
+    pub async fn lost(&self) {
+        if !self.is_lost() {
+            // This cannot fail, because `self` keeps the sender.
+            let _ = self.shared.is_lost.subscribe().wait_for(|is_lost| *is_lost).await;
+        }
+    }
+
+    /// Deletes the keys that no other client has written since. Returns whether all keys were still unchanged.
+    ///
+    /// # Errors
+    /// As for [`Write::send`](crate::Write::send). Keys that remain expire after the time to live.
+    pub async fn release(self) -> Result<bool, Error> {
+        self.shared.delete_keys().await
+    }
+}
+
+type Outcome = Result<WriteOutcome, RequestError>;
+
+fn is_applied(outcome: &Outcome) -> bool {
+    matches!(outcome, Ok(WriteOutcome::Applied { .. }))
+}
+
+fn is_replaced(outcome: &Outcome) -> bool {
+    matches!(outcome, Ok(WriteOutcome::ConditionFailed { .. }))
+}
+
+fn write_each(keys: &[(Bytes, Version)], mutation: &Mutation) -> Vec<WriteOp> {
+    let op = |(key, version): &(Bytes, Version)| WriteOp {
+        condition: Condition::VersionIs(*version),
+        ..WriteOp::new(key.clone(), mutation.clone())
+    };
+    keys.iter().map(op).collect()
+}
+
+impl LeaseState {
+    async fn run(self: Arc<Self>, mut stopped: oneshot::Receiver<()>) {
+        tokio::select! {
+            // The caller may still be stopping its work, so the remaining keys stay until it drops the lease.
+            () = self.renew_until_lost() => drop(stopped.await),
+            _ = &mut stopped => {}
+        }
+        if let Err(error) = self.delete_keys().await {
+            tracing::debug!(%error, "cannot delete the keys of a dropped lease; they will expire");
+        }
+    }
+
+    async fn renew_until_lost(&self) {
+        let mut failed = 0;
+        while !self.check_lost() {
+            let Some(sent) = self.oldest() else {
+                self.added.notified().await;
+                continue;
+            };
+            let pause = if failed == 0 { Duration::ZERO } else { self.keyspace.client.inner.backoff.pause(failed) };
+            let renewal = async {
+                tokio::time::sleep((sent + self.ttl / 3).since(now()).max(pause)).await;
+                self.renew_all().await
+            };
+            tokio::select! {
+                is_renewed = renewal => failed = if is_renewed { 0 } else { failed + 1 },
+                () = tokio::time::sleep(self.lost_at(sent).since(now())) => {}
+                // The new key can be older than all others, if its put was slow.
+                () = self.older_than(sent) => {}
+            }
+        }
+    }
+
+    async fn older_than(&self, sent: Mono) {
+        while self.oldest().is_none_or(|oldest| oldest >= sent) {
+            self.added.notified().await;
+        }
+    }
+
+    /// Returns whether all keys were renewed.
+    async fn renew_all(&self) -> bool {
+        let (keys, sent) = (self.versions(), now());
+        if self.check_lost() {
+            return false;
+        }
+        let Ok(outcomes) = self.renew(&keys).await else { return false };
+        // A response after the end of the lease must not revive it.
+        self.check_lost();
+        let mut current = self.keys.lock();
+        for ((key, version), outcome) in keys.iter().zip(&outcomes) {
+            // A put of this lease may have replaced the key meanwhile.
+            match current.get_mut(key).filter(|leased| leased.version == *version) {
+                Some(leased) if is_applied(outcome) => leased.sent = sent,
+                Some(_) if is_replaced(outcome) => self.lose(),
+                _ => {}
+            }
+        }
+        outcomes.iter().all(is_applied)
+    }
+
+    /// Sends one batch. Its short deadline leaves time to try another router if this one is silent.
+    async fn renew(&self, keys: &[(Bytes, Version)]) -> Result<Vec<Outcome>, Error> {
+        self.send(write_each(keys, &Mutation::Renew { ttl: self.ttl }), Some(self.ttl / 4)).await
+    }
+
+    /// Returns whether all keys were unchanged.
+    async fn delete_keys(&self) -> Result<bool, Error> {
+        let outcomes = self.send(write_each(&self.versions(), &Mutation::Delete), None).await?;
+        let is_unchanged = outcomes.iter().all(is_applied);
+        if let Some(error) = outcomes.into_iter().find_map(Result::err) {
+            return Err(Error::Request(error));
+        }
+        self.keys.lock().clear();
+        Ok(is_unchanged)
+    }
+
+    async fn send(&self, ops: Vec<WriteOp>, deadline: Option<Duration>) -> Result<Vec<Outcome>, Error> {
+        let mut outcomes = Vec::with_capacity(ops.len());
+        // Concurrent puts can exceed the limit of the lease by a few keys.
+        for batch in ops.chunks(MAX_BATCH_OPS) {
+            let batch = self.keyspace.batch_write(batch.to_vec());
+            outcomes.extend(deadline.into_iter().fold(batch, crate::BatchWrite::within).await?.items);
+        }
+        Ok(outcomes)
+    }
+
+    /// Checks that the lease can take a key. If the put `replaces` the key, stops the renewal of its old version.
+    fn prepare_put(&self, key: &Bytes, replaces: bool) -> Result<(), Error> {
+        let reject = |reason: &str| Err(Error::Config { reason: reason.into() });
+        if self.check_lost() {
+            return reject("the lease is lost; the key was not written; create a new lease");
+        }
+        let mut keys = self.keys.lock();
+        if keys.len() >= MAX_BATCH_OPS && !keys.contains_key(key) {
+            return reject("the lease has 1,024 keys; the key was not written; create another lease");
+        }
+        if replaces {
+            keys.remove(key);
+        }
+        Ok(())
+    }
+
+    fn versions(&self) -> Vec<(Bytes, Version)> {
+        self.keys.lock().iter().map(|(key, leased)| (key.clone(), leased.version)).collect()
+    }
+
+    fn oldest(&self) -> Option<Mono> {
+        self.keys.lock().values().map(|leased| leased.sent).min()
+    }
+
+    /// The margin of 10 % covers the drift between this clock and the group's replicated time.
+    fn lost_at(&self, sent: Mono) -> Mono {
+        sent + (self.ttl - self.ttl / 10)
+    }
+
+    fn check_lost(&self) -> bool {
+        if self.oldest().is_some_and(|sent| now() >= self.lost_at(sent)) {
+            self.lose();
+        }
+        *self.is_lost.borrow()
+    }
+
+    fn lose(&self) {
+        self.is_lost.send_replace(true);
+    }
+}

@@ -1,0 +1,243 @@
+//! Locks and elections. A lock is a put with the condition `absent` under a [`Lease`]. The router orders the clients
+//! that wait for it.
+
+use crate::error::Error;
+use crate::keyspace::{IntoBytes, Keyspace, awaited};
+use crate::lease::Lease;
+use crate::rpc;
+use crate::watch::WatchEvent;
+use bytes::Bytes;
+use fulcrum_api::routing::AttemptError;
+use fulcrum_api::wire::trace::into_metadata;
+use fulcrum_api::wire::v1;
+use fulcrum_types::{ErrorAction, Level, RequestError, Version, Versioned};
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use std::time::Duration;
+use tonic::{Request, Streaming};
+
+/// An acquired lock. It renews itself like a [`Lease`], and dropping it releases it in the background.
+///
+/// A process can pause after any check, and lose the lock meanwhile. [`Transaction::fence`](crate::Transaction::fence)
+/// makes writes safe despite that: a fenced transaction never commits after the next holder has the lock.
+///
+/// ```no_run
+/// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+/// let lock = client.keyspace("shop").lock("billing").await?;
+/// let done = client.commit().fence(&lock).put("shop", "invoice/7", "sent").await?;
+/// println!("committed with token {}: {}", lock.token().0, done.committed());
+/// lock.release().await?;
+/// # Ok(()) }
+/// ```
+#[must_use = "dropping a lock releases it"]
+pub struct Lock {
+    pub(crate) keyspace: String,
+    pub(crate) key: Bytes,
+    token: Version,
+    lease: Lease,
+}
+
+impl Lock {
+    /// The fencing token: the version of the lock's key. Each holder has a higher token than all earlier holders.
+    #[must_use]
+    pub fn token(&self) -> Version {
+        self.token
+    }
+
+    /// Whether the lock is lost. See [`Lease::is_lost`].
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.lease.is_lost()
+    }
+
+    /// Waits until the lock is lost. Use it in `select!` beside the work that the lock protects.
+    pub async fn lost(&self) {
+        self.lease.lost().await;
+    }
+
+    /// Releases the lock, which wakes one waiting client. Returns false if the key had expired or changed.
+    ///
+    /// # Errors
+    /// As for [`Write::send`](crate::Write::send). The lock then expires after its time to live.
+    pub async fn release(self) -> Result<bool, Error> {
+        self.lease.release().await
+    }
+}
+
+/// A request for a [`Lock`]. Await it to wait without a time limit, also during outages.
+///
+/// It is safe to cancel. If its put is in flight, a background task releases the lock afterwards. The client's token
+/// needs the rights `read` and `write`.
+///
+/// ```no_run
+/// # async fn example(shop: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use std::time::Duration;
+///
+/// let request = shop.lock("billing").ttl(Duration::from_secs(30));
+/// let Some(lock) = request.wait_at_most(Duration::from_secs(2)).await? else { return Ok(()) };
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use = "a request is sent when awaited"]
+pub struct LockRequest<'a> {
+    keyspace: &'a Keyspace,
+    key: Bytes,
+    value: Bytes,
+    ttl: Duration,
+}
+
+/// The stream on which a router has given this client its turn. The turn lasts until the stream is dropped.
+type Turn = Streaming<v1::AwaitLockResponse>;
+
+impl LockRequest<'_> {
+    /// Sets the time to live: how long the lock outlives a holder that has crashed. Default: 10 s. Minimum: 5 s.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Acquires the lock only if it is free now. It overtakes waiting clients.
+    ///
+    /// # Errors
+    /// As for [`LockRequest::send`] and [`Write::send`](crate::Write::send). After an unknown outcome, the lock may
+    /// stay taken for its time to live.
+    pub async fn try_lock(self) -> Result<Option<Lock>, Error> {
+        self.keyspace.check_leases().await?;
+        self.put(None).await
+    }
+
+    /// Waits for the lock. Returns `None` after `limit`.
+    ///
+    /// # Errors
+    /// As for [`LockRequest::send`].
+    pub async fn wait_at_most(self, limit: Duration) -> Result<Option<Lock>, Error> {
+        tokio::time::timeout(limit, self.send()).await.ok().transpose()
+    }
+
+    /// Waits for the lock. Same as awaiting the request, but without boxing the future.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the time to live is too short. [`Error::Request`] if the keyspace does not exist, if its
+    /// mode is `async` or `leaderless`, or if a right is missing.
+    pub async fn send(self) -> Result<Lock, Error> {
+        Lease::check_ttl(self.ttl)?;
+        let mut failed = 0;
+        loop {
+            let attempt = match self.await_turn().await {
+                Ok(turn) => self.put(Some(turn)).await,
+                Err(error) => Err(error),
+            };
+            match attempt {
+                Ok(Some(lock)) => return Ok(lock),
+                Ok(None) => failed = 0,
+                // A put with an unknown outcome needs no lookup. If it was applied, its value expires.
+                Err(error) if is_temporary(&error) => {
+                    tracing::debug!(%error, "cannot acquire the lock; retrying");
+                    failed += 1;
+                    tokio::time::sleep(self.keyspace.client.inner.backoff.pause(failed)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn await_turn(&self) -> Result<Turn, Error> {
+        let inner = &self.keyspace.client.inner;
+        let span = inner.begin(Some("fulcrum.v1.Kv/AwaitLock"));
+        let (keyspace, key) = (self.keyspace.name.clone(), self.key.clone());
+        let mut request = Request::new(v1::AwaitLockRequest { keyspace, key });
+        into_metadata(span.context(), request.metadata_mut());
+        let chosen = inner.routers.choose();
+        let waiting = async {
+            let opened = rpc::kv(chosen.link.transport.clone()).await_lock(request).await;
+            let mut turn = opened.map_err(|status| rpc::failure(&status))?.into_inner();
+            match turn.message().await.map_err(|status| rpc::broke(&status))? {
+                Some(_) => Ok(turn),
+                None => Err(AttemptError::Lost("the router ended the stream".into())),
+            }
+        };
+        let result: Result<Turn, RequestError> = waiting.await.map_err(|failure| match failure {
+            AttemptError::Rejected(error) => error,
+            AttemptError::NotSent(reason) | AttemptError::Lost(reason) => RequestError::Unreachable { reason },
+        });
+        // A router can also be cut off from the group, or have too many waiting clients.
+        if result.as_ref().is_err_and(|error| error.action() != ErrorAction::FixRequest) {
+            inner.routers.failed(&chosen);
+        }
+        span.end(result.as_ref().err());
+        result.map_err(Error::Request)
+    }
+
+    /// Puts the key once. The put has its own task, so that it releases the lock if the caller is gone.
+    async fn put(&self, turn: Option<Turn>) -> Result<Option<Lock>, Error> {
+        let lease = Lease::start(self.keyspace.clone(), self.ttl)?;
+        let (keyspace, key, value) = (self.keyspace.name.clone(), self.key.clone(), self.value.clone());
+        let task = tokio::spawn(async move {
+            let written = lease.put_if_absent(key.clone(), value).await;
+            drop(turn);
+            let written = written?;
+            let token = written.version().filter(|_| written.applied() && !lease.is_lost());
+            Ok(token.map(|token| Lock { keyspace, key, token, lease }))
+        });
+        task.await.unwrap_or_else(|error| Err(Error::Request(RequestError::Unknown { reason: error.to_string() })))
+    }
+}
+awaited!(LockRequest -> Lock);
+
+fn is_temporary(error: &Error) -> bool {
+    matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome)
+}
+
+impl Keyspace {
+    /// Requests the lock with this key. Only `sync`, `raft` and `paxos` keyspaces have locks. See [`Lock`].
+    pub fn lock(&self, key: impl IntoBytes) -> LockRequest<'_> {
+        self.campaign(key, Bytes::new())
+    }
+
+    /// Requests the leadership of an election: a lock whose value names the leader. Release it to resign.
+    ///
+    /// ```no_run
+    /// # async fn example(services: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+    /// let leadership = services.campaign("scheduler", "10.0.0.7:8080").await?;
+    /// assert!(services.leader("scheduler").await?.is_some());
+    /// leadership.lost().await;
+    /// # Ok(()) }
+    /// ```
+    pub fn campaign(&self, key: impl IntoBytes, value: impl IntoBytes) -> LockRequest<'_> {
+        LockRequest { keyspace: self, key: key.into_bytes(), value: value.into_bytes(), ttl: Lease::DEFAULT_TTL }
+    }
+
+    /// Returns the value of an election's leader. Its version is the leader's fencing token.
+    ///
+    /// # Errors
+    /// As for [`Get::send`](crate::Get::send).
+    pub async fn leader(&self, key: impl IntoBytes) -> Result<Option<Versioned>, Error> {
+        Ok(self.get(key).at(Level::Linearizable).send().await?.value)
+    }
+
+    /// Returns the current [leader](Keyspace::leader), and then the leader after each change. A slow reader skips
+    /// leaders that are no longer current. The stream ends only with an error, as a [watch](crate::Watch) does.
+    pub fn observe_leader(&self, key: impl IntoBytes) -> BoxStream<'static, Result<Option<Versioned>, Error>> {
+        let (keyspace, key) = (self.clone(), key.into_bytes());
+        let events = self.watch().key(&key).events();
+        let leaders = stream::try_unfold((events, None), move |(mut events, reported)| {
+            let (keyspace, key) = (keyspace.clone(), key.clone());
+            async move {
+                while let Some(event) = events.try_next().await? {
+                    // The first event proves that the watch reports all changes after the read below.
+                    if reported.is_some() && !matches!(event, WatchEvent::Change { .. }) {
+                        continue;
+                    }
+                    let leader = keyspace.leader(key.clone()).await?;
+                    let token = Some(leader.as_ref().map(|leader| leader.version));
+                    if token != reported {
+                        return Ok(Some((leader, (events, token))));
+                    }
+                }
+                Ok::<_, Error>(None)
+            }
+        });
+        leaders.boxed()
+    }
+}
