@@ -29,10 +29,12 @@ pub use txn::*;
 
 use crate::exit::EXIT_CODES;
 use crate::value::Encoding;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::error::{ContextKind, ContextValue};
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use fulcrum_api::config::duration;
 use fulcrum_types::Level;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -44,6 +46,20 @@ pub(crate) fn positive(text: &str) -> Result<Duration, String> {
         Duration::ZERO => Err("must be longer than 0".to_owned()),
         time => Ok(time),
     }
+}
+
+/// Parses a command line. If it has a command of another store, such as `set`, the error names Fulcrum's command.
+pub fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
+    Cli::try_parse_from(words).map_err(|mut error| {
+        let lenient = Cli::command().allow_external_subcommands(true).try_get_matches_from(words);
+        let meant = match lenient.as_ref().ok().and_then(|matches| matches.subcommand_name()) {
+            Some("set") => "put",
+            Some("del" | "rm") => "delete",
+            _ => return error,
+        };
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(meant.into()));
+        error
+    })
 }
 
 /// Heading of the global options for tokens and encryption.
@@ -65,8 +81,7 @@ First steps, after `fulcrum dev` in another terminal:
     name = "fulcrum",
     version,
     after_help = [FIRST_STEPS, EXIT_CODES].join("\n\n"),
-    propagate_version = true,
-    disable_help_subcommand = true
+    propagate_version = true
 )]
 pub struct Cli {
     /// Options common to all commands.
@@ -254,6 +269,14 @@ pub enum Command {
     /// Print changes until stopped. Each change is printed once, in the log order of its shard group
     #[command(after_help = "Example:\n  fulcrum watch users --prefix a --include-current")]
     Watch(WatchArgs),
+    /// Run a command while holding a lock
+    ///
+    /// The command gets the fencing token in FULCRUM_LOCK_TOKEN, and its exit code is passed on. If the lock is lost,
+    /// the command and its children get SIGTERM, and SIGKILL before the key expires. If `fulcrum` is signalled, they
+    /// have 10 s between the two.
+    #[command(after_help = "Examples:\n  fulcrum lock jobs backup -- ./backup.sh\n  \
+                            fulcrum lock jobs scheduler --value host-7 --wait 30s -- ./scheduler")]
+    Lock(LockArgs),
     /// Run transactions, and list, show or resolve unfinished ones
     #[command(subcommand, after_help = "Example:\n  fulcrum txn run -e 'if users alice exists' -e 'put users bob 1'")]
     Txn(TxnCommand),
@@ -307,7 +330,6 @@ pub enum Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
     use fastrand::Rng;
 
     #[test]
@@ -350,6 +372,20 @@ mod tests {
         assert!(place("--router") < place("Global options for security:"), "{help}");
         assert!(place("Global options for security:") < place("--tls-ca"), "{help}");
         assert!(place("--tls-ca") < place("Example:"), "{help}");
+    }
+
+    #[test]
+    fn common_mistakes_get_a_useful_answer() {
+        let answer =
+            |line: &str| parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap_err().to_string();
+        for (line, expected) in [
+            ("fulcrum help put", "Usage: fulcrum put"),
+            ("fulcrum -o json set k x v", "'put'"),
+            ("fulcrum get k x --level bounded:500", "the unit is missing"),
+        ] {
+            assert!(answer(line).contains(expected), "{}", answer(line));
+        }
+        assert!(!answer("fulcrum keyspace set k").contains("'put'"));
     }
 
     #[test]

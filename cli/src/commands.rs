@@ -20,6 +20,7 @@ pub mod tradeoff;
 
 pub mod delete_range;
 pub mod get;
+pub mod lock;
 pub mod outcome;
 pub mod scan;
 pub mod txn;

@@ -12,32 +12,61 @@ use tokio::task::JoinError;
 /// "Nothing was applied" refers to the request that failed. A command that sends many requests, such as `import`, can
 /// have applied earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
 pub enum Exit {
     /// The command succeeded.
-    Ok = 0,
+    Ok,
     /// The command failed, and no more specific exit code applies. Nothing was applied.
-    Failed = 1,
+    Failed,
     /// The command line is invalid.
-    Usage = 2,
+    Usage,
     /// The key has no value.
-    NotFound = 3,
+    NotFound,
     /// The condition of a write or transaction did not hold. Nothing was applied.
-    ConditionFailed = 4,
+    ConditionFailed,
     /// A write or transaction may or may not have been applied.
-    Unknown = 5,
+    Unknown,
     /// No server answered in time. Nothing was applied.
-    Unreachable = 6,
+    Unreachable,
     /// Some records of an import were malformed or rejected. The others were written.
-    Partial = 7,
+    Partial,
     /// The demo or a lab scenario found a broken guarantee.
-    Violation = 8,
+    Violation,
     /// Every attempt of a transaction was aborted. Nothing was applied.
-    Aborted = 9,
+    Aborted,
     /// The key has siblings: several values that were written concurrently.
-    Conflict = 10,
+    Conflict,
+    /// `fulcrum lock` did not get the lock in time.
+    LockBusy,
+    /// `fulcrum lock` lost the lock while its command ran.
+    LockLost,
     /// Ctrl-C or SIGTERM stopped the command before it was done.
-    Interrupted = 130,
+    Interrupted,
+    /// The exit code of the command that `fulcrum lock` has run.
+    Command(u8),
+}
+
+impl Exit {
+    /// Returns the number.
+    #[must_use]
+    pub const fn code(self) -> u8 {
+        match self {
+            Exit::Ok => 0,
+            Exit::Failed => 1,
+            Exit::Usage => 2,
+            Exit::NotFound => 3,
+            Exit::ConditionFailed => 4,
+            Exit::Unknown => 5,
+            Exit::Unreachable => 6,
+            Exit::Partial => 7,
+            Exit::Violation => 8,
+            Exit::Aborted => 9,
+            Exit::Conflict => 10,
+            Exit::LockBusy => 11,
+            Exit::LockLost => 12,
+            Exit::Interrupted => 130,
+            Exit::Command(code) => code,
+        }
+    }
 }
 
 /// Table of exit codes, shown by `--help`.
@@ -54,6 +83,8 @@ Exit codes:
   8  the demo or a lab scenario found a broken guarantee
   9  a transaction was aborted at every attempt; nothing was applied
   10  the key has siblings: several values that were written concurrently
+  11  the lock did not become free in time; the command was not run
+  12  the lock was lost while the command ran
   130  stopped by Ctrl-C or SIGTERM; the error states what was left behind";
 
 /// Why a command failed.
@@ -135,7 +166,7 @@ impl CliError {
     pub fn to_json(&self) -> Value {
         json!({"error": {
             "code": self.code,
-            "exit": self.exit as u8,
+            "exit": self.exit.code(),
             "what": self.what,
             "why": self.why,
             "remedy": self.remedy,
@@ -366,9 +397,11 @@ mod tests {
             Exit::Violation,
             Exit::Aborted,
             Exit::Conflict,
+            Exit::LockBusy,
+            Exit::LockLost,
             Exit::Interrupted,
         ] {
-            assert!(EXIT_CODES.contains(&format!("\n  {}  ", exit as u8)), "{exit:?}");
+            assert!(EXIT_CODES.contains(&format!("\n  {}  ", exit.code())), "{exit:?}");
         }
     }
 }

@@ -34,7 +34,6 @@ pub mod render;
 pub mod value;
 
 use args::{Cli, Command, Global, Output};
-use clap::Parser;
 use context::{CommandResult, Context, note};
 use exit::{CliError, Exit, OrFail};
 use fulcrum_server::telemetry::{self, TelemetryConfig};
@@ -44,13 +43,13 @@ use std::process::ExitCode;
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match args::parse(&std::env::args_os().collect::<Vec<_>>()) {
         Ok(cli) => cli,
         Err(error) => {
             // clap also returns `--help` and `--version` as errors. Ignore a print failure: if the terminal is closed,
             // there is no way to report it.
             let _ = error.print();
-            return ExitCode::from(if error.use_stderr() { Exit::Usage as u8 } else { Exit::Ok as u8 });
+            return ExitCode::from(if error.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() });
         }
     };
     let global = cli.global.clone();
@@ -61,7 +60,7 @@ pub fn main() -> ExitCode {
             failure.exit
         }
     };
-    ExitCode::from(exit as u8)
+    ExitCode::from(exit.code())
 }
 
 fn report(global: &Global, failure: &CliError) {
@@ -108,6 +107,7 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Scan(args) => commands::scan::run(&context, &args).await,
         Command::DeleteRange(args) => commands::delete_range::run(&context, &args).await,
         Command::Watch(args) => commands::watch::run(&context, &args).await,
+        Command::Lock(args) => commands::lock::run(&context, &args).await,
         Command::Txn(command) => commands::txn::run(&context, &command).await,
         Command::Import(args) => commands::import::run(&context, &args).await,
         Command::Export(args) => commands::export::run(&context, &args).await,

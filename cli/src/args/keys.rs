@@ -1,11 +1,13 @@
-//! Arguments of the commands that read, write, scan and watch keys.
+//! Arguments of the commands that read, write, scan, watch and lock keys.
 
 use super::{EncodingArgs, KeyArgs, ReadArgs, positive};
 use crate::value::Encoding;
 use bytes::Bytes;
 use clap::{Args, value_parser};
+use fulcrum_api::config::duration;
 use fulcrum_client::Range;
 use fulcrum_types::WatchToken;
+use std::ffi::OsString;
 use std::time::Duration;
 
 /// Arguments of `fulcrum get`.
@@ -227,6 +229,26 @@ pub struct WatchArgs {
     /// Encoding of the printed values
     #[command(flatten)]
     pub encoding: EncodingArgs,
+}
+
+/// Arguments of `fulcrum lock`.
+#[derive(Debug, Args)]
+pub struct LockArgs {
+    /// Key of the lock
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// Time to live, at least 5s: how long the lock outlives a crash of this process
+    #[arg(long, default_value = "10s", value_parser = positive, value_name = "TIME")]
+    pub ttl: Duration,
+    /// Value of the key. In an election, it names the leader for `fulcrum get` and `fulcrum watch`
+    #[arg(long)]
+    pub value: Option<String>,
+    /// Give up after this time. 0s tries once [default: no limit]
+    #[arg(long, value_parser = duration::parse, value_name = "TIME")]
+    pub wait: Option<Duration>,
+    /// The program to run and its arguments, after `--`
+    #[arg(last = true, required = true)]
+    pub command: Vec<OsString>,
 }
 
 /// Arguments of `fulcrum outcome`.

@@ -31,7 +31,7 @@ Script commands, one per line:
   if KEYSPACE KEY exists            require that the key has a value
   if KEYSPACE KEY absent            require that the key has no value
   if KEYSPACE KEY = VALUE           require this value
-  if KEYSPACE KEY version = N       require this version
+  if KEYSPACE KEY version = N       require this version, for example the fencing token of a lock
 
 Quote words that contain spaces. 'Single quotes' have no escapes. \"Double quotes\" support
 \\\\, \\\", \\t, \\n and \\r. A # at the start of a word begins a comment.

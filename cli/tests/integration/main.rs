@@ -4,6 +4,7 @@ mod backup;
 mod backup_trouble;
 mod encryption;
 mod end_to_end;
+mod lock;
 mod records;
 mod replay;
 mod restore;

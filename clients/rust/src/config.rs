@@ -156,6 +156,10 @@ impl Config {
     /// Creates a transport to `address`. The transport connects on first use, and reconnects whenever the connection
     /// has broken.
     pub(crate) fn transport(&self, address: &str) -> Result<Transport, Error> {
+        if !address.contains("://") && address.parse::<http::uri::Authority>().is_ok_and(|host| host.port().is_none()) {
+            let reason = format!("invalid address '{address}': the port is missing; use for example {address}:7400");
+            return Err(Error::Config { reason });
+        }
         let address = match (address.contains("://"), &self.tls) {
             (true, _) => address.to_owned(),
             (false, Some(_)) => format!("https://{address}"),
@@ -204,7 +208,7 @@ mod tests {
 
     #[test]
     fn the_error_names_the_invalid_address() {
-        for invalid in ["not an address", "https://127.0.0.1:1", "/path"] {
+        for invalid in ["not an address", "https://127.0.0.1:1", "/path", "localhost", "[::1]"] {
             let error = Config::new("").transport(invalid).unwrap_err();
             assert!(error.to_string().contains(invalid), "{error}");
         }

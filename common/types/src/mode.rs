@@ -121,8 +121,11 @@ impl FromStr for Level {
             "eventual" => return Ok(Level::Eventual),
             _ => {}
         }
-        s.strip_prefix("bounded:")
-            .and_then(bound)
+        let time = s.strip_prefix("bounded:");
+        if time.is_some_and(|time| time.parse::<u64>().is_ok()) {
+            return Err(format!("the unit is missing in '{s}'; use {s}ms or {s}s"));
+        }
+        time.and_then(bound)
             .map(Level::Bounded)
             .ok_or_else(|| format!("unknown level '{s}'; use linearizable, bounded:500ms, session or eventual"))
     }
@@ -258,8 +261,9 @@ mod tests {
         }
         assert_eq!(bounded.to_string(), "bounded:250ms");
         assert_eq!("bounded:2s".parse(), Ok(Level::Bounded(Duration::from_secs(2))));
-        for bad in ["", "strong", "bounded", "bounded:", "bounded(5ms)", "bounded:-1ms", "bounded:5"] {
+        for bad in ["", "strong", "bounded", "bounded:", "bounded(5ms)", "bounded:-1ms"] {
             assert!(bad.parse::<Level>().is_err(), "{bad}");
         }
+        assert!("bounded:5".parse::<Level>().unwrap_err().starts_with("the unit is missing"));
     }
 }

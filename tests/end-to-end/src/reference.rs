@@ -63,7 +63,8 @@ fn command_sections(command: &Command, inherited: &[&str]) -> String {
     text += &format!("\n```text\n{}\n```\n", command.get_after_help().unwrap());
     let global = own.iter().filter(|own| own.is_global_set()).map(|own| own.get_id().as_str());
     let inherited: Vec<_> = global.chain(inherited.iter().copied()).collect();
-    text.extend(command.get_subcommands().map(|subcommand| command_sections(subcommand, &inherited)));
+    let subcommands = command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help");
+    text.extend(subcommands.map(|subcommand| command_sections(subcommand, &inherited)));
     text
 }
 

@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn the_worst_verdict_determines_the_exit_code() {
         use Verdict::{GuaranteeBroken, NotShown, Shown};
-        let code = |verdicts: [Verdict; 2]| exit_code(&verdicts.map(|one| report(&scenarios::all()[0], one))) as u8;
+        let code = |verdicts: [Verdict; 2]| exit_code(&verdicts.map(|one| report(&scenarios::all()[0], one))).code();
         assert_eq!(code([Shown, Shown]), 0);
         assert_eq!(code([NotShown, Shown]), 1);
         assert_eq!(code([GuaranteeBroken, NotShown]), 8);

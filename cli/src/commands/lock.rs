@@ -1,0 +1,86 @@
+//! `fulcrum lock`: runs a command while this process holds a lock.
+
+mod child;
+
+use super::dev::StopSignals;
+use crate::args::LockArgs;
+use crate::context::{CommandResult, Context, note};
+use crate::exit::{CliError, Exit, OrFail};
+use child::Child;
+use fulcrum_client::{Keyspace, Lock};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+/// The environment variable with the fencing token.
+const TOKEN_VARIABLE: &str = "FULCRUM_LOCK_TOKEN";
+/// How long the command has to end after this process was signalled. The lock is renewed meanwhile.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// Acquires the lock, runs the command, and releases the lock. Returns the command's exit code.
+pub async fn run(context: &Context, args: &LockArgs) -> CommandResult {
+    let (keyspace, _) = context.keyspace(&args.key.keyspace).await?;
+    let mut signals = StopSignals::listen()?;
+    let lock = tokio::select! {
+        lock = acquire(&keyspace, args) => lock?,
+        () = signals.asked() => return Err(CliError::interrupted("stopped waiting", "the command was not run")),
+    };
+    let result = supervise(args, &lock, &mut signals).await;
+    if lock.is_lost() {
+        return Err(lost(args));
+    }
+    match lock.release().await {
+        Ok(true) => {}
+        Ok(false) => return Err(lost(args)),
+        Err(error) => note(format!("warning: cannot release the lock, so it will expire: {error}")),
+    }
+    result
+}
+
+async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError> {
+    let request = keyspace.campaign(args.key.bytes()?, args.value.as_deref().unwrap_or_default()).ttl(args.ttl);
+    let acquired = match args.wait {
+        None => request.await.map(Some),
+        Some(Duration::ZERO) => request.try_lock().await,
+        Some(limit) => request.wait_at_most(limit).await,
+    };
+    let what = format!("cannot lock {}", args.key.named());
+    acquired.or_fail(&what)?.ok_or_else(|| {
+        let why = "the lock did not become free in time; the command was not run";
+        CliError::new(Exit::LockBusy, "LOCK_BUSY", what, why).remedy("use a longer --wait, or omit it")
+    })
+}
+
+/// Runs the command until it ends, the lock is lost or a signal arrives.
+async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> CommandResult {
+    // Under `nohup`, the command must inherit the ignored signal.
+    let hangup = (!child::ignores_hangups()).then(|| signal(SignalKind::hangup()));
+    let mut hangup = hangup.transpose().or_fail("cannot handle signals")?;
+    let mut child = Child::start(&args.command, TOKEN_VARIABLE, &lock.token().0.to_string())?;
+    // The key expires a tenth of its time to live after the lock counts as lost.
+    let about_to_expire = async {
+        lock.lost().await;
+        sleep(args.ttl / 20).await;
+    };
+    tokio::select! {
+        code = child.exit_code() => return Ok(Exit::Command(code)),
+        () = lock.lost() => {}
+        () = signals.asked() => {}
+        Some(()) = async { hangup.as_mut()?.recv().await } => {}
+    }
+    let patience = async {
+        tokio::select! {
+            () = about_to_expire => {}
+            () = sleep(GRACE) => {}
+            () = signals.asked() => {}
+        }
+    };
+    child.end_all(patience).await;
+    Err(CliError::interrupted("stopped by a signal", "the command and its children were ended"))
+}
+
+fn lost(args: &LockArgs) -> CliError {
+    let why = "its key has expired or changed; the command has ended, and may have overlapped with the next holder";
+    CliError::new(Exit::LockLost, "LOCK_LOST", format!("lost the lock {}", args.key.named()), why)
+        .remedy("check the command's work; a longer --ttl survives longer pauses and outages")
+}

@@ -1,0 +1,125 @@
+//! The command of `fulcrum lock`, with all processes that it starts.
+//!
+//! The command stays in this process group, so that it can read the terminal and Ctrl-Z stops it too. Its descendants
+//! are therefore found in `/proc`. On systems without `/proc`, only the command itself is ended.
+
+use crate::exit::{CliError, Exit, OrFail};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
+use std::ffi::OsString;
+use std::fs;
+use std::io::ErrorKind;
+use std::process::Command;
+use std::time::Duration;
+use tokio::signal::unix::{self, SignalKind};
+
+/// Interval of SIGKILL. A process can start another one between the search and the signal.
+const KILL_EVERY: Duration = Duration::from_millis(20);
+/// Processes of other users, such as those of `sudo`, can survive all attempts.
+const KILL_ATTEMPTS: usize = 250;
+
+/// A running command.
+pub(super) struct Child {
+    pid: Pid,
+    /// The exit code as a shell reports it, once the command has ended.
+    code: Option<u8>,
+    child_signals: unix::Signal,
+}
+
+impl Child {
+    /// Starts a program with its arguments, and with one more environment variable.
+    pub(super) fn start(words: &[OsString], variable: &str, value: &str) -> Result<Self, CliError> {
+        let (program, arguments) = words.split_first().ok_or_else(|| CliError::usage("cannot run", "no command"))?;
+        let child_signals = unix::signal(SignalKind::child()).or_fail("cannot handle signals")?;
+        // Orphans then become children of this process, and remain its descendants.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::set_child_subreaper(Some(getpid()));
+        let started = Command::new(program).args(arguments).env(variable, value).spawn().map_err(|error| {
+            let exit = Exit::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
+            CliError::new(exit, "COMMAND", format!("cannot run {}", program.display()), error)
+        })?;
+        Ok(Self { pid: Pid::from_child(&started), code: None, child_signals })
+    }
+
+    /// Waits until the command has ended. It is safe to cancel.
+    pub(super) async fn exit_code(&mut self) -> u8 {
+        loop {
+            self.reap();
+            if let Some(code) = self.code {
+                return code;
+            }
+            self.child_signals.recv().await;
+        }
+    }
+
+    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that outlast `patience`.
+    pub(super) async fn end_all(&mut self, patience: impl Future<Output = ()>) {
+        self.signal_all(Signal::TERM);
+        tokio::pin!(patience);
+        while self.reap() {
+            tokio::select! {
+                _ = self.child_signals.recv() => {}
+                () = &mut patience => break,
+            }
+        }
+        for _ in 0..KILL_ATTEMPTS {
+            if !self.reap() {
+                return;
+            }
+            self.signal_all(Signal::KILL);
+            tokio::time::sleep(KILL_EVERY).await;
+        }
+    }
+
+    /// Collects the children that have ended. Returns whether any child is left.
+    fn reap(&mut self) -> bool {
+        loop {
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) if pid == self.pid => {
+                    let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
+                    self.code = Some(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX));
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => return true,
+                Err(_) => return false,
+            }
+        }
+    }
+
+    fn signal_all(&self, signal: Signal) {
+        let mut targets = descendants();
+        if self.code.is_none() && !targets.contains(&self.pid) {
+            targets.push(self.pid);
+        }
+        for pid in targets {
+            // The process may have ended meanwhile.
+            let _ = kill_process(pid, signal);
+        }
+    }
+}
+
+/// Returns the descendants of this process, parents first.
+fn descendants() -> Vec<Pid> {
+    let with_parent = |entry: fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let parent = Pid::from_raw(status_field(&pid.as_raw_nonzero().to_string(), "PPid:")?.parse().ok()?)?;
+        Some((pid, parent))
+    };
+    let mut others: Vec<_> = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_parent).collect();
+    let mut found = vec![getpid()];
+    while let Some(at) = others.iter().position(|(_, parent)| found.contains(parent)) {
+        found.push(others.swap_remove(at).0);
+    }
+    found.split_off(1)
+}
+
+/// Whether this process was started with SIGHUP ignored.
+pub(super) fn ignores_hangups() -> bool {
+    let ignored = status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
+    ignored.is_some_and(|mask| mask & 1 != 0)
+}
+
+fn status_field(process: &str, name: &str) -> Option<String> {
+    // The name of a process need not be UTF-8.
+    let status = fs::read(format!("/proc/{process}/status")).ok()?;
+    String::from_utf8_lossy(&status).lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+}

@@ -1,0 +1,54 @@
+//! Tests `fulcrum lock` with real commands and signals.
+
+use crate::support::{DevProcess, FULCRUM, text};
+use fulcrum_test_support::process::{Identity, Process, Signal};
+use fulcrum_test_support::wait::{TIMEOUT, until};
+use std::path::Path;
+use std::process::Command;
+
+/// Starts a holder. Its command leaves an orphan that ignores SIGTERM. Returns the holder and the orphan.
+fn hold(dev: &DevProcess, log: &Path) -> (Process, Identity) {
+    let script = "(trap '' TERM; sleep 600 & echo $!); sleep 600";
+    let mut command = Command::new(FULCRUM);
+    command.args(["--router", &dev.router, "lock", "k", "job", "--ttl=5s", "--value=alice", "--", "sh", "-c", script]);
+    let holder = Process::start(command, log).unwrap();
+    let orphan = Identity::of(holder.announcement(TIMEOUT).expect("the command starts").parse().unwrap());
+    assert!(orphan.is_running());
+    (holder, orphan)
+}
+
+#[test]
+fn a_command_runs_only_while_its_lock_is_held() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dev, log) = (DevProcess::start(&folder.path().join("data")), folder.path().join("holder.log"));
+    dev.ok(&["keyspace", "create", "k", "--groups", "1"]);
+    let locked = |script: &str| dev.run(&["lock", "k", "job", "--", "sh", "-c", script]);
+
+    let fenced = locked(&format!("{FULCRUM} txn run -e \"if k job version = $FULCRUM_LOCK_TOKEN\" -e 'put k done 1'"));
+    assert!(fenced.status.success(), "{fenced:?}");
+    assert_eq!(locked("exit 42").status.code(), Some(42));
+    assert_eq!(locked("kill -9 $$").status.code(), Some(137));
+    assert_eq!(dev.exit(&["lock", "k", "job", "--", "/no/such/program"]), Some(127));
+    assert_eq!(dev.exit(&["get", "k", "job"]), Some(3), "each run has released the lock");
+    let short = dev.run(&["lock", "k", "job", "--ttl", "1s", "--", "true"]);
+    assert!(text(&short.stderr).contains("at least 5s"), "{short:?}");
+
+    let (mut holder, orphan) = hold(&dev, &log);
+    assert_eq!(dev.ok(&["get", "k", "job"]), "alice\n");
+    for limit in ["0s", "200ms"] {
+        assert_eq!(dev.exit(&["lock", "k", "job", "--wait", limit, "--", "true"]), Some(11));
+    }
+    dev.ok(&["delete", "k", "job"]);
+    assert_eq!(until(TIMEOUT, || holder.exit_status()).unwrap().code(), Some(12), "{}", holder.log());
+    assert_eq!(orphan.is_running(), cfg!(not(target_os = "linux")));
+
+    // The orphan survives the first signal, and a second signal kills it.
+    let (mut holder, orphan) = hold(&dev, &log);
+    let ended = until(TIMEOUT, || {
+        holder.signal(Signal::TERM);
+        holder.exit_status()
+    });
+    assert_eq!(ended.unwrap().code(), Some(130), "{}", holder.log());
+    assert_eq!(orphan.is_running(), cfg!(not(target_os = "linux")));
+    assert_eq!(dev.exit(&["get", "k", "job"]), Some(3));
+}
