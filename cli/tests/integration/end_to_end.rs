@@ -170,6 +170,7 @@ fn watches(dev: &DevProcess) {
     second.ends();
     let current = WatchProcess::start(dev, &["--prefix", "watched/", "--include-current", "--for", "2s"]);
     assert_eq!(current.next("current")["value"], "b");
+    current.next("current_complete");
     current.ends();
     for key in ["watched/2", "elsewhere"] {
         dev.ok(&["delete", "users", key]);
@@ -285,6 +286,12 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     let copied = dev.ok(&["export", "copy"]);
     let exported = std::fs::read(&tsv).unwrap();
     assert_eq!(copied.as_bytes(), exported, "the data is unchanged after JSON and gzip");
+    let last = dev.json(&["scan", "copy", "--prefix", "key/", "--end", "key/0100", "--reverse", "--keys-only"]);
+    assert!(last["rows"][0]["key"] == "key/0099" && last["rows"][0]["value"].is_null(), "{last}");
+    assert_eq!(dev.exit(&["delete-range", "copy"]), Some(2));
+    let token = scanned["resume"].as_str().unwrap();
+    assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--resume", token]), "deleted 200 keys\n");
+    assert_eq!(dev.ok(&["scan", "copy", "--prefix", "key/", "--count"]), "300\n");
     dev.ok(&["keyspace", "drop", "copy", "--yes"]);
     exported
 }

@@ -18,6 +18,7 @@ mod scale;
 mod scale_load;
 mod scale_trouble;
 mod scale_watch;
+mod scans;
 mod sessions;
 mod siblings;
 pub mod support;

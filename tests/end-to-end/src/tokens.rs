@@ -230,6 +230,8 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     let (mut kv, mut transactions) = (calls.kv.clone(), calls.transactions.clone());
     assert_eq!(needs(kv.scan(scan("a")).await).as_deref(), read);
     assert_eq!(needs(kv.watch(watch("a")).await).as_deref(), read);
+    let range = v1::DeleteRangeRequest { keyspace: "a".into(), prefix: "none/".into(), ..Default::default() };
+    assert_eq!(needs(kv.delete_range(range).await).as_deref(), write.or(read));
     let lock = v1::AwaitLockRequest { keyspace: "a".into(), key: "k".into() };
     assert_eq!(needs(kv.await_lock(lock).await).as_deref(), write.or(read));
     assert_eq!(needs(calls.admin.clone().get_keyspace(v1::GetKeyspaceRequest { name: "a".into() }).await), None);

@@ -131,3 +131,14 @@ async fn a_scan_resumes_after_its_stream_has_broken() {
     let none: Vec<_> = orders.scan(Range::prefix("c")).rows().try_collect().await.unwrap_or_default();
     assert!(none.is_empty());
 }
+
+#[tokio::test]
+async fn a_range_delete_resumes_after_a_broken_stream_and_never_hides_deleted_keys() {
+    let (fake, client) = connected().await;
+    let orders = client.keyspace("orders");
+    fake.react([Reaction::Lose, Reaction::Refuse(RequestError::Overloaded)]);
+    assert_eq!(orders.delete_prefix("a").await.unwrap().deleted, 30);
+    fake.react([Reaction::Refuse(RequestError::NoDataLeft)]);
+    let error = orders.delete_prefix("a").await.unwrap_err();
+    assert!(error.action() == ErrorAction::CheckOutcome && error.to_string().contains("after 10 keys"), "{error}");
+}

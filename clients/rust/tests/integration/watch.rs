@@ -108,14 +108,14 @@ async fn a_resumed_watch_repeats_an_incomplete_page_of_current_values() {
         siblings: Vec::new(),
         context: Default::default(),
     };
-    let page = v1::WatchResponse { current: vec![row("a"), row("b")], ..reported(5, 1) };
+    let page = v1::WatchResponse { current: vec![row("a"), row("b")], current_complete: true, ..reported(5, 1) };
     fake.with(|state| state.scripts.push_back(vec![start(to_load.clone()), page]));
     let mut events = client.keyspace("k").watch().with_current().events();
     for _ in 0..3 {
         events.try_next().await.unwrap().unwrap();
         assert_eq!(events.token(), Some(token(to_load.clone())));
     }
-    events.try_next().await.unwrap().unwrap();
+    assert_eq!(events.try_next().await.unwrap(), Some(WatchEvent::CurrentComplete));
     assert_eq!(events.token(), Some(token(behind(5))));
     assert!(fake.with(|state| state.watches[0].include_current));
 }

@@ -15,8 +15,8 @@ use crate::storage::{GroupStore, MemoryDisk, Store};
 use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_types::{
-    ClientId, DataSize, Epoch, IdempotencyKey, KeyRange, LogPosition, Mutation, RecordedOutcome, ScanQuery, Sequence,
-    Slot, Version, WriteOp, WriteRequest,
+    ClientId, DataSize, Direction, Epoch, IdempotencyKey, KeyRange, LogPosition, Mutation, RecordedOutcome, ScanQuery,
+    Sequence, Slot, Version, WriteOp, WriteRequest,
 };
 use std::sync::Arc;
 
@@ -252,6 +252,32 @@ fn scans_return_rows_in_order_and_within_their_limits() {
         keys(&bench.machine.scan(&bench.store, &ScanQuery::new(KeyRange::default(), 10, 1000), None).unwrap()),
         ["a", "c", "d"]
     );
+}
+
+#[test]
+fn a_reverse_scan_passes_dead_keys_in_short_steps_and_only_once() {
+    let mut bench = Bench::new(Limits::default());
+    let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
+    let op = |number: u32| WriteOp { key: key(number), ..if number < 3 { put("", "v") } else { delete("") } };
+    bench.apply(1, writes(None, (0..10_000).map(op).collect())).unwrap();
+    let scan_all = |bench: &Bench| {
+        let mut scan = ScanQuery { direction: Direction::Reverse, ..ScanQuery::new(KeyRange::default(), 2, 1000) };
+        let (mut keys, mut work) = (Vec::new(), 0);
+        bench.store.take_work();
+        loop {
+            let page = bench.machine.scan(&bench.store, &scan, None).unwrap();
+            let took = bench.store.take_work();
+            assert!(took < 2_500, "one page took {took}");
+            work += took;
+            keys.extend(page.rows.into_iter().map(|(key, _)| key));
+            let Some(next) = page.next else { return (keys, work) };
+            scan.range.end = next;
+        }
+    };
+    assert!(matches!(scan_all(&bench), (keys, 10_000..) if keys == [2, 1, 0].map(key)));
+    assert!(matches!(scan_all(&bench), (keys, ..1_000) if keys == [2, 1, 0].map(key)));
+    bench.write(10, None, WriteOp::new(key(7_000), Mutation::put("again")));
+    assert!(matches!(scan_all(&bench), (keys, ..2_000) if keys == [7_000, 2, 1, 0].map(key)));
 }
 
 #[test]

@@ -277,6 +277,12 @@ async fn an_initial_load_continues_while_slots_move() {
     for observer in [&mut slow, &mut fresh] {
         observer.read_all(KEYS, usize::MAX).await;
         assert_eq!(observer.rows, KEYS);
+        let loaded = async {
+            while !observer.is_loaded {
+                observer.step().await;
+            }
+        };
+        timeout(LIMIT, loaded).await.expect("the current values must become complete");
         for (key, written) in &writer.written {
             let reported = &observer.reported[key];
             assert!(written.ends_with(reported), "{key:?}: {reported:?} of {written:?}");

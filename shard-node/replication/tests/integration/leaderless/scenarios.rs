@@ -5,8 +5,8 @@ use super::world::{World, options};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{Imported, Input, MemoryStore, Message, Store, Table, context_entries};
 use fulcrum_types::{
-    Answer, Conflicts, GroupId, KeyRange, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest, RequestError,
-    ScanQuery, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Conflicts, Direction, GroupId, KeyRange, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest,
+    RequestError, ScanQuery, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::time::Duration;
 
@@ -292,6 +292,10 @@ fn read_repairs_both_the_serving_replica_and_its_peers() {
 
 #[test]
 fn scan_merges_replicas_and_continues_past_many_tombstones() {
+    [Direction::Forward, Direction::Reverse].into_iter().for_each(scan_at_a_replica_that_missed_writes);
+}
+
+fn scan_at_a_replica_that_missed_writes(direction: Direction) {
     let mut world = group(Conflicts::LastWriterWins, MAJORITIES);
     world.fill(A, 0..600, &Mutation::put("old"));
     world.settle();
@@ -301,18 +305,42 @@ fn scan_merges_replicas_and_continues_past_many_tombstones() {
     world.crash(A);
     world.start(C);
     assert!(world.run_until(|world| world.core(C).unwrap().is_ready()));
-    let (mut start, mut found) = (Bytes::new(), Vec::new());
+    let (mut range, mut found) = (KeyRange::default(), Vec::new());
     loop {
-        let (end, limit, max_bytes) = (Bytes::new(), 7, 1 << 20);
-        let scan = Query::Scan(ScanQuery::new(KeyRange::new(start, end), limit, max_bytes));
+        let scan = Query::Scan(ScanQuery { direction, ..ScanQuery::new(range.clone(), 7, 1 << 20) });
         let answer = world.ask(C, ReadRequest::new(Level::Session, scan)).unwrap().answer;
         let Answer::ObjectRows { rows, next } = answer else { panic!("{answer:?}") };
         found.extend(rows.iter().map(|(key, row)| (key.to_vec(), vec![row.values[0].value.clone()])));
         let Some(next) = next else { break };
-        start = next;
+        range = range.rest(direction, next);
     }
     assert_eq!(found.len(), 150);
-    assert_eq!(found, Vec::from_iter(world.contents(B)));
+    assert_eq!(found, Vec::from_iter(direction.order(world.contents(B).into_iter())));
+}
+
+#[test]
+fn peers_send_values_for_a_scan_of_keys_only_if_their_pages_differ() {
+    let mut world = group(Conflicts::LastWriterWins, MAJORITIES);
+    world.fill(A, 0..20, &Mutation::put(vec![7; 10_000]));
+    world.settle();
+    let count = |world: &mut World| {
+        let keys = ScanQuery {
+            keys_only: true,
+            direction: Direction::Reverse,
+            ..ScanQuery::new(KeyRange::default(), 100, 1 << 20)
+        };
+        let answer = world.ask(C, ReadRequest::new(Level::Session, Query::Scan(keys))).unwrap().answer;
+        let Answer::ObjectRows { rows, next: None } = answer else { panic!("{answer:?}") };
+        assert!(rows.iter().all(|(_, row)| row.values[0].value.is_empty() && !row.context.is_empty()));
+        rows.len()
+    };
+    let before = world.sent_bytes;
+    assert_eq!(count(&mut world), 20);
+    assert!(world.sent_bytes - before < 10_000);
+    world.isolate(C);
+    world.fill(A, 5..10, &Mutation::Delete);
+    world.cuts.clear();
+    assert_eq!(count(&mut world), 15);
 }
 
 /// Returns the bytes that all replicas send to repair 1,000 values of 100 bytes among `keys` keys.

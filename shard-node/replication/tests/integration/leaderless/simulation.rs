@@ -7,8 +7,8 @@ use bytes::Bytes;
 use fulcrum_replication::leaderless::{MemoryStore, Reply, RequestId};
 use fulcrum_test_support::Rng;
 use fulcrum_types::{
-    Answer, Conflicts, DataId, KeyRange, Level, Mutation, NodeId, Query, ReadRequest, RequestError, ScanQuery,
-    Siblings, VersionVector, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Conflicts, DataId, Direction, KeyRange, Level, Mutation, NodeId, Query, ReadRequest, RequestError,
+    ScanQuery, Siblings, VersionVector, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -255,11 +255,9 @@ impl Run {
         let level = [Level::Eventual, Level::Session, Level::Session, bounded][rng.index(4)];
         let keys = key..key + 1 + rng.index(KEYS - key);
         let query = if rng.chance(30) {
-            Query::Scan(ScanQuery::new(
-                KeyRange::new(name(keys.start), name(keys.end)),
-                1 + rng.below(6) as u32,
-                [1, 100, 10_000][rng.index(3)],
-            ))
+            let range = KeyRange::new(name(keys.start), name(keys.end));
+            let scan = ScanQuery::new(range, 1 + rng.below(6) as u32, [1, 100, 10_000][rng.index(3)]);
+            Query::Scan(ScanQuery { direction: direction_of(&keys), ..scan })
         } else {
             Query::get(keys.clone().map(name).collect())
         };
@@ -395,12 +393,18 @@ fn delete_everything(world: &mut World, node: NodeId) -> Result<(), String> {
     }
 }
 
+/// Half of all ranges are scanned in reverse.
+fn direction_of(keys: &std::ops::Range<usize>) -> Direction {
+    Direction::reverse_if(keys.start % 2 == 1)
+}
+
 /// The values of each key that a response speaks about. A scan states that the keys between its rows are absent.
 fn rows(keys: std::ops::Range<usize>, answer: &Answer) -> Vec<(usize, Siblings)> {
     match answer {
         Answer::Objects(objects) => keys.zip(objects.iter().cloned()).collect(),
         Answer::ObjectRows { rows, next } => {
-            let is_covered = |key: &usize| next.as_ref().is_none_or(|next| name(*key) < next);
+            let direction = direction_of(&keys);
+            let is_covered = |key: &usize| next.as_ref().is_none_or(|next| direction.has_covered(next, &name(*key)));
             let row = |key| rows.iter().find(|(other, _)| *other == name(key)).map(|(_, row)| row.clone());
             keys.filter(is_covered).map(|key| (key, row(key).unwrap_or_default())).collect()
         }

@@ -82,6 +82,16 @@ fn a_condition_compares_the_whole_large_value() {
 }
 
 #[test]
+fn a_scan_of_keys_reads_no_large_value() {
+    let bench = filled();
+    bench.store.take_work();
+    let scan = ScanQuery { keys_only: true, ..ScanQuery::new(KeyRange::default(), 100, 1_000) };
+    let page = bench.machine.scan(&bench.store, &scan, None).unwrap();
+    assert!(bench.store.take_work() < VALUE_WORK && page.rows.len() == KEYS);
+    assert!(page.rows.iter().all(|(_, row)| row.value.is_empty() && row.expires_at_ms == 5_000));
+}
+
+#[test]
 fn a_scan_reads_only_the_large_values_that_it_returns() {
     let mut bench = filled();
     let deletes = (0..KEYS - 2).map(|number| WriteOp::new(key(number), Mutation::Delete));

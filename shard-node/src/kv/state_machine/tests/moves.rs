@@ -450,6 +450,9 @@ fn a_scan_jumps_over_partitions_of_other_slots_and_misses_no_key() {
     };
     assert_eq!(scan(b""), ["{a|}", "{a~}", "{x}1"]);
     assert_eq!(scan(b"{a}9"), ["{a|}"]);
+    let reverse = ScanQuery { direction: Direction::Reverse, ..ScanQuery::new(KeyRange::default(), 10, 1_000) };
+    let found = bench.machine.scan(&bench.store, &reverse, Some(&(SlotSet::ALL - moving()))).unwrap();
+    assert!(found.rows.iter().map(|(key, _)| key).eq(["{x}1", "{a~}", "{a|}"].iter()));
 }
 
 #[test]

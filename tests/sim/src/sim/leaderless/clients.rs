@@ -16,9 +16,9 @@ use crate::sim::world::{SimulationEvent, World};
 use bytes::Bytes;
 use fulcrum_api::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
 use fulcrum_types::{
-    Answer, Answered, ClientId, Conflicts, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyRange, KeyspaceId,
-    Level, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, ScanQuery, Sequence, Siblings,
-    StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, ClientId, Conflicts, Direction, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyRange,
+    KeyspaceId, Level, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, ScanQuery, Sequence,
+    Siblings, StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -242,7 +242,7 @@ impl World {
                 let names = keys.iter().map(|key| ledger.keys[*key].name.clone());
                 (*level, Query::get(names.collect()))
             }
-            Wish::Scan(limit, level) => (*level, scan(*limit)),
+            Wish::Scan(limit, level) => (*level, scan(*limit, call.first)),
             Wish::Write(writes) => {
                 let ops = writes.iter_mut().map(|write| {
                     let number = ledger.begin(write.key, write.kind, self.now, write.context.covers, write.number);
@@ -388,7 +388,7 @@ impl World {
                 both.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
             }
             (Wish::Scan(limit, level), Answer::ObjectRows { rows, next }, _) if rows.len() <= *limit as usize => {
-                let objects = self.scanned(call.group, rows, next.as_ref())?;
+                let objects = self.scanned(call.group, direction_of(*limit, call.first), rows, next.as_ref())?;
                 let mut objects = objects.iter();
                 objects.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
             }
@@ -414,10 +414,11 @@ impl World {
     fn scanned(
         &self,
         group: GroupId,
+        direction: Direction,
         rows: &[(Bytes, Siblings)],
         next: Option<&Bytes>,
     ) -> Result<Vec<(usize, Siblings)>, Violation> {
-        let is_covered = |name: &Bytes| next.is_none_or(|next| name < next);
+        let is_covered = |name: &Bytes| next.is_none_or(|next| direction.has_covered(next, name));
         let row_of = |name: &Bytes| rows.iter().find(|(key, _)| key == name).map(|(_, row)| row.clone());
         let keys = self.leaderless.ledger.keys.iter().enumerate();
         let objects: Vec<(usize, Siblings)> = keys
@@ -425,7 +426,8 @@ impl World {
             .map(|(number, key)| (number, row_of(&key.name).unwrap_or_default()))
             .collect();
         let present = objects.iter().filter(|(_, object)| !object.values.is_empty()).count();
-        if rows.is_sorted_by(|a, b| a.0 < b.0) && present == rows.len() && next.is_none_or(|next| !next.is_empty()) {
+        let is_sorted = rows.is_sorted_by(|a, b| direction.compare(&a.0, &b.0).is_lt());
+        if is_sorted && present == rows.len() && next.is_none_or(|next| !next.is_empty()) {
             Ok(objects)
         } else {
             Err(("unexpected response", format!("a scan of {group} returned {rows:?}")))
@@ -498,8 +500,16 @@ impl World {
     }
 }
 
-fn scan(limit: u32) -> Query {
-    Query::Scan(ScanQuery::new(KeyRange::default(), limit, 1 << 20))
+/// Every second scan of all keys is a reverse scan. `first` is the number of the call's first attempt.
+fn direction_of(limit: u32, first: u64) -> Direction {
+    Direction::reverse_if(limit >= 100 && first % 2 == 1)
+}
+
+fn scan(limit: u32, first: u64) -> Query {
+    Query::Scan(ScanQuery {
+        direction: direction_of(limit, first),
+        ..ScanQuery::new(KeyRange::default(), limit, 1 << 20)
+    })
 }
 
 fn mutation(write: &KeyWrite, number: usize) -> Mutation {

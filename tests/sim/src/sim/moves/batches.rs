@@ -15,8 +15,9 @@ use crate::sim::transactions::group_calls::Owner;
 use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, Answered, ClientId, Condition, GroupId, IdempotencyKey, KeyRange, KeyspaceId, Level, MapVersion, Mutation,
-    Operation, Participant, Query, ReadRequest, Receipt, RequestError, ScanQuery, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, ClientId, Condition, Direction, GroupId, IdempotencyKey, KeyRange, KeyspaceId, Level, MapVersion,
+    Mutation, Operation, Participant, Query, ReadRequest, Receipt, RequestError, ScanQuery, WriteOp, WriteOutcome,
+    WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -174,7 +175,8 @@ impl World {
         let group = keyspace.group_of(&batches.keys[batches.rng.below(KEYS as u64) as usize]);
         let covered = batches.keys.iter().filter(|key| keyspace.group_of(key) == group);
         let call = Call::Scan(covered.cloned().collect());
-        let query = Query::Scan(ScanQuery::new(KeyRange::new(PREFIX, END), 100, 1 << 20));
+        let direction = Direction::reverse_if(batches.last_call % 2 == 1);
+        let query = Query::Scan(ScanQuery { direction, ..ScanQuery::new(KeyRange::new(PREFIX, END), 100, 1 << 20) });
         let read = ReadRequest {
             slots: Some(Box::new(keyspace.slots.set_of(group))),
             ..ReadRequest::new(Level::Eventual, query)

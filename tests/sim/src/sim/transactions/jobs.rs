@@ -6,8 +6,8 @@ use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::{CommitRequest, InKeyspace};
 use fulcrum_types::{
-    Condition, KeyCondition, KeyRange, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query, ReadRequest,
-    ScanQuery, Version,
+    Condition, Direction, KeyCondition, KeyRange, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query,
+    ReadRequest, ScanQuery, Version,
 };
 
 /// A client's job. Items are identified by their index in the workload.
@@ -112,7 +112,10 @@ pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, 
 pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeout: Time) -> ClientAction {
     let key = item.key.key.clone();
     let query = match job {
-        Job::Plain { scan: true, .. } => Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1 << 20)),
+        Job::Plain { scan: true, .. } => Query::Scan(ScanQuery {
+            direction: Direction::reverse_if(timeout % 2 == 1),
+            ..ScanQuery::new(KeyRange::default(), 100, 1 << 20)
+        }),
         _ => Query::get(vec![key]),
     };
     let is_scan = matches!(query, Query::Scan(_));

@@ -1,7 +1,7 @@
 //! Scans and initial watch reads that encounter intents.
 
 use super::*;
-use fulcrum_types::{KeyRange, ScanQuery};
+use fulcrum_types::{Direction, KeyRange, ScanQuery};
 
 #[test]
 fn scans_return_committed_intents_in_their_range() {
@@ -13,19 +13,19 @@ fn scans_return_committed_intents_in_their_range() {
     wanted.writes.push(KeyWrite::new("b", Mutation::Delete));
     assert!(is_prepared(world.ask(primary, prepare(id, wanted))));
     assert!(is_prepared(world.ask(primary, prepare(undecided, part(&[], &[("d", "new")])))));
-    let scan = |limit| {
+    let scan = |query| {
         Operation::Read(ReadRequest {
             slots: None,
             level: Level::Linearizable,
             acceptable: vec![],
             seen: None,
-            query: Query::Scan(ScanQuery::new(KeyRange::default(), limit, 0)),
+            query: Query::Scan(query),
             quorum: 0,
             seen_clock: Default::default(),
         })
     };
-    let mut look = |limit| {
-        let read = world.begin(primary, scan(limit));
+    let mut look = |query| {
+        let read = world.begin(primary, scan(query));
         let calls = world.calls();
         // Answer the lookups in transaction order. A scan with a small limit ends before the second intent, so it makes
         // only the first lookup.
@@ -38,10 +38,14 @@ fn scans_return_committed_intents_in_their_range() {
         world.reply(read).unwrap()
     };
     let row = |row: &str| Some(row.to_owned());
-    let answered = look(2);
+    let answered = look(ScanQuery::new(KeyRange::default(), 2, 0));
     let Ok(Answered { answer: Answer::Rows { next, .. }, .. }) = &answered else { panic!() };
     assert!(next.is_some());
     assert_eq!(values(answered), [row("a=old"), row("a1=new")]);
+    // The rows of `c` and `b` fill the page. The transaction then replaces the first, and deletes the second.
+    let reverse = ScanQuery { direction: Direction::Reverse, ..ScanQuery::new(KeyRange::new("", "d"), 2, 0) };
+    assert_eq!(values(look(reverse.clone())), [row("c=new"), row("a1=new")]);
+    assert_eq!(values(look(ScanQuery { keys_only: true, limit: 9, ..reverse })), [row("c="), row("a1="), row("a=")]);
 }
 
 /// Returns the read that fetches the initial rows of a watch.
