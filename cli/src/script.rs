@@ -10,7 +10,7 @@ mod words;
 use crate::args::positive;
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_VALUE_BYTES};
 use fulcrum_types::{Condition, Version};
 use std::time::Duration;
 use words::{Word, words};
@@ -20,7 +20,7 @@ use words::{Word, words};
 pub struct ScriptCommand {
     /// The keyspace.
     pub keyspace: String,
-    /// The key.
+    /// The key, or the prefix of a scan.
     pub key: Bytes,
     /// What to do with the key.
     pub verb: Verb,
@@ -31,6 +31,8 @@ pub struct ScriptCommand {
 pub enum Verb {
     /// Read and print the value.
     Get,
+    /// Read and print the keys with the prefix, and their values.
+    Scan(ScanOptions),
     /// Write this value.
     Put(Bytes),
     /// Delete the key.
@@ -46,6 +48,19 @@ pub enum Verb {
     },
     /// Commit the transaction only if this condition holds.
     If(Condition),
+}
+
+/// The options of a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScanOptions {
+    /// First key. Empty means the beginning of the prefix.
+    pub start: Bytes,
+    /// End of the range, exclusive. Empty means the end of the prefix.
+    pub end: Bytes,
+    /// Maximum number of rows.
+    pub limit: Option<u32>,
+    /// Whether the keys descend.
+    pub reverse: bool,
 }
 
 /// Encodings of keys and values in a script.
@@ -102,7 +117,7 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
         return Err(ScriptError {
             line,
             column: 1,
-            reason: "no command: a script needs at least one get, put, delete, increment or if".to_owned(),
+            reason: "no command: a script needs at least one get, scan, put, delete, increment or if".to_owned(),
         });
     }
     Ok(commands)
@@ -122,14 +137,15 @@ fn text(line: &[u8]) -> Result<&str, SyntaxError> {
 fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<ScriptCommand>, SyntaxError> {
     let mut words = words;
     let Some(verb) = words.next() else { return Ok(None) };
-    const VERBS: &str = "use get, put, delete, increment or if";
-    if !matches!(verb.text.as_str(), "get" | "put" | "delete" | "increment" | "if") {
+    const VERBS: &str = "use get, scan, put, delete, increment or if";
+    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if") {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", shown(&verb.text))));
     }
     let keyspace = words.need("the keyspace")?.text;
     let key = key(&words.need("the key")?, encodings)?;
     let verb = match verb.text.as_str() {
         "get" => Verb::Get,
+        "scan" => Verb::Scan(scan(&mut words, encodings)?),
         "put" => Verb::Put(value(&words.need("the value")?, encodings)?),
         "delete" => Verb::Delete,
         "increment" => increment(&mut words)?,
@@ -137,6 +153,33 @@ fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<Script
     };
     words.end()?;
     Ok(Some(ScriptCommand { keyspace, key, verb }))
+}
+
+/// Parses `[start KEY] [end KEY] [limit N] [reverse]`.
+fn scan(words: &mut LineWords, encodings: ScriptEncodings) -> Result<ScanOptions, SyntaxError> {
+    let mut options = ScanOptions::default();
+    while let Some(option) = words.next() {
+        match option.text.as_str() {
+            "start" if options.start.is_empty() => options.start = key(&words.need("the first key")?, encodings)?,
+            "end" if options.end.is_empty() => options.end = key(&words.need("the end of the range")?, encodings)?,
+            "limit" if options.limit.is_none() => {
+                let rows = words.need("the number of rows")?;
+                let limit =
+                    rows.text.parse::<u32>().ok().filter(|limit| (1..=MAX_RANGE_ROWS).contains(&(*limit as usize)));
+                let reason = format!("invalid limit '{}': use 1 to {MAX_RANGE_ROWS}", shown(&rows.text));
+                options.limit = Some(limit.ok_or_else(|| SyntaxError::at(rows.column, reason))?);
+            }
+            "reverse" if !options.reverse => options.reverse = true,
+            other => {
+                let reason = format!(
+                    "unexpected '{}': use `start KEY`, `end KEY`, `limit N` and `reverse`, each once",
+                    shown(other)
+                );
+                return Err(SyntaxError::at(option.column, reason));
+            }
+        }
+    }
+    Ok(options)
 }
 
 /// Parses `N [at-least N] [ttl TIME]`.
@@ -278,7 +321,9 @@ mod tests {
             \tdelete stock apples\n\
             put orders 'order 7' \"2\\tapples \\\"red\\\"\\\\\"\n\
             increment stock pears -2 ttl 1s at-least -5\n\
+            scan orders {a}/ reverse limit 2 end {a}/9 start {a}/1\n\
             put orders a#1 ''";
+        let scan = ScanOptions { start: "{a}/1".into(), end: "{a}/9".into(), limit: Some(2), reverse: true };
         assert_eq!(
             read(script).unwrap(),
             [
@@ -294,6 +339,7 @@ mod tests {
                     "pears",
                     Verb::Increment { by: -2, ttl: Some(Duration::from_secs(1)), at_least: Some(-5) }
                 ),
+                one("orders", "{a}/", Verb::Scan(scan)),
                 one("orders", "a#1", Verb::Put("".into())),
             ]
         );
@@ -321,6 +367,8 @@ mod tests {
             ("put k a two words", 1, 13, "unexpected 'words'"),
             ("increment k a one", 1, 15, "invalid number 'one'"),
             ("increment k a 1 ttl 1s ttl 2s", 1, 24, "each once"),
+            ("scan k {a} limit 0", 1, 18, "use 1 to 1024"),
+            ("scan k {a} reverse reverse", 1, 20, "each once"),
             ("if k a", 1, 7, "`exists`, `absent`"),
             ("if k a =", 1, 9, "expected the value"),
             ("if k a =1", 1, 8, "put a space before and after `=`"),

@@ -25,6 +25,8 @@ pub enum TxnCommand {
 const SCRIPT: &str = "\
 Script commands, one per line:
   get KEYSPACE KEY                  print the value
+  scan KEYSPACE PREFIX              print the keys with a prefix that contains a whole partition key;
+                                    `start KEY`, `end KEY`, `limit N` and `reverse` may follow
   put KEYSPACE KEY VALUE            write the value
   delete KEYSPACE KEY               delete the key
   increment KEYSPACE KEY N          add to a counter; `at-least N` and `ttl TIME` may follow
@@ -36,7 +38,7 @@ Script commands, one per line:
 Quote words that contain spaces. 'Single quotes' have no escapes. \"Double quotes\" support
 \\\\, \\\", \\t, \\n and \\r. A # at the start of a word begins a comment.
 
-A get sees the earlier writes of the script. Conditions check the state before the script.
+A get or scan sees the earlier writes of the script. Conditions check the state before the script.
 
 Exit codes: 4 if a condition did not hold, 5 if the outcome is unknown, 9 if every attempt was aborted.
 

@@ -207,6 +207,13 @@ fn transactions(dev: &DevProcess) {
     assert!(piped.status.success(), "{piped:?}");
     assert_eq!(dev.exit(&["get", "stock", "apples"]), Some(3));
 
+    let lines = ["put orders {a}1 x", "put orders {a}2 y", "scan orders {a} reverse limit 1"];
+    let scanned = dev.json(&["txn", "run", "-e", lines[0], "-e", lines[1], "-e", lines[2]]);
+    assert_eq!(
+        scanned["reads"],
+        serde_json::json!([{"keyspace": "orders", "key": "{a}2", "found": true, "value": "y"}])
+    );
+
     let wrong = dev.run(&["txn", "run", "-e", "get stock apples", "-e", "put stock apples"]);
     assert_eq!(wrong.status.code(), Some(2));
     assert!(text(&wrong.stderr).contains("line 2, column 17: "), "{wrong:?}");

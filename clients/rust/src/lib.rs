@@ -106,7 +106,7 @@ pub use token::Token;
 pub use tokens::NewToken;
 pub use transaction::{
     Commit, ConditionFailed, Increment, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
-    Transactions, UnfinishedTransaction,
+    TransactionScan, Transactions, UnfinishedTransaction,
 };
 pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
 pub use write::{BatchWrite, Write};
@@ -120,11 +120,11 @@ pub use fulcrum_api::wire::v1::{
 pub use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
 pub use fulcrum_cluster::rights::{Grant, Scope};
 pub use fulcrum_types::{
-    AbortCause, Change, ChangeKind, CommittedPart, Condition, Conflicts, ErrorAction, Feature, Fsync, GroupId,
-    IdempotencyKey, InDoubt, Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction, QuorumReceipt,
-    Rate, Receipt, RequestError, Right, Role, SessionToken, Sibling, Siblings, StalenessBasis, TraceContext, Traffic,
-    TransactionId, TransactionInfo, TransactionOutcome, Version, Versioned, WatchPosition, WatchToken, WriteOp,
-    WriteOutcome,
+    AbortCause, Change, ChangeKind, CommittedPart, Condition, Conflicts, Direction, ErrorAction, Feature, Fsync,
+    GroupId, IdempotencyKey, InDoubt, Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction,
+    QuorumReceipt, RangeRead, Rate, Receipt, RequestError, Right, Role, SessionToken, Sibling, Siblings,
+    StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome, Version, Versioned,
+    WatchPosition, WatchToken, WriteOp, WriteOutcome,
 };
 
 /// Compiles the examples in the guides as doctests.

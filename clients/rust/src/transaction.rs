@@ -14,8 +14,7 @@
 //! yet: the compiler cannot prove that they are `Send`. For this reason, the closure receives the handle by value, and
 //! must drop it before its future ends.
 //!
-//! Source: `docs/guides/transactions.md`. Not supported: scans in transactions, because they are not validated, and
-//! savepoints.
+//! Source: `docs/guides/transactions.md`. Not supported: savepoints.
 
 mod answer;
 mod commit;
@@ -26,7 +25,7 @@ mod look_up;
 mod one_shot;
 
 pub use answer::{ConditionFailed, PhaseTimes, Snapshot, TransactionResult};
-pub use handle::{Put, Transaction};
+pub use handle::{Put, Transaction, TransactionScan};
 pub use increment::Increment;
 pub use look_up::{TransactionLookUp, UnfinishedTransaction};
 pub use one_shot::Commit;
@@ -37,7 +36,7 @@ use crate::keyspace::IntoBytes;
 use crate::session::Session;
 use commit::CommitError;
 use controller::AttemptController;
-use fulcrum_types::{NamedKey, RequestError};
+use fulcrum_types::{InKeyspace, NamedKey, RangeRead, RequestError};
 use handle::FinishedAttempt;
 use std::future::Future;
 use std::time::Duration;
@@ -193,16 +192,41 @@ impl Transactions {
     ///
     /// # Errors
     /// [`Error::GaveUp`] if every attempt was aborted. [`Error::Request`] if a keyspace has no transactions, or if the
-    /// values exceed 16 MiB.
+    /// values exceed 8 MiB.
     pub async fn snapshot<S: Into<String>, K: IntoBytes>(
         &self,
         keys: impl IntoIterator<Item = (S, K)>,
     ) -> Result<Snapshot, Error> {
+        self.snapshot_with_ranges(keys, Vec::<(String, RangeRead)>::new()).await
+    }
+
+    /// Like [`Transactions::snapshot`], and also reads up to 16 ranges. Each needs a prefix with a whole partition key.
+    /// Pass a [`Range`](crate::Range), or a [`RangeRead`] to set a limit and a direction.
+    ///
+    /// ```no_run
+    /// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
+    /// let open = ("shop", fulcrum_client::Range::prefix("open/{alice}/"));
+    /// let both = client.transactions().snapshot_with_ranges([("stock", "apples")], [open]).await?;
+    /// println!("{} open orders", both.ranges[0].len());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Transactions::snapshot`]. A range with more than 1,024 rows needs a limit.
+    pub async fn snapshot_with_ranges(
+        &self,
+        keys: impl IntoIterator<Item = (impl Into<String>, impl IntoBytes)>,
+        ranges: impl IntoIterator<Item = (impl Into<String>, impl Into<RangeRead>)>,
+    ) -> Result<Snapshot, Error> {
         let keys: Vec<NamedKey> = keys.into_iter().map(handle::named).collect();
+        let ranges: Vec<InKeyspace<RangeRead>> = ranges
+            .into_iter()
+            .map(|(keyspace, range)| InKeyspace { keyspace: keyspace.into(), what: range.into() })
+            .collect();
         let mut controller = self.controller();
         loop {
             let attempt = controller.begin(&self.client, &self.options).await?;
-            match attempt.read(keys.clone(), true).await {
+            match attempt.read(keys.clone(), ranges.clone(), true).await {
                 Ok(values) => return Ok(Snapshot::new(values)),
                 Err(Error::Request(error)) if handle::is_over(&error) => controller.again(&self.client, error).await?,
                 Err(error) => return Err(controller.explained(error)),

@@ -12,6 +12,7 @@ mod metadata_outage;
 mod mode_cycle;
 mod pipeline;
 mod placement;
+mod ranges;
 mod reverted_disk;
 mod routers;
 mod scale;

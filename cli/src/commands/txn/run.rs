@@ -4,10 +4,10 @@ use crate::args::TxnRunArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Table, bytes_field, latency, number_of, receipt_json, visible};
-use crate::script::{ScriptCommand, ScriptEncodings, Verb, parse};
+use crate::script::{ScanOptions, ScriptCommand, ScriptEncodings, Verb, parse};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{ConditionFailed, Error, Transaction, TransactionResult, Transactions};
+use fulcrum_client::{ConditionFailed, Error, Range, Transaction, TransactionResult, Transactions};
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
 use serde_json::{Value, json};
 use std::io::Read;
@@ -16,8 +16,15 @@ use std::io::Read;
 /// comments make a script larger than the data it contains.
 const MAX_SCRIPT_BYTES: u64 = 4 * MAX_TRANSACTION_BYTES as u64;
 
-/// The values read, in the order of the `get` commands.
-type ReadValues = Vec<Option<Bytes>>;
+/// The result of a `get`, or a row of a `scan`.
+struct ReadValue {
+    keyspace: String,
+    key: Bytes,
+    value: Option<Bytes>,
+}
+
+/// The values read, in the order of the commands.
+type ReadValues = Vec<ReadValue>;
 
 pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
     let values = args.encoding.encoding();
@@ -34,9 +41,9 @@ pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
     session.save()?;
     let exit = if done.committed() { Exit::Ok } else { Exit::ConditionFailed };
     if context.json() {
-        context.print_json(&as_json(&commands, &done, values))?
+        context.print_json(&as_json(&done, values))?
     } else {
-        show(context, &commands, &done, values)?
+        show(context, &done, values)?
     }
     Ok(exit)
 }
@@ -65,10 +72,15 @@ async fn perform(t: &Transaction, commands: &[ScriptCommand]) -> Result<ReadValu
     for alike in commands.chunk_by(|one, next| one.verb == Verb::Get && next.verb == Verb::Get) {
         let is_get = |command: &&ScriptCommand| command.verb == Verb::Get;
         let gets = alike.iter().filter(is_get).map(|get| (get.keyspace.as_str(), &get.key));
-        seen.extend(t.get_many(gets).await?);
+        let mut values = t.get_many(gets).await?.into_iter();
         for ScriptCommand { keyspace, key, verb } in alike {
+            let read = |key, value| ReadValue { keyspace: keyspace.clone(), key, value };
             match verb {
-                Verb::Get => {}
+                Verb::Get => seen.push(read(key.clone(), values.next().flatten())),
+                Verb::Scan(options) => {
+                    let rows = scan(t, keyspace, key, options).await?;
+                    seen.extend(rows.into_iter().map(|(key, value)| read(key, Some(value))));
+                }
                 Verb::Put(value) => drop(t.put(keyspace, key, value)),
                 Verb::Delete => t.delete(keyspace, key),
                 Verb::Increment { by, ttl, at_least } => {
@@ -87,9 +99,25 @@ async fn perform(t: &Transaction, commands: &[ScriptCommand]) -> Result<ReadValu
     Ok(seen)
 }
 
+async fn scan(
+    t: &Transaction,
+    keyspace: &str,
+    prefix: &Bytes,
+    options: &ScanOptions,
+) -> Result<Vec<(Bytes, Bytes)>, Error> {
+    let mut scan = t.scan(keyspace, Range::prefix(prefix).starting_at(&options.start).ending_before(&options.end));
+    if let Some(rows) = options.limit {
+        scan = scan.limit(rows);
+    }
+    if options.reverse {
+        scan = scan.reverse();
+    }
+    scan.await
+}
+
 fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> CommandResult {
     let number = |is: fn(&Verb) -> bool| commands.iter().filter(|command| is(&command.verb)).count() as u64;
-    let reads = number(|verb| matches!(verb, Verb::Get));
+    let reads = number(|verb| matches!(verb, Verb::Get | Verb::Scan(_)));
     let conditions = number(|verb| matches!(verb, Verb::If(_)));
     let writes = commands.len() as u64 - reads - conditions;
     context.show(
@@ -103,16 +131,7 @@ fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> Comman
     )
 }
 
-fn gets(commands: &[ScriptCommand]) -> impl Iterator<Item = &ScriptCommand> {
-    commands.iter().filter(|command| command.verb == Verb::Get)
-}
-
-fn show(
-    context: &Context,
-    commands: &[ScriptCommand],
-    done: &TransactionResult<ReadValues>,
-    values: Encoding,
-) -> Result<(), CliError> {
+fn show(context: &Context, done: &TransactionResult<ReadValues>, values: Encoding) -> Result<(), CliError> {
     let seen = match &done.outcome {
         Ok(seen) => seen,
         Err(failed) => {
@@ -122,9 +141,9 @@ fn show(
     };
     if !seen.is_empty() {
         let mut table = Table::new(&["keyspace", "key", "value"]);
-        for (get, value) in gets(commands).zip(seen) {
+        for ReadValue { keyspace, key, value } in seen {
             let value = value.as_ref().map_or("(none)".to_owned(), |value| values.visible(value));
-            table.row([get.keyspace.clone(), visible(&get.key), value]);
+            table.row([keyspace.clone(), visible(key), value]);
         }
         print(table.render(context.paint))?;
     }
@@ -153,10 +172,10 @@ fn failed_condition(failed: &ConditionFailed) -> String {
     }
 }
 
-fn as_json(commands: &[ScriptCommand], done: &TransactionResult<ReadValues>, values: Encoding) -> Value {
+fn as_json(done: &TransactionResult<ReadValues>, values: Encoding) -> Value {
     let seen = done.outcome.as_ref().map(Vec::as_slice).unwrap_or_default();
-    let read = |(get, value): (&ScriptCommand, &Option<Bytes>)| {
-        let mut object = named(&get.keyspace, &get.key);
+    let read = |ReadValue { keyspace, key, value }: &ReadValue| {
+        let mut object = named(keyspace, key);
         object["found"] = value.is_some().into();
         if let Some(value) = value {
             bytes_field(&mut object, "value", value, values);
@@ -171,7 +190,7 @@ fn as_json(commands: &[ScriptCommand], done: &TransactionResult<ReadValues>, val
     json!({
         "committed": done.committed(),
         "id": done.id.to_string(),
-        "reads": gets(commands).zip(seen).map(read).collect::<Vec<_>>(),
+        "reads": seen.iter().map(read).collect::<Vec<_>>(),
         "condition_failed": failed,
         "versions": done.versions,
         "attempts": done.attempts,

@@ -61,11 +61,13 @@ pub struct PhaseTimes {
     pub pausing: Duration,
 }
 
-/// The values of several keys at one moment.
+/// The values of several keys and ranges at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// One item per requested key, in the same order. `None` if the key had no value.
     pub values: Vec<Option<Versioned>>,
+    /// The keys and values of each requested range, in the same order.
+    pub ranges: Vec<Vec<(Bytes, Versioned)>>,
     /// One receipt per group.
     pub receipts: Vec<Receipt>,
 }
@@ -73,6 +75,10 @@ pub struct Snapshot {
 impl Snapshot {
     pub(super) fn new(values: TransactionValues) -> Self {
         let value = |observed: Observed| observed.value;
-        Self { values: values.observed.into_iter().map(value).collect(), receipts: values.receipts }
+        Self {
+            values: values.observed.into_iter().map(value).collect(),
+            ranges: values.ranges.into_iter().map(|range| range.rows).collect(),
+            receipts: values.receipts,
+        }
     }
 }

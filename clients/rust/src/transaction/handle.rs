@@ -1,6 +1,10 @@
 //! The transaction object that a closure receives. It records the versions of all reads and buffers writes until
 //! commit.
 
+mod scan;
+
+pub use scan::TransactionScan;
+
 use super::commit::CommitError;
 use super::increment::{self, Increment};
 use crate::answer::check_count;
@@ -15,8 +19,8 @@ use fulcrum_api::wire::v1;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, Condition, ErrorAction, InKeyspace, KeyCondition, KeyWrite,
-    Mutation, NamedKey, Observed, Priority, Receipt, RequestError, SessionToken, TransactionId, TransactionRead,
-    TransactionValues, Version,
+    Mutation, NamedKey, Observed, Priority, RangeRead, Receipt, RequestError, SessionToken, TransactionId,
+    TransactionRead, TransactionValues, Version,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +55,8 @@ pub(super) struct Attempt {
 #[derive(Default)]
 struct AttemptContents {
     reads: BTreeMap<NamedKey, Observed>,
+    /// The check of each range read.
+    ranges: Vec<InKeyspace<Bytes>>,
     receipts: Vec<Receipt>,
     conditions: Vec<InKeyspace<KeyCondition>>,
     writes: Vec<InKeyspace<KeyWrite>>,
@@ -101,7 +107,7 @@ impl Transaction {
         let keys: Vec<NamedKey> = keys.into_iter().map(named).collect();
         let missing = self.attempt.with(|contents| contents.missing(&keys));
         if !missing.is_empty() {
-            match self.attempt.read(missing.clone(), false).await {
+            match self.attempt.read(missing.clone(), Vec::new(), false).await {
                 Ok(values) => self.attempt.with(|contents| contents.take(missing, values)),
                 Err(error) => {
                     self.attempt.with(|contents| contents.fail(&error));
@@ -213,19 +219,25 @@ impl Attempt {
         Self { client, id, begun: Instant::now(), until, session, contents: Mutex::default() }
     }
 
-    /// Reads the current values of `keys` from the servers, even if this attempt has read them before.
-    pub(super) async fn read(&self, keys: Vec<NamedKey>, consistent: bool) -> Result<TransactionValues, Error> {
-        let asked = keys.len();
+    /// Reads the current values of `keys` and `ranges` from the servers, even if this attempt has read them before.
+    pub(super) async fn read(
+        &self,
+        keys: Vec<NamedKey>,
+        ranges: Vec<InKeyspace<RangeRead>>,
+        consistent: bool,
+    ) -> Result<TransactionValues, Error> {
+        let asked = (keys.len(), ranges.len());
         let request = v1::TransactionReadRequest::from(TransactionRead {
             id: self.id,
             keys,
-            ranges: Vec::new(),
+            ranges,
             consistent,
             session: self.seen(),
         });
         let answer = self.client.inner.call_router(request, self.until, Retries::new(false)).await?;
         let values = TransactionValues::try_from(answer)?;
-        check_count("values", values.observed.len(), asked)?;
+        check_count("values", values.observed.len(), asked.0)?;
+        check_count("ranges", values.ranges.len(), asked.1)?;
         if let Some(session) = &self.session {
             values.receipts.iter().for_each(|receipt| session.observe(receipt));
         }
@@ -320,10 +332,10 @@ impl AttemptContents {
         self.writes.push(InKeyspace { keyspace, what });
     }
 
-    /// Whether the attempt needs no commit request: it has no writes, no conditions and at most one read. A single read
-    /// is always consistent.
+    /// Whether the attempt needs no commit request: it has no writes, no conditions and at most one read of a key. Such
+    /// a read is always consistent. A range may have been read in the middle of a commit.
     fn asks_nothing(&self) -> bool {
-        self.writes.is_empty() && self.conditions.is_empty() && self.reads.len() <= 1
+        self.writes.is_empty() && self.conditions.is_empty() && self.ranges.is_empty() && self.reads.len() <= 1
     }
 }
 
@@ -367,7 +379,7 @@ impl FinishedAttempt {
 
     /// Builds the commit request. Returns `None` if there is nothing to commit or check, or if a read failed.
     pub(super) fn request(&self, priority: Priority) -> Option<CommitRequest> {
-        let AttemptContents { reads, conditions, writes, failed, .. } = &self.contents;
+        let AttemptContents { reads, ranges, conditions, writes, failed, .. } = &self.contents;
         if failed.is_some() || self.contents.asks_nothing() {
             return None;
         }
@@ -379,7 +391,7 @@ impl FinishedAttempt {
             id: self.id,
             priority,
             reads: reads.iter().map(checked).collect(),
-            ranges: Vec::new(),
+            ranges: ranges.clone(),
             conditions: conditions.clone(),
             writes: writes.clone(),
             session: self.session.clone(),

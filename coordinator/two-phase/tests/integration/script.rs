@@ -5,7 +5,7 @@
 //! | `groups N [max_age=MS] [open=N]` | N groups and coordinator `a`; options: maximum transaction age, load limit |
 //! | `coordinator b` | starts another coordinator |
 //! | `commit A R T ITEM... [deadline=MS] [as=T]` | request R: commits T at A; `as` names the first attempt |
-//! | `read A R T g1.x ... [consistent] [deadline=MS]` | request R: reads keys |
+//! | `read A R T g1.x ... [consistent] [deadline=MS]` | request R: reads keys, or prefixes such as `g1.p*` |
 //! | `lookup A R T g1 ... [settle] [deadline=MS]` | request R: looks up T; `settle` aborts it unless decided |
 //! | `cancel A R` | the client of request R stops waiting |
 //! | `deliver A g1` | g1 executes the oldest call of A, and the response arrives |
@@ -29,6 +29,7 @@
 //! - a write: `g1.x=v`, or `g1.x+1` for an increment of a value that is not a counter
 //! - a condition: `g1.x?absent`, `g1.x?exists`, `g1.x?v@3` (version) or `g1.x?=v` (value)
 //! - an earlier read: `g1.x@3` (version 3) or `g1.x@0` (the key was absent)
+//! - an earlier range read: `g1.p*@3` (the versions of the keys with prefix `p` add up to 3)
 
 use crate::world::group::{Record, place};
 use crate::world::{Source, World, show};
@@ -36,8 +37,8 @@ use bytes::Bytes;
 use fulcrum_test_support::golden;
 use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRead, RequestId};
 use fulcrum_types::{
-    AbortCause, Condition, Fingerprint, KeyCondition, KeyWrite, MapVersion, Mutation, Part, Priority, ReadCheck,
-    RequestError, Slot, TransactionId, Version,
+    AbortCause, Condition, Fingerprint, KeyCondition, KeyRange, KeyWrite, MapVersion, Mutation, Part, Priority,
+    RangeCheck, RangeQuery, ReadCheck, RequestError, Slot, TransactionId, Version,
 };
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -365,6 +366,9 @@ fn item(word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
         part.writes.push(KeyWrite { key, mutation });
     } else if let Some(key) = what.strip_suffix("+1") {
         part.writes.push(KeyWrite::new(bytes(key), Mutation::increment(1)));
+    } else if let Some((prefix, sum)) = what.split_once("*@") {
+        let (range, digest) = (KeyRange::prefix(prefix.as_bytes()), plain(Some(&sum))?.into());
+        part.ranges.push(RangeCheck { range, digest, ..RangeCheck::default() });
     } else if let Some((key, version)) = what.split_once('@') {
         let version = Version(plain(Some(&version))?);
         part.reads.push(ReadCheck { key: bytes(key), version, exists: version > Version(0) });
@@ -375,17 +379,22 @@ fn item(word: &str, parts: &mut BTreeMap<u64, Part>) -> Result<u64, String> {
 }
 
 fn reads(words: &[&str]) -> Result<Vec<PlannedRead>, String> {
-    let mut parts: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
+    let mut parts: BTreeMap<u64, (Vec<Bytes>, Vec<RangeQuery>)> = BTreeMap::new();
     for word in words.iter().skip(3).filter(|word| word.starts_with('g')) {
         let (group, key) = word.split_once('.').ok_or("a key must look like g1.x")?;
-        let keys = parts.entry(number('g', Some(&group))?).or_default();
-        keys.push(Bytes::copy_from_slice(key.as_bytes()));
+        let (keys, ranges) = parts.entry(number('g', Some(&group))?).or_default();
+        match key.strip_suffix('*') {
+            Some(prefix) => {
+                ranges.push(RangeQuery { range: KeyRange::prefix(prefix.as_bytes()), ..RangeQuery::default() })
+            }
+            None => keys.push(Bytes::copy_from_slice(key.as_bytes())),
+        }
     }
-    let planned = parts.into_iter().map(|(group, keys)| PlannedRead {
+    let planned = parts.into_iter().map(|(group, (keys, ranges))| PlannedRead {
         participant: place(group),
         seen: None,
         keys,
-        ranges: Vec::new(),
+        ranges,
     });
     Ok(planned.collect())
 }

@@ -308,8 +308,8 @@ impl World {
 
     fn execute(&mut self, number: u64, operation: &TransactionOperation) -> Outcome {
         let now = self.now_ms;
-        if let TransactionOperation::Read { keys, .. } = operation {
-            return self.read(number, keys);
+        if let TransactionOperation::Read { keys, ranges, .. } = operation {
+            return self.read(number, keys, ranges);
         }
         let group = self.groups.get_mut(&number).ok_or(RequestError::NotReady)?;
         if !group.up {
@@ -342,18 +342,19 @@ impl World {
             TransactionOperation::LookUp(id) | TransactionOperation::LookUpBySlot { id, .. } => {
                 group.look_up(*id, now).map(TransactionAnswer::State)
             }
-            TransactionOperation::Validate { reads, .. } => Ok(TransactionAnswer::Validation(group.validate(reads))),
+            TransactionOperation::Validate { reads, ranges, .. } => {
+                Ok(TransactionAnswer::Validation(group.validate(reads, ranges)))
+            }
             TransactionOperation::Read { .. } | TransactionOperation::List { .. } => Err(RequestError::NotReady),
         }
     }
 
     /// Reads keys in group `number`. If a key has an intent, looks up the decision in the home group of the intent's
     /// transaction.
-    fn read(&mut self, number: u64, keys: &[bytes::Bytes]) -> Outcome {
+    fn read(&mut self, number: u64, keys: &[bytes::Bytes], ranges: &[fulcrum_types::RangeQuery]) -> Outcome {
         let group = self.groups.get(&number).filter(|group| group.up).ok_or(RequestError::NotReady)?;
         let mut observed: Vec<_> = keys.iter().map(|key| group.value(key)).collect();
-        let wanted: Vec<_> = keys.iter().collect();
-        let intents = group.intents(&wanted);
+        let intents = group.intents(|key| keys.contains(key));
         let found_intents = !intents.is_empty();
         for (id, held) in intents {
             let home = self.groups.get(&held.home.group.0).filter(|home| home.up);
@@ -370,7 +371,7 @@ impl World {
                 }
             }
         }
-        Ok(values(observed, found_intents))
+        Ok(values(observed, ranges.iter().map(|query| group.range(&query.range)).collect(), found_intents))
     }
 
     /// Returns transactions that are in doubt or unresolved in any group.

@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Condition, Decide, Decision, Fingerprint, IntentSeen, Observations, Observed, Part,
-    Participant, PrepareRequest, Priority, ReadCheck, RequestError, Resolution, Resolved, Transact, TransactionAnswer,
-    TransactionId, TransactionState, Validation, Verdict, Version, Versioned, Vote,
+    AbortCause, CommittedPart, Condition, Decide, Decision, Fingerprint, IntentSeen, KeyRange, Observations, Observed,
+    ObservedRange, Part, Participant, PrepareRequest, Priority, RangeCheck, ReadCheck, RequestError, Resolution,
+    Resolved, Transact, TransactionAnswer, TransactionId, TransactionState, Validation, Verdict, Version, Versioned,
+    Vote,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,10 +109,8 @@ impl Group {
 
     fn judge(&self, part: &Part) -> Result<(), AbortCause> {
         let group = self.me.group;
-        for (read, check) in (0..).zip(&part.reads) {
-            if !self.holds(check) {
-                return Err(AbortCause::ReadInvalidated { group, read });
-            }
+        if let Some(read) = self.first_invalid(&part.reads, &part.ranges) {
+            return Err(AbortCause::ReadInvalidated { group, read });
         }
         for (condition, wanted) in (0..).zip(&part.conditions) {
             let (version, value) = self.values.get(&wanted.key).cloned().unwrap_or_default();
@@ -133,6 +132,20 @@ impl Group {
             return Err(AbortCause::NotIncremented { overflow: false });
         }
         Ok(())
+    }
+
+    fn first_invalid(&self, reads: &[ReadCheck], ranges: &[RangeCheck]) -> Option<u32> {
+        let of_ranges = ranges.iter().map(|check| self.range(&check.range).check.digest == check.digest);
+        let holds = reads.iter().map(|check| self.holds(check)).chain(of_ranges);
+        (0..).zip(holds).find_map(|(read, holds)| (!holds).then_some(read))
+    }
+
+    /// Reads a range without its intents. The digest is the sum of the versions.
+    pub fn range(&self, range: &KeyRange) -> ObservedRange {
+        let keys = self.values.keys().filter(|key| range.contains(key));
+        let rows: Vec<_> = keys.filter_map(|key| Some((key.clone(), self.value(key).value?))).collect();
+        let digest = rows.iter().map(|(_, row)| u128::from(row.version.0)).sum();
+        ObservedRange { rows, check: RangeCheck { range: range.clone(), since: Version(self.index), digest } }
     }
 
     fn holds(&self, check: &ReadCheck) -> bool {
@@ -345,14 +358,14 @@ impl Group {
         })
     }
 
-    /// Returns the transactions with intents on these keys.
-    pub fn intents(&self, keys: &[&Bytes]) -> Vec<(TransactionId, Prepared)> {
+    /// Returns the transactions with an intent on a key that `is_read` selects.
+    pub fn intents(&self, is_read: impl Fn(&Bytes) -> bool) -> Vec<(TransactionId, Prepared)> {
         let records = self.records.iter();
         let held = records.filter_map(|(id, record)| match record {
             Record::Prepared(held) => Some((*id, (**held).clone())),
             _ => None,
         });
-        held.filter(|(_, held)| held.part.writes.iter().any(|write| keys.contains(&&write.key))).collect()
+        held.filter(|(_, held)| held.part.writes.iter().any(|write| is_read(&write.key))).collect()
     }
 
     pub fn value(&self, key: &Bytes) -> Observed {
@@ -360,17 +373,13 @@ impl Group {
         observed(version, value)
     }
 
-    pub fn validate(&self, reads: &[ReadCheck]) -> Validation {
-        let keys: Vec<_> = reads.iter().map(|check| &check.key).collect();
-        let intents = self.intents(&keys);
+    pub fn validate(&self, reads: &[ReadCheck], ranges: &[RangeCheck]) -> Validation {
+        let intents = self.intents(|key| reads.iter().any(|check| check.key == *key) || covers(ranges, key));
         if !intents.is_empty() {
             let seen = intents.into_iter().map(|(id, held)| IntentSeen { id, home: held.home });
             return Validation::Intents(seen.collect());
         }
-        match reads.iter().position(|check| !self.holds(check)) {
-            Some(read) => Validation::Invalidated { read: u32::try_from(read).unwrap_or(u32::MAX) },
-            None => Validation::Valid,
-        }
+        self.first_invalid(reads, ranges).map_or(Validation::Valid, |read| Validation::Invalidated { read })
     }
 }
 
@@ -386,6 +395,10 @@ pub fn intended(held: &Prepared, key: &Bytes) -> Option<Observed> {
     Some(observed(held.version, value))
 }
 
+fn covers(ranges: &[RangeCheck], key: &[u8]) -> bool {
+    ranges.iter().any(|check| check.range.contains(key))
+}
+
 fn collide(held: &Part, wanted: &Part) -> bool {
     let all = |part: &Part| -> BTreeSet<Bytes> {
         let shared = part.reads.iter().map(|r| r.key.clone());
@@ -394,11 +407,11 @@ fn collide(held: &Part, wanted: &Part) -> bool {
         shared.chain(tested).chain(written).collect()
     };
     let (all_held, all_wanted) = (all(held), all(wanted));
-    held.writes.iter().any(|write| all_wanted.contains(&write.key))
-        || wanted.writes.iter().any(|write| all_held.contains(&write.key))
+    held.writes.iter().any(|write| all_wanted.contains(&write.key) || covers(&wanted.ranges, &write.key))
+        || wanted.writes.iter().any(|write| all_held.contains(&write.key) || covers(&held.ranges, &write.key))
 }
 
 /// Builds the answer to a read. `met_intents` is true if the group looked up intents on these keys.
-pub fn values(observed: Vec<Observed>, met_intents: bool) -> TransactionAnswer {
-    TransactionAnswer::Observations(Observations { observed, ranges: Vec::new(), met_intents })
+pub fn values(observed: Vec<Observed>, ranges: Vec<ObservedRange>, met_intents: bool) -> TransactionAnswer {
+    TransactionAnswer::Observations(Observations { observed, ranges, met_intents })
 }

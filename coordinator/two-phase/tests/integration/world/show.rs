@@ -79,10 +79,18 @@ pub fn operation(operation: &TransactionOperation) -> String {
         TransactionOperation::Forget(all) => format!("forget {}", ids(all)),
         TransactionOperation::Heartbeat(all) => format!("keep {} alive", ids(all)),
         TransactionOperation::LookUp(one) => format!("look up {}", id(*one)),
-        TransactionOperation::Read { keys, .. } => format!("read {} keys", keys.len()),
-        TransactionOperation::Validate { reads, .. } => format!("validate {} reads", reads.len()),
+        TransactionOperation::Read { keys, ranges, .. } => {
+            format!("read {} keys{}", keys.len(), and_ranges(ranges.len()))
+        }
+        TransactionOperation::Validate { reads, ranges, .. } => {
+            format!("validate {} reads{}", reads.len(), and_ranges(ranges.len()))
+        }
         TransactionOperation::List { .. } => "list".to_owned(),
     }
+}
+
+fn and_ranges(count: usize) -> String {
+    if count == 0 { String::new() } else { format!(" and {count} ranges") }
 }
 
 fn state(state: &TransactionState) -> String {
@@ -100,7 +108,8 @@ fn values(values: &Observations) -> String {
         None => format!("none@{}", seen.version.0),
     };
     let intents = if values.met_intents { " (found intents)" } else { "" };
-    values.observed.iter().map(value).collect::<Vec<_>>().join(" ") + intents
+    let ranges = values.ranges.iter().map(|range| format!("{} rows", range.rows.len()));
+    values.observed.iter().map(value).chain(ranges).collect::<Vec<_>>().join(" ") + intents
 }
 
 pub fn answer(answer: &Outcome) -> String {

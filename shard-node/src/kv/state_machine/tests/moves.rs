@@ -4,7 +4,8 @@ use super::*;
 use fulcrum_cluster::key::slot_of;
 use fulcrum_types::{
     AbortCause, Decide, Decision, Fingerprint, KeyRange, KeyWrite, MoveId, MoveOperation, MovePage, MoveRequest,
-    MoveStep, Part, PrepareRequest, Priority, Pull, Resolution, ScanQuery, Seal, SlotSet, Transact, Verdict, Vote,
+    MoveStep, Part, PrepareRequest, Priority, Pull, RangeQuery, Resolution, ScanQuery, Seal, SlotSet, Transact,
+    Verdict, Vote,
 };
 
 const MOVE: MoveId = MoveId(1);
@@ -371,6 +372,35 @@ fn locks_delay_a_seal_and_their_writes_move() {
     assert_eq!(run.destination.get("a").unwrap().0, "of a transaction");
     let repeated = run.destination.run(NOW, prepare(1, "a", 7));
     assert!(matches!(repeated, ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Resolved { .. }))));
+}
+
+#[test]
+fn a_range_lock_delays_a_seal_and_range_checks_outlast_the_move() {
+    let mut source = Bench::new(Limits::default());
+    source.write(NOW, None, put("{a}1", "1"));
+    let mut run = Move::begin(source);
+    let [kept, touched] = [b"{a}", b"{b}"].map(|prefix| {
+        let query = RangeQuery { range: KeyRange::prefix(prefix), ..RangeQuery::default() };
+        run.source.machine.observe_range(&run.source.store, &query, &mut 0).unwrap().check
+    });
+    let prepare_range = |number| {
+        let Command::Prepare { mut request, give_way } = prepare(number, "x", 7) else { unreachable!() };
+        request.part = Part { ranges: vec![kept.clone()], ..Part::default() };
+        Command::Prepare { request, give_way }
+    };
+    run.source.run(NOW, prepare_range(1));
+    assert_eq!(run.seal(1), None);
+    assert_eq!(run.source.run(NOW, prepare_range(2)), MOVING);
+    run.source.run(NOW, commit(1));
+    run.source.write(NOW, None, put("{b}1", "1"));
+    run.source.write(NOW, None, delete("{b}1"));
+    run.switch();
+    assert_eq!(run.source.run(NOW, prepare_range(3)), MOVING);
+    let validates = |bench: &Bench, check| bench.machine.is_range_untouched(&bench.store, check).unwrap();
+    assert!(validates(&run.destination, &kept) && !validates(&run.destination, &touched));
+    run.destination.write(NOW, None, put("{a}2", "1"));
+    run.destination.write(NOW, None, delete("{a}2"));
+    assert!(!validates(&run.destination, &kept));
 }
 
 #[test]

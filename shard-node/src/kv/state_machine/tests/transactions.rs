@@ -6,6 +6,7 @@ mod commands;
 mod cuts;
 mod fencing;
 mod increments;
+mod ranges;
 mod records;
 
 use super::*;

@@ -5,6 +5,7 @@ mod doubt;
 mod failovers;
 mod intent_reads;
 mod lock_waits;
+mod ranges;
 
 use super::*;
 use bytes::Bytes;

@@ -133,33 +133,6 @@ fn long_fork() {
     assert_eq!(groups[0].prepare(id(2), part().read("x", 0)), no);
 }
 
-/// Scans are not validated, as documented. A new key in a scanned range goes unnoticed. To prevent that, transactions
-/// can read and write a key that represents the range.
-#[test]
-fn phantoms_are_possible_unless_a_key_represents_the_range() {
-    let mut bench = Bench::new(Limits::default());
-    assert!(
-        bench
-            .machine
-            .scan(&bench.store, &ScanQuery::new(KeyRange::new("r/", "r0"), 10, 1000), None)
-            .unwrap()
-            .rows
-            .is_empty()
-    );
-    bench.transact(T, id(1), part().put("r/new", "1"));
-    assert_eq!(
-        bench.transact(T, id(2), part().put("sum", "0")),
-        one_group_commit(id(2), 2),
-        "a scan does not notice a new key"
-    );
-    bench.transact(T, id(3), part().put("r/other", "1").put("r", "changed"));
-    let cause = AbortCause::ReadInvalidated { group: GROUP, read: 0 };
-    assert_eq!(
-        bench.transact(T, id(4), part().read("r", 0).put("sum", "0")),
-        voted(Vote::Decided(Decision::Aborted(cause)))
-    );
-}
-
 /// Deletes have versions. A transaction that saw the key as absent notices if a value was written and deleted in
 /// between.
 #[test]

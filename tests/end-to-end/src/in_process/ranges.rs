@@ -1,0 +1,136 @@
+//! Scans in transactions, through the client library.
+
+use crate::in_process::scale_load::{NAME, Scene};
+use crate::in_process::support::create;
+use bytes::Bytes;
+use fulcrum_client::{Client, Error, Mode, Mutation, Range, RangeRead, WriteOp};
+use fulcrum_test_support::eventually;
+use futures::future::{join_all, try_join_all};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+const MOST_OPEN: usize = 3;
+const WORKERS: usize = 4;
+/// Pause between two orders of a worker. It leaves CPU time for the move.
+const PAUSE: Duration = Duration::from_millis(50);
+
+fn open_orders(customer: &str) -> Range {
+    Range::prefix(format!("open/{{{customer}}}/"))
+}
+
+/// Opens an order if the customer has room for it. Otherwise closes the oldest order if `may_close` is set. Returns
+/// whether it opened an order.
+///
+/// Every second transaction first writes to another keyspace, so that the range's group must prepare and lock.
+async fn place(client: &Client, customer: &str, order: u64, may_close: bool) -> bool {
+    let transactions = client.transactions().attempts(u32::MAX);
+    let done = transactions.run(async |t| -> Result<_, Error> {
+        let open = t.scan(NAME, open_orders(customer)).await?;
+        if open.len() < MOST_OPEN {
+            if order.is_multiple_of(2) {
+                t.put("journal", order.to_string(), "");
+            }
+            t.put(NAME, format!("open/{{{customer}}}/{order:06}"), "");
+        } else if may_close {
+            t.delete(NAME, &open[0].0);
+        }
+        Ok(open.len())
+    });
+    let open = done.await.unwrap().outcome.unwrap();
+    assert!(open <= MOST_OPEN, "{customer} has {open} open orders");
+    open < MOST_OPEN
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_clients_cannot_exceed_three_open_orders_even_during_a_scale() {
+    let scene = Scene::new(3, Mode::Raft, 1).await;
+    let client = &scene.client;
+    create(client, "journal", Mode::Sync, 1).await;
+    let placed = join_all((0..8).map(|order| place(client, "alice", order, false))).await;
+    assert_eq!(placed.into_iter().filter(|placed| *placed).count(), MOST_OPEN);
+
+    let customers: Vec<String> = (0..6).map(|number| format!("customer {number}")).collect();
+    let (orders, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let worker = async || {
+        while !is_done.load(Relaxed) {
+            // Consecutive orders belong to one customer, so that the workers conflict.
+            let order = orders.fetch_add(1, Relaxed);
+            place(client, &customers[order as usize / (2 * WORKERS) % customers.len()], order, true).await;
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    let scale = async {
+        scene.scale(2).await;
+        let enough = orders.load(Relaxed) + (2 * WORKERS * customers.len()) as u64;
+        eventually!("every customer has ordered after the scale", orders.load(Relaxed) > enough);
+        is_done.store(true, Relaxed);
+    };
+    tokio::join!(join_all((0..WORKERS).map(|_| worker())), scale);
+
+    let ranges = customers.iter().map(|customer| (NAME, open_orders(customer)));
+    let snapshot = client.transactions().snapshot_with_ranges([("journal", "0")], ranges).await.unwrap();
+    assert!(snapshot.ranges.iter().all(|rows| (1..=MOST_OPEN).contains(&rows.len())), "{snapshot:?}");
+    assert_eq!(snapshot.receipts.len(), 3, "the customers must be in both groups");
+
+    scans_show_the_writes_of_their_transaction(client).await;
+    invalid_ranges_are_rejected(client).await;
+}
+
+fn shown(rows: &[(Bytes, Bytes)]) -> String {
+    let row = |(key, value): &(Bytes, Bytes)| format!("{}={}", key[3..].escape_ascii(), value.escape_ascii());
+    rows.iter().map(row).collect::<Vec<_>>().join(" ")
+}
+
+async fn scans_show_the_writes_of_their_transaction(client: &Client) {
+    let orders = client.keyspace(NAME);
+    try_join_all(["{a}b", "{a}d", "{a}f", "{a}h"].map(|key| orders.put(key, "1").into_future())).await.unwrap();
+    let all = || Range::prefix("{a}");
+    let done = client.transaction(async |t| -> Result<_, Error> {
+        t.delete(NAME, "{a}b");
+        t.put(NAME, "{a}e", "new");
+        t.put(NAME, "{a}z", "new");
+        t.put("journal", "{a}c", "another keyspace");
+        t.increment(NAME, "{a}d", 5);
+        t.increment(NAME, "{a}g", 7);
+        assert_eq!(shown(&t.scan(NAME, all()).await?), "d=6 e=new f=1 g=7 h=1 z=new");
+        assert_eq!(shown(&t.scan(NAME, all()).limit(1).await?), "d=6");
+        assert_eq!(shown(&t.scan(NAME, all()).limit(3).reverse().await?), "z=new h=1 g=7");
+        assert_eq!(shown(&t.scan(NAME, all().starting_at("{a}e").ending_before("{a}h")).await?), "e=new f=1 g=7");
+        assert_eq!(shown(&t.scan(NAME, all().starting_at("{b}")).await?), "");
+        Ok(())
+    });
+    assert!(done.await.unwrap().committed());
+    let newest = RangeRead { limit: 1, direction: fulcrum_client::Direction::Reverse, ..all().into() };
+    let snapshot = client.transactions().snapshot_with_ranges([(NAME, "{a}d")], [(NAME, newest)]).await.unwrap();
+    assert_eq!(snapshot.ranges[0][0].0, "{a}z");
+
+    // The limit and the deletes together exceed the rows of one response.
+    let key = |number: usize| format!("{{m}}{number:04}");
+    for numbers in [0..1_000, 1_000..1_100] {
+        let puts: Vec<_> = numbers.map(|number| WriteOp::new(key(number), Mutation::put(""))).collect();
+        orders.batch_write(puts).await.unwrap();
+    }
+    let done = client.transaction(async |t| -> Result<_, Error> {
+        (0..100).for_each(|number| t.delete(NAME, key(number)));
+        t.put(NAME, key(9_999), "after the limit");
+        t.scan(NAME, Range::prefix("{m}")).limit(950).await
+    });
+    let rows = done.await.unwrap().outcome.unwrap();
+    assert!(rows.into_iter().map(|(key, _)| key).eq((100..1_050).map(key)));
+}
+
+async fn invalid_ranges_are_rejected(client: &Client) {
+    for (range, limit, says) in [
+        (Range::prefix("open/"), 1, "one partition key"),
+        (Range::between("{a}1", "{a}2"), 1, "one partition key"),
+        (Range::prefix("{a}"), 1_025, "at most 1024 rows"),
+    ] {
+        let ignores_the_error = client.transaction(async |t| -> Result<_, Error> {
+            let _ = t.scan(NAME, range.clone()).limit(limit).await;
+            t.put(NAME, "unchecked", "");
+            Ok(())
+        });
+        let error = ignores_the_error.await.unwrap_err().to_string();
+        assert!(error.contains(says), "{error}");
+    }
+}
