@@ -77,6 +77,7 @@ fn hunt(bug: &Bug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>
         mode: mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),
         transactions: ["participant", "coordinator"].contains(&bug.part),
         moves: bug.part == "moves",
+        applications: bug.part == "applications",
         ..PlanOptions::default()
     };
     let one = |seed| {

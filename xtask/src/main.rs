@@ -56,8 +56,8 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run all tests: unit tests, end-to-end tests, the simulations, and the planted bugs. The simulations cover all
-    /// ordered modes mixed, only `raft`, only `paxos`, transactions and `leaderless` with 100 seeds each, and slot
-    /// moves with 1,000
+    /// ordered modes mixed, only `raft`, only `paxos`, transactions and `leaderless` with 100 seeds each, ranges and
+    /// locks with 200, and slot moves with 1,000
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
                       Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
@@ -79,6 +79,7 @@ enum Command {
         cargo xtask sim --seeds 500 --start 2000  seeds 2000 to 2499\n  \
         cargo xtask sim --transactions --seeds 5000  with transactions. --seed replays one seed\n  \
         cargo xtask sim --moves --seeds 5000      with slot moves: keyspaces grow and shrink\n  \
+        cargo xtask sim --applications            with ranges, counters and locks\n  \
         cargo xtask sim --mode raft --seeds 5000  only keyspaces in this mode\n  \
         cargo xtask sim --mode leaderless         leaderless keyspaces, which run only with this flag\n  \
         cargo xtask sim -- --help                 all flags")]
@@ -150,7 +151,7 @@ enum Command {
 
 #[derive(Args)]
 struct TestArgs {
-    /// Number of seeds of each simulation. The simulation of slot moves runs ten times as many
+    /// Number of seeds of each simulation. Ranges and locks get twice as many, and slot moves ten times as many
     #[arg(long, default_value_t = 100, value_name = "N")]
     seeds: u64,
 }

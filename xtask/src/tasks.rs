@@ -89,6 +89,7 @@ fn simulations(seeds: u64) -> impl Iterator<Item = Job> {
     let mut all = Vec::from(kinds.map(|kind| (SIM, format!("{kind}--seeds {seeds}"))));
     // Runs with slot moves are short, and a rare order of events needs more of them.
     all.push((SIM, format!("--moves --seeds {}", seeds * 10)));
+    all.push((SIM, format!("--applications --seeds {}", seeds * 2)));
     all.push((SIM, format!("--mode leaderless --seeds {seeds}")));
     // The conformance suite runs with only 10 seeds, because the simulations before it already run the same checks.
     all.extend([(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())]);

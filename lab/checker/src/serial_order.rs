@@ -3,7 +3,7 @@
 //!
 //! - **Ranges.** The rows of a range also show which of its keys have no value ([`Fact::of_range`]). A phantom
 //!   therefore has no serial order.
-//! - **Validation.** No write may change a key between a transaction's read of that key and its commit.
+//! - **Validation.** No write may change a key between the read and the commit of a read-only transaction.
 //! - **Counters.** A bound is a condition. Lost and repeated increments change the sums that later reads see.
 //! - **Leases.** A value expires only after its time to live and that of every renewal. Expiry takes no lock, so
 //!   overlapping operations may disagree on whether it has happened.
@@ -129,6 +129,12 @@ pub struct Operation {
     pub writes: Vec<(Key, Write)>,
 }
 
+impl Operation {
+    fn is_validation(&self) -> bool {
+        self.writes.is_empty() && self.returned.is_some()
+    }
+}
+
 /// The result of the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -166,7 +172,7 @@ struct Cell {
     /// The first time at which a client knew that the value had expired.
     known_expired: u64,
     token: u64,
-    /// Number of reads whose transactions have not committed yet.
+    /// Number of reads whose read-only transactions have not committed yet.
     readers: i32,
 }
 
@@ -197,15 +203,15 @@ struct Search<'a> {
     /// Sorted by `invoked`.
     steps: Vec<Step<'a>>,
     clock_error: u64,
-    /// Whether a read forbids writes of its keys until its transaction commits.
+    /// Whether a read forbids writes of its keys until its read-only transaction commits.
     validates: bool,
 }
 
 impl<'a> Search<'a> {
     fn new(operations: &'a [Operation], clock_error: u64, validates: bool) -> Self {
         let mut steps = Vec::new();
-        for (operation, Operation { invoked, returned, reads, .. }) in operations.iter().enumerate() {
-            for read in reads.iter().filter(|_| validates && returned.is_some()) {
+        for (operation, commit @ Operation { invoked, returned, reads, .. }) in operations.iter().enumerate() {
+            for read in reads.iter().filter(|_| validates && commit.is_validation()) {
                 steps.push(Step { invoked: read.invoked, returned: read.returned, operation, read: Some(read) });
             }
             steps.push(Step { invoked: *invoked, returned: returned.unwrap_or(NEVER), operation, read: None });
@@ -258,7 +264,7 @@ impl<'a> Search<'a> {
             return read.facts.iter().try_for_each(|fact| observe(&mut cells[fact.key], fact, step, 1));
         }
         let operation = &self.operations[step.operation];
-        let released = -i32::from(self.validates && operation.returned.is_some());
+        let released = -i32::from(self.validates && operation.is_validation());
         for fact in operation.reads.iter().flat_map(|read| &read.facts) {
             observe(&mut cells[fact.key], fact, step, released)?;
         }

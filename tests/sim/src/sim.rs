@@ -6,7 +6,7 @@
 //! **Real code:** the production node with its protocol core, state machine and storage layer, on an in-memory disk.
 //! **Simulated:** time ([`time`]), the network ([`network`]), disks ([`host`]), the metadata store ([`metadata`]),
 //! clients ([`client`], [`watcher`]) and faults ([`faults`], `nemesis`). Some runs add [`transactions`] or slot
-//! [`moves`]. Runs in the mode [`leaderless`] have their own clients and checks.
+//! [`moves`]. Runs with [`applications`] and in the mode [`leaderless`] have their own clients and checks.
 //!
 //! **Course of a run** ([`run`]). In the safety phase, faults occur at random, and invariants are checked after every
 //! iteration of a node's event loop. Then all faults end. Voting groups must first recover without the metadata store.
@@ -30,6 +30,7 @@ pub mod plan;
 pub mod record;
 pub mod watcher;
 
+pub mod applications;
 pub mod leaderless;
 pub mod mode_changes;
 pub mod moves;

@@ -48,7 +48,7 @@ fn only_one_of_two_transactions_inserts_into_a_range_that_both_found_empty() {
 }
 
 #[test]
-fn a_key_must_not_appear_and_disappear_between_a_read_and_its_commit() {
+fn a_key_must_not_appear_and_disappear_during_a_read_only_transaction() {
     let history = |commit| {
         let (insert, delete) = ([(1, put(1, None))], [(1, Write::Delete)]);
         let commit = after_empty_range(operation(commit, 60, &[], &[]));

@@ -38,6 +38,9 @@ struct Arguments {
     /// has transactions
     #[arg(long)]
     moves: bool,
+    /// Let the clients use ranges, counters and locks, with transactions. Slots move in three seeds of four
+    #[arg(long)]
+    applications: bool,
     /// Number of threads [default: number of processors]
     #[arg(long)]
     threads: Option<usize>,
@@ -48,7 +51,8 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if arguments.mode == Some(Mode::Leaderless) && (arguments.transactions || arguments.moves) {
+    if arguments.mode == Some(Mode::Leaderless) && (arguments.transactions || arguments.moves || arguments.applications)
+    {
         eprintln!("error: the simulation of `leaderless` has no transactions or slot moves; omit that flag");
         return ExitCode::from(2);
     }
@@ -57,6 +61,7 @@ fn main() -> ExitCode {
         profile: arguments.profile,
         transactions: arguments.transactions,
         moves: arguments.moves,
+        applications: arguments.applications,
     };
     if !arguments.trace {
         quiet_panics();
@@ -109,8 +114,9 @@ fn reported(report: &SeedReport, arguments: &Arguments) -> String {
     };
     let transactions = if arguments.transactions { " --transactions" } else { "" };
     let moves = if arguments.moves { " --moves" } else { "" };
+    let applications = if arguments.applications { " --applications" } else { "" };
     format!(
-        "seed {} ({}, {}) FAILED at {} ms: {}: {}\n  replay: cargo xtask sim --seed {} --trace{moves}{transactions}{mode}{profile}",
+        "seed {} ({}, {}) FAILED at {} ms: {}: {}\n  replay: cargo xtask sim --seed {} --trace{applications}{moves}{transactions}{mode}{profile}",
         report.seed,
         report.mode,
         report.profile,

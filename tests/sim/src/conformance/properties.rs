@@ -164,8 +164,8 @@ pub static PROPERTIES: [Property; 17] = [
     },
     Property {
         name: "transactions see no phantoms",
-        proof: Proof::None,
-        missing: &[(NO_TRANSACTIONS, "txn-rejected"), (STRICT, "phantom")],
+        proof: Proof::Scenario("phantom"),
+        missing: &[(NO_TRANSACTIONS, "txn-rejected")],
         leaderless: Leaderless::Same,
     },
 ];

@@ -140,7 +140,7 @@ static ORDERED: [Scenario; 13] = [
     },
     Scenario {
         id: "phantom",
-        title: "a key appears in a range that a transaction has scanned",
+        title: "a key appears in a range that a transaction has read",
         groups: &[&[1, 2, 3], &[1, 2, 3]],
         leaderless: None,
         script: transactions::phantom,

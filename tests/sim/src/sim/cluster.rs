@@ -1,7 +1,7 @@
 //! Queries the state of the whole cluster and simulates disk loss.
 
 use super::host::Host;
-use super::inspect::{Inspection, hard_state};
+use super::inspect::{Inspection, hard_state, is_older};
 use super::leaderless::OLD_DISK;
 use super::plan::GroupPlan;
 use super::time::{SEC, Time};
@@ -182,7 +182,10 @@ impl World {
     /// Returns whether an in-sync member certainly still has its data. Its disk must have the data id that the
     /// configuration lists, and must not have been rolled back.
     fn is_intact(&self, group: GroupId, member: &Member) -> bool {
-        let is_reverted = self.hosts[&member.node].reverted.contains(&member.data);
+        let host = &self.hosts[&member.node];
+        // A node that started without the metadata store discards an older disk only when it reaches the store.
+        let is_doomed = self.without_store.is_unchecked(member.node) && is_older(&host.disk, host.disk_version);
+        let is_reverted = is_doomed || host.reverted.contains(&member.data);
         self.is_sure(member.node) && !is_reverted && self.data_on_disk(group, member.node) == Some(member.data)
     }
 

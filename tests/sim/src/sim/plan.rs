@@ -89,14 +89,17 @@ pub struct PlanOptions {
     pub transactions: bool,
     /// Whether keyspaces grow and shrink during the run.
     pub moves: bool,
+    /// Whether clients use ranges, counters and locks. Such runs always have transactions, and most have moves.
+    pub applications: bool,
 }
 
 impl PlanOptions {
-    /// Returns the prefix of regression seeds that run with these settings: `m` with moves, otherwise `t` with
-    /// transactions, otherwise `r` for `raft`, `p` for `paxos`, `l` for `leaderless`, and none for the default plans.
+    /// Returns the prefix of regression seeds that run with these settings: `a` with applications, otherwise `m` with
+    /// moves, `t` with transactions, `r` for `raft`, `p` for `paxos`, `l` for `leaderless`, and none for other plans.
     #[must_use]
     pub fn seed_prefix(self) -> &'static str {
         match self.mode {
+            _ if self.applications => "a",
             _ if self.moves => "m",
             _ if self.transactions => "t",
             Some(Mode::Raft) => "r",
@@ -216,6 +219,8 @@ pub struct Plan {
     pub transactions: Option<TransactionPlan>,
     /// The operator and the drivers, in runs with slot moves.
     pub moves: Option<MovePlan>,
+    /// Whether the clients are [applications](super::applications).
+    pub applications: bool,
     /// The clients and the placement, in runs in the mode `leaderless`.
     pub leaderless: Option<LeaderlessPlan>,
 }
@@ -226,6 +231,9 @@ impl Plan {
     pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         if choice.mode == Some(Mode::Leaderless) {
             return super::leaderless::plan::of(seed, choice);
+        }
+        if choice.applications {
+            return super::applications::plan(seed, choice);
         }
         if choice.moves {
             return super::moves::plan::of(seed, choice);
@@ -296,6 +304,7 @@ impl Plan {
             healing: 20 * SEC,
             transactions: None,
             moves: None,
+            applications: false,
             leaderless: None,
             nodes,
             map,

@@ -82,7 +82,7 @@ pub fn run_plan(plan: Plan, trace: bool) -> SeedReport {
         mode,
         profile,
         failure: world.failure,
-        tally: Tally::sum(lanes.chain(clients).chain([world.leaderless.tally])),
+        tally: Tally::sum(lanes.chain(clients).chain([world.leaderless.tally, world.applications.tally])),
         simulated: world.now,
         lost,
         record: world.record,

@@ -69,6 +69,8 @@ pub enum TransactionSimEvent {
     Again(usize),
     /// A client's attempt times out.
     GiveUp(usize, u64),
+    /// The pause or the attempt with this number ends for a client of [applications](super::applications).
+    Application(usize, u64),
     /// A backup starts.
     Backup,
 }
@@ -158,6 +160,7 @@ impl World {
             TransactionSimEvent::Begin(number) => self.client_begins(number),
             TransactionSimEvent::Again(number) => self.client_again(number),
             TransactionSimEvent::GiveUp(number, attempt) => self.client_gives_up(number, attempt),
+            TransactionSimEvent::Application(number, attempt) => self.resume_application(number, attempt),
             TransactionSimEvent::Backup => self.begin_backup(),
         }
     }

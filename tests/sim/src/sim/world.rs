@@ -4,6 +4,7 @@
 //! [`Node`](fulcrum_shard_node::node::Node). The simulated clocks, network, disks, metadata store and clients produce
 //! its events and receive its outputs.
 
+use super::applications::Applications;
 use super::client::{Lane, Process};
 use super::faults::Fault;
 use super::host::{Caller, Host, LaneAttempt};
@@ -178,6 +179,8 @@ pub struct World {
     pub transactions: Transactions,
     /// Cluster maps, drivers of slot moves, and batch clients.
     pub moves: Moves,
+    /// The clients that use ranges, counters and locks.
+    pub applications: Applications,
     /// The clients and the ledger of a leaderless keyspace.
     pub leaderless: Leaderless,
     /// Random numbers for faults.
@@ -234,6 +237,7 @@ impl World {
         World {
             transactions,
             moves: Moves::new(&plan),
+            applications: Applications::new(&plan),
             leaderless: Leaderless::new(&plan),
             network: Network::new(rng.fork(), plan.quality),
             nemesis: rng.fork(),
@@ -272,6 +276,7 @@ impl World {
         }
         self.begin_transactions();
         self.begin_moves();
+        self.begin_applications();
         self.change_modes();
         self.begin_leaderless();
         self.begin_store_loss();
@@ -289,6 +294,7 @@ impl World {
                 return;
             };
             self.now = at.max(self.now);
+            self.moves.entries.set_true_time(self.now);
             self.happen(event);
             if self.queue.len() > MOST_PLANNED {
                 let reason =

@@ -36,6 +36,7 @@ fn single_operations_survive_clock_corrections() {
 
 #[test]
 fn transactions_survive_clock_corrections() {
-    let choice = PlanOptions { mode: Some(Mode::Sync), profile: Profile::Swarm, transactions: true, moves: false };
+    let choice =
+        PlanOptions { mode: Some(Mode::Sync), profile: Profile::Swarm, transactions: true, ..PlanOptions::default() };
     seeds(choice, 20);
 }

@@ -7,11 +7,12 @@ use fulcrum_types::Mode;
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let plain = PlanOptions::default();
-    let kinds: [(PlanOptions, &[u64]); 4] = [
+    let kinds: [(PlanOptions, &[u64]); 5] = [
         // Seed 10 runs `raft` and seed 17 `paxos`.
         (plain, &[2, 3, 10, 17, 34, 111]),
         (PlanOptions { transactions: true, ..plain }, &[2, 3, 34, 111]),
         (PlanOptions { moves: true, ..plain }, &[2, 3]),
+        (PlanOptions { applications: true, ..plain }, &[3]),
         (PlanOptions { mode: Some(Mode::Leaderless), profile: Profile::Swarm, ..plain }, &[1, 2, 3]),
     ];
     for (choice, seeds) in kinds {

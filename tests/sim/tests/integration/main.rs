@@ -1,6 +1,7 @@
 //! Scripts, scenarios and short runs of the simulation.
 
 mod anomalies;
+mod applications;
 mod clock_steps;
 mod crash_points;
 mod determinism;

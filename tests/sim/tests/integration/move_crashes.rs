@@ -15,7 +15,7 @@ const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 
 /// Returns the plan of a run without random faults. One group on three nodes is split in two, in two batches.
 fn plan(mode: Mode) -> Plan {
-    let choice = PlanOptions { mode: Some(mode), profile: Profile::Calm, transactions: false, moves: true };
+    let choice = PlanOptions { mode: Some(mode), profile: Profile::Calm, moves: true, ..PlanOptions::default() };
     let fits = |plan: &Plan| plan.nodes.len() == 3 && plan.groups.len() == 1 && plan.groups[0].replicas.len() == 3;
     let mut plan = (1..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
     (plan.iteration_stall_ppm, plan.quiescence) = (0, false);

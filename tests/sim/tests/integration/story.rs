@@ -9,7 +9,7 @@
 //! | `t1 begins`, `t2 begins after t1` | starts a transaction; with `after`, it is a retry of t1 and has its age |
 //! | `t1 reads x y` | reads from one group after the other |
 //! | `t1 reads x y at one moment` | makes a consistent read through the coordinator |
-//! | `t1 scans x` | scans the group of `x` without a coordinator |
+//! | `t1 scans x/` | reads the keys with this prefix; the keys `x/1` and `x/2` share a partition key |
 //! | `t1 writes x=1 x2=1` | buffers writes until the commit; `x2` is another key in the group of `x` |
 //! | `t1 commits`, `t1 commits, FAULT, FAULT` | commits all reads and writes; the second time, it repeats the commit |
 //! | `t1 is looked up`, `t1 is settled` | prints the outcome; `settled` first aborts an undecided transaction |
@@ -45,7 +45,7 @@ use fulcrum_sim::sim::transactions::workload::Item;
 use fulcrum_sim::sim::transactions::{STORY_WAITS, ScriptCall};
 use fulcrum_sim::sim::world::World;
 use fulcrum_test_support::golden::{Script, Scripts};
-use fulcrum_types::{Fsync, GroupId, Mode, NodeId, Observed, Priority, TransactionId};
+use fulcrum_types::{Fsync, GroupId, InKeyspace, Mode, NodeId, Observed, Priority, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const GROUPS: [&str; 3] = ["x", "y", "z"];
@@ -55,6 +55,7 @@ struct Transaction {
     id: TransactionId,
     priority: Priority,
     reads: Vec<(Item, Observed)>,
+    ranges: Vec<InKeyspace<Bytes>>,
     writes: Vec<(Item, Bytes)>,
 }
 
@@ -71,7 +72,8 @@ type CommandOutput = Result<Vec<String>, String>;
 /// Starts a cluster without random faults: three nodes, two coordinators, and three groups in two keyspaces. Each group
 /// has a different primary.
 fn world() -> World {
-    let choice = PlanOptions { mode: Some(Mode::Sync), profile: Profile::Calm, transactions: true, moves: false };
+    let choice =
+        PlanOptions { mode: Some(Mode::Sync), profile: Profile::Calm, transactions: true, ..PlanOptions::default() };
     let fits = |plan: &Plan| {
         let all_three = plan.nodes.len() == 3 && plan.groups.len() == 3 && plan.groups[0].replicas.len() == 3;
         all_three && plan.fsync == Fsync::Always
@@ -122,7 +124,10 @@ impl Story {
         let group = self.group(name)?;
         let of = (self.world.transactions.workload.lists.iter()).find(|item| item.at.group == group);
         let mut item = of.cloned().ok_or("the group has no key")?;
-        let mut names = (0..).map(|n| Bytes::from(format!("{name}.{n}")));
+        let mut names = (0..).map(|n| match name.split_once('/') {
+            Some((partition, rest)) => Bytes::from(format!("{{{partition}.{n}}}/{rest}")),
+            None => Bytes::from(format!("{name}.{n}")),
+        });
         let keyspace = item.key.keyspace;
         let own = |key: &Bytes| self.world.plan.map.group_of(keyspace, key) == Some(group);
         item.key.key = names.find(own).unwrap_or_default();

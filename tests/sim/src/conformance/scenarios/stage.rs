@@ -14,9 +14,8 @@ use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    Answer, Answered, CommitRequest, ErrorAction, InKeyspace, KeyRange, KeyWrite, KeyspaceId, Level, LogPosition, Mode,
-    Mutation, NodeId, Operation, Priority, Query, ReadRequest, Receipt, RequestError, ScanQuery, TransactionId,
-    WriteOp, WriteRequest,
+    Answered, CommitRequest, ErrorAction, InKeyspace, KeyWrite, KeyspaceId, Level, LogPosition, Mode, Mutation, NodeId,
+    Operation, Participant, Priority, Query, ReadRequest, Receipt, RequestError, TransactionId, WriteOp, WriteRequest,
 };
 
 pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -271,30 +270,32 @@ impl Stage {
         Ok((value_in_words(&answered.answer), answered.receipt))
     }
 
-    /// Scans the first group. Returns the number of keys.
-    pub(super) fn scan(&mut self, client: &str) -> Result<usize, String> {
-        let (since, node) = (self.world.now, self.primary()?);
-        let query = Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1 << 20));
-        let response = self.insist(0, node, &Operation::Read(ReadRequest::new(Level::Linearizable, query)));
-        self.report(since, &format!("{client} scans all keys of g1"), &in_words(&response));
-        match response.map(|answered| answered.answer) {
-            Ok(Answer::Rows { rows, .. }) => Ok(rows.len()),
-            other => Err(format!("a scan failed: {other:?}")),
-        }
+    fn next_transaction(&mut self) -> TransactionId {
+        self.pass(MS);
+        self.transactions += 1;
+        TransactionId::new(WALL_ORIGIN_MS + self.world.now / MS, 1, self.transactions)
     }
 
-    /// Commits a transaction that writes these keys. If `crash` names an effect, the coordinator crashes before it
-    /// executes that effect.
+    /// Reads the keys with a prefix in the first group. Returns the check for the commit.
+    pub(super) fn read_range(&mut self, client: &str, prefix: &str) -> Result<Bytes, String> {
+        let id = self.next_transaction();
+        let (since, at) = (self.world.now, Participant::new(KEYSPACE, self.world.plan.groups[0].group));
+        let found = self.world.read_prefix_from_script(0, id, at, prefix.to_owned().into())?;
+        self.report(since, &format!("{client} reads the range {prefix}"), &format!("{} keys", found.rows.len()));
+        Ok(found.check)
+    }
+
+    /// Commits a transaction that checks a range and writes these keys. If `crash` names an effect, the coordinator
+    /// crashes before it executes that effect.
     pub(super) fn commit(
         &mut self,
         client: &str,
+        range: Option<Bytes>,
         keys: &[Bytes],
         crash: Option<&'static str>,
     ) -> Option<Result<Reply, RequestError>> {
-        self.pass(MS);
-        self.transactions += 1;
+        let id = self.next_transaction();
         let since = self.world.now;
-        let id = TransactionId::new(WALL_ORIGIN_MS + since / MS, 1, self.transactions);
         let write = |key: &Bytes| InKeyspace {
             keyspace: KEYSPACE_NAME.into(),
             what: KeyWrite { key: key.clone(), mutation: Mutation::put("2") },
@@ -302,6 +303,7 @@ impl Stage {
         let commit = CommitRequest {
             id,
             priority: Priority(id),
+            ranges: Vec::from_iter(range.map(|what| InKeyspace { keyspace: KEYSPACE_NAME.into(), what })),
             writes: keys.iter().map(write).collect(),
             ..CommitRequest::default()
         };

@@ -1,15 +1,15 @@
 //! Scenarios with transactions.
 
-use super::stage::Stage;
+use super::stage::{KEYSPACE, Stage};
 use super::{Anomaly, Outcome};
 use crate::sim::time::SEC;
 use fulcrum_two_phase::Reply;
-use fulcrum_types::{NodeId, RequestError};
+use fulcrum_types::{AbortCause, NodeId, RequestError};
 
 /// A client commits a transaction in a keyspace that may not support transactions.
 pub(super) fn txn_rejected(stage: &mut Stage) -> Outcome {
     let key = stage.key(0);
-    match stage.commit("client", &[key], None) {
+    match stage.commit("client", None, &[key], None) {
         Some(Ok(Reply::Committed { .. })) => Ok(None),
         Some(Err(error @ RequestError::NoTransactions { .. })) => Ok(Some(Anomaly {
             what: "the keyspace rejects transactions".into(),
@@ -23,7 +23,7 @@ pub(super) fn txn_rejected(stage: &mut Stage) -> Outcome {
 /// decision only from the home group.
 pub(super) fn blocked_2pc(stage: &mut Stage) -> Outcome {
     let keys = [stage.key(0), stage.key(1)];
-    stage.commit("client", &keys, Some("decide commit"));
+    stage.commit("client", None, &keys, Some("decide commit"));
     for home in 1..=3 {
         for participant in 4..=6 {
             stage.cut(NodeId(home), NodeId(participant));
@@ -45,19 +45,24 @@ pub(super) fn blocked_2pc(stage: &mut Stage) -> Outcome {
     }
 }
 
-/// Shows a phantom: a transaction commits although another transaction inserted a key into the range that it scanned.
-/// Commits validate only the keys that were read, not scanned ranges.
+/// Another client inserts a key into a range that a transaction has read. The transaction must abort.
 pub(super) fn phantom(stage: &mut Stage) -> Outcome {
-    let (new, other) = (stage.world.plan.groups[0].keys[1].clone(), stage.key(1));
-    let before = stage.scan("first client")?;
-    stage.commit("second client", &[new], None);
-    let after = stage.scan("first client")?;
-    match stage.commit("first client", &[other], None) {
-        Some(Ok(Reply::Committed { .. })) if before != after => Ok(Some(Anomaly {
-            what: format!("a transaction commits after it has found {before} keys and then {after}"),
-            reported_by: "nothing: scans are not part of a commit request".into(),
+    if !stage.world.plan.mode.is_strict() {
+        stage.say("the mode has no transactions");
+        return Ok(None);
+    }
+    let plan = &stage.world.plan;
+    let is_own = |prefix: &String| plan.map.group_of(KEYSPACE, prefix.as_bytes()) == Some(plan.groups[0].group);
+    let prefix = (1..).map(|number| format!("{{{number}}}/")).find(is_own).unwrap_or_default();
+    let (new, other) = (format!("{prefix}new").into(), stage.key(1));
+    let range = stage.read_range("first client", &prefix)?;
+    stage.commit("second client", None, &[new], None);
+    match stage.commit("first client", Some(range), &[other], None) {
+        Some(Ok(Reply::Committed { .. })) => Ok(Some(Anomaly {
+            what: "a transaction commits although a key has appeared in its range".into(),
+            reported_by: "nothing".into(),
         })),
-        Some(Ok(Reply::Committed { .. }) | Err(RequestError::Aborted { .. })) => Ok(None),
+        Some(Err(RequestError::Aborted { cause: AbortCause::ReadInvalidated { .. }, .. })) => Ok(None),
         other => Err(format!("unexpected response: {other:?}")),
     }
 }

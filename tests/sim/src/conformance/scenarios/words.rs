@@ -25,7 +25,6 @@ pub(super) fn value_in_words(answer: &Answer) -> String {
             let values: Vec<String> = values.map(|one| one.value.escape_ascii().to_string()).collect();
             if values.is_empty() { "no value".to_owned() } else { values.join(" and ") }
         }
-        Answer::Rows { rows, .. } => format!("{} keys", rows.len()),
         other => format!("{other:?}"),
     }
 }

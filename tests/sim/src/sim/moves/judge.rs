@@ -181,7 +181,7 @@ impl JoinedLogs {
 
     /// Checks that each group serves the slots that the map assigns to it, and stores exactly the last state of their
     /// keys.
-    fn check_stored(&self, map: &ClusterMap) -> Result<(), String> {
+    fn check_stored(&self, map: &ClusterMap, has_renewals: bool) -> Result<(), String> {
         for (group, replay) in &self.replays {
             let assigned = map.keyspaces()[&replay.keyspace].slots.set_of(*group);
             if let Some(served) = replay.served.filter(|served| *served != assigned) {
@@ -191,6 +191,14 @@ impl JoinedLogs {
             for ((_, key), history) in self.keys.iter().filter(|((keyspace, _), _)| *keyspace == replay.keyspace) {
                 let stored = replay.stored.get(key);
                 let count = history.locate(*group, replay.log.last).map(|(_, count)| count);
+                // A renewal extends an expiry without a change.
+                let last = count.and_then(|count| history.visible_after(count, ReplicatedTime::default()));
+                if let (true, Some(Some(stored)), Some(last)) = (has_renewals, stored, last)
+                    && (stored.version, &stored.value) == (last.version, &last.value)
+                    && (1..stored.expires_at_ms).contains(&last.expires_at_ms)
+                {
+                    continue;
+                }
                 let expected = count.and_then(|count| history.visible_after(count, time));
                 if stored.and_then(Option::as_ref) != expected || (count.is_none() && stored.is_some()) {
                     return Err(format!("{group} stores {stored:?} for {key:?}, but the logs give {expected:?}"));
@@ -240,7 +248,9 @@ impl World {
                 self.record.reached(MOVED_OUTCOME);
             }
         }
-        joined.check_stored(&self.plan.map).map_err(|why| broken("moves (stored keys)", why))?;
+        joined
+            .check_stored(&self.plan.map, self.plan.applications)
+            .map_err(|why| broken("moves (stored keys)", why))?;
         for ((group, node), disk) in disks {
             if disk.state(*group, *node).checksum != joined.replays[group].checksum {
                 let reason = format!("the state of {group} on {node} differs from the result of its log");

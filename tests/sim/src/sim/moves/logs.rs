@@ -5,6 +5,7 @@
 
 use crate::sim::inspect::Inspection;
 use crate::sim::plan::GroupPlan;
+use crate::sim::time::{MS, Time, WALL_ORIGIN_MS};
 use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
@@ -19,6 +20,7 @@ use fulcrum_types::{
 };
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// After the end of a log, every value with a time to live must expire within this time.
@@ -26,9 +28,14 @@ const EXPIRED_WITHIN_MS: u64 = 20_000;
 
 /// The entries that any replica has appended, by group, index and epoch.
 #[derive(Clone, Default)]
-pub struct EntryTap(Arc<Mutex<Entries>>);
+pub struct EntryTap {
+    entries: Arc<Mutex<Entries>>,
+    /// The true time, in milliseconds since the Unix epoch.
+    now_ms: Arc<AtomicU64>,
+}
 
-type Entries = BTreeMap<(GroupId, u64, u64), Entry>;
+/// Each entry has the true time of its first append.
+type Entries = BTreeMap<(GroupId, u64, u64), (Entry, u64)>;
 
 impl EntryTap {
     /// Wraps a protocol core, so that its appends are recorded.
@@ -37,9 +44,27 @@ impl EntryTap {
         Box::new(TappedCore { core, group, tap })
     }
 
+    pub(in crate::sim) fn set_true_time(&self, now: Time) {
+        self.now_ms.store(WALL_ORIGIN_MS + now / MS, Ordering::Relaxed);
+    }
+
+    /// Returns by how much a value can have expired early. Its command can have lagged behind the true time, and a
+    /// later entry can have been ahead of it.
+    pub(in crate::sim) fn clock_error(&self) -> Time {
+        let (mut behind, mut ahead) = (0, 0);
+        for (entry, true_ms) in self.entries.lock().unwrap_or_else(PoisonError::into_inner).values() {
+            ahead = entry.time.0.saturating_sub(*true_ms).max(ahead);
+            if entry.payload != Payload::Noop {
+                behind = true_ms.saturating_sub(entry.time.0).max(behind);
+            }
+        }
+        // All times are rounded down to milliseconds.
+        (behind + ahead + 1).saturating_mul(MS)
+    }
+
     fn get(&self, group: GroupId, log: &SurvivingLog, index: Index) -> Option<Entry> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.get(&(group, index.0, log.epoch_at(index)?.0)).cloned()
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.get(&(group, index.0, log.epoch_at(index)?.0)).map(|(entry, _)| entry.clone())
     }
 }
 
@@ -55,10 +80,11 @@ impl<R: Replica> Replica for TappedCore<R> {
         self.core.step(now, input, effects);
         for effect in &effects[before..] {
             if let Effect::Write { change: LogChange::Append(appended), .. } = effect {
-                let mut entries = self.tap.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut entries = self.tap.entries.lock().unwrap_or_else(PoisonError::into_inner);
+                let now_ms = self.tap.now_ms.load(Ordering::Relaxed);
                 for entry in appended {
                     let LogPosition { epoch, index } = entry.position;
-                    entries.entry((self.group, index.0, epoch.0)).or_insert_with(|| entry.clone());
+                    entries.entry((self.group, index.0, epoch.0)).or_insert_with(|| (entry.clone(), now_ms));
                 }
             }
         }

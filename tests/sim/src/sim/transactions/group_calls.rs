@@ -117,6 +117,11 @@ impl World {
     /// Calls a group. The caller receives exactly one response, unless the caller no longer exists.
     pub(in crate::sim) fn ask_group(&mut self, owner: Owner, to: Participant, operation: Operation, span: Time) {
         let number = self.open_call(owner, to, operation, span);
+        if let Owner::Coordinator(..) = owner
+            && let Some(delay) = self.delay_of_call()
+        {
+            return self.plan_step(self.now + delay, TransactionSimEvent::Ask(number));
+        }
         self.call_or_pause(number);
     }
 

@@ -110,6 +110,7 @@ pub fn is_finished(world: &World) -> bool {
     let done = |unfinished: &Unfinished| *unfinished == Unfinished::default();
     !world.transactions.clients.iter().any(Client::is_busy)
         && !world.transactions.backups.is_busy()
+        && world.applications.is_idle()
         && of_replicas(world).iter().all(|(_, unfinished)| done(unfinished))
         && (world.transactions.coordinators.iter())
             .all(|one| one.status().is_some_and(|s| s.preparing + s.deciding + s.resolving + s.reading == 0))
@@ -127,6 +128,9 @@ pub fn unfinished_work(world: &World) -> String {
 
 /// Reads the newest values of all lists and all accounts, each in one read-only transaction.
 fn last_reads(world: &mut World, due: Time) {
+    if world.plan.applications {
+        return world.read_application_keys(due);
+    }
     let lists = (0..world.transactions.workload.lists.len()).map(|list| (list, false)).collect();
     let lists = Job::Lists { touched: lists, tested: false, consistent: true };
     insist(world, &lists, due);
@@ -175,6 +179,7 @@ fn judge(world: &mut World) -> Result<(), RunFailure> {
     if let Some(why) = report.undecided.first() {
         return Err(broken(UNDECIDED, why.clone()));
     }
+    world.judge_applications()?;
     let disks = world.inspect_all().map_err(|reason| broken("storage", reason))?;
     world.judge_moves(&disks)?;
     let states: Vec<_> = disks.iter().map(|((group, node), disk)| disk.state(*group, *node)).collect();

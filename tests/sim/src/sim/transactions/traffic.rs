@@ -9,10 +9,11 @@ use super::{TransactionSimEvent, Transactions, clients::Client};
 use crate::sim::network::Endpoint;
 use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::{SimulationEvent, World};
+use bytes::Bytes;
 use fulcrum_checker::TransactionOutcome;
 use fulcrum_coordinator::CommitRequest;
-use fulcrum_two_phase::Reply;
-use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError, TransactionId};
+use fulcrum_two_phase::{PlannedRead, Reply};
+use fulcrum_types::{Answered, NodeId, Operation, Participant, RangeRead, RangeRows, RequestError, TransactionId};
 
 /// Attempt numbers from this value up identify background calls. No client waits for the response to such a call.
 pub(super) const FIRST_ASIDE: u64 = 1 << 40;
@@ -100,6 +101,9 @@ impl World {
 
     pub(super) fn client_hears(&mut self, heard: CoordinatorResponse) {
         let CoordinatorResponse { client, attempt, result, planned_by } = heard;
+        if self.plan.applications {
+            return self.application_hears(client, attempt, result);
+        }
         let now = self.now;
         if let Some(aside) = self.transactions.aside.remove(&(client, attempt)) {
             return self.on_unawaited_response(client, aside, &result);
@@ -120,7 +124,9 @@ impl World {
 
     pub(super) fn client_is_answered(&mut self, number: usize, attempt: u64, result: Result<Answered, RequestError>) {
         let now = self.now;
-        if attempt > FIRST_ASIDE {
+        if self.plan.applications {
+            self.application_is_answered(number, attempt, &result);
+        } else if attempt > FIRST_ASIDE {
             self.transactions.answered = Some(result);
         } else if self.client(number).awaits(attempt) {
             self.with_client(number, |client| client.is_answered(now, result));
@@ -242,6 +248,25 @@ impl World {
         self.await_script_response(&called)
     }
 
+    /// Reads the keys with a prefix for a script's transaction.
+    ///
+    /// # Errors
+    /// The coordinator returned no rows.
+    pub fn read_prefix_from_script(
+        &mut self,
+        coordinator: usize,
+        id: TransactionId,
+        participant: Participant,
+        prefix: Bytes,
+    ) -> Result<RangeRows, String> {
+        let ranges = vec![RangeRead { prefix, ..RangeRead::default() }.query()];
+        let parts = vec![PlannedRead { participant, seen: None, keys: Vec::new(), ranges }];
+        match self.call_from_script(coordinator, CoordinatorRequest::Read { id, parts, consistent: false }) {
+            Some(Ok(Reply::Values { mut parts, .. })) => Ok(parts.remove(0).ranges.remove(0).into()),
+            other => Err(format!("no rows: {other:?}")),
+        }
+    }
+
     /// Starts a script's call to a coordinator, with this timeout.
     pub fn begin_script_call(&mut self, coordinator: usize, want: CoordinatorRequest, timeout: Time) -> ScriptCall {
         self.transactions.last_aside += 1;
@@ -331,6 +356,12 @@ impl World {
     fn call(&mut self, number: usize, call: Call) -> usize {
         let coordinators = self.transactions.coordinators.len();
         let to = self.client(number).pick(coordinators);
+        self.send_to_coordinator(to, call);
+        to
+    }
+
+    pub(in crate::sim) fn send_to_coordinator(&mut self, to: usize, call: Call) {
+        let number = call.client;
         self.record.event(self.now, &[63, number as u64, call.attempt, to as u64], || {
             format!("client {number} sends to coordinator {to}: {:?}", call.want)
         });
@@ -340,7 +371,6 @@ impl World {
         self.transmit(ends.0, ends.1, || {
             Some(SimulationEvent::Transactions(TransactionSimEvent::Call(to, call.take()?)))
         });
-        to
     }
 
     /// Checks a node's records of transactions.

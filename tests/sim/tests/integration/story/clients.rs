@@ -8,8 +8,8 @@ use fulcrum_sim::sim::transactions::STORY_WAITS;
 use fulcrum_sim::sim::transactions::workload::{CoordinatorRequest, reads_of};
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    AbortCause, Answer, Decision, KeyRange, KeyWrite, Level, Mutation, Observed, Operation, Priority, Query,
-    ReadRequest, RequestError, ScanQuery, SessionToken, TransactionId, TransactionState,
+    AbortCause, Decision, KeyWrite, Mutation, Observed, Priority, RangeRows, RequestError, SessionToken, TransactionId,
+    TransactionState,
 };
 
 impl Story {
@@ -49,14 +49,12 @@ impl Story {
         Ok(vec![format!("{name} reads {}", reported.join(" "))])
     }
 
-    pub(super) fn scan(&mut self, name: &str, key: &str) -> CommandOutput {
-        let at = self.item(key)?.at;
-        let query = Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1 << 20));
-        let operation = Operation::Read(ReadRequest::new(Level::Linearizable, query));
-        match self.world.ask_group_from_script(at, operation).map(|answered| answered.map(|a| a.answer)) {
-            Some(Ok(Answer::Rows { rows, .. })) => Ok(vec![format!("{name} finds {} keys", rows.len())]),
-            other => Err(format!("no rows: {other:?}")),
-        }
+    pub(super) fn scan(&mut self, name: &str, prefix: &str) -> CommandOutput {
+        let (item, id) = (self.item(prefix)?, self.transaction(name)?.id);
+        let RangeRows { rows, check } =
+            self.world.read_prefix_from_script(self.coordinator, id, item.at, item.key.key)?;
+        self.transaction(name)?.ranges.push(InKeyspace { keyspace: item.keyspace, what: check });
+        Ok(vec![format!("{name} finds {} keys", rows.len())])
     }
 
     pub(super) fn write(&mut self, name: &str, writes: &[&str]) -> CommandOutput {
@@ -141,6 +139,7 @@ fn state_in_words(state: &TransactionState) -> String {
 impl Transaction {
     fn as_request(&self) -> CommitRequest {
         let mut commit = CommitRequest { id: self.id, priority: self.priority, ..CommitRequest::default() };
+        commit.ranges.clone_from(&self.ranges);
         for (item, seen) in &self.reads {
             let what = seen.check(item.key.key.clone());
             let keyspace = item.keyspace.clone();

@@ -1,0 +1,140 @@
+//! Simulation of applications that use ranges, counters and locks, during failovers and slot moves.
+//!
+//! **Real code:** as in runs with [transactions](super::transactions) and [moves](super::moves). **Simulated:** the
+//! clients (`jobs`, `requests`). They use no queue for locks and never give up a lease by their own clock, so only the
+//! servers protect a lock.
+//!
+//! **Faults:** those of both kinds of runs, except jumps of wall clocks. In addition, some calls of coordinators start
+//! late, so that transactions stay prepared for longer and groups validate at different times.
+//!
+//! **Checks:** those of slot moves, which cover the changes that watches report, and [`serial_order`]. A transaction
+//! without reads must never abort with `ReadInvalidated`.
+
+mod jobs;
+mod requests;
+
+use super::client::Tally;
+use super::faults::Fault;
+use super::judge::broken;
+use super::plan::{Plan, PlanOptions};
+use super::rng::Rng;
+use super::time::{MS, SEC, Time};
+use super::transactions::TransactionSimEvent;
+use super::transactions::judge::UNDECIDED;
+use super::world::{RunFailure, World};
+use fulcrum_checker::serial_order::{self, Operation, Verdict};
+use jobs::{Job, KEYS, Lease, Role, Workload};
+use requests::ActiveJob;
+
+/// Returns the plan of a seed with applications. They replace the clients of a run with transactions and moves.
+#[must_use]
+pub fn plan(seed: u64, choice: PlanOptions) -> Plan {
+    let mut plan = Plan::of(seed, PlanOptions { transactions: true, moves: true, applications: false, ..choice });
+    plan.applications = true;
+    plan.safety = 3 * SEC;
+    // The check of a time to live must allow for the error of replicated time, so keep that error small.
+    plan.faults.retain(|fault| *fault != Fault::WallJump);
+    plan.rate_ppm /= 10;
+    if let (Some(transactions), Some(moves)) = (&mut plan.transactions, &mut plan.moves) {
+        (transactions.clients, transactions.backups) = (0, false);
+        transactions.crash_ppm /= 5;
+        if seed.is_multiple_of(4) {
+            // No slots move in this run.
+            moves.first_scale = 2 * plan.safety;
+        }
+    }
+    plan
+}
+
+/// A client, which runs one job at a time.
+struct Client {
+    role: Role,
+    /// The number of the current attempt or pause. Events and responses with another number are outdated.
+    attempt: u64,
+    active: Option<ActiveJob>,
+    lease: Option<Lease>,
+}
+
+/// The clients and their history. Unused in other runs.
+pub struct Applications {
+    /// The outcomes of all jobs.
+    pub tally: Tally,
+    clients: Vec<Client>,
+    workload: Workload,
+    history: Vec<Operation>,
+    rng: Rng,
+    /// Percentage of the coordinators' calls that start late.
+    late_calls: u32,
+}
+
+impl Applications {
+    /// Creates the state for a plan. The seed number selects the roles of the clients.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        use Role::{Holder, Reader, Teller, Writer};
+        let mut rng = Rng::new(plan.seed ^ 0xa991_1ca7);
+        let roles: &[Role] = match plan.seed % 3 {
+            _ if !plan.applications => &[],
+            0 => &[Writer, Teller, Teller, Teller, Holder, Reader],
+            1 => &[Writer, Writer, Writer, Reader, Reader, Reader],
+            _ => &[Holder, Holder, Holder, Holder, Holder],
+        };
+        let client = |role: &Role| Client { role: *role, attempt: 0, active: None, lease: None };
+        Self {
+            tally: Tally::default(),
+            clients: roles.iter().map(client).collect(),
+            workload: Workload::new(plan.seed, rng.fork()),
+            history: Vec::new(),
+            late_calls: rng.one_of(&[5, 20, 40]),
+            rng,
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.clients.iter().all(|client| client.active.is_none())
+    }
+}
+
+impl World {
+    pub(super) fn begin_applications(&mut self) {
+        for number in 0..self.applications.clients.len() {
+            self.resume_application_after(number, 200 * MS);
+        }
+    }
+
+    /// Returns how long a coordinator's next call waits before it starts, if it does.
+    pub(super) fn delay_of_call(&mut self) -> Option<Time> {
+        let Applications { rng, late_calls, .. } = &mut self.applications;
+        (self.plan.applications && self.hostile && rng.percent(*late_calls)).then(|| rng.skewed(5 * MS, 250 * MS))
+    }
+
+    fn resume_application_after(&mut self, number: usize, pause: Time) {
+        let attempt = self.applications.clients[number].attempt;
+        self.plan_step(self.now + pause, TransactionSimEvent::Application(number, attempt));
+    }
+
+    /// Reads all keys at one moment, so that the history shows the effects of all writes.
+    pub(super) fn read_application_keys(&mut self, due: Time) {
+        let before = self.applications.tally.ok;
+        while self.failure.is_none() && self.applications.tally.ok == before {
+            if self.now >= due {
+                return self.fail("progress (a read of everything)", "no success before the deadline");
+            }
+            self.start_job(0, Job::statement(0..KEYS));
+            self.wait("progress (a read of everything)", due, |world| world.applications.is_idle());
+        }
+    }
+
+    /// Checks the history of the applications.
+    pub(super) fn judge_applications(&mut self) -> Result<(), RunFailure> {
+        let clock_error = self.moves.entries.clock_error();
+        if self.plan.applications && clock_error > 500 * MS {
+            self.record.reached("replicated time off by more than 500 ms");
+        }
+        match serial_order::check(&self.applications.history, KEYS, clock_error) {
+            Verdict::Serializable => Ok(()),
+            Verdict::Violation(violation) => Err(broken(violation.property, violation.explanation)),
+            Verdict::Undecided => Err(broken(UNDECIDED, "the search for a serial order reached its limit".into())),
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! The keys of the applications, and the random choice of their jobs.
+//!
+//! Each partition key has three keys, and consecutive partition keys are in different keyspaces. The first three
+//! partition keys hold items, the next two hold counters, and the last two hold one lock each.
+
+use crate::sim::rng::Rng;
+use crate::sim::time::{MS, Time};
+use bytes::Bytes;
+use fulcrum_checker::serial_order::{Fact, Key, Test, Write};
+use fulcrum_types::{Condition, KeyspaceId, Version};
+use std::ops::Range;
+
+/// Number of keys per partition key.
+const WIDTH: usize = 3;
+const COUNTERS: Range<Key> = 3 * WIDTH..5 * WIDTH;
+const LOCKS: [Key; 2] = [5 * WIDTH, 6 * WIDTH];
+pub(super) const KEYS: usize = 7 * WIDTH;
+/// The lower bound of all counters. They start at 0, so their sum is always 0.
+pub(super) const FLOOR: i64 = -10;
+
+/// What a client does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Reads and writes items.
+    Writer,
+    /// Reads a key right after another client has sent a write of that key, and commits later.
+    Reader,
+    /// Transfers between counters.
+    Teller,
+    /// Acquires a lock, renews it and writes with its token.
+    Holder,
+}
+
+/// A lock that a client has acquired. It may have expired since.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lease {
+    pub(super) key: Key,
+    pub(super) value: i64,
+    pub(super) token: Version,
+    /// Whether the client has not read the item that the lock protects yet.
+    pub(super) is_new: bool,
+}
+
+/// A read within one partition key.
+#[derive(Clone, Debug)]
+pub(super) struct Span {
+    pub(super) keys: Range<Key>,
+    /// Whether the client reads a range. Otherwise it reads only the first key.
+    pub(super) is_range: bool,
+    pub(super) limit: u32,
+    pub(super) reverse: bool,
+}
+
+/// The requests of a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Shape {
+    /// One request per span, and then a commit.
+    #[default]
+    Transaction,
+    /// One consistent read of all spans.
+    Snapshot,
+    /// One write without a coordinator.
+    Single,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Job {
+    /// The event that the summary counts if the job succeeds.
+    pub(super) name: &'static str,
+    pub(super) shape: Shape,
+    pub(super) spans: Vec<Span>,
+    /// The job's only condition or bound, as the checker sees it.
+    pub(super) guard: Option<Fact>,
+    /// The condition on the key of `guard`.
+    pub(super) condition: Condition,
+    pub(super) writes: Vec<(Key, Write)>,
+    /// Longest pause after a read and after the job.
+    pub(super) pause: Time,
+}
+
+impl Job {
+    /// Reads whole partition keys at one moment.
+    pub(super) fn statement(keys: Range<Key>) -> Self {
+        let span = |first: Key| Span { keys: first..first + WIDTH, is_range: true, limit: 0, reverse: false };
+        let spans = keys.step_by(WIDTH).map(span).collect();
+        Self { name: "consistent read of ranges", shape: Shape::Snapshot, spans, ..Self::default() }
+    }
+
+    fn single(name: &'static str, key: Key, write: Write) -> Self {
+        Self { name, shape: Shape::Single, writes: vec![(key, write)], ..Self::default() }
+    }
+
+    fn fenced(self, lease: &Lease) -> Self {
+        let guard = Some(Fact::is(lease.key, Some(lease.value)));
+        Self { guard, condition: Condition::VersionIs(lease.token), ..self }
+    }
+}
+
+pub(super) fn keyspace_of(key: Key) -> KeyspaceId {
+    KeyspaceId(1 + (key / WIDTH % 2) as u64)
+}
+
+/// Chooses the jobs of all clients.
+pub(super) struct Workload {
+    seed: u64,
+    rng: Rng,
+    /// Number of items.
+    items: usize,
+    think_max: Time,
+    /// Percentage of a holder's jobs that are renewals.
+    renewals: u32,
+    last_value: i64,
+    /// The key of the last write that a client has sent.
+    pub(super) last_written: Key,
+}
+
+impl Workload {
+    pub(super) fn new(seed: u64, mut rng: Rng) -> Self {
+        let (items, think_max) = (rng.one_of(&[2, 3]) * WIDTH, rng.one_of(&[30, 100]) * MS);
+        Self { seed, items, think_max, renewals: rng.one_of(&[10, 70]), rng, last_value: 0, last_written: 0 }
+    }
+
+    pub(super) fn prefix_of(&self, key: Key) -> Bytes {
+        format!("{{{}.{}}}/", self.seed, key / WIDTH).into()
+    }
+
+    pub(super) fn name_of(&self, key: Key) -> Bytes {
+        format!("{{{}.{}}}/{}", self.seed, key / WIDTH, key % WIDTH).into()
+    }
+
+    /// Returns the exclusive end of a span. It is empty if the span ends with its partition key.
+    pub(super) fn end_of(&self, span: &Span) -> Bytes {
+        if span.keys.end.is_multiple_of(WIDTH) { Bytes::new() } else { self.name_of(span.keys.end) }
+    }
+
+    pub(super) fn choose(&mut self, role: Role, lease: &mut Option<Lease>) -> Job {
+        let job = match role {
+            Role::Writer => self.of_writer(),
+            Role::Reader => self.of_reader(),
+            Role::Teller => self.of_teller(),
+            Role::Holder => self.of_holder(lease),
+        };
+        Job { pause: job.pause.max(self.think_max), ..job }
+    }
+
+    fn below(&mut self, end: usize) -> usize {
+        self.rng.below(end as u64) as usize
+    }
+
+    fn span_around(&mut self, key: Key) -> Span {
+        let first = key - key % WIDTH;
+        let keys = if self.rng.percent(50) { first..first + WIDTH } else { key..key + 1 };
+        let is_range = keys.len() > 1 || self.rng.percent(85);
+        Span { keys, is_range, limit: self.rng.one_of(&[0, 0, 1, 2]), reverse: self.rng.percent(50) }
+    }
+
+    fn spans(&mut self, count: u64) -> Vec<Span> {
+        let mut spans = Vec::new();
+        for _ in 0..count {
+            let key = self.below(self.items);
+            spans.push(self.span_around(key));
+        }
+        spans
+    }
+
+    fn put(&mut self, ttl: Option<Time>) -> Write {
+        self.last_value += 1;
+        Write::Put { value: self.last_value, ttl, token: None }
+    }
+
+    /// Returns writes of up to `count` different items.
+    fn writes(&mut self, count: u64) -> Vec<(Key, Write)> {
+        let mut writes: Vec<(Key, Write)> = Vec::new();
+        for _ in 0..count {
+            let (key, ttl) = (self.below(self.items), self.rng.range(40, 120) * MS);
+            let write = match self.rng.below(4) {
+                0 => Write::Delete,
+                1 => self.put(None),
+                _ => self.put(Some(ttl)),
+            };
+            if writes.iter().all(|(other, _)| *other != key) {
+                writes.push((key, write));
+            }
+        }
+        writes
+    }
+
+    fn of_writer(&mut self) -> Job {
+        match self.rng.below(10) {
+            0 => Job { name: "single write", shape: Shape::Single, writes: self.writes(1), ..Job::default() },
+            1 => Job { spans: self.spans(3), ..Job::statement(0..0) },
+            2..6 => Job { name: "commit without reads", writes: self.writes(2), ..Job::default() },
+            _ => {
+                let (reads, writes) = (self.rng.range(1, 2), self.rng.range(1, 2));
+                Job {
+                    name: "commit with ranges",
+                    spans: self.spans(reads),
+                    writes: self.writes(writes),
+                    ..Job::default()
+                }
+            }
+        }
+    }
+
+    fn of_reader(&mut self) -> Job {
+        let mut spans = vec![self.span_around(self.last_written)];
+        let (more, writes) = (self.rng.one_of(&[0, 0, 1]), self.rng.one_of(&[0, 0, 0, 1]));
+        spans.extend(self.spans(more));
+        let name = if writes == 0 { "read-only commit with ranges" } else { "commit with ranges" };
+        let job = Job { name, spans, writes: self.writes(writes), pause: 300 * MS, ..Job::default() };
+        if self.rng.percent(20) { Job { spans: job.spans, ..Job::statement(0..0) } } else { job }
+    }
+
+    fn of_teller(&mut self) -> Job {
+        if self.rng.percent(20) {
+            return Job::statement(COUNTERS);
+        }
+        let mut keys = [COUNTERS.start, COUNTERS.start + 1, COUNTERS.end - 2, COUNTERS.end - 1];
+        self.rng.shuffle(&mut keys);
+        let amount = self.rng.range(1, 12) as i64;
+        let mut writes = vec![(keys[0], Write::Add(-amount)), (keys[1], Write::Add(amount))];
+        // The first write determines the home group.
+        self.rng.shuffle(&mut writes);
+        let guard = Some(Fact { key: keys[0], test: Test::AtLeast(FLOOR + amount), holds: true });
+        Job { name: "transfer by increments", guard, writes, ..Job::default() }
+    }
+
+    fn of_holder(&mut self, lease: &mut Option<Lease>) -> Job {
+        let Some(held) = lease else {
+            let (key, ttl) = (self.rng.one_of(&LOCKS), self.rng.range(100, 400) * MS);
+            let job = Job::single("lock acquired", key, self.put(Some(ttl)));
+            return Job { guard: Some(Fact::is(key, None)), condition: Condition::Absent, ..job };
+        };
+        // Each lock protects an item in the other keyspace.
+        let item = held.key - LOCKS[0];
+        if std::mem::take(&mut held.is_new) {
+            return Job::statement(item..item + WIDTH);
+        }
+        let job = if self.rng.percent(self.renewals) {
+            let ttl = self.rng.range(20, 700) * MS;
+            Job { pause: self.rng.one_of(&[0, 2 * ttl]), ..Job::single("lease renewed", held.key, Write::Renew(ttl)) }
+        } else if self.rng.percent(10) {
+            Job::single("lock released", held.key, Write::Delete)
+        } else {
+            Job { name: "fenced commit", writes: vec![(item, self.put(None))], ..Job::default() }
+        };
+        job.fenced(held)
+    }
+}
