@@ -133,6 +133,17 @@ impl Admin {
         keyspace(self.call(request).await?)
     }
 
+    /// Creates a keyspace unless it exists. An existing keyspace keeps its options, even if they differ from `spec`.
+    ///
+    /// # Errors
+    /// As for [`Admin::create_keyspace`], except that the name may be taken.
+    pub async fn ensure_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
+        match self.create_keyspace(name, spec).await {
+            Err(error) => self.show_keyspace(name).await.map_err(|_| error),
+            created => created,
+        }
+    }
+
     /// Starts to change the mode, replication factor, default level, `min_in_sync` or `wait_after_restart` of a
     /// keyspace. The cluster completes the change in the background. [`KeyspaceInfo::becoming`] is `None` once the
     /// change is complete.

@@ -86,6 +86,15 @@ impl Config {
         }
     }
 
+    /// Creates a configuration with the routers in the environment variable `FULCRUM_ROUTER`, separated by commas. The
+    /// default is `127.0.0.1:7400`, the address of `fulcrum dev`.
+    #[must_use]
+    pub fn from_env() -> Self {
+        let listed = std::env::var("FULCRUM_ROUTER").ok().filter(|listed| !listed.trim().is_empty());
+        let listed = listed.as_deref().unwrap_or("127.0.0.1:7400");
+        Self { routers: listed.split(',').map(|router| router.trim().to_owned()).collect(), ..Self::new("") }
+    }
+
     /// Encrypts all connections, including those to shard-nodes. The client never falls back to plain text and rejects
     /// addresses that begin with `http://`.
     ///

@@ -2,6 +2,7 @@
 
 mod alter;
 mod backup;
+mod client_scenarios;
 mod clocks;
 mod contention;
 mod force;

@@ -1,0 +1,306 @@
+//! Runs `clients/scenarios.json` against the Rust package. `clients/README.md` defines the format.
+
+use super::support::{connect, create, start};
+use bytes::Bytes;
+use fulcrum_client::{
+    ChangeKind, Client, Condition, Error, Keyspace, Level, Lock, Mutation, Range, Row, Sibling, Transaction, Version,
+    WatchEvent, WatchEvents, Write, WriteOp,
+};
+use fulcrum_test_support::eventually;
+use fulcrum_test_support::wait::TIMEOUT;
+use futures::TryStreamExt;
+use futures::future::join_all;
+use serde_json::{Value, json};
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::time::Duration;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rust_package_passes_the_shared_scenarios() {
+    let file = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/scenarios.json"));
+    let file: Value = serde_json::from_str(&file.unwrap()).unwrap();
+    let cluster = start(3).await;
+    let clients = [connect(&cluster).await, connect(&cluster).await];
+    for (name, spec) in file["keyspaces"].as_object().unwrap() {
+        create(&clients[0], name, text(spec, "mode"), spec["groups"].as_u64().unwrap().try_into().unwrap()).await;
+    }
+    let scenarios = file["scenarios"].as_object().unwrap().iter().map(|(name, steps)| {
+        let runner = Runner {
+            name,
+            clients: &clients,
+            saved: RefCell::default(),
+            locks: RefCell::default(),
+            watches: RefCell::default(),
+        };
+        async move {
+            let ran = tokio::time::timeout(TIMEOUT, runner.run(list(steps))).await;
+            assert!(ran.is_ok(), "timed out: {name}");
+        }
+    });
+    join_all(scenarios).await;
+}
+
+/// The state of one scenario.
+struct Runner<'a> {
+    name: &'a str,
+    clients: &'a [Client; 2],
+    saved: RefCell<HashMap<String, Value>>,
+    locks: RefCell<HashMap<String, Lock>>,
+    watches: RefCell<HashMap<String, WatchEvents>>,
+}
+
+impl Runner<'_> {
+    async fn run(&self, steps: &[Value]) {
+        for step in steps {
+            let step = &self.substitute(step);
+            let result = if step["eventually"] == true {
+                eventually!(step, Some(outcome(self.call(step).await)).filter(|result| matches(result, step)))
+            } else if step["do"] == "transaction" {
+                outcome(self.transaction(step).await)
+            } else {
+                outcome(self.call(step).await)
+            };
+            self.check(step, result);
+        }
+    }
+
+    fn check(&self, step: &Value, result: Value) {
+        assert!(matches(&result, step), "{}\n  step: {step}\nresult: {result}", self.name);
+        if let Some(name) = step["save"].as_str() {
+            self.saved.borrow_mut().insert(name.to_owned(), result);
+        }
+    }
+
+    /// Replaces each `"$name.field"` with the saved value.
+    fn substitute(&self, value: &Value) -> Value {
+        match (value, value.as_str().and_then(|text| text.strip_prefix('$')?.split_once('.'))) {
+            (_, Some((name, field))) => self.saved.borrow()[name][field].clone(),
+            (Value::Object(fields), _) => fields.iter().map(|(name, one)| (name, self.substitute(one))).collect(),
+            _ => value.clone(),
+        }
+    }
+
+    async fn call(&self, step: &Value) -> Result<Value, Error> {
+        let keyspace = &self.clients[usize::from(step["client"] == 2)].keyspace(keyspace_of(step));
+        let (key, name) = (text(step, "key"), text(step, "name"));
+        match text(step, "do") {
+            "get" => get(keyspace, step).await,
+            "put" => write(keyspace.put(key, text(step, "value")), step).await,
+            "delete" => write(keyspace.delete(key), step).await,
+            "increment" => write(keyspace.increment(key, step["by"].as_i64().unwrap()), step).await,
+            "get_many" => {
+                let got = keyspace.batch_get(list(&step["keys"]).iter().map(|key| key.as_str().unwrap())).await?;
+                let values = got.items.into_iter().map(|item| item.unwrap().map(|found| utf8(&found.value)));
+                Ok(json!({"values": values.collect::<Vec<_>>()}))
+            }
+            "put_many" | "delete_many" => write_many(keyspace, step).await,
+            "scan" => scan(keyspace, step).await,
+            "count" => Ok(json!({"count": keyspace.scan(range(step)).count().await?})),
+            "delete_range" => Ok(json!({"deleted": keyspace.delete_range(range(step)).await?.deleted})),
+            "siblings" => Ok(json!({"values": sorted(&keyspace.get(key).siblings().await?.values, None)})),
+            "update" => {
+                keyspace.update(key, |values| sorted(values, Some(text(step, "add"))).join("+")).await?;
+                Ok(json!({}))
+            }
+            "lock" => Ok(self.keep(name, Some(keyspace.lock(key).await?))),
+            "try_lock" => Ok(self.keep(name, keyspace.lock(key).try_lock().await?)),
+            "unlock" => {
+                let lock = self.locks.borrow_mut().remove(name).unwrap();
+                lock.release().await.map(|_| json!({}))
+            }
+            "watch" => {
+                let events = keyspace.watch().prefix(text(step, "prefix")).with_current().events();
+                self.watches.borrow_mut().insert(name.to_owned(), events);
+                Ok(json!({}))
+            }
+            "events" => self.events(name, step["count"].as_u64().unwrap()).await,
+            other => panic!("unknown call {other}"),
+        }
+    }
+
+    fn keep(&self, name: &str, lock: Option<Lock>) -> Value {
+        let result = json!({"acquired": lock.is_some(), "token": lock.as_ref().map(|lock| lock.token().0)});
+        self.locks.borrow_mut().extend(lock.map(|lock| (name.to_owned(), lock)));
+        result
+    }
+
+    async fn events(&self, name: &str, count: u64) -> Result<Value, Error> {
+        let mut watch = self.watches.borrow_mut().remove(name).unwrap();
+        let mut events = Vec::new();
+        while (events.len() as u64) < count {
+            events.push(match watch.try_next().await?.unwrap() {
+                WatchEvent::Current { row, .. } => format!("current {} {}", utf8(&row.key), utf8(&row.value.value)),
+                WatchEvent::CurrentComplete => "current_complete".to_owned(),
+                WatchEvent::Change { change, .. } => match change.kind {
+                    ChangeKind::Put(put) => format!("put {} {}", utf8(&change.key), utf8(&put.value)),
+                    ChangeKind::Delete { .. } => format!("deleted {}", utf8(&change.key)),
+                    ChangeKind::Expire { .. } => format!("expired {}", utf8(&change.key)),
+                },
+                WatchEvent::Progress(_) => continue,
+            });
+        }
+        self.watches.borrow_mut().insert(name.to_owned(), watch);
+        Ok(json!({"events": events}))
+    }
+
+    async fn transaction(&self, step: &Value) -> Result<Value, Error> {
+        let meanwhile = &Cell::new(list(&step["meanwhile"]));
+        let attempt = |t: Transaction| async move {
+            for inner in list(&step["steps"]) {
+                self.check(inner, self.call_in(&t, inner).await?);
+            }
+            for outer in meanwhile.take() {
+                self.check(outer, outcome(self.call(outer).await));
+            }
+            Ok::<_, Error>(())
+        };
+        let done = self.clients[0].transaction(attempt).await?;
+        Ok(json!({"applied": done.committed(), "attempts": done.attempts}))
+    }
+
+    async fn call_in(&self, t: &Transaction, step: &Value) -> Result<Value, Error> {
+        let (keyspace, key) = (keyspace_of(step), text(step, "key"));
+        match text(step, "do") {
+            "get" => return Ok(json!({"value": t.get(keyspace, key).await?.map(|value| utf8(&value))})),
+            "scan" => {
+                let mut scan = t.scan(keyspace, range(step));
+                if let Some(limit) = step["limit"].as_u64() {
+                    scan = scan.limit(limit.try_into().unwrap());
+                }
+                return Ok(rows(&if step["reverse"] == true { scan.reverse() } else { scan }.await?));
+            }
+            "put" => {
+                let put = t.put(keyspace, key, text(step, "value"));
+                if let Some(ttl) = ttl(step) {
+                    put.expires_in(ttl);
+                }
+            }
+            "delete" => t.delete(keyspace, key),
+            "increment" => {
+                let mut increment = t.increment(keyspace, key, step["by"].as_i64().unwrap());
+                if let Some(bound) = step["at_least"].as_i64() {
+                    increment.at_least(bound);
+                }
+            }
+            "fence" => t.fence(&self.locks.borrow()[text(step, "name")]),
+            other => panic!("unknown call {other} in a transaction"),
+        }
+        Ok(json!({}))
+    }
+}
+
+async fn get(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
+    let get = keyspace.get(text(step, "key"));
+    let got = match &step["level"] {
+        Value::Null => get,
+        Value::String(name) => get.at(name.parse().unwrap()),
+        bound => get.at(Level::Bounded(Duration::from_millis(bound.as_u64().unwrap()))),
+    };
+    let got = got.await?;
+    let Some(found) = got.value else { return Ok(json!({"value": null})) };
+    let asked = match got.receipt.asked {
+        Level::Bounded(bound) => json!(bound.as_millis() as u64),
+        level => json!(level.name()),
+    };
+    let (value, expires, mode) = (utf8(&found.value), found.expires_at_ms > 0, got.receipt.mode.to_string());
+    Ok(json!({"value": value, "version": found.version.0, "expires": expires, "mode": mode, "asked": asked}))
+}
+
+async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
+    write = match (text(step, "if"), step["if"].as_u64()) {
+        ("absent", _) => write.only_if(Condition::Absent),
+        ("exists", _) => write.only_if(Condition::Exists),
+        (_, Some(version)) => write.only_if(Condition::VersionIs(Version(version))),
+        _ => write,
+    };
+    if let Some(ttl) = ttl(step) {
+        write = write.expires_in(ttl);
+    }
+    if let Some(bound) = step["at_least"].as_i64() {
+        write = write.at_least(bound);
+    }
+    let written = if step["blind"] == true { write.blind() } else { write }.await?;
+    Ok(json!({
+        "applied": written.applied(),
+        "version": written.version().map(|version| version.0),
+        "counter": written.counter(),
+        "mode": written.receipt.mode.to_string(),
+        "copies": written.receipt.acknowledged_by.len(),
+    }))
+}
+
+async fn write_many(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
+    let puts = step["values"].as_object().into_iter().flatten().map(|(key, value)| {
+        WriteOp::new(key.clone(), Mutation::Put { value: value.as_str().unwrap().to_owned().into(), ttl: None })
+    });
+    let deletes =
+        list(&step["keys"]).iter().map(|key| WriteOp::new(key.as_str().unwrap().to_owned(), Mutation::Delete));
+    let written = keyspace.batch_write(puts.chain(deletes)).await?;
+    assert!(written.items.iter().all(Result::is_ok), "{written:?}");
+    Ok(json!({}))
+}
+
+async fn scan(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
+    let mut scan = keyspace.scan(range(step));
+    if let Some(limit) = step["limit"].as_u64() {
+        scan = scan.limit(limit);
+    }
+    if step["reverse"] == true {
+        scan = scan.reverse();
+    }
+    if step["keys_only"] == true {
+        scan = scan.keys_only();
+    }
+    let found: Vec<(Bytes, Bytes)> = scan.rows().map_ok(|row: Row| (row.key, row.value.value)).try_collect().await?;
+    Ok(rows(&found))
+}
+
+fn rows(rows: &[(Bytes, Bytes)]) -> Value {
+    let (keys, values): (Vec<_>, Vec<_>) = rows.iter().map(|(key, value)| (utf8(key), utf8(value))).unzip();
+    json!({"keys": keys, "values": values})
+}
+
+fn outcome(result: Result<Value, Error>) -> Value {
+    result.unwrap_or_else(|error| {
+        json!({"error": error.code(), "nothing_applied": error.nothing_applied(), "message": error.to_string()})
+    })
+}
+
+/// Whether a result has all fields that the step expects, and no unexpected error.
+fn matches(result: &Value, step: &Value) -> bool {
+    let field_matches = |(name, expected): (&String, &Value)| match expected["above"].as_u64() {
+        Some(bound) => result[name].as_u64().is_some_and(|found| found > bound),
+        None => result.get(name) == Some(expected),
+    };
+    result["error"] == step["expect"]["error"] && step["expect"].as_object().into_iter().flatten().all(field_matches)
+}
+
+fn sorted(siblings: &[Sibling], added: Option<&str>) -> Vec<String> {
+    let mut values: Vec<_> = siblings.iter().map(|one| utf8(&one.value)).chain(added.map(str::to_owned)).collect();
+    values.sort();
+    values
+}
+
+fn range(step: &Value) -> Range {
+    Range::prefix(text(step, "prefix")).starting_at(text(step, "start")).ending_before(text(step, "end"))
+}
+
+fn keyspace_of(step: &Value) -> &str {
+    step["in"].as_str().unwrap_or("main")
+}
+
+fn ttl(step: &Value) -> Option<Duration> {
+    step["ttl_ms"].as_u64().map(Duration::from_millis)
+}
+
+fn text<'a>(object: &'a Value, field: &str) -> &'a str {
+    object[field].as_str().unwrap_or_default()
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn utf8(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
