@@ -223,7 +223,7 @@ fn tests(args: &ClientsArgs) -> Vec<Script> {
     let scripts = [
         script(has(Part::Python), "python: lints and types", PYTHON, &lints),
         script(has(Part::Python), "python: tests", PYTHON, &["pytest"]),
-        script(has(Part::Typescript), "typescript: tests", TYPESCRIPT, &["npm test --silent"]),
+        script(has(Part::Typescript), "typescript: tests", TYPESCRIPT, &["npm run -s lint", "npm test -s"]),
         script(has(Part::Documents), "documents", INTEROP, &["pytest -q -p no:cacheprovider"]),
         script(has(Part::Protos), "protos", ".", &["buf lint common/proto", &breaking]),
     ];

@@ -1,0 +1,132 @@
+// The entry point of the package.
+
+import { transact } from './commit.js';
+import type { TlsOptions } from './connection.js';
+import { type CallOptions, Core } from './core.js';
+import { now } from './deadline.js';
+import { hasCode, invalid } from './errors.js';
+import { Keyspace } from './keyspace.js';
+import { Requests } from './requests.js';
+import type { Transaction } from './transaction.js';
+import { type Mode, rpc, v1 } from './wire.js';
+
+export interface ConnectOptions {
+  /** Default time limit of each call in milliseconds, including its retries. Default: 10,000. */
+  timeoutMs?: number;
+  /** An access token, or a function that returns the current one. */
+  token?: string | (() => string);
+  /** Allows sending the token to other machines without encryption. */
+  tokenInClear?: boolean;
+  /** Encrypts all connections. The client never falls back to plain text. */
+  tls?: TlsOptions;
+  /** Cancels `connect` itself. */
+  signal?: AbortSignal;
+}
+
+export interface CreateKeyspaceOptions extends v1.IKeyspaceSpec, CallOptions {
+  mode?: Exclude<Mode, 'unspecified'>;
+  /** Accepts an existing keyspace of this name, whatever its settings are. */
+  existOk?: boolean;
+}
+
+function urlOf(address: string, { tls, token, tokenInClear }: ConnectOptions): URL {
+  const text = address.includes('://') ? address : `${tls ? 'https' : 'http'}://${address}`;
+  if (!/^https?:\/\/[^/]+:\d+$/.test(text) || !URL.canParse(text)) {
+    throw invalid(`'${address}' is not a router address; use HOST:PORT, such as 127.0.0.1:7400`);
+  }
+  const url = new URL(text);
+  if (url.protocol === 'https:') return url;
+  if (tls) throw invalid(`'${address}' is not encrypted, but \`tls\` is set; remove http://`);
+  if (token && !tokenInClear && !/^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname)) {
+    throw invalid(`refusing to send the token to ${address} without encryption; set \`tls\` or \`tokenInClear\``);
+  }
+  return url;
+}
+
+/**
+ * Connects to a cluster. The client uses one router until it fails, and then the next. `routers` is a list or a
+ * comma-separated string. Default: `FULCRUM_ROUTER`, or else `127.0.0.1:7400`. Throws an `UnavailableError` if no
+ * router responds in time.
+ * @example const db = await connect('r1:7400,r2:7400');
+ */
+export async function connect(routers?: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
+  const addresses = `${routers ?? (process.env['FULCRUM_ROUTER'] || '127.0.0.1:7400')}`.split(',');
+  const urls = addresses.map((address) => urlOf(address.trim(), options));
+  const { timeoutMs = 10_000, tls, token } = options;
+  const core = new Core(urls, timeoutMs, tls, typeof token === 'string' ? () => token : token);
+  try {
+    await core.clientId.get(core.deadline(options));
+  } catch (error) {
+    await core.close();
+    throw error;
+  }
+  return new Client(core);
+}
+
+/** A client of one cluster. Share one client in a process. An idle client does not keep the process alive. */
+export class Client implements AsyncDisposable {
+  private readonly keyspaces = new Map<string, Keyspace>();
+
+  /** @internal */
+  constructor(private readonly core: Core) {}
+
+  /** Returns the handle of a keyspace, without checking that the keyspace exists. */
+  keyspace(name: string): Keyspace {
+    if (!this.keyspaces.has(name)) this.keyspaces.set(name, new Keyspace(new Requests(this.core, name)));
+    return this.keyspaces.get(name)!;
+  }
+
+  /**
+   * Creates a keyspace and returns its handle.
+   * @example const shop = await db.createKeyspace('shop', { mode: 'raft', existOk: true });
+   */
+  async createKeyspace(name: string, options: CreateKeyspaceOptions = {}): Promise<Keyspace> {
+    const keyspace = this.keyspace(name);
+    const deadline = this.core.deadline(options);
+    try {
+      await this.core.unary(
+        rpc.createKeyspace,
+        { name, spec: options },
+        deadline,
+        async () => options.existOk ?? false,
+      );
+    } catch (error) {
+      if (!options.existOk || !hasCode(error, 'INVALID', 'UNKNOWN', 'PERMISSION_DENIED')) throw error;
+      await keyspace.requests.info.get(deadline, now()).catch(() => Promise.reject(error));
+      return keyspace;
+    }
+    // Replaces what the client knows about an earlier keyspace of this name.
+    keyspace.requests.info.discard();
+    return keyspace;
+  }
+
+  /** Drops a keyspace with all its data. */
+  async dropKeyspace(name: string, options?: CallOptions): Promise<void> {
+    await this.core.unary(rpc.dropKeyspace, { name }, this.core.deadline(options), async () => false);
+  }
+
+  /**
+   * Runs `work` as a strictly serializable transaction, and returns its result after the commit. `work` runs again
+   * after a conflict, so it must have no other effects. If it throws, nothing is written.
+   *
+   * Throws a `ConditionFailedError` if a condition, a bound or a fence does not hold, a `TransactionAbortedError` if
+   * conflicts last until the time limit, and an `UnknownOutcomeError` if the transaction may have committed.
+   * @example
+   * await db.transact((t) => {
+   *   t.increment(accounts, 'alice', -10, { atLeast: 0 });
+   *   t.increment(accounts, 'bob', 10);
+   * });
+   */
+  transact<T>(work: (t: Transaction) => T | Promise<T>, options?: CallOptions): Promise<T> {
+    return transact(this.core, work, options);
+  }
+
+  /** Releases the client's leases and locks, and closes its connections. Unfinished calls and watches fail. */
+  close(): Promise<void> {
+    return this.core.close();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+}

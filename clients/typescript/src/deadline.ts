@@ -1,0 +1,79 @@
+// Time limits and cancellation.
+
+import { performance } from 'node:perf_hooks';
+import { AbortError, type FulcrumError, UnavailableError } from './errors.js';
+
+/** The longest delay of `setTimeout`. */
+const TIMER_MAX_MS = 2 ** 31 - 1;
+
+/** Milliseconds on a monotonic clock. */
+export const now = (): number => performance.now();
+
+/** The pause after this many failed attempts. Its limit doubles from 5 ms to 200 ms. */
+export function backoffMs(failures: number): number {
+  return Math.min(2.5 * 2 ** failures, 200) * (0.5 + Math.random() / 2);
+}
+
+/** The callbacks of each signal. They share one listener, because Node warns above 10 listeners. */
+const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
+
+/** Calls `callback` when the signal is aborted. Returns a function that removes the callback. */
+export function onAbort(signal: AbortSignal, callback: () => void): () => void {
+  const all = callbacks.get(signal) ?? new Set();
+  if (!callbacks.has(signal)) {
+    callbacks.set(signal, all);
+    signal.addEventListener('abort', () => all.forEach((call) => call()));
+  }
+  all.add(callback);
+  return () => all.delete(callback);
+}
+
+/** The time limit and the signal of one call, over all its attempts. */
+export class Deadline {
+  readonly at: number;
+
+  constructor(
+    timeoutMs: number,
+    readonly signal?: AbortSignal,
+  ) {
+    if (Number.isNaN(timeoutMs)) throw new RangeError('timeoutMs is not a number');
+    this.at = now() + timeoutMs;
+  }
+
+  get leftMs(): number {
+    return this.at - now();
+  }
+
+  get isOver(): boolean {
+    return this.signal?.aborted || this.leftMs <= 0;
+  }
+
+  /** The error of a call that ends before it has changed anything. */
+  error(): FulcrumError {
+    if (this.signal?.aborted) return new AbortError(this.signal.reason);
+    return new UnavailableError('DEADLINE_EXCEEDED', 'the call timed out; nothing was applied; retry it later');
+  }
+
+  /** Waits for a promise until the deadline. The timer keeps the process alive meanwhile, which no socket does. */
+  race<T>(promise: Promise<T>): Promise<T> {
+    return new Promise((resolve, reject) => {
+      const end = () => {
+        clear();
+        reject(this.error());
+      };
+      const timer = setTimeout(end, Math.min(Math.max(Math.ceil(this.leftMs), 1), TIMER_MAX_MS));
+      const stopListening = this.signal && onAbort(this.signal, end);
+      const clear = () => {
+        clearTimeout(timer);
+        stopListening?.();
+      };
+      promise.then(resolve, reject).then(clear);
+      if (this.signal?.aborted) end();
+    });
+  }
+
+  /** Waits for `ms`, or until the deadline. */
+  async sleep(ms: number): Promise<void> {
+    await new Deadline(Math.min(ms, this.leftMs), this.signal).race(new Promise(() => {})).catch(() => {});
+  }
+}

@@ -1,0 +1,115 @@
+// The errors of the package. The client has already repeated every attempt that was safe to repeat.
+
+import { bigintOf, toBuffer, v1 } from './wire.js';
+
+/** Base class of all errors of the package. */
+export class FulcrumError extends Error {
+  override name = this.constructor.name;
+  /** Whether it is certain that the call changed nothing. */
+  readonly nothingApplied: boolean = true;
+  /** @internal The server's description, if a server reported the error. */
+  declare details?: v1.Error;
+
+  /** `code` is a short stable name, such as `UNKNOWN_KEYSPACE`. */
+  constructor(
+    readonly code: string,
+    message: string,
+    options?: ErrorOptions,
+  ) {
+    super(message, options);
+  }
+}
+
+/** The request was rejected, and the same request would fail again. `code` gives the reason. */
+export class InvalidError extends FulcrumError {}
+
+/** The cluster could not serve the request in time. A later call can succeed. */
+export class UnavailableError extends FulcrumError {}
+
+/** Every attempt of a transaction was aborted, and its time limit has passed. */
+export class TransactionAbortedError extends FulcrumError {}
+
+/** A key of a leaderless keyspace has siblings. Read them with `siblings`, or merge them with `update`. */
+export class ConflictError extends FulcrumError {}
+
+/** The `signal` of the call was aborted. `cause` is the signal's reason. */
+export class AbortError extends FulcrumError {
+  constructor(cause: unknown) {
+    super('CANCELLED', 'the call was cancelled; nothing was applied', { cause });
+  }
+}
+
+/** A condition, a lower bound or a fence did not hold. */
+export class ConditionFailedError extends FulcrumError {
+  /** `currentVersion` is undefined if the key had no value. */
+  constructor(
+    readonly keyspace: string,
+    readonly key: Buffer,
+    readonly currentVersion?: bigint,
+  ) {
+    super('CONDITION_FAILED', `the condition on '${key}' in '${keyspace}' does not hold; nothing was written`);
+  }
+}
+
+/** The write or the commit may have been applied. */
+export class UnknownOutcomeError extends FulcrumError {
+  override readonly nothingApplied = false;
+  /** Asks whether a transaction has committed, and aborts it if it is undecided. Undefined means still unknown. */
+  lookUp: () => Promise<boolean | undefined> = async () => undefined;
+
+  constructor(message: string, options?: ErrorOptions) {
+    super('UNKNOWN', message, options);
+  }
+}
+
+/** A lease or a lock has ended without a release. Another client may hold its keys now. */
+export class LeaseLostError extends FulcrumError {
+  override readonly nothingApplied = false;
+
+  constructor(reason: string) {
+    super('LEASE_LOST', `the lease was lost: ${reason}; stop the work that it protects`);
+  }
+}
+
+/** Some writes of a batch failed. `errors` has one item per write, which is undefined if the write was applied. */
+export class BatchError extends FulcrumError {
+  override readonly nothingApplied: boolean;
+
+  constructor(readonly errors: (FulcrumError | undefined)[]) {
+    const failed = errors.filter((error) => error !== undefined);
+    super(failed[0]!.code, `${failed.length} of ${errors.length} writes failed; the first: ${failed[0]!.message}`);
+    this.nothingApplied = errors.every((error) => error?.nothingApplied);
+  }
+}
+
+/** @internal */
+export function errorFromWire(details: v1.Error): FulcrumError {
+  const { code, message } = details;
+  const action = v1.ErrorAction[details.action]?.replace('ERROR_ACTION_', '') ?? 'UNSPECIFIED';
+  if (action === 'CHECK_OUTCOME' || action === 'UNSPECIFIED') {
+    return Object.assign(new UnknownOutcomeError(message), { code, details });
+  }
+  if (code === 'ABORTED') return Object.assign(new TransactionAbortedError(code, message), { details });
+  const type = action === 'FIX_REQUEST' || action === 'OPERATOR' ? InvalidError : UnavailableError;
+  return Object.assign(new type(code, message), { details });
+}
+
+/** @internal */
+export function failedCondition(keyspace: string, key: Uint8Array, failed: v1.WriteOutcome.IConditionFailed) {
+  const version = failed.currentVersion == null ? undefined : bigintOf(failed.currentVersion);
+  return new ConditionFailedError(keyspace, toBuffer(key), version);
+}
+
+/** The error of an attempt that did not leave the client. */
+export function notSent(reason: string): FulcrumError {
+  const advice = 'check the router address, or start a local cluster with `fulcrum dev`';
+  return new UnavailableError('UNREACHABLE', `no router responded (${reason}); nothing was applied; ${advice}`);
+}
+
+export function invalid(reason: string): FulcrumError {
+  return new InvalidError('INVALID', reason);
+}
+
+export function hasCode(error: unknown, ...codes: string[]): error is FulcrumError {
+  return error instanceof FulcrumError && codes.includes(error.code);
+}

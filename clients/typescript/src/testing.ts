@@ -1,0 +1,53 @@
+// A cluster for the tests of an application.
+
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import type { Socket } from 'node:net';
+import { createInterface } from 'node:readline';
+
+export interface DevClusterOptions {
+  /** Path of the program. Default: `FULCRUM_PROGRAM`, or else `fulcrum` on the `PATH`. */
+  program?: string;
+  /** Further arguments of `fulcrum dev`, such as `['--nodes', '5']`. */
+  args?: string[];
+  /** Time limit for the start in milliseconds. Default: 60,000. */
+  timeoutMs?: number;
+}
+
+export interface DevCluster extends AsyncDisposable {
+  /** The address to pass to `connect`. */
+  router: string;
+  /** Stops the cluster and deletes its data. */
+  stop(): Promise<void>;
+}
+
+/**
+ * Starts `fulcrum dev` on free ports. The cluster stops at the latest when this process exits.
+ * @example
+ * const cluster = await startDevCluster();
+ * after(() => cluster.stop());
+ */
+export async function startDevCluster(options: DevClusterOptions = {}): Promise<DevCluster> {
+  const { program = process.env['FULCRUM_PROGRAM'] || 'fulcrum', args = [], timeoutMs = 60_000 } = options;
+  const ports = ['--listen', '127.0.0.1:0', '--console-listen', '127.0.0.1:0'];
+  const child = spawn(program, ['-o', 'json', 'dev', ...ports, ...args], { stdio: ['ignore', 'pipe', 'pipe'] });
+  let log = '';
+  child.stderr.on('data', (chunk) => (log = `${log}${chunk}`.slice(-4096)));
+  const kill = () => child.kill();
+  process.once('exit', kill);
+  const ended = once(child, 'close')
+    .catch((error) => (log = `${error.message}; put fulcrum on the PATH, or set FULCRUM_PROGRAM`))
+    .then(() => void process.off('exit', kill));
+  const timer = setTimeout(kill, timeoutMs);
+  const [line] = (await Promise.race([once(createInterface(child.stdout), 'line'), ended])) ?? [];
+  clearTimeout(timer);
+  const router: unknown = line && JSON.parse(line).router;
+  if (typeof router !== 'string') throw new Error(`\`${program} dev\` did not start: ${line ?? log}`);
+  for (const handle of [child, child.stdout as Socket, child.stderr as Socket]) handle.unref();
+  const stop = () => {
+    child.ref();
+    kill();
+    return ended;
+  };
+  return { router, stop, [Symbol.asyncDispose]: stop };
+}

@@ -1,0 +1,153 @@
+// The package's data types, and their conversion to and from the generated messages.
+//
+// An absent message field is null at run time, although the generated types do not say so.
+
+import Long from 'long';
+import type { Writer } from 'protobufjs/minimal.js';
+import { fulcrum } from '../generated/wire.js';
+
+export import v1 = fulcrum.v1;
+
+/** A key or a value. A string stands for its UTF-8 encoding. */
+export type Bytes = string | Uint8Array;
+
+/** Consistency level of a read. `{ boundedMs }` allows a value that is at most this many milliseconds stale. */
+export type Level = 'linearizable' | 'session' | 'eventual' | { boundedMs: number };
+
+/** What must hold for a key: it has no value, it has any value, or it has this version or this value. */
+export type Condition = 'absent' | 'exists' | { version: bigint } | { value: Bytes };
+
+/** The names of enum values, by their numbers. */
+const MODES = ['unspecified', 'sync', 'async', 'raft', 'paxos', 'leaderless'] as const;
+const ROLES = ['unspecified', 'primary', 'backup', 'learner', 'peer'] as const;
+const BASES = ['unspecified', 'lease', 'confirming_round', 'heartbeat_ack', 'quorum', 'repair'] as const;
+
+export type Mode = (typeof MODES)[number];
+
+export interface Value {
+  value: Buffer;
+  /** Increases with every write of the key. 0 in leaderless keyspaces. */
+  version: bigint;
+  /** Milliseconds since the Unix epoch. 0 means never. */
+  expiresAtMs: number;
+}
+
+/** States which consistency level a response achieved, and how. See `Receipt` in the API reference. */
+export type Receipt = ReturnType<typeof receiptOf>;
+
+export const numberOf = (value: number | Long): number => (typeof value === 'number' ? value : value.toNumber());
+
+export const bigintOf = (value: number | Long): bigint =>
+  typeof value === 'number' ? BigInt(value) : value.toBigInt();
+
+/** Empty bytes are decoded as an array, and all others as a `Buffer`. */
+export const bufferOf = (bytes: Uint8Array): Buffer => (bytes.length > 0 ? (bytes as Buffer) : Buffer.alloc(0));
+
+export const modeOf = (mode: v1.Mode): Mode => MODES[mode] ?? 'unspecified';
+
+export function valueOf({ value, version, expiresAtMs }: v1.Value): Value {
+  return { value: bufferOf(value), version: bigintOf(version), expiresAtMs: numberOf(expiresAtMs) };
+}
+
+function levelOf(level: v1.Consistency | null): Level {
+  if (level?.linearizable) return 'linearizable';
+  if (level?.session) return 'session';
+  return level?.boundedMs == null ? 'eventual' : { boundedMs: numberOf(level.boundedMs) };
+}
+
+export function receiptOf(receipt: v1.Receipt) {
+  return {
+    mode: modeOf(receipt.mode),
+    asked: levelOf(receipt.asked),
+    achieved: levelOf(receipt.achieved),
+    stalenessUs: receipt.stalenessUs === null ? undefined : numberOf(receipt.stalenessUs),
+    basis: BASES[receipt.basis],
+    group: numberOf(receipt.group),
+    replica: numberOf(receipt.replica),
+    role: ROLES[receipt.role],
+    epoch: numberOf(receipt.epoch),
+    index: numberOf(receipt.index),
+    acknowledgedBy: receipt.acknowledgedBy.map(numberOf),
+    durable: receipt.durable,
+    rounds: receipt.rounds,
+  };
+}
+
+// The encoder accepts any input without an error, so the functions below check their arguments.
+
+export function toBytes(bytes: Bytes): Uint8Array {
+  if (typeof bytes === 'string') return Buffer.from(bytes);
+  if (bytes instanceof Uint8Array) return bytes;
+  throw new TypeError('a key or value must be a string or a Uint8Array');
+}
+
+/** Returns a copy. */
+export const toBuffer = (bytes: Bytes): Buffer => Buffer.from(toBytes(bytes));
+
+/** Returns a string with one character per byte. Such strings are keys of maps, and sort like their bytes. */
+export const toBinary = (bytes: Bytes): string => toBuffer(bytes).toString('latin1');
+
+export function toUnsigned(value = 0): number {
+  if (Number.isSafeInteger(value) && value >= 0) return value;
+  throw new RangeError(`${value} is not a non-negative integer`);
+}
+
+export function toLong(value: bigint): Long {
+  if (BigInt.asIntN(64, value) !== value) throw new RangeError(`${value} does not fit into 64 bits`);
+  return Long.fromBigInt(value);
+}
+
+export function levelToWire(level: Level): v1.IConsistency {
+  if (typeof level === 'object') return { boundedMs: toUnsigned(level.boundedMs) };
+  if (level === 'linearizable' || level === 'session' || level === 'eventual') return { [level]: {} };
+  throw new RangeError(`unknown consistency level '${level}'`);
+}
+
+export function conditionToWire(condition: Condition): v1.ICondition {
+  if (condition === 'absent' || condition === 'exists') return { [condition]: {} };
+  return 'value' in condition ? { value: toBuffer(condition.value) } : { version: toLong(condition.version) };
+}
+
+/** The keys that have the prefix, from `start` up to but not including `end`. Each field narrows the range. */
+export interface KeyRange {
+  prefix?: Bytes;
+  start?: Bytes;
+  end?: Bytes;
+}
+
+export function rangeToWire({ prefix = '', start = '', end = '' }: KeyRange) {
+  return { prefix: toBuffer(prefix), start: toBuffer(start), end: toBuffer(end) };
+}
+
+/** A gRPC method. The requests of a pipeline are its single calls. */
+export interface Method<Request, Response> {
+  path: string;
+  encode(request: Request): Buffer;
+  decode(bytes: Buffer): Response;
+}
+
+function method<Request, Response>(
+  name: string,
+  request: { encode(request: Request): Writer },
+  response: { new (): Response; decode(bytes: Uint8Array): NoInfer<Response> },
+): Method<Request, Response> {
+  const encode = (message: Request) => request.encode(message).finish() as Buffer;
+  return { path: `/fulcrum.v1.${name}`, encode, decode: (bytes) => response.decode(bytes) };
+}
+
+/** @internal */
+export const rpc = {
+  openSession: method('Kv/OpenSession', v1.OpenSessionRequest, v1.OpenSessionResponse),
+  keyPipeline: method('Kv/Pipeline', v1.PipelineOp, v1.PipelineResponse),
+  batchGet: method('Kv/BatchGet', v1.BatchGetRequest, v1.BatchGetResponse),
+  batchWrite: method('Kv/BatchWrite', v1.BatchWriteRequest, v1.BatchWriteResponse),
+  scan: method('Kv/Scan', v1.ScanRequest, v1.ScanPage),
+  deleteRange: method('Kv/DeleteRange', v1.DeleteRangeRequest, v1.DeleteRangeProgress),
+  awaitLock: method('Kv/AwaitLock', v1.AwaitLockRequest, v1.AwaitLockResponse),
+  watch: method('Kv/Watch', v1.WatchRequest, v1.WatchResponse),
+  transactionPipeline: method('Transactions/Pipeline', v1.TransactionCall, v1.TransactionPipelineResponse),
+  transactionOutcome: method('Transactions/GetOutcome', v1.TransactionOutcomeRequest, v1.TransactionOutcomeResponse),
+  createKeyspace: method('Admin/CreateKeyspace', v1.CreateKeyspaceRequest, v1.Keyspace),
+  getKeyspace: method('Admin/GetKeyspace', v1.GetKeyspaceRequest, v1.Keyspace),
+  dropKeyspace: method('Admin/DropKeyspace', v1.DropKeyspaceRequest, v1.DropKeyspaceResponse),
+};

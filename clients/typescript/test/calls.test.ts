@@ -1,0 +1,182 @@
+// Behaviour on a healthy cluster that the shared scenarios do not cover.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { AbortError, BatchError, ConditionFailedError, connect, LeaseLostError } from 'fulcrum-client';
+import type { Receipt, Transaction } from 'fulcrum-client';
+import { cluster, db, PATIENT, plain, range, until } from './support.js';
+
+const read = async (key: string) => (await plain.get(key))?.value.toString();
+
+describe('keys', () => {
+  it('applies 3,000 concurrent increments once each, with one signal', async () => {
+    const { signal } = new AbortController();
+    const results = await Promise.all(range(3000).map(() => plain.increment('many', 1, { signal })));
+    assert.equal(new Set(results).size, 3000);
+    assert.equal(await read('many'), '3000');
+  });
+
+  it('keeps all 64 bits of a counter', async () => {
+    assert.equal(await plain.increment('wide', -(2n ** 63n)), -(2n ** 63n));
+    await assert.rejects(plain.increment('wide', 2n ** 63n), RangeError);
+  });
+
+  it('fails an invalid call alone, although it shares a message', async () => {
+    const results = await Promise.allSettled([
+      plain.put('alone/1', Buffer.alloc(17 << 20)),
+      plain.put('alone/2', 7 as never),
+      plain.put('alone/3', undefined as never),
+      plain.put('alone/4', '', { ttlMs: NaN }),
+      plain.put('alone/5', '', { if: { version: undefined as never } }),
+      plain.put('alone/6', new Uint8Array([0, 255])),
+    ]);
+    const names = results.map((result) => result.status === 'rejected' && result.reason.name);
+    assert.deepEqual(names, ['InvalidError', 'TypeError', 'TypeError', 'RangeError', 'TypeError', false]);
+    assert.equal(await plain.count({ prefix: 'alone/' }), 1);
+  });
+
+  it('reads a batch whose values exceed one response', async () => {
+    const value = Buffer.alloc(1 << 20, 'é');
+    await plain.put('large', value);
+    const found = await plain.getMany(range(17).map(() => 'large'));
+    assert.ok(found.length === 17 && found.every((each) => each?.value.equals(value)));
+  });
+
+  it('passes receipts to `onReceipt`, also for an absent key', async () => {
+    const receipts: Receipt[] = [];
+    await plain.get('absent', { onReceipt: (receipt) => receipts.push(receipt) });
+    const summary = receipts.map(({ mode, achieved, role }) => [mode, achieved, role]);
+    assert.deepEqual(summary, [['sync', 'linearizable', 'primary']]);
+  });
+
+  it('loses no concurrent update', async () => {
+    await Promise.all(range(8).map((n) => plain.update('merged', ([old]) => `${old ?? ''}${n}`)));
+    assert.equal([...(await read('merged'))!].sort().join(''), '01234567');
+  });
+
+  it('follows a keyspace that is created again in another mode', async () => {
+    const other = (await connect(cluster.router, PATIENT)).keyspace('again');
+    await db.createKeyspace('again', { groups: 1 });
+    await assert.rejects(db.createKeyspace('again'), { code: 'INVALID' });
+    await other.put('key', 'ordered');
+    await db.dropKeyspace('again');
+    await until(() => db.createKeyspace('again', { groups: 1, mode: 'leaderless' }).catch(() => false));
+    await assert.rejects(other.put('key', 'blind'), { nothingApplied: false, message: /created again/ });
+    await other.putMany([
+      ['key', 'first'],
+      ['key', 'last'],
+    ]);
+    assert.equal(`${(await other.get('key'))?.value}`, 'last');
+    const error = await other.deleteMany(['', 'key']).catch((error) => error);
+    assert.ok(error instanceof BatchError && !error.nothingApplied);
+    assert.deepEqual(
+      [error.errors[0]?.code, error.errors[1], await other.get('key')],
+      ['INVALID', undefined, undefined],
+    );
+  });
+});
+
+describe('transactions', () => {
+  it('keeps the bound of each increment of a key', async () => {
+    await plain.put('bound', '1');
+    const take = (t: Transaction, by: number) => t.increment(plain, 'bound', by, { atLeast: 0 });
+    const failing: ((t: Transaction) => unknown)[] = [
+      (t) => [take(t, -2), take(t, 5)],
+      (t) => [take(t, -1), take(t, -1)],
+      (t) => [take(t, -2), t.put(plain, 'bound', '9')],
+      (t) => [t.delete(plain, 'bound'), take(t, -1)],
+    ];
+    for (const work of failing) await assert.rejects(db.transact(work), ConditionFailedError, `${work}`);
+    await db.transact((t) => [take(t, -1), t.put(plain, 'bound', '7'), take(t, -3)]);
+    assert.equal(await read('bound'), '4');
+  });
+
+  it('runs again if the function threw because of inconsistent reads', async () => {
+    const setBoth = (value: string) => db.transact((t) => ['pair/a', 'pair/b'].map((key) => t.put(plain, key, value)));
+    await setBoth('old');
+    let attempts = 0;
+    const result = await db.transact(async (t) => {
+      const a = await t.get(plain, 'pair/a');
+      if (++attempts === 1) await setBoth('new');
+      assert.deepEqual((await t.get(plain, 'pair/b'))?.value, a?.value);
+      return `${a?.value}`;
+    });
+    assert.equal(result, 'new');
+  });
+
+  it('commits nothing after an error, even if the function has caught it', async () => {
+    let escaped: Transaction | undefined;
+    const ignoring = db.transact(async (t) => {
+      escaped = t;
+      t.put(plain, 'ignored', '');
+      await t.get(db.keyspace('missing'), 'key').catch(() => {});
+    });
+    await assert.rejects(ignoring, { code: 'UNKNOWN_KEYSPACE' });
+    assert.throws(() => escaped!.put(plain, 'late', ''), /has returned/);
+    assert.equal(await read('ignored'), undefined);
+  });
+});
+
+describe('watches', () => {
+  it('resumes in the middle of a log entry', async () => {
+    const prefix = 'resumed/{a}/';
+    let watch = await plain.watch({ prefix }).start();
+    await plain.putMany(range(3).map((n) => [`${prefix}${n}`, '']));
+    for (const n of range(3)) {
+      for await (const event of watch) {
+        assert.equal(event.kind === 'put' && `${event.key}`, `${prefix}${n}`);
+        break;
+      }
+      watch = plain.watch({ prefix, resumeToken: watch.resumeToken });
+    }
+  });
+
+  it('ends quietly after `close`, and with an error after an abort', async () => {
+    const controller = new AbortController();
+    const [closed, aborted] = [plain.watch({ key: 'idle' }), plain.watch({ key: 'idle', signal: controller.signal })];
+    await Promise.all([closed.start(), aborted.start()]);
+    const ends = [
+      closed[Symbol.asyncIterator]().next(),
+      assert.rejects(aborted[Symbol.asyncIterator]().next(), AbortError),
+    ];
+    controller.abort();
+    await closed.close();
+    assert.deepEqual(await Promise.all(ends), [{ done: true, value: undefined }, undefined]);
+  });
+});
+
+describe('leases and locks', { concurrency: true }, () => {
+  it('renews all keys of a lease, and ends when one has changed', async () => {
+    const lease = await plain.lease({ ttlMs: 5000 });
+    await Promise.all(['lease/a', 'lease/b', 'lease/b'].map((key) => lease.put(key, '')));
+    const first = (await plain.get('lease/b'))!;
+    await until(async () => (await plain.get('lease/b'))!.expiresAtMs > first.expiresAtMs);
+    assert.equal(lease.lost, false);
+    await plain.put('lease/a', 'taken');
+    await until(() => lease.signal.aborted);
+    assert.match(lease.signal.reason.message, /'lease\/a' has expired or was changed/);
+    await lease.release();
+    assert.deepEqual([await read('lease/a'), await read('lease/b')], ['taken', undefined]);
+    await assert.rejects(lease.put('lease/c', ''), LeaseLostError);
+  });
+
+  it('reports a loss that only the release notices', async () => {
+    await assert.rejects(
+      plain.withLock('stolen', () => plain.put('stolen', 'thief')),
+      LeaseLostError,
+    );
+    assert.equal(await read('stolen'), 'thief');
+  });
+
+  it('stops waiting for a lock, and releases it when the client closes', async () => {
+    const holder = await connect(cluster.router, PATIENT);
+    await holder.keyspace('plain').lock('held', { value: 'holder', ttlMs: 600_000 });
+    await assert.rejects(plain.lock('held', { timeoutMs: 100 }), { code: 'LOCK_TIMEOUT' });
+    await assert.rejects(plain.lock('held', { signal: AbortSignal.timeout(100) }), AbortError);
+    await assert.rejects(plain.lock('held', { ttlMs: 10 }), { code: 'INVALID' });
+    const next = plain.withLock('held', () => read('held'), { value: 'next', ...PATIENT });
+    await holder.close();
+    assert.equal(await next, 'next');
+    await assert.rejects(holder.keyspace('plain').get('held'), { code: 'CLOSED' });
+  });
+});

@@ -1,0 +1,61 @@
+// Addresses, TLS and tokens.
+
+import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
+import { once } from 'node:events';
+import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import http2 from 'node:http2';
+import type { AddressInfo } from 'node:net';
+import { tmpdir } from 'node:os';
+import { describe, it } from 'node:test';
+import { connect } from 'fulcrum-client';
+import { startDevCluster } from 'fulcrum-client/testing';
+import { cluster, PATIENT, PROGRAM } from './support.js';
+
+describe('connecting', { concurrency: true }, () => {
+  it('rejects invalid and unsafe addresses', async () => {
+    await assert.rejects(connect('localhost'), /use HOST:PORT/);
+    await assert.rejects(connect('http://localhost:1', { tls: {} }), /is not encrypted/);
+    await assert.rejects(connect('127.0.0.1.example.com:1', { token: 'secret' }), /refusing to send the token/);
+    await assert.rejects(connect('127.0.0.1:1', { timeoutMs: 500 }), { code: 'UNREACHABLE', message: /ECONNREFUSED/ });
+    await assert.rejects(startDevCluster({ program: 'no-such-program' }), /set FULCRUM_PROGRAM/);
+  });
+
+  it('uses TLS, verifies the router, and never falls back to plain text', async (t) => {
+    const folder = mkdtempSync(`${tmpdir()}/fulcrum-certs-`);
+    execFileSync(PROGRAM, ['cert', 'dev', '--dir', folder], { stdio: 'ignore' });
+    const secured = await startDevCluster({ args: ['--nodes', '1', '--tls', folder] });
+    t.after(() => secured.stop().then(() => rmSync(folder, { recursive: true })));
+    const [ca, cert, key] = ['ca.pem', 'client.pem', 'client.key'].map((name) => readFileSync(`${folder}/${name}`));
+    const db = await connect(secured.router, { ...PATIENT, tls: { ca, cert, key } });
+    assert.equal(await (await db.createKeyspace('secret', { groups: 1, replicationFactor: 1 })).increment('n'), 1n);
+    const refused = [
+      connect(secured.router, { timeoutMs: 1000, tls: { cert, key } }),
+      connect(secured.router, { timeoutMs: 1000, tls: { ca, cert, key, servername: 'other' } }),
+      connect(cluster.router, { timeoutMs: 1000, tls: { ca, cert, key } }),
+    ];
+    await Promise.all(refused.map((connecting) => assert.rejects(connecting, { name: 'UnavailableError' })));
+  });
+
+  it('sends the current token, and knows that a rejected pipeline applied nothing', async (t) => {
+    // `fulcrum dev` has no tokens. This server issues an empty client id, and rejects every other call.
+    const tokens: unknown[] = [];
+    const server = http2.createServer().listen(0, '127.0.0.1');
+    server.on('stream', (stream, headers) => {
+      if (headers.authorization) tokens.push(headers.authorization);
+      if (headers[':path']!.endsWith('OpenSession')) {
+        stream.respond({ 'content-type': 'application/grpc' }, { waitForTrailers: true });
+        stream.on('wantTrailers', () => stream.sendTrailers({ 'grpc-status': 0 }));
+        return void stream.resume().end(Buffer.alloc(5));
+      }
+      stream.resume().respond({ 'grpc-status': 16, 'grpc-message': 'bad%20token' }, { endStream: true });
+    });
+    await once(server, 'listening');
+    let count = 0;
+    const address = `127.0.0.1:${(server.address() as AddressInfo).port}`;
+    const db = await connect(address, { ...PATIENT, token: () => `secret${++count}\n` });
+    t.after(() => db.close().then(() => server.close()));
+    await assert.rejects(db.keyspace('any').increment('n'), { nothingApplied: true, message: /bad token/ });
+    assert.deepEqual(tokens, ['Bearer secret1', 'Bearer secret2']);
+  });
+});

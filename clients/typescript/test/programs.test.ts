@@ -1,0 +1,46 @@
+// Runs the examples and the code of the README as processes. None of them closes its client, yet each must exit.
+
+import assert from 'node:assert/strict';
+import { execFile } from 'node:child_process';
+import { readFileSync, writeFileSync } from 'node:fs';
+import { describe, it } from 'node:test';
+import { promisify } from 'node:util';
+import { cluster, db, PACKAGE } from './support.js';
+
+async function run(file: string): Promise<string> {
+  const options = { env: { ...process.env, FULCRUM_ROUTER: cluster.router }, timeout: 120_000 };
+  const { stdout, stderr } = await promisify(execFile)(process.execPath, [`${PACKAGE}/build/${file}`], options);
+  assert.equal(stderr, '');
+  return stdout;
+}
+
+describe('programs', { concurrency: true }, () => {
+  it('concurrent orders keep the limit per customer and the stock', async () => {
+    assert.match(await run('examples/typescript/orders.js'), /alice: 3 of 8.*\nbob: 2 of 8.*\nnewest order: open/);
+    const shop = db.keyspace('ts-shop');
+    assert.deepEqual([await shop.count({ prefix: 'open/' }), `${(await shop.get('stock/tea'))?.value}`], [5, '0']);
+  });
+
+  it('the workers of two processes hold the lock one at a time, with growing tokens', async (t) => {
+    const output = await Promise.all([run('examples/typescript/lock.js'), run('examples/typescript/lock.js')]);
+    const lines = output.join('').trim().split('\n');
+    const turns = lines.map((line) => line.match(/\d+/g)!.map(Number) as [number, number, number]);
+    turns.sort(([a], [b]) => a - b);
+    assert.equal(turns.length, 20);
+    turns.forEach(([invoice, token], index) =>
+      assert.ok(invoice === index + 1 && token > (turns[index - 1]?.[1] ?? 0)),
+    );
+    const failures = turns.reduce((sum, [, , failed]) => sum + failed, 0);
+    t.diagnostic(`${failures} failed attempts for 20 acquisitions`);
+    assert.ok(failures < 20);
+  });
+
+  it('the code of the README prints what its comments say', async () => {
+    const blocks = [...readFileSync(`${PACKAGE}/README.md`, 'utf8').matchAll(/```js\n(.*?)```/gs)];
+    const code = blocks.map(([, block]) => block).join('\n');
+    writeFileSync(`${PACKAGE}/build/readme.js`, code);
+    const expected = [...code.matchAll(/\/\/ prints (.*)/g)].map(([, line]) => line);
+    assert.ok(expected.length > 10);
+    assert.deepEqual((await run('readme.js')).trim().split('\n'), expected);
+  });
+});

@@ -1,0 +1,158 @@
+// Runs the scenarios that all packages share. clients/README.md describes their format.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { before, describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { ConditionFailedError, connect, FulcrumError } from 'fulcrum-client';
+import type { Keyspace, Lock, Row, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
+import { cluster, db, PACKAGE, PATIENT } from './support.js';
+
+type Json = Record<string, any>;
+
+const file = JSON.parse(readFileSync(`${PACKAGE}/../scenarios.json`, 'utf8'));
+const clients = [db];
+
+const text = (found: { value: Buffer } | undefined) => found?.value.toString() ?? null;
+const rowsOf = (rows: Row[]) => ({ keys: rows.map(({ key }) => `${key}`), values: rows.map(text) });
+const lockOf = (lock: Lock | undefined) => ({ acquired: lock !== undefined, token: lock?.token });
+
+function writtenOf({ version, receipt }: Written): Json {
+  return { applied: true, version, mode: receipt.mode, copies: receipt.acknowledgedBy.length };
+}
+
+function eventText(event: WatchEvent): string {
+  if (event.kind === 'current_complete') return event.kind;
+  return 'value' in event ? `${event.kind} ${event.key} ${event.value}` : `${event.kind} ${event.key}`;
+}
+
+/** The options of all calls. Each call ignores those of the others. */
+function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }: Json) {
+  return {
+    ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only },
+    ...{ ttlMs: step.ttl_ms, atLeast: step.at_least },
+    level: typeof level === 'number' ? { boundedMs: level } : level,
+    if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
+  };
+}
+
+class Scenario {
+  readonly locks = new Map<string, Lock | undefined>();
+  readonly watches = new Map<string, Watch>();
+  private readonly saved = new Map<string, Json>();
+
+  async run(steps: Json[], t?: Transaction): Promise<void> {
+    for (const step of steps) {
+      for (const end = Date.now() + 30_000; ; await sleep(20)) {
+        try {
+          await this.step(step, t);
+          break;
+        } catch (error) {
+          if (!step.eventually || Date.now() > end) throw error;
+        }
+      }
+    }
+  }
+
+  private resolved(value: unknown): any {
+    const [, name, field] = (typeof value === 'string' && /^\$(\w+)\.(\w+)$/.exec(value)) || [];
+    return name && field ? this.saved.get(name)![field] : value;
+  }
+
+  private async step(written: Json, t: Transaction | undefined): Promise<void> {
+    const step = Object.fromEntries(Object.entries(written).map(([name, value]) => [name, this.resolved(value)]));
+    const keyspace = clients[(step.client ?? 1) - 1]!.keyspace(step.in ?? 'main');
+    const result = await (t ? this.inTransaction(step, keyspace, t) : this.call(step, keyspace).catch(failure));
+    const context = `${JSON.stringify(written)} returned ${result.message ?? Object.values(result)}`;
+    assert.equal(result.error, step.expect?.error, context);
+    for (const [field, expected] of Object.entries<any>(step.expect ?? {})) {
+      const actual = result[field];
+      if (expected?.above !== undefined) assert.ok(actual > this.resolved(expected.above), context);
+      else assert.deepEqual(field === 'counter' ? Number(actual) : actual, this.resolved(expected), context);
+    }
+    if (step.save) this.saved.set(step.save, result);
+  }
+
+  private async inTransaction(step: Json, keyspace: Keyspace, t: Transaction): Promise<Json> {
+    const options = optionsOf(step);
+    if (step.do === 'get') return { value: text(await t.get(keyspace, step.key)) };
+    if (step.do === 'scan') return rowsOf(await t.scan(keyspace, options));
+    if (step.do === 'put') t.put(keyspace, step.key, step.value, options);
+    else if (step.do === 'delete') t.delete(keyspace, step.key);
+    else if (step.do === 'increment') t.increment(keyspace, step.key, step.by, options);
+    else if (step.do === 'fence') t.fence(this.locks.get(step.name)!);
+    else assert.fail(`unknown call ${step.do}`);
+    return {};
+  }
+
+  private async call(step: Json, keyspace: Keyspace): Promise<Json> {
+    const { key, name } = step;
+    const options = optionsOf(step);
+    const merge = (values: Buffer[]) => [...values.map(String), step.add].sort().join('+');
+    const calls: Record<string, () => Promise<Json | void>> = {
+      put: () => keyspace.put(key, step.value, options).then(writtenOf),
+      delete: () => keyspace.delete(key, options).then(writtenOf),
+      increment: async () => ({ applied: true, counter: await keyspace.increment(key, step.by, options) }),
+      get_many: async () => ({ values: (await keyspace.getMany(step.keys)).map(text) }),
+      put_many: () => keyspace.putMany(Object.entries(step.values)),
+      delete_many: () => keyspace.deleteMany(step.keys),
+      count: async () => ({ count: await keyspace.count(options) }),
+      delete_range: () => keyspace.deleteRange(options),
+      siblings: async () => ({ values: (await keyspace.siblings(key)).values.map(text).sort() }),
+      update: () => keyspace.update(key, merge),
+      lock: async () => lockOf(this.locks.set(name, await keyspace.lock(key, PATIENT)).get(name)),
+      try_lock: async () => lockOf(this.locks.set(name, await keyspace.tryLock(key)).get(name)),
+      unlock: () => this.locks.get(name)!.release(),
+      watch: async () =>
+        void this.watches.set(name, await keyspace.watch({ ...options, includeCurrent: true }).start()),
+      get: async () => {
+        const entry = await keyspace.get(key, options);
+        if (!entry) return { value: null };
+        const { mode, asked } = entry.receipt;
+        const level = typeof asked === 'object' ? asked.boundedMs : asked;
+        return { value: text(entry), version: entry.version, expires: entry.expiresAtMs > 0, mode, asked: level };
+      },
+      scan: async () => {
+        const rows = [];
+        for await (const row of keyspace.scan(options)) rows.push(row);
+        return rowsOf(rows);
+      },
+      events: async () => {
+        const [iterator, events] = [this.watches.get(name)![Symbol.asyncIterator](), [] as string[]];
+        while (events.length < step.count) events.push(eventText((await iterator.next()).value));
+        return { events };
+      },
+      transaction: async () => {
+        let attempts = 0;
+        await clients[(step.client ?? 1) - 1]!.transact(async (t) => {
+          await this.run(step.steps, t);
+          if (++attempts === 1) await this.run(step.meanwhile ?? []);
+        });
+        return { applied: true, attempts };
+      },
+    };
+    return (await calls[step.do]!()) ?? {};
+  }
+}
+
+function failure(error: unknown): Json {
+  if (error instanceof ConditionFailedError) return { applied: false, version: error.currentVersion ?? null };
+  if (!(error instanceof FulcrumError)) throw error;
+  return { error: error.code, nothing_applied: error.nothingApplied, message: error.message };
+}
+
+describe('the shared scenarios', { concurrency: true }, () => {
+  before(async () => {
+    clients.push(await connect(cluster.router, PATIENT));
+    for (const [name, spec] of Object.entries<Json>(file.keyspaces)) await db.createKeyspace(name, spec);
+  });
+
+  for (const [name, steps] of Object.entries<Json[]>(file.scenarios)) {
+    it(name, { timeout: 90_000 }, async (t) => {
+      const scenario = new Scenario();
+      t.after(() => Promise.all([...scenario.locks.values()].map((lock) => lock?.release())));
+      t.after(() => Promise.all([...scenario.watches.values()].map((watch) => watch.close())));
+      await scenario.run(steps);
+    });
+  }
+});
