@@ -226,7 +226,8 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     let commit = client.commit().put("orders", "t", "1").put("stock", "t", "1");
     let (id, done) = in_a_trace(commit.into_future()).await;
     assert!(done.unwrap().outcome.is_ok());
-    eventually!("two backups have traced every step", {
+    let call = "fulcrum.v1.Transactions/Commit";
+    eventually!("every process has exported its spans", {
         let spans = collector.trace(id);
         // The trace may also contain the replication of the home group's `Forget` command. Therefore look only at the
         // `prepare`, `commit` and `resolve` steps.
@@ -234,10 +235,11 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
             let steps = all(&spans, NODE, step);
             steps.iter().any(|write| appends(&spans, write).len() == 2)
         };
-        ["prepare", "commit", "resolve"].into_iter().all(on_backups) && !all(&spans, "test", "test").is_empty()
+        let last_spans = [("test", "test"), (ROUTER, call), (ROUTER, "resolve")];
+        ["prepare", "commit", "resolve"].into_iter().all(on_backups)
+            && last_spans.into_iter().all(|(service, name)| !all(&spans, service, name).is_empty())
     });
     let spans = collector.trace(id);
-    let call = "fulcrum.v1.Transactions/Commit";
     let commits = all(&spans, ROUTER, "commit");
     let served = one(&spans, ROUTER, call);
     // The router has two spans named `commit`: the coordinator's own span, and its child for the call to the home
