@@ -81,6 +81,9 @@ impl StateMachine {
                 self.note_postponed(store, until);
             }
             Some(_) if !is_served => {}
+            // The intent may be an increment, which precedes this expiry if it commits. Watches must see that order, so
+            // the resolve schedules the key again.
+            Some(_) if self.has_intent(&key) && found.is_counter() => {}
             // When an expired value is removed, its tombstone keeps the value's version. A reader therefore sees an
             // absent key with that version both before and after the removal.
             Some(version) => {

@@ -104,6 +104,9 @@ impl StateMachine {
             store.delete(Space::State, intent_key);
             if commit {
                 self.become_value(store, key, record, moment.time)?;
+            } else if self.read_summary(store, key)?.expired(moment.time).is_some() {
+                // The sweep skips an expired counter that has an intent.
+                self.schedule(store, moment.time.0, key);
             }
         }
         Ok(())
@@ -117,7 +120,11 @@ impl StateMachine {
         now: ReplicatedTime,
     ) -> Result<(), StorageError> {
         let replaced = &self.read_summary(store, key)?;
-        let (upon_expired, existed) = (replaced.expired(now), replaced.current(now).is_some());
+        // An increment takes over the expiry that it found at the prepare. Only the sum then expires.
+        let keeps_expiry =
+            matches!(record.content, Content::Value { expires_at_ms, .. } if expires_at_ms == replaced.due_ms);
+        let upon_expired = replaced.expired(now).filter(|_| !keeps_expiry);
+        let existed = replaced.current(now).is_some();
         self.touch(store, key, replaced.version, record.version);
         match &record.content {
             Content::Value { expires_at_ms, .. } => {

@@ -56,14 +56,22 @@ fn an_increment_that_cannot_take_effect_aborts_the_whole_part() {
 }
 
 #[test]
-fn a_prepared_increment_keeps_the_expiry_that_it_found() {
-    let mut logged = Logged::new(MemoryDisk::new());
-    logged.write(T, None, &[put_for("old", "5", 100)]);
-    let request = Box::new(prepare_at(id(1), elsewhere(), part().add("new", 1, None).add("old", 1, None)));
-    assert!(logged.command(T, Command::Prepare { request, give_way: None }.encode()).is_empty());
-    assert_eq!(logged.pass(T + 100), ["old expired@1"]);
-    let commit = Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]);
-    assert_eq!(logged.command(T + 200, commit.encode()), ["new=1@2", "old=6@2", "old expired@2"]);
-    assert!(logged.pass(T + 499).is_empty());
-    assert_eq!(logged.pass(T + 500), ["new expired@2"]);
+fn watches_see_a_prepared_increment_before_the_expiry_that_it_found() {
+    let commit = Verdict::Commit(fingerprint(id(1)));
+    let abort = Verdict::Abort { of: None, cause: AbortCause::Client };
+    let cases: [(Verdict, &[&str], &[&str]); 2] = [
+        (commit, &["ended expired@1", "ended=1@2", "old=6@2", "old expired@2"], &["ended expired@2"]),
+        (abort, &["ended expired@1", "old expired@1"], &[]),
+    ];
+    for (verdict, at_resolve, later) in cases {
+        let mut logged = Logged::new(MemoryDisk::new());
+        logged.write(T - 1, None, &[put_for("ended", "5", 1), put_for("old", "5", 101)]);
+        let request = Box::new(prepare_at(id(1), elsewhere(), part().add("ended", 1, None).add("old", 1, None)));
+        assert!(logged.command(T, Command::Prepare { request, give_way: None }.encode()).is_empty());
+        assert!(logged.pass(T + 100).is_empty());
+        let resolve = Command::Resolve(vec![Resolution { id: id(1), verdict }]);
+        assert_eq!(logged.command(T + 200, resolve.encode()), at_resolve);
+        assert!(logged.pass(T + 499).is_empty());
+        assert_eq!(logged.pass(T + 500), later);
+    }
 }
