@@ -1,0 +1,206 @@
+"""The synchronous client. Each method runs its asyncio counterpart on the `Blocking` runtime, and shares its docs."""
+
+import functools
+import inspect
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+
+from fulcrum import _client, aio
+from fulcrum._config import ConnectOptions
+from fulcrum._results import Change, Receipt
+from fulcrum._runtime import Blocking, Pending, run
+
+P = ParamSpec("P")
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+def _derive(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> U:
+        return convert(method(self._inner, *args, **kwargs))
+
+    return call
+
+
+def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    return _derive(method, lambda result: result)
+
+
+def _blocking(method: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Concatenate[Any, P], T]:
+    return _derive(method, run)
+
+
+def _iterating(
+    method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]],
+) -> Callable[Concatenate[Any, P], Generator[T, None, None]]:
+    def iterate(items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+        try:
+            while True:
+                yield run(items.__anext__())
+        except StopAsyncIteration:
+            pass
+        finally:
+            run(items.aclose())
+
+    return _derive(method, iterate)
+
+
+class _Wrapper(Generic[T]):
+    def __init__(self, inner: T) -> None:
+        self._inner = inner
+
+
+class Watch(_Wrapper[aio.Watch]):
+    """An iterator of changes, which has already started."""
+
+    poll = _blocking(aio.Watch.poll)
+    close = _plain(aio.Watch.close)
+
+    @property
+    def resume_token(self) -> bytes | None:
+        """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
+        return self._inner.resume_token
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        try:
+            return run(self._inner.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lease(_Wrapper[aio.Lease]):
+    """Keys that exist while a thread renews them. A `with` block raises `LeaseLostError` at its end after a loss."""
+
+    put = _blocking(aio.Lease.put)
+    wait_lost = _blocking(aio.Lease.wait_lost)
+    release = _blocking(aio.Lease.release)
+
+    @property
+    def lost(self) -> bool:
+        """Whether a key was replaced, or could expire soon. It never becomes false again. A forked child sees true."""
+        return self._inner.lost
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *failure: object) -> None:
+        run(self._inner.__aexit__(*failure))
+
+
+class Lock(Lease):
+    """A lock that this client has acquired. A paused client can lose it unnoticed, so use `Transaction.fence`."""
+
+    def __init__(self, inner: aio.Lock) -> None:
+        super().__init__(inner)
+        self.keyspace, self.key, self.failed_attempts = inner.keyspace, inner.key, inner.failed_attempts
+        self.token = inner.token
+        """The fencing token. Each holder of the key has a higher one than the holder before."""
+
+
+class Keyspace(_Wrapper[aio.Keyspace]):
+    """A handle of a keyspace. Keys and values are bytes, or text that is encoded as UTF-8. Times are in seconds."""
+
+    get = _blocking(aio.Keyspace.get)
+    siblings = _blocking(aio.Keyspace.siblings)
+    put = _blocking(aio.Keyspace.put)
+    delete = _blocking(aio.Keyspace.delete)
+    increment = _blocking(aio.Keyspace.increment)
+    update = _blocking(aio.Keyspace.update)
+    get_many = _blocking(aio.Keyspace.get_many)
+    put_many = _blocking(aio.Keyspace.put_many)
+    delete_many = _blocking(aio.Keyspace.delete_many)
+    scan = _iterating(aio.Keyspace.scan)
+    scan_pages = _iterating(aio.Keyspace.scan_pages)
+    count = _blocking(aio.Keyspace.count)
+    delete_prefix = _blocking(aio.Keyspace.delete_prefix)
+    delete_range = _blocking(aio.Keyspace.delete_range)
+    watch = _derive(aio.Keyspace.watch, lambda watch: Watch(run(watch.__aenter__())))
+    lease = _derive(aio.Keyspace.lease, Lease)
+    lock = _derive(aio.Keyspace.lock, lambda opening: Lock(run(opening.start())))
+    try_lock = _derive(aio.Keyspace.try_lock, lambda attempt: Lock(lock) if (lock := run(attempt)) else None)
+
+    @property
+    def name(self) -> str:
+        return self._inner.name
+
+
+class Transaction(_Wrapper[aio.Transaction]):
+    """One attempt of a transaction. Its reads include its own writes. A keyspace is a handle or a name."""
+
+    get = _blocking(aio.Transaction.get)
+    get_many = _blocking(aio.Transaction.get_many)
+    scan = _blocking(aio.Transaction.scan)
+    put = _plain(aio.Transaction.put)
+    delete = _plain(aio.Transaction.delete)
+    increment = _plain(aio.Transaction.increment)
+    require = _plain(aio.Transaction.require)
+    fence = _plain(aio.Transaction.fence)
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt, from 1."""
+        return self._inner.attempt
+
+    @property
+    def receipts(self) -> list[Receipt]:
+        """The receipts of the commit, after it has succeeded."""
+        return self._inner.receipts
+
+
+class Client(_Wrapper[aio.Client]):
+    """Connections to the routers of one cluster. Threads and forked children can share a client."""
+
+    keyspace = _derive(aio.Client.keyspace, Keyspace)
+    create_keyspace = _derive(aio.Client.create_keyspace, lambda creation: Keyspace(run(creation)))
+    drop_keyspace = _blocking(aio.Client.drop_keyspace)
+    outcome = _blocking(aio.Client.outcome)
+    close = _blocking(aio.Client.close)
+
+    def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+        """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
+
+        After a conflict, the function runs again, so it should have no other effects. If it raises an exception,
+        nothing is applied. After `timeout`, the call raises `TransactionAbortedError` or `UnknownOutcomeError`.
+        """
+
+        async def attempt(t: aio.Transaction) -> T:
+            result = function(Transaction(t))
+            if inspect.iscoroutine(result) or inspect.isgenerator(result):
+                result.close()
+                raise TypeError("the function must be neither async nor a generator; see fulcrum.aio")
+            return result
+
+        return run(self._inner.transact(attempt, timeout=timeout))
+
+    def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]:
+        """Decorates a function whose first parameter is the transaction. Each call runs it with `transact`."""
+
+        @functools.wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            return self.transact(lambda t: function(t, *args, **kwargs))
+
+        return call
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def connect(routers: str | Sequence[str] | None = None, **options: Unpack[ConnectOptions]) -> Client:
+    """Connects to routers, such as `"r1:7400,r2:7400"`. Default: `FULCRUM_ROUTER`, or else `127.0.0.1:7400`.
+
+    Raises `UnavailableError` if no router answers before the timeout.
+    """
+    return Client(run(_client.connect(routers, options, Blocking())))

@@ -1,0 +1,55 @@
+"""Fixtures for pytest. They start `fulcrum dev`, which must be on the `PATH`. pytest loads them by itself."""
+
+import contextlib
+import json
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Iterator
+
+import pytest
+
+import fulcrum
+
+
+@contextlib.contextmanager
+def dev_cluster(*arguments: str, program: str = "fulcrum") -> Iterator[str]:
+    """Runs `fulcrum dev` with temporary data on free ports, and yields the address of its router."""
+    command = [program, "dev", "-o", "json", "--listen", "127.0.0.1:0", "--console-listen", "127.0.0.1:0", *arguments]
+    with (
+        tempfile.TemporaryDirectory(prefix="fulcrum-") as data,
+        subprocess.Popen([*command, "--data-dir", data], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process,
+    ):
+        try:
+            started = json.loads((process.stdout and process.stdout.readline()) or "{}")
+            if "router" not in started:
+                raise RuntimeError(f"`{program} dev` did not start; see its output {started or ''}")
+            yield started["router"]
+        finally:
+            # A graceful stop would take seconds, and the data is deleted anyway.
+            process.kill()
+
+
+@pytest.fixture(scope="session")
+def fulcrum_router() -> Iterator[str]:
+    """The address of a cluster that all tests share. It is also in `FULCRUM_ROUTER`, so `connect()` finds it."""
+    with dev_cluster() as router, pytest.MonkeyPatch.context() as environment:
+        environment.setenv("FULCRUM_ROUTER", router)
+        for name in ("FULCRUM_TOKEN", "FULCRUM_TLS_CA"):
+            environment.delenv(name, raising=False)
+        yield router
+
+
+@pytest.fixture(scope="session")
+def fulcrum_db(fulcrum_router: str) -> Iterator[fulcrum.Client]:
+    """A client of the shared cluster."""
+    with fulcrum.connect(fulcrum_router, timeout=30) as db:
+        yield db
+
+
+@pytest.fixture
+def fulcrum_keyspace(fulcrum_db: fulcrum.Client) -> Iterator[fulcrum.Keyspace]:
+    """An empty keyspace for one test."""
+    keyspace = fulcrum_db.create_keyspace(f"test-{uuid.uuid4().hex[:12]}", groups=2)
+    yield keyspace
+    fulcrum_db.drop_keyspace(keyspace.name)

@@ -1,0 +1,63 @@
+import asyncio
+import inspect
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from support import Proxy, done
+
+import fulcrum
+
+
+@pytest.fixture(scope="session")
+def runner() -> Iterator[asyncio.Runner]:
+    with asyncio.Runner() as runner:
+        yield runner
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: Any) -> bool | None:
+    """Runs `async` tests in the event loop of the session."""
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
+    pyfuncitem.funcargs["runner"].run(asyncio.wait_for(pyfuncitem.obj(**arguments), 120))
+    return True
+
+
+@pytest.fixture(params=["sync", "asyncio"])
+def flavour(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def connect(flavour: str, fulcrum_router: str, runner: asyncio.Runner) -> Iterator[Any]:
+    """Connects a client of each flavour, and closes it after the test."""
+    clients = []
+
+    async def connect(routers: str = fulcrum_router, **options: Any) -> Any:
+        module: Any = fulcrum if flavour == "sync" else fulcrum.aio
+        clients.append(await done(module.connect(routers, **{"timeout": 30, **options})))
+        return clients[-1]
+
+    yield connect
+    for client in clients:
+        runner.run(done(client.close()))
+
+
+@pytest.fixture
+def proxy(fulcrum_router: str) -> Iterator[Proxy]:
+    proxy = Proxy(fulcrum_router)
+    yield proxy
+    proxy.close()
+
+
+@pytest.fixture(scope="session")
+def shared(fulcrum_db: fulcrum.Client) -> fulcrum.Keyspace:
+    """A keyspace for all tests that need no empty one. Each test uses its own `prefix`."""
+    return fulcrum_db.create_keyspace("shared", groups=3)
+
+
+@pytest.fixture
+def prefix(request: pytest.FixtureRequest) -> str:
+    return f"{request.node.name}/"

@@ -1,0 +1,162 @@
+"""Both clients behind a network that loses responses, breaks connections and goes silent."""
+
+import asyncio
+import time
+from typing import Any
+
+import pytest
+from support import Proxy, done, transact
+
+import fulcrum
+from fulcrum import _http2, _state
+
+
+async def test_a_write_whose_response_is_lost_is_applied_once(
+    connect: Any, proxy: Proxy, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    db = await connect(proxy.address)
+    keyspace = db.keyspace(shared.name)
+
+    async def add(t: Any) -> None:
+        for number in range(6):
+            t.increment(keyspace, f"{prefix}txn/{number}")
+
+    proxy.lose_response_to = b"counter"
+    assert await done(keyspace.increment(prefix + "counter")) == 1
+    proxy.lose_response_to = b"absent"
+    await done(keyspace.put(prefix + "absent", "", if_absent=True))
+    proxy.lose_response_to = b"txn/0"
+    await transact(db, add)
+    with shared.watch(prefix + "batch") as watch:
+        proxy.lose_response_to = b"batch"
+        versions = await done(keyspace.put_many({prefix + "batch": "1"}))
+        assert next(watch).version == versions[0]
+    assert proxy.faults == 4
+    assert [row.value for row in shared.scan(prefix + "txn/")] == [b"1"] * 6
+
+
+async def test_an_unknown_outcome_is_reported_and_can_be_looked_up(
+    connect: Any, proxy: Proxy, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    db = await connect(proxy.address)
+    keyspace = db.keyspace(shared.name)
+
+    async def put(t: Any) -> None:
+        t.put(keyspace, prefix + "lost/2", "")
+
+    proxy.freezes_after_fault = True
+    for write in (lambda: done(keyspace.put(prefix + "lost/1", "", timeout=1)), lambda: transact(db, put, timeout=1)):
+        await done(keyspace.get(prefix))
+        proxy.lose_response_to = b"lost/"
+        with pytest.raises(fulcrum.UnknownOutcomeError) as raised:
+            await write()  # type: ignore[no-untyped-call]
+        assert not raised.value.nothing_applied
+        proxy.is_frozen = False
+        proxy.break_connections()
+        # Later writes must not move the low-water mark past the unknown one.
+        await done(keyspace.put_many({f"{prefix}{number}": "" for number in range(20)}))
+        assert await done(db.outcome(raised.value)) is True
+
+
+async def test_a_leaderless_increment_is_not_repeated(connect: Any, proxy: Proxy, prefix: str) -> None:
+    db = await connect(proxy.address)
+    options = {"mode": "leaderless", "conflicts": "counter", "groups": 1}
+    counters = await done(db.create_keyspace("counters", exist_ok=True, **options))
+    await done(counters.get(prefix))
+    proxy.lose_response_to = b"hits"
+    with pytest.raises(fulcrum.UnknownOutcomeError):
+        await done(counters.increment(prefix + "hits"))
+    assert proxy.requests.count(b"hits") == 1
+
+
+async def test_a_dead_or_silent_router_is_left(
+    connect: Any, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
+) -> None:
+    with pytest.raises(fulcrum.UnavailableError, match="fulcrum dev") as raised:
+        await connect("127.0.0.1:1", timeout=0.05)
+    assert raised.value.nothing_applied
+    monkeypatch.setattr(_http2, "PING_AFTER", 0.1)
+    keyspace = (await connect(f"127.0.0.1:1,{proxy.address},{fulcrum_router}")).keyspace(shared.name)
+    assert await done(keyspace.increment(prefix)) == 1
+    proxy.is_frozen = True
+    assert await done(keyspace.increment(prefix)) == 2
+
+
+async def test_scans_and_range_deletes_resume(
+    connect: Any, proxy: Proxy, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    db = await connect(proxy.address)
+    keyspace, keys = db.keyspace(shared.name), [f"{prefix}{number:04}".encode() for number in range(2500)]
+    for start in range(0, len(keys), 500):
+        shared.put_many(dict.fromkeys(keys[start : start + 500], "x" * 100))
+    first_page = next(shared.scan_pages(prefix))
+    assert 0 < len(first_page) < 2400 and first_page.receipts
+    proxy.break_after_bytes = sum(len(row.key) + 130 for row in first_page) + 2000
+    assert [row.key for row in await done(keyspace.scan(prefix, limit=2400))] == keys[:2400]
+    assert proxy.faults > 0
+    assert len(await done(keyspace.get_many(keys[:10]))) == 10 and all(shared.get_many(keys))
+    await done(keyspace.delete_range(prefix, on_progress=lambda _: proxy.break_connections()))
+    assert shared.count(prefix) == 0
+
+
+async def test_a_watch_resumes_without_a_gap_or_a_repeat(
+    connect: Any, proxy: Proxy, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    keyspace, keys = (await connect(proxy.address)).keyspace(shared.name), [f"{prefix}{{a}}/{n}" for n in range(6)]
+    watch = keyspace.watch(prefix, include_current=True)
+    assert (await done(watch.poll(30))).kind == "current_complete"
+    proxy.break_connections()
+    shared.put_many(dict.fromkeys(keys, ""))
+    seen = [await done(watch.poll(30)) for _ in range(2)]
+    # The token points into the middle of one log entry.
+    watch.close()
+    watch = keyspace.watch(prefix, resume_token=watch.resume_token)
+    for _ in range(4):
+        seen.append(await done(watch.poll(30)))
+        proxy.break_connections()
+    shared.delete(keys[0])
+    assert [change.key.decode() for change in seen] == keys
+    assert (await done(watch.poll(30))).kind == "deleted"
+    assert await done(watch.poll(0.05)) is None
+    watch.close()
+
+
+async def test_a_lock_lives_while_it_is_renewed_and_is_lost_before_it_expires(
+    runner: asyncio.Runner, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    async with fulcrum.aio.connect(fulcrum_router) as db, fulcrum.aio.connect(proxy.address) as isolated:
+        kept = shared.lock(prefix + "sync", ttl=5)
+        replaced = await db.keyspace(shared.name).lock(prefix + "replaced", ttl=5)
+        shared.delete(replaced.key)
+        async with db.keyspace(shared.name).lock(prefix + "asyncio", ttl=5) as renewed:
+            cut_off = await isolated.keyspace(shared.name).lock(prefix + "cut off", ttl=5)
+            proxy.is_frozen = True
+            assert await replaced.wait_lost(30) and not cut_off.lost
+            async with db.keyspace(shared.name).lock(cut_off.key, timeout=30) as successor:
+                assert cut_off.lost and successor.token > cut_off.token
+            assert [row and row.version for row in shared.get_many([kept.key, renewed.key])] == [
+                kept.token,
+                renewed.token,
+            ]
+        with pytest.raises(fulcrum.LockTimeoutError):
+            shared.lock(kept.key, timeout=0.05)
+        with pytest.raises(fulcrum.LeaseLostError), kept:
+            shared.delete(kept.key)
+
+
+async def test_the_client_id_is_renewed_and_an_expired_one_is_replaced(
+    connect: Any, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(_state, "RENEW_ID_AFTER", 0.0)
+    db = await connect()
+    keyspace, core, ids = db.keyspace(shared.name), getattr(db, "_inner", db)._core, set()
+    for count in (1, 2, 3):
+        assert await done(keyspace.increment(prefix)) == count
+        ids.add(core._client_id.client)
+    assert len(ids) == 3
+    for write in (lambda: keyspace.increment(prefix), lambda: keyspace.put_many({prefix + "batch": ""})):
+        expired = core._client_id
+        expired.renew_at, expired._issued_at_ms = float("inf"), int(time.time() - 86400) * 1000
+        await done(write())  # type: ignore[no-untyped-call]
+        assert core._client_id is not expired
+    assert await done(keyspace.increment(prefix)) == 5

@@ -1,0 +1,157 @@
+"""Runs the scenarios that all packages share. `clients/README.md` describes their format."""
+
+import asyncio
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support import done, transact
+
+import fulcrum
+
+FILE = json.loads((Path(__file__).parents[2] / "scenarios.json").read_text(encoding="utf-8"))
+Step = dict[str, Any]
+
+
+@pytest.fixture(scope="session")
+def keyspaces(fulcrum_db: fulcrum.Client) -> None:
+    for flavour in ("sync", "asyncio"):
+        for name, options in FILE["keyspaces"].items():
+            fulcrum_db.create_keyspace(f"{flavour}-{name}", **options)
+
+
+@pytest.mark.usefixtures("keyspaces")
+@pytest.mark.parametrize("name", FILE["scenarios"])
+async def test_scenario(name: str, flavour: str, connect: Any) -> None:
+    await Scenario(flavour, [await connect(), await connect()]).run(FILE["scenarios"][name])
+
+
+def text(row: fulcrum.Row | None) -> str | None:
+    return row.value.decode() if row else None
+
+
+def options_of(step: Step) -> dict[str, Any]:
+    names = ("prefix", "start", "end", "limit", "reverse", "keys_only", "blind", "at_least", "by")
+    options = {name: step[name] for name in names if name in step}
+    if "ttl_ms" in step:
+        options["ttl"] = step["ttl_ms"] / 1000
+    if must := step.get("if"):
+        options |= {f"if_{must}": True} if isinstance(must, str) else {"if_version": must}
+    if level := step.get("level"):
+        options |= {"level": level} if isinstance(level, str) else {"max_stale": level / 1000}
+    return options
+
+
+def matches(result: Step, expected: Step) -> bool:
+    def holds(actual: Any, wanted: Any) -> bool:
+        return bool(actual > wanted["above"] if isinstance(wanted, dict) else actual == wanted)
+
+    is_expected = "error" in expected or "error" not in result
+    return is_expected and all(name in result and holds(result[name], wanted) for name, wanted in expected.items())
+
+
+class Scenario:
+    def __init__(self, flavour: str, clients: list[Any]) -> None:
+        self.flavour, self.clients = flavour, clients
+        self.saved: dict[str, Step] = {}
+        self.named: dict[str, Any] = {}
+
+    async def run(self, steps: list[Step], t: Any = None) -> None:
+        for written in steps:
+            step, deadline = self.resolve(written), time.monotonic() + 30
+            while not matches(result := await self.result(step, t), step.get("expect", {})):
+                assert step.get("eventually") and time.monotonic() < deadline, f"{step} returned {result}"
+                await asyncio.sleep(0.02)
+            self.saved[step.get("save", "")] = result
+
+    def resolve(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: self.resolve(field) for name, field in value.items()}
+        if isinstance(value, str) and value.startswith("$"):
+            name, field = value[1:].split(".")
+            return self.saved[name][field]
+        return value
+
+    async def result(self, step: Step, t: Any) -> Step:
+        db = self.clients[step.get("client", 1) - 1]
+        keyspace = db.keyspace(f"{self.flavour}-{step.get('in', 'main')}")
+        if t:
+            return await self.call_in_transaction(step, t, keyspace)
+        try:
+            return await self.call(step, db, keyspace)
+        except fulcrum.ConditionFailedError as error:
+            return {"applied": False, "version": error.current_version}
+        except fulcrum.LeaseLostError:
+            return {"applied": False}
+        except fulcrum.FulcrumError as error:
+            return {"error": error.code, "nothing_applied": error.nothing_applied, "message": str(error)}
+
+    async def call_in_transaction(self, step: Step, t: Any, keyspace: Any) -> Step:
+        if step["do"] == "fence":
+            t.fence(self.named[step["name"]])
+            return {}
+        arguments = [step[name] for name in ("key", "value") if name in step]
+        result = await done(getattr(t, step["do"])(keyspace, *arguments, **options_of(step)))
+        if step["do"] == "scan":
+            return {"keys": [row.key.decode() for row in result], "values": [text(row) for row in result]}
+        return {"value": text(result)}
+
+    async def call(self, step: Step, db: Any, keyspace: Any) -> Step:
+        match step["do"]:
+            case "transaction":
+                return await self.transaction(step, db)
+            case "update":
+                add = step["add"].encode()
+                await done(keyspace.update(step["key"], lambda values: b"+".join(sorted([*values, add]))))
+                return {}
+            case "unlock":
+                await done(self.named[step["name"]].release())
+                return {}
+            case "watch":
+                watch = keyspace.watch(step["prefix"], include_current=True)
+                self.named[step["name"]] = watch if self.flavour == "sync" else await watch.__aenter__()
+                return {}
+            case "events":
+                changes = [await done(self.named[step["name"]].poll(30)) for _ in range(step["count"])]
+                return {"events": [f"{c.kind} {c.key.decode()} {c.value.decode()}".strip() for c in changes]}
+        arguments = [step[name] for name in ("key", "value", "keys", "values") if name in step]
+        return self.describe(step, await done(getattr(keyspace, step["do"])(*arguments, **options_of(step))))
+
+    def describe(self, step: Step, result: Any) -> Step:
+        match step["do"]:
+            case "get" if result:
+                asked = result.receipt.message.asked.bounded_ms or result.receipt.asked
+                found = {"value": text(result), "version": result.version, "expires": bool(result.expires_at_ms)}
+                return {**found, "mode": result.receipt.mode, "asked": asked}
+            case "get":
+                return {"value": None}
+            case "put" | "delete":
+                copies = len(result.receipt.acknowledged_by)
+                return {"applied": True, "version": result.version, "mode": result.receipt.mode, "copies": copies}
+            case "increment":
+                return {"applied": True, "counter": result}
+            case "get_many":
+                return {"values": [text(row) for row in result]}
+            case "scan":
+                return {"keys": [row.key.decode() for row in result], "values": [text(row) for row in result]}
+            case "count":
+                return {"count": result}
+            case "delete_range":
+                return {"deleted": result.deleted}
+            case "siblings":
+                return {"values": sorted(value.decode() for value in result.values)}
+            case "lock" | "try_lock":
+                self.named[step["name"]] = result
+                return {"acquired": result is not None, "token": result and result.token}
+        return {}
+
+    async def transaction(self, step: Step, db: Any) -> Step:
+        async def attempt(t: Any) -> Step:
+            await self.run(step["steps"], t)
+            if t.attempt == 1:
+                await self.run(step.get("meanwhile", []))
+            return {"applied": True, "attempts": t.attempt}
+
+        return dict(await transact(db, attempt))
