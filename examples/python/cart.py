@@ -1,0 +1,37 @@
+"""A shopping cart in a `leaderless` keyspace. Concurrent changes from several devices are merged, and none is lost."""
+
+import json
+
+import fulcrum
+
+carts = fulcrum.connect().create_keyspace("carts", exist_ok=True, mode="leaderless")
+
+
+def merge(siblings: list[bytes]) -> dict[str, int]:
+    """A cart counts how often each item was added or removed. An odd count means that the item is in the cart."""
+    cart: dict[str, int] = {}
+    for sibling in siblings:
+        for item, count in json.loads(sibling).items():
+            cart[item] = max(count, cart.get(item, 0))
+    return cart
+
+
+def set_item(user: str, item: str, wanted: bool) -> None:
+    def change(siblings: list[bytes]) -> str:
+        cart = merge(siblings)
+        if cart.setdefault(item, 0) % 2 != wanted:
+            cart[item] += 1
+        return json.dumps(cart)
+
+    carts.update(user, change)
+
+
+def items(user: str) -> set[str]:
+    return {item for item, count in merge(carts.siblings(user).values).items() if count % 2}
+
+
+if __name__ == "__main__":
+    set_item("alice", "tea", True)
+    set_item("alice", "milk", True)
+    set_item("alice", "milk", False)
+    print(items("alice"))
