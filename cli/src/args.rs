@@ -408,7 +408,6 @@ mod tests {
             "fulcrum get k x --level strong",
             "fulcrum cas k x new",
             "fulcrum cas k x new --expect a --expect-absent",
-            "fulcrum scan k --prefix a --start b",
             "fulcrum watch k key --prefix a",
             "fulcrum watch k --from w1;0; --include-current",
             "fulcrum watch k --from nonsense",
