@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from fulcrum._runtime import run
+import fulcrum
 
 T = TypeVar("T")
 
@@ -28,9 +28,9 @@ def concurrently(function: Callable[[int], T], numbers: Iterable[int], threads: 
 
 async def done(result: Any) -> Any:
     """The result of a call of either client. A scan becomes a list."""
-    if inspect.isasyncgen(result):
+    if isinstance(result, fulcrum.aio.Scan):
         return [item async for item in result]
-    if inspect.isgenerator(result):
+    if isinstance(result, fulcrum.Scan):
         return list(result)
     return await result if inspect.isawaitable(result) else result
 
@@ -38,7 +38,16 @@ async def done(result: Any) -> Any:
 async def transact(db: Any, function: Any, **options: Any) -> Any:
     """Runs an `async` function in a transaction of either client."""
     is_asyncio = inspect.iscoroutinefunction(db.transact)
-    return await done(db.transact(function if is_asyncio else lambda t: run(function(t)), **options))
+    return await done(db.transact(function if is_asyncio else lambda t: _complete(function(t)), **options))
+
+
+def _complete(work: Any) -> Any:
+    """Runs a coroutine that calls only the synchronous client, and therefore never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return end.value
+    raise AssertionError("the coroutine was suspended")
 
 
 class Proxy:
@@ -56,7 +65,7 @@ class Proxy:
         self.lose_response_to: bytes | None = None
         """Breaks the connection instead of responding to the next request that contains these bytes."""
         self.break_after_bytes = 1 << 60
-        """Breaks each connection after this many bytes of responses."""
+        """Breaks a connection after this many bytes of responses, and then doubles."""
         self.freezes_after_fault = False
         self.faults = 0
         threading.Thread(target=self._accept, daemon=True).start()
@@ -85,9 +94,15 @@ class Proxy:
                         self.lose_response_to = None
                         doomed.set()
                 # Frames that control the connection have at most 17 bytes each. A response with a receipt is longer.
-                elif (doomed.is_set() and len(data) > 40) or total > self.break_after_bytes:
+                elif doomed.is_set() and len(data) > 40:
                     self.faults += 1
                     self.is_frozen = self.freezes_after_fault
+                    break
+                elif total > self.break_after_bytes:
+                    self.faults += 1
+                    target.sendall(data[: self.break_after_bytes - total])
+                    self.break_after_bytes *= 2
+                    time.sleep(0.1)
                     break
                 target.sendall(data)
         _shut_down([source, target])

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import Proxy, concurrently, done, transact
+from grpclib.client import Channel
+from support import concurrently, done, transact
 
 import fulcrum
 from fulcrum._state import ClientId
@@ -25,7 +26,7 @@ def test_the_code_of_the_readme_runs(fulcrum_keyspace: fulcrum.Keyspace) -> None
     names["db"].close()
 
 
-@pytest.mark.parametrize("name", ["Client", "Keyspace", "Transaction", "Lease", "Watch"])
+@pytest.mark.parametrize("name", ["Client", "Keyspace", "Transaction", "Lease", "Scan", "Watch"])
 def test_both_clients_have_the_same_calls(name: str) -> None:
     def public(module: object) -> set[str]:
         return {attribute for attribute in dir(getattr(module, name)) if not attribute.startswith("_")}
@@ -171,13 +172,20 @@ def test_errors_can_be_pickled(shared: fulcrum.Keyspace, prefix: str) -> None:
     assert (error.code, error.key, error.nothing_applied) == ("CONDITION_FAILED", prefix.encode(), True)
 
 
-async def test_each_call_carries_the_current_token(connect: Any, proxy: Proxy, shared: fulcrum.Keyspace) -> None:
-    tokens = ["first"]
-    keyspace = (await connect(proxy.address, token=lambda: tokens[-1])).keyspace(shared.name)
-    for token in ("second", "x" * 300):
+async def test_each_call_carries_the_current_token(connect: Any, shared: fulcrum.Keyspace, monkeypatch: Any) -> None:
+    tokens, request = ["first"], Channel.request
+    sent: list[dict[str, str]] = []
+
+    def record(*arguments: Any, **options: Any) -> Any:
+        sent.extend(filter(None, [options["metadata"]]))
+        return request(*arguments, **options)
+
+    monkeypatch.setattr(Channel, "request", record)
+    keyspace = (await connect(token=lambda: tokens[-1])).keyspace(shared.name)
+    for token in ("second", "third"):
         tokens.append(token)
         await done(keyspace.get("key"))
-        assert f"Bearer {token}".encode() in proxy.requests
+        assert sent[-1] == {"authorization": f"Bearer {token}"}
     with pytest.raises(fulcrum.InvalidError, match="without encryption"):
         await connect("192.0.2.1:7400", token="secret")
 

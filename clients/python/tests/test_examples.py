@@ -15,8 +15,7 @@ from support import concurrently, until
 import fulcrum
 from fulcrum import _lease
 
-# The examples keep their clients until the process ends.
-pytestmark = [pytest.mark.usefixtures("fulcrum_router"), pytest.mark.filterwarnings("ignore::ResourceWarning")]
+pytestmark = pytest.mark.usefixtures("fulcrum_router")
 
 
 def load(name: str, output: str, capsys: pytest.CaptureFixture[str]) -> Any:

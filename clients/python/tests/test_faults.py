@@ -8,7 +8,7 @@ import pytest
 from support import Proxy, done, transact
 
 import fulcrum
-from fulcrum import _http2, _state
+from fulcrum import _router, _state
 
 
 async def test_a_write_whose_response_is_lost_is_applied_once(
@@ -75,7 +75,7 @@ async def test_a_dead_or_silent_router_is_left(
     with pytest.raises(fulcrum.UnavailableError, match="fulcrum dev") as raised:
         await connect("127.0.0.1:1", timeout=0.05)
     assert raised.value.nothing_applied
-    monkeypatch.setattr(_http2, "PING_AFTER", 0.1)
+    monkeypatch.setattr(_router, "PING_EVERY", 0.1)
     keyspace = (await connect(f"127.0.0.1:1,{proxy.address},{fulcrum_router}")).keyspace(shared.name)
     assert await done(keyspace.increment(prefix)) == 1
     proxy.is_frozen = True
@@ -89,14 +89,15 @@ async def test_scans_and_range_deletes_resume(
     keyspace, keys = db.keyspace(shared.name), [f"{prefix}{number:04}".encode() for number in range(2500)]
     for start in range(0, len(keys), 500):
         shared.put_many(dict.fromkeys(keys[start : start + 500], "x" * 100))
-    first_page = next(shared.scan_pages(prefix))
+    first_page = next(shared.scan(prefix).pages())
     assert 0 < len(first_page) < 2400 and first_page.receipts
     proxy.break_after_bytes = sum(len(row.key) + 130 for row in first_page) + 2000
     assert [row.key for row in await done(keyspace.scan(prefix, limit=2400))] == keys[:2400]
     assert proxy.faults > 0
     assert len(await done(keyspace.get_many(keys[:10]))) == 10 and all(shared.get_many(keys))
-    await done(keyspace.delete_range(prefix, on_progress=lambda _: proxy.break_connections()))
-    assert shared.count(prefix) == 0
+    proxy.break_after_bytes, proxy.faults, proxy.lose_response_to = 1 << 60, 0, prefix.encode()
+    await done(keyspace.delete_range(prefix))
+    assert proxy.faults == 1 and shared.count(prefix) == 0
 
 
 async def test_a_watch_resumes_without_a_gap_or_a_repeat(
@@ -119,6 +120,7 @@ async def test_a_watch_resumes_without_a_gap_or_a_repeat(
     assert (await done(watch.poll(30))).kind == "deleted"
     assert await done(watch.poll(0.05)) is None
     watch.close()
+    assert await done(watch.poll(30)) is None
 
 
 async def test_a_lock_lives_while_it_is_renewed_and_is_lost_before_it_expires(

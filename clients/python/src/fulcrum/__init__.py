@@ -3,7 +3,7 @@
 from fulcrum import aio
 from fulcrum._config import Tls
 from fulcrum._results import Batch, Change, Counter, Deleted, Entry, Receipt, Row, Written
-from fulcrum._sync import Client, Keyspace, Lease, Lock, Transaction, Watch, connect
+from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Transaction, Watch, connect
 from fulcrum.errors import (
     AuthError,
     BatchError,
@@ -42,6 +42,7 @@ __all__ = [
     "LockTimeoutError",
     "Receipt",
     "Row",
+    "Scan",
     "Tls",
     "Transaction",
     "TransactionAbortedError",

@@ -1,5 +1,6 @@
 """The client. `_sync` derives the synchronous client from it."""
 
+import asyncio
 import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Sequence
@@ -9,7 +10,7 @@ from fulcrum._config import Config, ConnectOptions
 from fulcrum._core import Core, Retries
 from fulcrum._keyspace import Keyspace
 from fulcrum._router import CREATE_KEYSPACE, DROP_KEYSPACE, TRANSACTION_OUTCOME, WRITE_OUTCOME
-from fulcrum._runtime import Pending, Runtime
+from fulcrum._runtime import Pending
 from fulcrum._transaction import Outcome, Transaction, transact
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
@@ -94,7 +95,7 @@ class Client:
     async def close(self) -> None:
         """Closes the connections. Leases and locks that were not released expire."""
         self._core.close()
-        await self._core.runtime.sleep(0)
+        await asyncio.sleep(0.001)
 
     async def __aenter__(self) -> Self:
         return self
@@ -103,8 +104,8 @@ class Client:
         await self.close()
 
 
-async def connect(routers: str | Sequence[str] | None, options: ConnectOptions, runtime: Runtime) -> Client:
-    core = Core(Config(routers, options), runtime)
+async def connect(routers: str | Sequence[str] | None, options: ConnectOptions) -> Client:
+    core = Core(Config(routers, options))
     with contextlib.ExitStack() as on_failure:
         on_failure.callback(core.close)
         await core.client_id(core.deadline(None))

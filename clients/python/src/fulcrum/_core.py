@@ -1,19 +1,17 @@
 """Retries, the choice of a router, and client ids. Every request goes through this module."""
 
 import asyncio
+import contextlib
 import os
 import random
-import threading
-import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import TypeVar
 
 from google.protobuf.message import Message
 
 from fulcrum._config import Config
-from fulcrum._pipeline import PipelinedRouter
-from fulcrum._router import GET_KEYSPACE, OPEN_SESSION, Method, R, Router
-from fulcrum._runtime import Asyncio, Runtime, now
+from fulcrum._router import GET_KEYSPACE, OPEN_SESSION, Method, R, Router, Stream
+from fulcrum._runtime import now
 from fulcrum._state import ClientId, KeyspaceState
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
@@ -27,6 +25,9 @@ FINAL_CODES = ("NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "NO_QUORUM", "UNFINISHED")
 # These errors state the outcome of all attempts, even if an earlier response was lost.
 OUTCOME_CODES = ("ABORTED", "NOT_INCREMENTED", "UNFINISHED")
 ROUTER_FAILURE_CODES = ("UNKNOWN", "UNREACHABLE", "STOPPED")
+
+# The connections of the parent process. Closing them in a child would unregister the parent's sockets.
+_inherited: list[Router] = []
 
 
 def backoff(failures: int) -> float:
@@ -68,7 +69,7 @@ class Retries:
         is_transient = (is_lost or isinstance(error, UnavailableError)) and error.code not in FINAL_CODES
         if not is_transient or now() + pause >= self.deadline:
             return False
-        await self._core.runtime.sleep(pause)
+        await asyncio.sleep(pause)
         if (is_lost or is_partly_applied) and self._may_repeat and not await self._may_repeat():
             return False
         return now() < self.deadline
@@ -83,29 +84,29 @@ class Retries:
 
 
 class Core:
-    def __init__(self, config: Config, runtime: Runtime) -> None:
-        self.config, self.runtime = config, runtime
+    def __init__(self, config: Config) -> None:
+        self.config = config
         self.is_closed = False
-        self._is_asyncio = isinstance(runtime, Asyncio)
+        self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._client_id: ClientId | None = None
         self._keyspaces: dict[str, KeyspaceState] = {}
-        self._routers = self._new_routers()
+        self._routers: list[Router] = []
         self._current = 0
-        _cores.add(self)
-
-    def _new_routers(self) -> list[Router]:
-        kind = PipelinedRouter if self._is_asyncio else Router
-        return [kind(host, port, self.config, self.runtime) for host, port in self.config.routers]
 
     def router(self) -> Router:
         """The router in use. The client keeps it until it fails."""
         if self.is_closed:
             raise InvalidError("the client is closed; the request was not sent; connect again")
-        if self._is_asyncio and self._loop is not asyncio.get_running_loop():
-            self._close_routers()
-            self._loop, self._routers = asyncio.get_running_loop(), self._new_routers()
+        self._follow_loop()
         return self._routers[self._current]
+
+    def _follow_loop(self) -> None:
+        """Connections belong to one event loop. A forked child has another loop, and also needs its own client id."""
+        if self._loop is not asyncio.get_running_loop():
+            self._close_routers()
+            self._loop, self._pid, self._client_id = asyncio.get_running_loop(), os.getpid(), None
+            self._routers = [Router(host, port, self.config) for host, port in self.config.routers]
 
     def observe_error(self, error: FulcrumError, router: Router | None) -> None:
         if error.code in ROUTER_FAILURE_CODES and router in self._routers[self._current : self._current + 1]:
@@ -150,9 +151,11 @@ class Core:
             router = self.router()
             try:
                 # A range delete has no deadline as a whole. The router limits each of its pages.
-                with await router.open(method, request, None if is_write else retries.deadline) as stream:
+                stream = Stream(router, method, request, None if is_write else retries.deadline)
+                with contextlib.closing(stream):
                     while True:
-                        page = await stream.read(retries.deadline)
+                        if (page := await stream.poll(retries.deadline)) is None:
+                            raise router.lost("timed out")
                         yield page
                         if not page.resume_token:
                             return
@@ -167,6 +170,7 @@ class Core:
         return found
 
     async def client_id(self, deadline: float) -> ClientId:
+        self._follow_loop()
         current = self._client_id
         if current is not None:
             if now() < current.renew_at:
@@ -181,26 +185,12 @@ class Core:
         self._close_routers()
 
     def _close_routers(self) -> None:
-        for router in self._routers:
-            router.close()
+        if self._pid != os.getpid():
+            _inherited.extend(self._routers)
+        elif self._loop and not self._loop.is_closed():
+            for router in self._routers:
+                self._loop.call_soon_threadsafe(router.close)
+        self._routers = []
 
-    def after_fork(self) -> None:
-        """A child needs its own connections and locks. With the parent's id, its writes would count as retries."""
-        _inherited.append(self._routers)
-        self._routers, self._client_id = self._new_routers(), None
-        for state in self._keyspaces.values():
-            state.lock = threading.Lock()
-
-
-_cores: weakref.WeakSet[Core] = weakref.WeakSet()
-# The connections of the parent process. Their destructors must not run in a child.
-_inherited: list[list[Router]] = []
-
-
-def _after_fork() -> None:
-    for core in _cores:
-        core.after_fork()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+    def __del__(self) -> None:
+        self._close_routers()

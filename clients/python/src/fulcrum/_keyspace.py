@@ -1,6 +1,8 @@
 """The calls on one keyspace. `_sync` derives the synchronous calls from these."""
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+import asyncio
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from typing import Unpack
 
@@ -80,7 +82,7 @@ class Keyspace:
     async def update(
         self,
         key: Data,
-        merge: Callable[[list[bytes]], Data | None],
+        merge: Callable[[list[bytes]], Data | Awaitable[Data | None] | None],
         *,
         ttl: float | None = None,
         timeout: float | None = None,
@@ -93,7 +95,8 @@ class Keyspace:
         deadline, failures = self._core.deadline(timeout), 0
         while True:
             entry = await self.siblings(key, timeout=deadline - now())
-            value = merge(entry.values)
+            merged = merge(entry.values)
+            value = await merged if inspect.isawaitable(merged) else merged
             options: WriteOptions = {"timeout": deadline - now()}
             if entry.receipt.message.mode == pb.MODE_LEADERLESS:
                 options["context"] = entry.context
@@ -112,7 +115,7 @@ class Keyspace:
                 raise TransactionAbortedError(
                     f"{key!r} changed during each of {failures} attempts; nothing was applied; retry later"
                 )
-            await self._core.runtime.sleep(pause)
+            await asyncio.sleep(pause)
 
     async def get_many(self, keys: Iterable[Data], **options: Unpack[ReadOptions]) -> Batch[Row | None]:
         """Reads keys in batches, and returns a row or `None` for each. The rows are not from one moment."""
@@ -143,7 +146,7 @@ class Keyspace:
         request = kv.BatchWriteRequest(keyspace=self.name, writes=[pb.Write(key=key, delete={}) for key in asked])
         return Batch(*await self._access.write_many(request, asked, self._core.deadline(timeout)))
 
-    async def scan_pages(
+    def scan(
         self,
         prefix: Data = b"",
         *,
@@ -153,61 +156,22 @@ class Keyspace:
         limit: int | None = None,
         keys_only: bool = False,
         **options: Unpack[ReadOptions],
-    ) -> AsyncGenerator[Batch[Row], None]:
-        """Like `scan`, but yields lists of rows with their receipts. A page can be empty."""
-        if limit == 0:
-            return
-        request = await self._scan_request(prefix, start, end, options)
-        request.reverse, request.limit, request.keys_only = reverse, limit or 0, keys_only
-        async with aclosing(self._core.pages(SCAN, request, options.get("timeout"))) as pages:
-            async for page in pages:
-                self._access.observe(page.receipts)
-                self._access.forget_contexts(row.key for row in page.rows)
-                yield Batch(map(_scan_row, page.rows), page.receipts)
-                if limit:
-                    # A resumed scan asks only for the remaining rows.
-                    request.limit -= len(page.rows)
-                    if not request.limit:
-                        return
-
-    async def scan(
-        self,
-        prefix: Data = b"",
-        *,
-        start: Data = b"",
-        end: Data = b"",
-        reverse: bool = False,
-        limit: int | None = None,
-        keys_only: bool = False,
-        **options: Unpack[ReadOptions],
-    ) -> AsyncGenerator[Row, None]:
+    ) -> "Scan":
         """Yields the keys with a prefix, from `start` up to but excluding `end`. A scan is not a snapshot.
 
         A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
         """
-        pages = self.scan_pages(
-            prefix, start=start, end=end, reverse=reverse, limit=limit, keys_only=keys_only, **options
-        )
-        async with aclosing(pages):
-            async for page in pages:
-                for row in page:
-                    yield row
+        prefix, start, end = map(to_bytes, (prefix, start, end))
+        request = kv.ScanRequest(prefix=prefix, start=start, end=end, reverse=reverse, keys_only=keys_only)
+        return Scan(self._access, request, limit, options)
 
     async def count(
         self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", **options: Unpack[ReadOptions]
     ) -> int:
         """Counts the keys that `scan` would yield."""
-        request = await self._scan_request(prefix, start, end, options)
-        request.count_only, total = True, 0
-        async for page in self._core.pages(SCAN, request, options.get("timeout")):
-            self._access.observe(page.receipts)
-            total += page.count
-        return total
-
-    async def _scan_request(self, prefix: Data, start: Data, end: Data, options: ReadOptions) -> kv.ScanRequest:
-        message = await self._access.read_options(options, self._core.deadline(options.get("timeout")))
-        prefix, start, end = map(to_bytes, (prefix, start, end))
-        return kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, options=message)
+        scan = self.scan(prefix, start=start, end=end, **options)
+        scan._request.count_only = True
+        return sum([page.count async for page in scan._responses()])
 
     async def delete_prefix(self, prefix: Data) -> Deleted:
         """Deletes all keys with a prefix, which must not be empty. See `delete_range`."""
@@ -220,7 +184,6 @@ class Keyspace:
         start: Data = b"",
         end: Data = b"",
         all: bool = False,
-        on_progress: Callable[[Deleted], object] | None = None,
         timeout: float | None = None,
     ) -> Deleted:
         """Deletes each key of a range that existed at the start of the call and was not written since.
@@ -238,8 +201,6 @@ class Keyspace:
                     self._access.observe(page.receipts)
                     receipts = [Receipt(receipt) for receipt in page.receipts]
                     total = Deleted(total.deleted + page.deleted, total.skipped + page.skipped, receipts)
-                    if on_progress:
-                        on_progress(total)
         except FulcrumError as error:
             if total.deleted and error.nothing_applied:
                 error.nothing_applied = False
@@ -287,5 +248,37 @@ class Keyspace:
         return await try_acquire(self._access, to_bytes(key), to_bytes(value), ttl)
 
 
-def _scan_row(row: kv.ScanPage.Row) -> Row:
-    return Row(row.key, (row.value,) if row.HasField("value") else row.siblings, row.context)
+class Scan:
+    """The rows of a range. Each iteration reads them again, and resumes after failures."""
+
+    def __init__(self, access: Access, request: kv.ScanRequest, limit: int | None, options: ReadOptions) -> None:
+        self._access, self._request, self._limit, self._options = access, request, limit, options
+
+    async def __aiter__(self) -> AsyncGenerator[Row, None]:
+        async for page in self.pages():
+            for row in page:
+                yield row
+
+    async def pages(self) -> AsyncGenerator[Batch[Row], None]:
+        """Yields lists of rows with their receipts. A page can be empty."""
+        async for page in self._responses():
+            self._access.forget_contexts(row.key for row in page.rows)
+            rows = (Row(r.key, (r.value,) if r.HasField("value") else r.siblings, r.context) for r in page.rows)
+            yield Batch(rows, page.receipts)
+
+    async def _responses(self) -> AsyncGenerator[kv.ScanPage, None]:
+        if self._limit == 0:
+            return
+        core, timeout = self._access.core, self._options.get("timeout")
+        options = await self._access.read_options(self._options, core.deadline(timeout))
+        request = kv.ScanRequest(keyspace=self._access.name, limit=self._limit, options=options)
+        request.MergeFrom(self._request)
+        async with aclosing(core.pages(SCAN, request, timeout)) as pages:
+            async for page in pages:
+                self._access.observe(page.receipts)
+                yield page
+                if self._limit:
+                    # A resumed scan asks only for the remaining rows.
+                    request.limit -= len(page.rows)
+                    if not request.limit:
+                        return

@@ -1,5 +1,7 @@
 """Leases and locks. The rules are in the section on locks of the API reference."""
 
+import asyncio
+import contextlib
 import logging
 import math
 import os
@@ -10,8 +12,8 @@ from fulcrum._access import BATCH_MAX, Access
 from fulcrum._core import LONGEST_PAUSE, backoff
 from fulcrum._requests import Condition, Data, WriteOptions, to_bytes, ttl_ms
 from fulcrum._results import Written
-from fulcrum._router import AWAIT_LOCK, BATCH_WRITE, DELETE, PUT
-from fulcrum._runtime import now
+from fulcrum._router import AWAIT_LOCK, BATCH_WRITE, DELETE, PUT, Stream
+from fulcrum._runtime import now, spawn
 from fulcrum.errors import (
     ConditionFailedError,
     FulcrumError,
@@ -52,7 +54,7 @@ class Lease:
         self._access, self._core, self._ttl = access, access.core, ttl
         self._keys: dict[bytes, _LeasedKey] = {}
         self._pid = os.getpid()
-        self._ended = self._core.runtime.flag()
+        self._ended = asyncio.Event()
         self._is_lost = self._is_released = self._is_renewing = False
 
     @property
@@ -65,7 +67,7 @@ class Lease:
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits for the loss, the release or the timeout, and returns `lost`."""
         if not self.lost:
-            await self._ended.wait_for(timeout)
+            await self._has_ended_within(timeout)
         return self.lost
 
     async def put(self, key: Data, value: Data, **condition: Unpack[Condition]) -> Written:
@@ -97,8 +99,13 @@ class Lease:
         self._keys[key] = leased
         if not self._is_renewing:
             self._is_renewing = True
-            self._core.runtime.spawn(self._keep_alive())
+            spawn(self._keep_alive())
         return written
+
+    async def _has_ended_within(self, timeout: float | None) -> bool:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._ended.wait(), timeout)
+        return self._ended.is_set()
 
     def _due(self, share: float) -> float:
         return min((leased.sent for leased in self._keys.copy().values()), default=now()) + self._ttl * share
@@ -106,7 +113,7 @@ class Lease:
     async def _keep_alive(self) -> None:
         try:
             # The shortest pause applies after a renewal has failed.
-            while not await self._ended.wait_for(max(self._due(RENEW_AFTER) - now(), LONGEST_PAUSE / 2)):
+            while not await self._has_ended_within(max(self._due(RENEW_AFTER) - now(), LONGEST_PAUSE / 2)):
                 if self.lost:
                     return
                 keys = self._keys.copy()
@@ -175,8 +182,13 @@ class Lock(Lease):
 
 async def try_acquire(access: Access, key: bytes, value: bytes, ttl: float) -> Lock | None:
     lock = Lock(access, ttl)
+    put = spawn(lock.put(key, value, if_absent=True))
     try:
-        written = await access.core.runtime.shield(lock.put(key, value, if_absent=True), undo=lock.release)
+        written = await asyncio.shield(put)
+    except asyncio.CancelledError:
+        # The put may still take the lock, which would then stay taken.
+        put.add_done_callback(lambda _: put.cancelled() or put.exception() or spawn(lock.release()))
+        raise
     except (ConditionFailedError, LeaseLostError):
         return None
     lock.key, lock.token = key, written.version
@@ -193,7 +205,7 @@ async def acquire(access: Access, key: bytes, value: bytes, ttl: float, timeout:
         router = core.router()
         try:
             # The stream stays open during the put. Closing it gives the turn to the next client.
-            with await router.open(AWAIT_LOCK, request, None) as turn:
+            with contextlib.closing(Stream(router, AWAIT_LOCK, request)) as turn:
                 if await turn.poll(deadline) is None:
                     break
                 puts += 1
@@ -204,5 +216,5 @@ async def acquire(access: Access, key: bytes, value: bytes, ttl: float, timeout:
             core.observe_error(error, router)
             cause = error
         failures += 1
-        await core.runtime.sleep(backoff(failures))
+        await asyncio.sleep(backoff(failures))
     raise LockTimeoutError(f"the lock {key!r} was not acquired within {timeout:g} s; wait longer") from cause

@@ -166,7 +166,7 @@ class Batch(list[T]):
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """The progress of a range delete. After a router failure, the counts can lack the keys of some pages."""
+    """The result of a range delete. After a router failure, the counts can lack the keys of some pages."""
 
     deleted: int
     skipped: int

@@ -1,24 +1,30 @@
-"""gRPC calls to one router. Each call is one attempt, on a pooled connection.
+"""gRPC calls to one router. Each call is one attempt.
 
 An attempt fails with `UnavailableError` if it was certainly not sent, and with `UnknownOutcomeError` if its response
-is lost.
+is lost. Each call has its own task, because grpclib reports a failure by cancelling the task that waits for it.
 """
 
-import base64
+import asyncio
 import contextlib
 import math
-from collections import deque
+import os
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
-from urllib.parse import unquote
 
+import grpclib.client
 from google.protobuf import any_pb2, empty_pb2
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
+from grpclib.config import Configuration
+from grpclib.const import Cardinality, Status
+from grpclib.encoding.base import StatusDetailsCodecBase
+from grpclib.encoding.proto import ProtoCodec
+from grpclib.protocol import H2Protocol
 
 from fulcrum._config import Config
-from fulcrum._http2 import Connection, RefusedError
-from fulcrum._runtime import Runtime, now
+from fulcrum._pipeline import Pipeline
+from fulcrum._runtime import now, spawn
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError, from_wire
 from fulcrum.v1 import admin_pb2 as admin
 from fulcrum.v1 import kv_pb2 as kv
@@ -27,8 +33,10 @@ from fulcrum.v1 import types_pb2 as pb
 
 R = TypeVar("R", bound=Message)
 
-CONNECT_TIMEOUT = 2.0
-IDLE_CONNECTIONS_MAX = 64
+CONNECT_TIMEOUT, PING_EVERY, PING_TIMEOUT = 2.0, 1.0, 2.0
+# A larger request gets its own gRPC call, so that it does not delay others.
+PIPELINED_BYTES_MAX = 64 << 10
+NOT_APPLIED = (Status.INVALID_ARGUMENT, Status.UNIMPLEMENTED, Status.PERMISSION_DENIED, Status.UNAUTHENTICATED)
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,192 +69,160 @@ GET_KEYSPACE = Method("Admin/GetKeyspace", admin.Keyspace)
 DROP_KEYSPACE = Method("Admin/DropKeyspace", admin.DropKeyspaceResponse)
 
 
-def milliseconds_until(deadline: float) -> int:
-    """At least 1, because 0 selects the server's default. At most the 8 digits of `grpc-timeout`."""
-    return max(math.ceil(min((deadline - now()) * 1000, 99_999_999)), 1)
+class _ErrorDetails(StatusDetailsCodecBase):
+    def encode(self, status: Status, message: str | None, details: Any) -> bytes:
+        raise NotImplementedError
+
+    def decode(self, status: Status, message: str | None, data: bytes) -> pb.Error | None:
+        """Finds the `fulcrum.v1.Error` in field 3 of a `google.rpc.Status`."""
+        details = pb.Error()
+        fields: Any = UnknownFieldSet(empty_pb2.Empty.FromString(data))
+        for field in fields:
+            if field.field_number == 3 and any_pb2.Any.FromString(field.data).Unpack(details):
+                return details
+        return None
+
+
+class _Channel(grpclib.client.Channel):
+    def __del__(self) -> None:
+        """grpclib would log an error for each client that is open when the process ends. `Core` closes channels."""
 
 
 class Router:
-    def __init__(self, host: str, port: int, config: Config, runtime: Runtime) -> None:
-        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        self._host, self._port, self._config, self._runtime = host, port, config, runtime
-        self._idle: deque[Connection] = deque()
-        self._is_closed = False
+    def __init__(self, host: str, port: int, config: Config) -> None:
+        self.address = f"{host}:{port}"
+        self._config = config
+        self._pipelines: dict[Method[Any], Pipeline] = {}
+        self._connection: H2Protocol | None = None
+        settings = Configuration(
+            _keepalive_time=PING_EVERY,
+            _keepalive_timeout=PING_TIMEOUT,
+            _http2_max_pings_without_data=0,
+            _http2_min_sent_ping_interval_without_data=PING_EVERY / 2,
+            # A slow reader of one stream must not use up the window of the whole connection.
+            http2_connection_window_size=2**31 - 1,
+            ssl_target_name_override=config.server_name,
+        )
+        self._channel = _Channel(
+            host, port, ssl=config.tls, config=settings, codec=ProtoCodec(), status_details_codec=_ErrorDetails()
+        )
 
     async def call(self, method: Method[R], request: Message, deadline: float) -> R:
-        with await self.open(method, request, deadline) as stream:
-            response = await stream.read(deadline)
-            await stream.await_end(deadline)
-            return response
+        if not method.pipeline or (size := request.ByteSize()) > PIPELINED_BYTES_MAX:
+            return await asyncio.create_task(self._call_alone(method, request, deadline))
+        stream, request_field, response_field = method.pipeline
+        answer = await self._pipeline(stream).call(request_field, request, size, deadline)
+        if not answer.HasField(response_field):
+            raise from_wire(answer.error)
+        response: R = getattr(answer, response_field)
+        return response
 
-    async def open(self, method: Method[R], request: Message | None, deadline: float | None) -> "Stream[R]":
-        """Starts a call. Without `request`, the caller writes a stream of requests."""
-        headers = [
-            (":method", "POST"),
-            (":scheme", "https" if self._config.tls else "http"),
-            (":path", f"/fulcrum.v1.{method.name}"),
-            (":authority", self.address),
-            ("content-type", "application/grpc"),
-            ("te", "trailers"),
-        ]
-        if token := self._config.token().strip():
-            headers.append(("authorization", f"Bearer {token}"))
-        connection = await self._take_idle() or await self._connect(deadline or math.inf)
-        if deadline is not None:
-            headers.append(("grpc-timeout", f"{milliseconds_until(deadline)}m"))
-        connection.start(tuple(headers))
-        stream = Stream(self, connection, method.response)
-        if request is not None:
-            stream.write(request, last=True)
-        return stream
+    async def _call_alone(self, method: Method[R], request: Message, deadline: float) -> R:
+        async with self.open(method, deadline) as stream:
+            await stream.send_message(request, end=True)
+            response = await stream.recv_message()
+        if response is None:
+            raise self.lost("the response is empty")
+        return response
 
-    async def _take_idle(self) -> Connection | None:
-        while True:
-            try:
-                connection = self._idle.pop()
-            except IndexError:
-                return None
-            # Notice a closed connection now. After a write was sent on it, the outcome would be unknown.
-            with contextlib.suppress(OSError):
-                while await connection.receive(deadline=0):
-                    pass
-                if connection.is_reusable:
-                    return connection
-            connection.close()
+    def _pipeline(self, method: Method[Any]) -> Pipeline:
+        pipeline, token = self._pipelines.get(method), self._config.token()
+        # A stream keeps the rights of the token that opened it.
+        if pipeline is None or not pipeline.is_open or pipeline.token != token:
+            if pipeline:
+                pipeline.retire()
+            pipeline = self._pipelines[method] = Pipeline(self, method, token)
+        return pipeline
 
-    async def _connect(self, deadline: float) -> Connection:
-        name, deadline = self._config.server_name or self._host, min(deadline, now() + CONNECT_TIMEOUT)
-        timeout = milliseconds_until(deadline) / 1000
+    @contextlib.asynccontextmanager
+    async def open(self, method: Method[R], deadline: float | None) -> AsyncIterator[grpclib.client.Stream[Any, R]]:
+        """Starts a gRPC call, and converts its errors."""
+        await self._connect(deadline or math.inf)
+        token = self._config.token().strip()
+        call = self._channel.request(
+            f"/fulcrum.v1.{method.name}",
+            Cardinality.STREAM_STREAM,
+            Message,
+            method.response,
+            timeout=None if deadline is None else min(max(deadline - now(), 0.001), 86400),
+            metadata={"authorization": f"Bearer {token}"} if token else None,
+        )
         try:
-            with contextlib.ExitStack() as on_failure:
-                socket = await self._runtime.connect(self._host, self._port, self._config.tls, name, timeout)
-                connection = Connection(socket)
-                on_failure.callback(connection.close)
-                while not connection.has_settings:
-                    if not await connection.receive(deadline):
-                        raise TimeoutError
-                on_failure.pop_all()
-                return connection
-        except OSError as error:
-            raise self.not_sent(str(error) or "timed out") from error
+            async with call:
+                await call.send_request()
+                yield call
+        except grpclib.GRPCError as error:
+            if error.details:
+                raise from_wire(error.details) from None
+            reason = f"{error.status.name}: {error.message}"
+            raise (InvalidError(reason) if error.status in NOT_APPLIED else self.lost(reason)) from None
+        except FulcrumError:
+            raise
+        except Exception as error:
+            raise self.lost(str(error) or type(error).__name__) from error
 
-    def not_sent(self, reason: str) -> UnavailableError:
-        advice = "check the address and the TLS settings, or start a local cluster with `fulcrum dev`"
-        return UnavailableError(f"cannot reach the router {self.address} ({reason}); nothing was applied; {advice}")
+    async def _connect(self, deadline: float) -> None:
+        try:
+            async with asyncio.timeout(min(deadline - now(), CONNECT_TIMEOUT)):
+                connection = await self._channel.__connect__()
+        except OSError as error:
+            reason = f"cannot reach the router {self.address} ({str(error) or 'timed out'}); nothing was applied"
+            advice = "check the address and the TLS settings, or start a local cluster with `fulcrum dev`"
+            raise UnavailableError(f"{reason}; {advice}") from error
+        if connection is not self._connection:
+            self._connection = connection
+            _end_calls_when_closed(connection)
 
     def lost(self, reason: str) -> UnknownOutcomeError:
         return UnknownOutcomeError(f"no response from the router {self.address} ({reason})")
 
-    def give_back(self, connection: Connection) -> None:
-        if connection.is_reusable and not self._is_closed and len(self._idle) < IDLE_CONNECTIONS_MAX:
-            self._idle.append(connection)
-        else:
-            connection.close()
-
-    def close_idle(self) -> None:
-        with contextlib.suppress(IndexError):
-            while True:
-                self._idle.pop().close()
-
     def close(self) -> None:
-        self._is_closed = True
-        self.close_idle()
+        for pipeline in self._pipelines.values():
+            pipeline.retire()
+        self._channel.close()
+
+
+def _end_calls_when_closed(connection: H2Protocol) -> None:
+    """After an unanswered ping, grpclib waits for unsent bytes and the end of TLS before it ends the calls."""
+    if connection.connection.is_closing():
+        connection.processor.close("the connection was closed, or a ping was not answered")
+    else:
+        asyncio.get_running_loop().call_later(PING_EVERY / 2, _end_calls_when_closed, connection)
 
 
 class Stream(Generic[R]):
-    """One call. Closing it cancels the call if it has not ended."""
+    """A call with many responses. Closing it cancels the call."""
 
-    def __init__(self, router: Router, connection: Connection, response: type[R]) -> None:
+    def __init__(self, router: Router, method: Method[R], request: Message, deadline: float | None = None) -> None:
         self.router = router
-        self.connection = connection
-        self._response = response
-        self._is_open = True
+        self._pid = os.getpid()
+        self._responses: asyncio.Queue[R | FulcrumError] = asyncio.Queue(1)
+        self._task = spawn(self._receive(method, request, deadline))
 
-    def write(self, request: Message | None, *, last: bool = False) -> None:
+    async def _receive(self, method: Method[R], request: Message, deadline: float | None) -> None:
         try:
-            self.connection.write(None if request is None else request.SerializeToString(), last=last)
-        except BaseException as error:
-            raise self._break(error) from None
-
-    async def read(self, deadline: float) -> R:
-        response = await self.poll(deadline)
-        if response is None:
-            raise self.router.lost("timed out")
-        return response
+            async with self.router.open(method, deadline) as stream:
+                await stream.send_message(request, end=True)
+                async for response in stream:
+                    await self._responses.put(response)
+            raise self.router.lost("the stream has ended")
+        except FulcrumError as error:
+            await self._responses.put(error)
 
     async def poll(self, deadline: float) -> R | None:
         """Returns the next response, or `None` at the deadline. The end of the call is an error."""
-        if not self._is_open:
-            raise self.router.lost("the call was interrupted")
+        if self._pid != os.getpid() or (self._task.done() and self._responses.empty()):
+            raise self.router.lost("the stream was closed, or belongs to the parent process")
         try:
-            while (message := self.connection.take_message()) is None and not self.connection.has_ended:
-                if not await self.connection.receive(deadline):
-                    return None
-            if message is not None:
-                return self._response.FromString(message)
-        except BaseException as error:
-            raise self._break(error) from None
-        raise self._status()
-
-    async def await_accept(self, deadline: float) -> None:
-        """Waits until the router has accepted a stream of requests. Nothing may have been written yet."""
-        try:
-            while not self.connection.headers:
-                if not await self.connection.receive(deadline):
-                    raise TimeoutError("timed out")
-        except BaseException as error:
-            raise self._break(error) from None
-        if self.connection.has_ended:
-            raise self._status()
-
-    async def await_end(self, deadline: float) -> None:
-        """Waits for the trailers after the only response, so that the router does not see a cancelled call."""
-        try:
-            while not self.connection.has_ended and await self.connection.receive(deadline):
-                pass
-        except OSError as error:
-            self._break(error)
-
-    def _break(self, error: BaseException) -> BaseException:
-        """Closes the connection, because an error or an interrupt may have left half a frame."""
-        self._is_open = False
-        self.connection.close()
-        if not isinstance(error, OSError | DecodeError):
-            return error
-        self.router.close_idle()
-        return self.router.not_sent(str(error)) if isinstance(error, RefusedError) else self.router.lost(str(error))
-
-    def _status(self) -> FulcrumError:
-        headers = self.connection.headers
-        if details := _error_details(headers.get("grpc-status-details-bin", "")):
-            return from_wire(details)
-        status = headers.get("grpc-status")
-        reason = f"the call ended with gRPC status {status} {unquote(headers.get('grpc-message', ''))}".strip()
-        # INVALID_ARGUMENT, PERMISSION_DENIED, UNIMPLEMENTED and UNAUTHENTICATED mean that nothing was applied.
-        return InvalidError(reason) if status in ("3", "7", "12", "16") else self.router.lost(reason)
+            async with asyncio.timeout(None if deadline == math.inf else deadline - now()):
+                response = await self._responses.get()
+        except TimeoutError:
+            return None
+        if isinstance(response, FulcrumError):
+            raise response
+        return response
 
     def close(self) -> None:
-        if self._is_open:
-            self._is_open = False
-            try:
-                self.connection.finish()
-            except (OSError, RuntimeError):
-                self.connection.is_reusable = False
-            self.router.give_back(self.connection)
-
-    def __enter__(self) -> "Stream[R]":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
-def _error_details(header: str) -> pb.Error | None:
-    """Decodes the `fulcrum.v1.Error` in field 3 of a `google.rpc.Status`."""
-    details = pb.Error()
-    with contextlib.suppress(ValueError, DecodeError):
-        fields: Any = UnknownFieldSet(empty_pb2.Empty.FromString(base64.b64decode(header + "==")))
-        for field in fields:
-            if field.field_number == 3 and any_pb2.Any.FromString(field.data).Unpack(details):
-                return details
-    return None
+        """Can be called from any thread."""
+        if self._pid == os.getpid() and not self._task.get_loop().is_closed():
+            self._task.get_loop().call_soon_threadsafe(self._task.cancel)

@@ -1,14 +1,16 @@
-"""The synchronous client. Each method runs its asyncio counterpart on the `Blocking` runtime, and shares its docs."""
+"""The synchronous client. Each method runs its asyncio counterpart on the background loop, and shares its docs."""
 
 import functools
 import inspect
-from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from fulcrum import _client, aio
 from fulcrum._config import ConnectOptions
-from fulcrum._results import Change, Receipt
-from fulcrum._runtime import Blocking, Pending, run
+from fulcrum._requests import Data
+from fulcrum._results import Batch, Change, Receipt, Row, Written
+from fulcrum._runtime import Pending, in_caller, run
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,24 +33,26 @@ def _blocking(method: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Con
     return _derive(method, run)
 
 
-def _iterating(
-    method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]],
-) -> Callable[Concatenate[Any, P], Generator[T, None, None]]:
-    def iterate(items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-        try:
-            while True:
-                yield run(items.__anext__())
-        except StopAsyncIteration:
-            pass
-        finally:
-            run(items.aclose())
-
-    return _derive(method, iterate)
-
-
 class _Wrapper(Generic[T]):
     def __init__(self, inner: T) -> None:
         self._inner = inner
+
+
+class Scan(_Wrapper[aio.Scan]):
+    """The rows of a range. Each iteration reads them again, and resumes after failures."""
+
+    def __iter__(self) -> Iterator[Row]:
+        return (row for page in self.pages() for row in page)
+
+    def pages(self) -> Iterator[Batch[Row]]:
+        """Yields lists of rows with their receipts. A page can be empty."""
+        pages = self._inner.pages()
+
+        async def advance() -> Batch[Row] | None:
+            return await anext(pages, None)
+
+        while (page := run(advance())) is not None:
+            yield page
 
 
 class Watch(_Wrapper[aio.Watch]):
@@ -66,10 +70,10 @@ class Watch(_Wrapper[aio.Watch]):
         return self
 
     def __next__(self) -> Change:
-        try:
-            return run(self._inner.__anext__())
-        except StopAsyncIteration:
-            raise StopIteration from None
+        change = self.poll(math.inf)
+        if change is None:
+            raise StopIteration
+        return change
 
     def __enter__(self) -> Self:
         return self
@@ -79,7 +83,7 @@ class Watch(_Wrapper[aio.Watch]):
 
 
 class Lease(_Wrapper[aio.Lease]):
-    """Keys that exist while a thread renews them. A `with` block raises `LeaseLostError` at its end after a loss."""
+    """Keys that exist while the client renews them. A `with` block raises `LeaseLostError` at its end after a loss."""
 
     put = _blocking(aio.Lease.put)
     wait_lost = _blocking(aio.Lease.wait_lost)
@@ -115,12 +119,10 @@ class Keyspace(_Wrapper[aio.Keyspace]):
     put = _blocking(aio.Keyspace.put)
     delete = _blocking(aio.Keyspace.delete)
     increment = _blocking(aio.Keyspace.increment)
-    update = _blocking(aio.Keyspace.update)
     get_many = _blocking(aio.Keyspace.get_many)
     put_many = _blocking(aio.Keyspace.put_many)
     delete_many = _blocking(aio.Keyspace.delete_many)
-    scan = _iterating(aio.Keyspace.scan)
-    scan_pages = _iterating(aio.Keyspace.scan_pages)
+    scan = _derive(aio.Keyspace.scan, Scan)
     count = _blocking(aio.Keyspace.count)
     delete_prefix = _blocking(aio.Keyspace.delete_prefix)
     delete_range = _blocking(aio.Keyspace.delete_range)
@@ -132,6 +134,17 @@ class Keyspace(_Wrapper[aio.Keyspace]):
     @property
     def name(self) -> str:
         return self._inner.name
+
+    def update(
+        self,
+        key: Data,
+        merge: Callable[[list[bytes]], Data | None],
+        *,
+        ttl: float | None = None,
+        timeout: float | None = None,
+    ) -> Written:
+        """Replaces the values of a key with `merge(values)`, without losing a concurrent update. `None` deletes it."""
+        return run(self._inner.update(key, lambda values: in_caller(merge, values), ttl=ttl, timeout=timeout))
 
 
 class Transaction(_Wrapper[aio.Transaction]):
@@ -174,7 +187,7 @@ class Client(_Wrapper[aio.Client]):
         """
 
         async def attempt(t: aio.Transaction) -> T:
-            result = function(Transaction(t))
+            result = await in_caller(function, Transaction(t))
             if inspect.iscoroutine(result) or inspect.isgenerator(result):
                 result.close()
                 raise TypeError("the function must be neither async nor a generator; see fulcrum.aio")
@@ -203,4 +216,4 @@ def connect(routers: str | Sequence[str] | None = None, **options: Unpack[Connec
 
     Raises `UnavailableError` if no router answers before the timeout.
     """
-    return Client(run(_client.connect(routers, options, Blocking())))
+    return Client(run(_client.connect(routers, options)))

@@ -1,5 +1,6 @@
 """Transactions. Reads take no locks, the client buffers the writes, and the commit checks that no read has changed."""
 
+import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol, TypeVar, Unpack
@@ -301,4 +302,4 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
             if now() + 2 * pause >= deadline:
                 reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"
                 raise TransactionAbortedError(reason) from error
-        await core.runtime.sleep(pause)
+        await asyncio.sleep(pause)

@@ -1,7 +1,6 @@
 """Watches that resume after a broken stream, without missing or repeating a change."""
 
 import math
-import threading
 from collections import deque
 from typing import Self
 
@@ -19,6 +18,7 @@ from fulcrum.v1 import types_pb2 as pb
 STALL_TIMEOUT = 60.0
 # Routers report progress every 0.5 s, and end a watch whose group is silent for 30 s.
 SILENCE_MAX = 45.0
+CLOSE_DELAY_MAX = 1.0
 
 
 class Watch:
@@ -37,7 +37,6 @@ class Watch:
         # Events, each with the position of its group after the event. Either can be absent.
         self._ready: deque[tuple[Change | None, int, pb.WatchPosition | None]] = deque()
         self._is_closed = False
-        self._reading = threading.Lock()
 
     @property
     def resume_token(self) -> bytes | None:
@@ -47,24 +46,18 @@ class Watch:
     async def poll(self, timeout: float) -> Change | None:
         """Returns the next change, or `None` after the timeout or if the watch is closed."""
         deadline = now() + timeout
-        if not self._reading.acquire(blocking=False):
-            raise InvalidError("a watch has one reader at a time; open another watch")
-        try:
-            while not self._is_closed:
-                while self._ready:
-                    change, group, position = self._ready.popleft()
-                    if position and self._token:
-                        self._token.groups[group].CopyFrom(position)
-                    if change:
-                        return change
-                await self._receive(deadline)
-                if now() >= deadline and not self._ready:
-                    break
-            return None
-        finally:
-            self._reading.release()
-            if self._is_closed:
-                self.close()
+        while not self._is_closed:
+            while self._ready:
+                change, group, position = self._ready.popleft()
+                if position and self._token:
+                    self._token.groups[group].CopyFrom(position)
+                if change:
+                    return change
+            await self._receive(min(deadline, now() + CLOSE_DELAY_MAX))
+            if now() >= deadline and not self._ready:
+                return None
+        self._close_stream()
+        return None
 
     async def _receive(self, deadline: float) -> None:
         router = self._core.router()
@@ -73,10 +66,10 @@ class Watch:
                 if self._token:
                     self._request.include_current = False
                     getattr(self._request, "from").CopyFrom(self._token)
-                self._stream = await router.open(WATCH, self._request, None)
+                self._stream = Stream(router, WATCH, self._request)
                 self._silent_at = now() + SILENCE_MAX
             router = self._stream.router
-            response = await self._stream.poll(min(deadline, self._silent_at))
+            response = await self._stream.poll(deadline)
             if response is None and now() >= self._silent_at:
                 raise router.lost(f"the watch was silent for {SILENCE_MAX:g} s")
         except FulcrumError as error:
@@ -113,23 +106,22 @@ class Watch:
             stream.close()
 
     def close(self) -> None:
-        """Ends the watch. An iteration in another thread or task ends within about 0.5 s."""
+        """Ends the watch. An iteration in another thread or task ends within 1 s."""
         self._is_closed = True
-        if self._reading.acquire(blocking=False):
-            self._close_stream()
-            self._reading.release()
+        if stream := self._stream:
+            stream.close()
 
     def __del__(self) -> None:
         # A loop that ends with `break` does not close its iterator.
         if stream := getattr(self, "_stream", None):
-            stream.connection.close()
+            stream.close()
 
     async def __aenter__(self) -> Self:
         deadline = self._core.deadline(None)
         self._retries = Retries(self._core, deadline)
         try:
             while not self._token:
-                await self._receive(math.inf)
+                await self._receive(now() + CLOSE_DELAY_MAX)
         finally:
             self._retries = None
         return self
