@@ -92,6 +92,7 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
         "--mode paxos --seeds 100",
         "--transactions --seeds 100",
         "--moves --seeds 1000",
+        "--applications --seeds 200",
         "--mode leaderless --seeds 100",
         "--seeds 10",
         "--quick",
@@ -99,8 +100,8 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     assert_eq!(simulations, programs);
     let shown = String::from_utf8_lossy(&output.stdout);
     assert!(shown.contains("NOT RUN: the tests that need etcd"), "{shown}");
-    // Each of the 10 programs has printed the same result.
-    assert_eq!(shown.lines().last(), Some("30 passed, 10 failed, 20 ignored"), "{shown}");
+    // Each of the 11 programs has printed the same result.
+    assert_eq!(shown.lines().last(), Some("33 passed, 11 failed, 22 ignored"), "{shown}");
 }
 
 #[test]
