@@ -2,6 +2,8 @@
 
 import asyncio
 import multiprocessing
+import os
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -11,6 +13,15 @@ import fulcrum
 
 
 async def work(db: Any, worker: int) -> int:
+    """Returns the number of rounds. An error ends the process at once, so that the driver names the right fault."""
+    try:
+        return await run_rounds(db, worker)
+    except Exception:
+        traceback.print_exc()
+        os._exit(1)
+
+
+async def run_rounds(db: Any, worker: int) -> int:
     keyspace, prefix, n = db.keyspace("survival"), f"python/{worker}/", 0
 
     async def add(t: Any) -> None:
@@ -47,6 +58,7 @@ def main() -> None:
         threads, tasks = pool.submit(in_threads, db, range(3)), pool.submit(asyncio.run, in_tasks(range(3, 6)))
         reported = 0
         while not threads.done() or reported < threads.result()[0]:
+            assert not child.exitcode, "the forked child failed"
             if change := watch.poll(0.2):
                 reported += 1
                 assert int(change.value) == reported, f"change {reported} of the watch is {change}"
