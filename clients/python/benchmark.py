@@ -2,13 +2,15 @@
 
 Usage: python benchmark.py target/release/fulcrum
 
-It needs `redis-server` and `pip install redis`, and says whether redis-py uses hiredis. Redis keeps one copy with
-`appendfsync always`. Fulcrum runs as `fulcrum dev` with a default keyspace: three copies with fsync, in 8 groups.
+It needs `redis-server` and `pip install redis hiredis`. The targets apply to redis-py without hiredis, which is its
+default. Redis keeps one copy with `appendfsync always`. Fulcrum runs as `fulcrum dev` with a default keyspace: three
+copies with fsync, in 8 groups.
 """
 
 import argparse
 import asyncio
 import contextlib
+import importlib
 import itertools
 import socket
 import statistics
@@ -19,9 +21,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
-import redis
-import redis.asyncio
-
 import fulcrum
 from fulcrum.testing import dev_cluster
 
@@ -29,6 +28,7 @@ KEYS = [f"user/{number:05}".encode() for number in range(10_000)]
 BATCHES = [KEYS[start : start + 100] for start in range(0, len(KEYS), 100)]
 VALUE = b"v" * 100
 TASKS = 64
+TARGETS = {"get, batches of 100": 0.7, "put, batches of 100": 0.7, "get, 64 tasks": 1.0, "put, 64 tasks": 1.0}
 
 # Runs until a time of `perf_counter`, and returns the number of operations.
 Workload = Callable[[float], int]
@@ -84,15 +84,43 @@ def measure(workload: Workload, seconds: float) -> tuple[float, float]:
     return operations / (time.perf_counter() - began), (time.process_time() - cpu) / operations * 1e6
 
 
-def workloads(router: str, port: int, runner: asyncio.Runner) -> dict[str, tuple[float, Workload, Workload]]:
-    """The target ratio, and the workload of each client."""
-    ours, theirs = fulcrum.connect(router).create_keyspace("bench"), redis.Redis(port=port)
-    our_tasks = runner.run(fulcrum.aio.connect(router).start()).keyspace("bench")
-    their_tasks = redis.asyncio.Redis(port=port)
+def fulcrum_workloads(router: str, runner: asyncio.Runner) -> list[Workload]:
+    """One workload for each of the `TARGETS`."""
+    keyspace = fulcrum.connect(router).create_keyspace("bench")
+    concurrent = runner.run(fulcrum.aio.connect(router).start()).keyspace("bench")
+    for keys in BATCHES:
+        keyspace.put_many(dict.fromkeys(keys, VALUE))
+
+    async def get(key: bytes) -> object:
+        return (entry := await concurrent.get(key)) and entry.value
+
+    return [
+        batches(lambda keys: [row and row.value for row in keyspace.get_many(keys)]),
+        batches(lambda keys: keyspace.put_many(dict.fromkeys(keys, VALUE))),
+        tasks(runner, get),
+        tasks(runner, lambda key: concurrent.put(key, VALUE)),
+    ]
+
+
+def import_redis(*, hiredis: bool) -> Any:
+    """Imports a separate copy of redis-py, which decides during its import whether it uses hiredis."""
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("redis", "hiredis")]:
+        del sys.modules[name]
+    if not hiredis:
+        sys.modules["hiredis"] = None  # type: ignore[assignment]
+    importlib.import_module("redis.asyncio")
+    if sys.modules["redis.utils"].HIREDIS_AVAILABLE is not hiredis:
+        raise RuntimeError("hiredis is missing; run `pip install hiredis`")
+    return sys.modules["redis"]
+
+
+def redis_workloads(redis: Any, port: int, runner: asyncio.Runner) -> list[Workload]:
+    client, concurrent = redis.Redis(port=port), redis.asyncio.Redis(port=port)
+    client.mset(dict.fromkeys(KEYS, VALUE))
 
     def pipeline(command: str, *arguments: bytes) -> Workload:
         def send(keys: list[bytes]) -> None:
-            commands = theirs.pipeline(transaction=False)
+            commands = client.pipeline(transaction=False)
             add = getattr(commands, command)
             for key in keys:
                 add(key, *arguments)
@@ -100,45 +128,33 @@ def workloads(router: str, port: int, runner: asyncio.Runner) -> dict[str, tuple
 
         return batches(send)
 
-    def get_many(keys: list[bytes]) -> object:
-        return [row and row.value for row in ours.get_many(keys)]
-
-    async def get(key: bytes) -> object:
-        return (entry := await our_tasks.get(key)) and entry.value
-
-    for keys in BATCHES:
-        ours.put_many(dict.fromkeys(keys, VALUE))
-        theirs.mset(dict.fromkeys(keys, VALUE))
-    put_many = batches(lambda keys: ours.put_many(dict.fromkeys(keys, VALUE)))
-    put, set_ = (tasks(runner, lambda k: our_tasks.put(k, VALUE)), tasks(runner, lambda k: their_tasks.set(k, VALUE)))
-    return {
-        "get, batches of 100": (0.7, batches(get_many), pipeline("get")),
-        "put, batches of 100": (0.7, put_many, pipeline("set", VALUE)),
-        f"get, {TASKS} tasks": (1.0, tasks(runner, get), tasks(runner, their_tasks.get)),
-        f"put, {TASKS} tasks": (1.0, put, set_),
-    }
+    set_ = tasks(runner, lambda key: concurrent.set(key, VALUE))
+    return [pipeline("get"), pipeline("set", VALUE), tasks(runner, concurrent.get), set_]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("program", help="path of `fulcrum`")
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=float, default=0.6, help="length of one measurement")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=0.5, help="length of one measurement")
     arguments = parser.parse_args()
-    print(f"redis-py {redis.__version__}, hiredis {'on' if redis.utils.HIREDIS_AVAILABLE else 'off'}")
-    print(f"{'medians':22}{'Fulcrum/s':>10}{'Redis/s':>10}{'ratio':>7}{'target':>7}   client CPU per operation")
+    print(f"{'medians':22}{'client':18}{'operations/s':>12}{'client CPU':>12}{'ratio':>7}{'target':>7}")
     is_met = True
     with dev_cluster(program=arguments.program) as router, redis_server() as port, asyncio.Runner() as runner:
-        for name, (target, *pair) in workloads(router, port, runner).items():
+        clients = {
+            "fulcrum": fulcrum_workloads(router, runner),
+            "redis-py": redis_workloads(import_redis(hiredis=False), port, runner),
+            "redis-py, hiredis": redis_workloads(import_redis(hiredis=True), port, runner),
+        }
+        for (name, target), *workloads in zip(TARGETS.items(), *clients.values(), strict=True):
             # The clients alternate. The first round warms up.
-            rounds: Any = [[measure(one, arguments.seconds) for one in pair] for _ in range(arguments.rounds + 1)][1:]
-            (rate, cpu), (their_rate, their_cpu) = (
-                [statistics.median(measured[side][figure] for measured in rounds) for figure in (0, 1)]
-                for side in (0, 1)
-            )
-            is_met &= rate >= target * their_rate
-            rates = f"{rate:10,.0f}{their_rate:10,.0f}{rate / their_rate:7.2f}{target:7.1f}"
-            print(f"{name:22}{rates}   {cpu:.1f} us, redis-py {their_cpu:.1f} us")
+            rounds = [[measure(one, arguments.seconds) for one in workloads] for _ in range(arguments.rounds + 1)][1:]
+            rates = {}
+            for client, measured in zip(clients, zip(*rounds, strict=True), strict=True):
+                rates[client], cpu = map(statistics.median, zip(*measured, strict=True))
+                ratio = "" if client == "fulcrum" else f"{rates['fulcrum'] / rates[client]:7.2f}{target:7.1f}"
+                print(f"{name:22}{client:18}{rates[client]:12,.0f}{cpu:9.1f} us{ratio}")
+            is_met &= rates["fulcrum"] >= target * rates["redis-py"]
     return 0 if is_met else 1
 
 

@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import os
 import pickle
 import re
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 from grpclib.client import Channel
-from support import concurrently, done, transact
+from support import Proxy, concurrently, done, transact
 
 import fulcrum
 from fulcrum._state import ClientId
@@ -190,14 +191,17 @@ async def test_each_call_carries_the_current_token(connect: Any, shared: fulcrum
         await connect("192.0.2.1:7400", token="secret")
 
 
-async def test_tls_checks_both_certificates(runner: asyncio.Runner, tmp_path: Path) -> None:
+async def test_tls_checks_both_certificates_and_leaves_a_silent_router(runner: asyncio.Runner, tmp_path: Path) -> None:
     await asyncio.to_thread(subprocess.run, ["fulcrum", "cert", "dev", "--dir", str(tmp_path)], check=True)
     files: Any = [tmp_path / name for name in ("ca.pem", "client.pem", "client.key")]
     with dev_cluster("--tls", str(tmp_path), "--nodes", "1") as router:
         with fulcrum.connect(router, tls=fulcrum.Tls(*files), timeout=30) as db:
             db.create_keyspace("secret", replication_factor=1, groups=1).put("key", "x" * 200_000)
-        async with fulcrum.aio.connect(router, tls=fulcrum.Tls(*files), timeout=30) as tasks:
-            assert (await tasks.keyspace("secret").siblings("key")).value == b"x" * 200_000
+        with contextlib.closing(Proxy(router)) as proxy:
+            async with fulcrum.aio.connect([proxy.address, router], tls=fulcrum.Tls(*files), timeout=20) as tasks:
+                # A silent router does not answer the end of TLS either.
+                proxy.is_frozen = True
+                assert (await tasks.keyspace("secret").siblings("key")).value == b"x" * 200_000
         mistakes: Any = [{}, {"tls": fulcrum.Tls(files[0])}, {"tls": fulcrum.Tls(*files, *["other"])}]
         for wrong in mistakes:
             pytest.raises(fulcrum.UnavailableError, fulcrum.connect, router, timeout=0.05, **wrong)

@@ -115,10 +115,12 @@ class Lease:
             # The shortest pause applies after a renewal has failed.
             while not await self._has_ended_within(max(self._due(RENEW_AFTER) - now(), LONGEST_PAUSE / 2)):
                 if self.lost:
+                    log.warning("lost a lease in '%s': no renewal succeeded in time", self.keyspace)
                     return
                 keys = self._keys.copy()
                 for key, is_renewed in (await self._renew(keys, self._due(LOST_AFTER))).items():
                     if not is_renewed and self._keys.get(key) is keys[key] and not self._is_released:
+                        log.warning("lost a lease in '%s': %r was replaced or has expired", self.keyspace, key)
                         self._is_lost = True
                         return
         finally:
@@ -133,7 +135,7 @@ class Lease:
         try:
             response = await self._core.read(BATCH_WRITE, request, min(sent + self._ttl * RENEWAL_TIMEOUT, lost_at))
         except FulcrumError as error:
-            log.debug("cannot renew a lease in '%s': %s", self.keyspace, error)
+            log.info("cannot renew a lease in '%s': %s", self.keyspace, error)
             return {}
         items = zip(keys, response.items, strict=True)
         renewed = {key: item.outcome.HasField("applied") for key, item in items if item.HasField("outcome")}

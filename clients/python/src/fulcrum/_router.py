@@ -162,6 +162,8 @@ class Router:
             raise self.lost(str(error) or type(error).__name__) from error
 
     async def _connect(self, deadline: float) -> None:
+        if self._connection and not self._connection.connection.is_closing():
+            return
         try:
             async with asyncio.timeout(min(deadline - now(), CONNECT_TIMEOUT)):
                 connection = await self._channel.__connect__()
