@@ -1,9 +1,9 @@
 //! Splits a client's request by group into a plan. No other module applies the cluster map to a transaction.
 
 use bytes::Bytes;
-use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_value};
+use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
 use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
-use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_cluster::{ClusterMap, Keyspace, lock_queue};
 use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
     CommitRequest, Condition, Fingerprint, GroupId, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, Mutation, Part,
@@ -139,6 +139,9 @@ impl<'a> Split<'a> {
     }
 
     fn write(&mut self, keyspace: &str, write: KeyWrite) -> Result<(), RequestError> {
+        if lock_queue::is_entry(&write.key) {
+            return Err(LimitError::ReservedKey.into());
+        }
         let at = match &write.mutation {
             Mutation::Put { value, ttl } => {
                 validate_value(value)?;
@@ -350,6 +353,9 @@ mod tests {
         assert_eq!(refused(writes(vec![put("none", "a")])).code(), "UNKNOWN_KEYSPACE");
         let twice = refused(writes(vec![put("orders", "a"), put("orders", "a")]));
         assert!(twice.to_string().contains("written twice"), "{twice}");
+        let mut reserved = put("orders", "a");
+        reserved.what.key = lock_queue::prefix_of(b"a", fulcrum_cluster::key::Partitioning::HashTag);
+        assert_eq!(refused(writes(vec![reserved])), RequestError::from(LimitError::ReservedKey));
         assert_eq!(refused(CommitRequest::default()).action(), ErrorAction::FixRequest);
         let many = (0..=MAX_TRANSACTION_KEYS).map(|n| put("orders", &format!("{{a}}{n}")));
         let many = refused(writes(many.collect()));

@@ -21,8 +21,9 @@ use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
-use fulcrum_cluster::{Keyspace, lock_queue};
+use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
 use fulcrum_server::routing::understood;
 use fulcrum_types::{
     Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, KeyspaceId, Level, Mutation, Operation, Query,
@@ -40,8 +41,6 @@ use tonic::Status;
 
 /// How long a woken client has for its put. A paused client delays the queue once, by this time.
 const TURN: Duration = Duration::from_secs(1);
-/// Time to live of an entry. A killed router delays the queue by at most this time.
-const ENTRY_TTL: Duration = Duration::from_secs(3);
 const RENEW_AFTER: Duration = Duration::from_secs(1);
 /// How long a node waits for a change.
 const POLL_WAIT: Duration = Duration::from_millis(500);

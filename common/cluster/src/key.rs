@@ -8,6 +8,7 @@ use crate::limits::{
     MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES,
     MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
 };
+use crate::lock_queue;
 use bytes::Bytes;
 use fulcrum_types::{Condition, KeyRange, Mutation, RangeQuery, RequestError, SLOTS, Slot, WriteOp};
 use std::ops::Range;
@@ -23,6 +24,9 @@ pub enum LimitError {
     /// The key is too long.
     #[error("the key has {0} bytes, the limit is {MAX_KEY_BYTES}")]
     KeyTooLong(usize),
+    /// The key belongs to the [`lock_queue`].
+    #[error("the key begins with the prefix that is reserved for locks; nothing was applied; use another key")]
+    ReservedKey,
     /// The value is too large.
     #[error("the value has {0} bytes, the limit is {MAX_VALUE_BYTES}")]
     ValueTooLarge(usize),
@@ -107,9 +111,12 @@ pub fn bytes_of(op: &WriteOp) -> usize {
 }
 
 /// Checks the size limits of one write: its key, new value and causal context, and the value in its condition. Also
-/// checks that a renewal is complete.
+/// checks that a renewal is complete, and that a reserved key gets no data.
 pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     validate_key(&op.key)?;
+    if lock_queue::is_entry(&op.key) && !lock_queue::is_entry_mutation(&op.mutation) {
+        return Err(LimitError::ReservedKey);
+    }
     if op.context.len() > MAX_CONTEXT_BYTES {
         return Err(LimitError::ContextTooLarge(op.context.len()));
     }

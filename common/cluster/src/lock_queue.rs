@@ -1,20 +1,35 @@
 //! The keys of the queues in which routers wait for locks.
 //!
 //! A queue lies in the slot of its lock, so that both are available together. Its keys begin with a reserved prefix.
-//! Scans, watches and backups skip them.
+//! Scans, watches and backups skip them, so they must hold no data and must expire soon.
 
 use crate::key::{Partitioning, slot_of};
 use bytes::Bytes;
-use fulcrum_types::KeyRange;
+use fulcrum_types::{KeyRange, Mutation};
+use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The reserved prefix. It is not valid UTF-8, and it contains no brace and no delimiter, which are ASCII.
 const RESERVED: &[u8] = b"\xff\xff\xe6\xf5\xec\xe3\xf2\xf5\xed\xff";
 
+/// Time to live of an entry. A killed router delays the queue by at most this time.
+pub const ENTRY_TTL: Duration = Duration::from_secs(3);
+
 /// Whether `key` belongs to the queue of a lock.
 #[must_use]
 pub fn is_entry(key: &[u8]) -> bool {
     key.starts_with(RESERVED)
+}
+
+/// Whether a router changes its entry in this way. Groups cannot tell routers from clients, so they accept no other
+/// mutation of a reserved key.
+pub(crate) fn is_entry_mutation(mutation: &Mutation) -> bool {
+    match mutation {
+        Mutation::Put { value, ttl } => value.is_empty() && *ttl == Some(ENTRY_TTL),
+        Mutation::Renew { ttl } => *ttl == ENTRY_TTL,
+        Mutation::Delete => true,
+        Mutation::PutUntil { .. } | Mutation::Increment { .. } => false,
+    }
 }
 
 /// Whether a scan of `range` skips `key`. Only a scan inside the reserved prefix returns the entries of queues.
@@ -48,8 +63,31 @@ pub fn prefix_of(key: &[u8], partitioning: Partitioning) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::{LimitError, validate_write};
     use crate::limits::MAX_KEY_BYTES;
+    use fulcrum_types::{Version, WriteOp};
     use std::collections::BTreeSet;
+
+    #[test]
+    fn a_reserved_key_can_hold_no_data_and_expires_soon() {
+        let key = prefix_of(b"lock", Partitioning::HashTag);
+        let write = |mutation| WriteOp::new(key.clone(), mutation);
+        let put = |value: &'static str, ttl| write(Mutation::Put { value: value.into(), ttl });
+        let renew = |ttl| WriteOp::renew(key.clone(), Version(1), ttl);
+        for op in [put("", Some(ENTRY_TTL)), renew(ENTRY_TTL), write(Mutation::Delete)] {
+            assert_eq!(validate_write(&op), Ok(()));
+        }
+        for op in [
+            put("data", Some(ENTRY_TTL)),
+            put("", None),
+            put("", Some(ENTRY_TTL * 2)),
+            renew(ENTRY_TTL * 2),
+            write(Mutation::PutUntil { value: Bytes::new(), expires_at_ms: u64::MAX }),
+            write(Mutation::increment(1)),
+        ] {
+            assert_eq!(validate_write(&op), Err(LimitError::ReservedKey), "{op:?}");
+        }
+    }
 
     #[test]
     fn each_lock_has_its_own_short_queue_in_its_slot() {
