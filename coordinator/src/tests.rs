@@ -55,6 +55,7 @@ fn receipt(group: GroupId, index: u64) -> Receipt {
         achieved: Level::Linearizable,
         group,
         replica: NodeId(1),
+        zone: None,
         role: Role::Primary,
         epoch: Epoch(1),
         index: Index(index),

@@ -20,6 +20,9 @@ pub struct RouterConfig {
     pub listen: SocketAddr,
     /// Address of `/metrics`, `/healthz` and `/readyz`. Without it they are not served.
     pub metrics_listen: Option<SocketAddr>,
+    /// Zone of the router. Requests that any replica can serve go to a replica in this zone. Without a zone, or without
+    /// a replica in it, they go to the replicas with the shortest round-trip time.
+    pub zone: Option<String>,
     /// Address of the read-only web console. If unset, the console is not served.
     pub console_listen: Option<SocketAddr>,
     /// Whether the console shows keys and values.
@@ -59,6 +62,7 @@ impl Default for RouterConfig {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 7400)),
             metrics_listen: None,
+            zone: None,
             console_listen: None,
             console_values: true,
             console_hosts: String::new(),

@@ -97,6 +97,7 @@ fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Place
         zones: count(found.zones),
         wanted: count(found.wanted),
         draining: draining.collect(),
+        outside_primary_zone: found.outside_primary_zone.iter().map(|group| group.0).collect(),
     }
 }
 

@@ -14,6 +14,9 @@ pub struct RouterArguments {
     /// Listen address for clients; port 0 selects a free one [default: 127.0.0.1:7400]
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
+    /// Zone of this router; it prefers replicas in this zone [default: none; it prefers the nearest replicas]
+    #[arg(long)]
+    pub zone: Option<String>,
     /// Listen address for the read-only web console; not served if omitted
     #[arg(long, value_name = "ADDR")]
     pub console_listen: Option<SocketAddr>,
@@ -33,6 +36,7 @@ impl RouterArguments {
             .overrides("router", "cluster_id")
             .set("nodes", self.nodes.as_ref())
             .set("router.listen", self.listen)
+            .set("router.zone", self.zone.as_ref())
             .set("router.console_listen", self.console_listen)
     }
 }

@@ -107,6 +107,11 @@ impl NodeContext {
         self.map.as_ref().map_or(MapVersion::ZERO, |map| map.version())
     }
 
+    /// Returns this node's zone, for a receipt.
+    pub(crate) fn zone(&self) -> Option<String> {
+        self.map.as_ref()?.zone(self.io.node).map(str::to_owned)
+    }
+
     /// Whether a group was removed with its keyspace.
     pub(crate) fn is_removed(&self, group: GroupId) -> bool {
         self.map.as_ref().is_some_and(|map| map.is_removed(group))

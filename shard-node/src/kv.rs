@@ -334,6 +334,7 @@ impl KeyValueService {
             achieved: level,
             group: self.id,
             replica: node.io.node,
+            zone: node.zone(),
             role: self.log.last_status().role,
             epoch: position.epoch,
             index: position.index,

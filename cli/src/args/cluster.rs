@@ -12,8 +12,8 @@ pub enum KeyspaceCommand {
                             fulcrum keyspace create accounts --mode raft --replication-factor 5\n  \
                             fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1")]
     Create(KeyspaceCreateArgs),
-    /// Change the mode, replication factor, default level, min_in_sync or wait_after_restart of a keyspace while it
-    /// serves requests
+    /// Change the mode, replication factor, default level, min_in_sync, wait_after_restart or primary zone of a
+    /// keyspace while it serves requests
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
@@ -138,6 +138,9 @@ pub struct KeyspaceCreateArgs {
     /// [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub wait_after_restart: Option<bool>,
+    /// Zone in which the primaries are kept, and to which they return after a failure [default: any zone]
+    #[arg(long, value_name = "ZONE")]
+    pub primary_zone: Option<String>,
 }
 
 /// Arguments of `fulcrum keyspace alter`.
@@ -162,6 +165,9 @@ pub struct KeyspaceAlterArgs {
     /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub wait_after_restart: Option<bool>,
+    /// Zone in which the primaries are kept, or '' for any zone. The primaries move in the background
+    #[arg(long, group = "change", value_name = "ZONE")]
+    pub primary_zone: Option<String>,
     /// How long to wait until the change is complete. The cluster continues the change after this time
     #[arg(long, value_parser = positive, value_name = "TIME", default_value = "1m")]
     pub wait: Duration,

@@ -54,6 +54,7 @@ fn spec(args: &KeyspaceCreateArgs) -> KeyspaceSpec {
         lease: args.lease,
         grace: args.grace,
         wait_after_restart: args.wait_after_restart,
+        primary_zone: args.primary_zone.clone(),
         conflicts: args.conflicts.clone(),
         write_quorum: args.write_quorum,
         read_quorum: args.read_quorum,
@@ -67,6 +68,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         replication_factor: args.replication_factor,
         default_level: args.default_level.clone(),
         wait_after_restart: args.wait_after_restart,
+        primary_zone: args.primary_zone.clone(),
         min_in_sync: args.min_in_sync,
         ..KeyspaceSpec::default()
     };
@@ -191,11 +193,16 @@ fn changeable(options: &KeyspaceOptions) -> String {
         false => leaderless_rules(options),
     };
     format!(
-        "{}, {}, {rules}, default level {}",
+        "{}, {}, {rules}, default level {}{}",
         options.mode,
         number_of(options.replication_factor.into(), "replica"),
-        options.default_level
+        options.default_level,
+        primary_zone(options)
     )
+}
+
+fn primary_zone(options: &KeyspaceOptions) -> String {
+    options.primary_zone.as_ref().map(|zone| format!(", primaries in zone {zone}")).unwrap_or_default()
 }
 
 fn leaderless_rules(options: &KeyspaceOptions) -> String {
@@ -208,12 +215,13 @@ fn leaderless_rules(options: &KeyspaceOptions) -> String {
 fn summary(options: &KeyspaceOptions) -> String {
     let rules = if options.mode.is_ordered() { String::new() } else { format!(", {}", leaderless_rules(options)) };
     format!(
-        "{}, {} of {}{rules}, default level {}, fsync {}",
+        "{}, {} of {}{rules}, default level {}, fsync {}{}",
         options.mode,
         number_of(options.groups.into(), "group"),
         number_of(options.replication_factor.into(), "replica"),
         options.default_level,
-        options.fsync
+        options.fsync,
+        primary_zone(options)
     )
 }
 
@@ -245,6 +253,7 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
         ("lease", duration::format(options.timing.lease)),
         ("grace", duration::format(options.timing.grace)),
         ("wait_after_restart", options.wait_after_restart.to_string()),
+        ("primary_zone", options.primary_zone.clone().unwrap_or_else(|| "any".to_owned())),
     ]);
     rows
 }

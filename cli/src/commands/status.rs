@@ -148,6 +148,10 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
     if !placement.narrow.is_empty() {
         lines.push(format!("could use more zones: {}", names('g', &placement.narrow)));
     }
+    if !placement.outside_primary_zone.is_empty() {
+        let outside = names('g', &placement.outside_primary_zone);
+        lines.push(paint.yellow(&format!("primary outside its primary_zone: {outside}")));
+    }
     if placement.acting.is_none() {
         lines.push(paint.yellow("placement is not active on any node"));
     }

@@ -80,12 +80,14 @@ pub fn write_receipt_line(receipt: &Receipt) -> String {
 
 /// The replica that issued the receipt, with its log position or its quorum.
 fn origin(receipt: &Receipt) -> String {
-    let (replica, group, role) = (receipt.replica, receipt.group, receipt.role.name());
+    let (group, role) = (receipt.group, receipt.role.name());
+    let zone = receipt.zone.as_ref().map(|zone| format!(" in zone {zone}")).unwrap_or_default();
+    let replica = format!("{} of {group}{zone}", receipt.replica);
     let Some(quorum) = &receipt.quorum else {
         let (epoch, index) = (receipt.epoch.0, receipt.index.0);
-        return format!("{replica} of {group} ({role}, epoch {epoch}), index {index}");
+        return format!("{replica} ({role}, epoch {epoch}), index {index}");
     };
-    let origin = format!("{replica} of {group} ({role}), quorum {}", quorum.required);
+    let origin = format!("{replica} ({role}), quorum {}", quorum.required);
     match quorum.siblings {
         0 | 1 => origin,
         siblings => format!("{origin}, {siblings} siblings"),
@@ -125,6 +127,7 @@ mod tests {
             achieved: Level::Linearizable,
             group: GroupId(3),
             replica: NodeId(2),
+            zone: None,
             role: Role::Primary,
             epoch: Epoch(4),
             index: Index(17),
@@ -149,13 +152,14 @@ mod tests {
             asked: Level::Bounded(Duration::from_millis(500)),
             achieved: Level::Eventual,
             role: Role::Backup,
+            zone: Some("b".into()),
             staleness: Some(Duration::from_millis(700)),
             basis: StalenessBasis::HeartbeatAck,
             ..read()
         };
         assert_eq!(
             read_receipt_line(&stale),
-            "eventual read (requested: bounded:500ms), n2 of g3 (backup, epoch 4), index 17, at most 700 ms stale (heartbeat_ack), 0 rounds in 120 us"
+            "eventual read (requested: bounded:500ms), n2 of g3 in zone b (backup, epoch 4), index 17, at most 700 ms stale (heartbeat_ack), 0 rounds in 120 us"
         );
         let write = Receipt { acknowledged_by: vec![NodeId(1), NodeId(2)], durable: true, rounds: 1, ..read() };
         assert_eq!(

@@ -147,6 +147,9 @@ pub struct KeyspaceOptions {
     /// A restarted replica takes part in an election, or in a `leaderless` read, only after enough other members
     /// have answered. One older copy of a disk then loses no acknowledged write.
     pub wait_after_restart: bool,
+    /// The zone in which placement keeps the primaries, while a replica there is in sync.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub primary_zone: Option<String>,
     /// In `leaderless`: what happens to concurrent writes of one key.
     pub conflicts: Conflicts,
     /// In `leaderless`: the number of replicas that store a write before it is acknowledged. 0 in other modes.
@@ -180,6 +183,7 @@ impl KeyspaceOptions {
             tombstone_retention: Duration::from_secs(10 * 60),
             timing: Timing::default(),
             wait_after_restart: false,
+            primary_zone: None,
             conflicts: Conflicts::default(),
             write_quorum: quorum,
             read_quorum: quorum,
@@ -308,6 +312,8 @@ pub struct KeyspaceSpec {
     pub grace: Option<Duration>,
     /// Whether a restarted replica waits for the other members before it takes part in an election.
     pub wait_after_restart: Option<bool>,
+    /// The zone of the primaries. An empty name means any zone.
+    pub primary_zone: Option<String>,
     /// In `leaderless`: `siblings` (the default), `last_writer_wins` or `counter`.
     pub conflicts: Option<String>,
     /// In `leaderless`: the number of replicas that store a write before it is acknowledged.
@@ -347,6 +353,7 @@ impl KeyspaceSpec {
             write_quorum: self.write_quorum.unwrap_or(defaults.write_quorum),
             read_quorum: self.read_quorum.unwrap_or(defaults.read_quorum),
             wait_after_restart: self.wait_after_restart.unwrap_or(defaults.wait_after_restart),
+            primary_zone: self.primary_zone.clone().filter(|zone| !zone.is_empty()),
             default_level,
             delimiter,
             groups: self.groups.unwrap_or(defaults.groups),

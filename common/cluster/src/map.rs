@@ -155,6 +155,14 @@ pub enum MapError {
         /// The number of registered nodes that are not drained.
         nodes: usize,
     },
+    /// No node is in the `primary_zone` of a keyspace.
+    #[error("primary_zone: no node is in zone '{zone}'; nothing was changed; {advice}")]
+    UnknownZone {
+        /// The requested zone.
+        zone: String,
+        /// Names the zones that exist.
+        advice: String,
+    },
     /// Too few nodes are running for the new groups of a scale.
     #[error(
         "each new group needs {replication_factor} nodes, but only {nodes} are running and not drained; nothing was \
@@ -353,6 +361,26 @@ impl ClusterMap {
         self.nodes.get(&node).map(|info| info.address.as_str())
     }
 
+    /// Returns the zone of a node, if it has one.
+    #[must_use]
+    pub fn zone(&self, node: NodeId) -> Option<&str> {
+        self.nodes.get(&node)?.zone.as_deref()
+    }
+
+    /// Returns an error if the options have a primary zone that no registered node is in.
+    pub fn check_primary_zone(&self, options: &KeyspaceOptions) -> Result<(), MapError> {
+        let zones: BTreeSet<&str> = self.nodes.values().filter_map(|info| info.zone.as_deref()).collect();
+        let Some(zone) = options.primary_zone.as_deref().filter(|zone| !zones.contains(zone)) else {
+            return Ok(());
+        };
+        let advice = if zones.is_empty() {
+            "start the shard-nodes with --zone, or omit primary_zone".to_owned()
+        } else {
+            format!("use one of {}", Vec::from_iter(zones).join(", "))
+        };
+        Err(MapError::UnknownZone { zone: zone.chars().take(80).collect(), advice })
+    }
+
     /// Returns the groups of a keyspace, in order.
     pub fn groups_of(&self, keyspace: KeyspaceId) -> impl Iterator<Item = GroupId> {
         self.groups.iter().filter(move |(_, group)| group.keyspace == keyspace).map(|(id, _)| *id)
@@ -442,8 +470,9 @@ impl ClusterMap {
             return Err(MapError::Dropping(name.to_owned()));
         }
         self.check_room(options.groups as usize)?;
+        self.check_primary_zone(&options)?;
         let keyspace = self.next_keyspace;
-        let groups = self.add_groups(keyspace, options.groups as usize, options.replication_factor, unfit)?;
+        let groups = self.add_groups(keyspace, options.groups as usize, &options, unfit)?;
         let slots = propose_slots(&groups).and_then(SlotTable::new);
         let slots = slots.ok_or_else(|| MapError::Placement("a keyspace needs at least one group".to_owned()))?;
         self.next_keyspace = keyspace.next();
@@ -465,16 +494,17 @@ impl ClusterMap {
         &mut self,
         keyspace: KeyspaceId,
         count: usize,
-        replication_factor: u32,
+        options: &KeyspaceOptions,
         unfit: &Unfit,
     ) -> Result<Vec<GroupId>, MapError> {
+        let (replication_factor, primary_zone) = (options.replication_factor, options.primary_zone.as_deref());
         let groups: Vec<GroupId> = (self.next_group.0..).take(count).map(GroupId).collect();
         let mut loads = self.loads(unfit);
         let nodes = loads.len();
         let too_few = || MapError::TooFewNodes { replication_factor, nodes };
         let mut placed = Vec::with_capacity(count);
         for group in &groups {
-            let replicas = place(*group, replication_factor as usize, &mut loads).ok_or_else(too_few)?;
+            let replicas = place(*group, replication_factor as usize, primary_zone, &mut loads).ok_or_else(too_few)?;
             placed.push((*group, ShardGroup { keyspace, replicas }));
         }
         self.next_group = GroupId(self.next_group.0 + count as u64);

@@ -30,6 +30,9 @@
 //! 5. *Balance the replicas.* If the cluster has been healthy and unbalanced for `rebalance_after`, placement
 //!    **relocates** replicas by steps 1 to 3. A relocation widens the spread of a group over zones, or keeps it and
 //!    evens out the nodes. Balancing skips keyspaces in which slots are moving.
+//! 6. *Keep the primary zone.* Rebuilds and relocations give a group a replica in its keyspace's `primary_zone`. The
+//!    primary moves there when that replica has been in sync, and the group without a failover, for
+//!    `failover_cooldown`. Up to 8 such transfers run at a time. Balancing moves neither out of the zone.
 //!
 //! Groups in `raft` and `paxos` change their voters themselves, one at a time, until the voters match `replicas`. Two
 //! rules differ for them:

@@ -17,6 +17,9 @@ impl ClusterStore {
             before.check_not_scaling()?;
             let mut keyspace = Keyspace::clone(&before);
             keyspace.begin_alter(spec).map_err(MapError::from)?;
+            if spec.primary_zone.is_some() {
+                map.check_primary_zone(&keyspace.options)?;
+            }
             let replication_factor = keyspace.target().replication_factor;
             let nodes = map.nodes().keys().filter(|node| !drained.contains(node)).count();
             if replication_factor > before.target().replication_factor && replication_factor as usize > nodes {

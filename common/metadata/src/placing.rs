@@ -249,6 +249,7 @@ fn fill(
             configuration,
             moving: keyspace.scaling.current.is_some(),
             write_quorum: Some(keyspace.options.write_quorum as usize).filter(|_| keyspace.is_leaderless()),
+            primary_zone: keyspace.options.primary_zone.clone(),
         };
         cluster_state.groups.insert(*id, entry);
     }

@@ -76,6 +76,8 @@ pub struct Receipt {
     pub group: GroupId,
     /// The node that answered.
     pub replica: NodeId,
+    /// The zone of that node, if it has one.
+    pub zone: Option<String>,
     /// Role of that node's replica in the group.
     pub role: Role,
     /// Epoch in which the entry at `index` was created. It can be older than the group's current epoch. Session tokens

@@ -121,6 +121,7 @@ mod tests {
             achieved: Level::Eventual,
             group: GroupId(1),
             replica: NodeId(1),
+            zone: None,
             role: Role::Primary,
             epoch: Epoch(epoch),
             index: Index(index),

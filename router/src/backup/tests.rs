@@ -85,6 +85,7 @@ fn receipt(group: GroupId) -> Receipt {
         achieved: Level::Linearizable,
         group,
         replica: NodeId(1),
+        zone: None,
         role: Role::Primary,
         epoch: Epoch(1),
         index: Index(1),

@@ -33,6 +33,7 @@ pub fn receipt(receipt: &Receipt) -> Value {
         "achieved": receipt.achieved.to_string(),
         "group": receipt.group.0,
         "replica": receipt.replica.0,
+        "zone": receipt.zone,
         "role": receipt.role.name(),
         "epoch": receipt.epoch.0,
         "index": receipt.index.0,

@@ -65,6 +65,7 @@ fn receipt(group: GroupId, achieved: Level) -> Receipt {
         achieved,
         group,
         replica: NODE,
+        zone: None,
         role: Role::Primary,
         epoch: Epoch(5),
         index: Index(50),

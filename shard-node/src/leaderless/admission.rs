@@ -337,6 +337,7 @@ impl LeaderlessService {
             achieved: reply.achieved,
             group: self.id,
             replica: node.io.node,
+            zone: node.zone(),
             role: Role::Peer,
             epoch: Epoch::ZERO,
             index: Index::ZERO,

@@ -47,6 +47,7 @@ impl GroupClient for Committed {
             achieved: Level::Linearizable,
             group: to.group,
             replica: NodeId(9),
+            zone: None,
             role: Role::Primary,
             epoch: Epoch(1),
             index: Index(1),

@@ -150,6 +150,7 @@ impl FakeServer {
             achieved: Level::Linearizable,
             group: GroupId(1),
             replica: NodeId(self.node),
+            zone: None,
             role: Role::Primary,
             epoch: Epoch(1),
             index: Index(index),

@@ -213,6 +213,7 @@ mod tests {
             achieved: level,
             group: GroupId(300),
             replica: NodeId(2),
+            zone: None,
             role: Role::Backup,
             epoch: Epoch(7),
             index: Index(70_000),

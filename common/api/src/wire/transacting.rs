@@ -393,6 +393,7 @@ mod tests {
             achieved: Level::Linearizable,
             group: GroupId(1),
             replica: NodeId(2),
+            zone: None,
             role: Role::Primary,
             epoch: Epoch(3),
             index: Index(4),

@@ -41,11 +41,12 @@ impl KeyspaceSpec {
             default_level: self.default_level.clone(),
             min_in_sync: self.min_in_sync,
             wait_after_restart: self.wait_after_restart,
+            primary_zone: self.primary_zone.clone(),
             ..KeyspaceSpec::default()
         };
         if *self != changeable {
-            let reason = "only mode, replication_factor, default_level, min_in_sync and wait_after_restart can be \
-                          changed; `fulcrum keyspace scale` changes the number of groups";
+            let reason = "only mode, replication_factor, default_level, min_in_sync, wait_after_restart and \
+                          primary_zone can be changed; `fulcrum keyspace scale` changes the number of groups";
             return Err(value("options", reason));
         }
         let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
@@ -58,6 +59,7 @@ impl KeyspaceSpec {
             replication_factor: self.replication_factor.or(Some(current.replication_factor)),
             default_level: changeable.default_level.or(own_level.map(|level| level.to_string())),
             min_in_sync: self.min_in_sync.or(own_min),
+            primary_zone: changeable.primary_zone.or_else(|| current.primary_zone.clone()),
             ..KeyspaceSpec::default()
         }
         .resolve()?;
@@ -72,6 +74,7 @@ impl KeyspaceSpec {
             default_level: chosen.default_level,
             min_in_sync: chosen.min_in_sync,
             wait_after_restart: self.wait_after_restart.unwrap_or(current.wait_after_restart),
+            primary_zone: chosen.primary_zone,
             ..current.clone()
         };
         options
@@ -115,6 +118,7 @@ impl Keyspace {
         let options = &mut self.options;
         // This option applies at once, because an operator clears it to end the wait of a group without a primary.
         options.wait_after_restart = target.wait_after_restart;
+        options.primary_zone.clone_from(&target.primary_zone);
         // The numbers of `sync` and `async` can be invalid in `raft` and `paxos`, so they wait for the new mode.
         if !options.mode.is_voting() || target.mode.is_voting() {
             options.replication_factor = options.replication_factor.min(target.replication_factor);
@@ -318,6 +322,19 @@ mod tests {
         assert!(k.target().wait_after_restart);
         alter(&mut k, |spec| spec.wait_after_restart = Some(false)).unwrap();
         assert!(!k.options.wait_after_restart && !k.target().wait_after_restart);
+    }
+
+    #[test]
+    fn primary_zone_applies_at_once_survives_other_changes_and_can_be_cleared() {
+        let mut k = keyspace(Mode::Sync);
+        alter(&mut k, |spec| spec.primary_zone = Some("a".into())).unwrap();
+        assert_eq!((k.options.primary_zone.as_deref(), &k.alteration.becoming), (Some("a"), &None));
+        change_mode(&mut k, "raft").unwrap();
+        assert_eq!(k.target().primary_zone.as_deref(), Some("a"));
+        alter(&mut k, |spec| spec.primary_zone = Some(String::new())).unwrap();
+        assert_eq!((&k.options.primary_zone, &k.target().primary_zone), (&None, &None));
+        let error = alter(&mut keyspace(Mode::Leaderless), |spec| spec.primary_zone = Some("a".into())).unwrap_err();
+        assert!(error.contains("omit primary_zone"), "{error}");
     }
 
     #[test]

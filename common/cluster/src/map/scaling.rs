@@ -89,7 +89,7 @@ impl ClusterMap {
         if nodes < replication_factor as usize {
             return Err(MapError::TooFewLiveNodes { replication_factor, nodes });
         }
-        self.add_groups(keyspace.id, count, replication_factor, unfit)
+        self.add_groups(keyspace.id, count, &keyspace.options, unfit)
     }
 
     /// Cancels the scale in progress. Slots that have moved stay in their new groups. The scale ends when the driver

@@ -13,6 +13,8 @@ pub struct Assessment {
     pub rebuilds: Vec<Rebuild>,
     /// Groups whose replicas are spread over fewer zones than they could be.
     pub narrow: Vec<GroupId>,
+    /// Groups whose primary is not in their primary zone.
+    pub outside_primary_zone: Vec<GroupId>,
     /// Number of distinct zones among the nodes.
     pub zones: usize,
     /// The highest replication factor of any keyspace.
@@ -58,6 +60,9 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
         found.rebuilds.extend(rebuilt);
         if is_narrow(cluster_state, group, zones.len()) {
             found.narrow.push(*id);
+        }
+        if cluster_state.misplaced_primary(group).is_some() {
+            found.outside_primary_zone.push(*id);
         }
         for (node, left) in &mut found.draining {
             left.replicas += usize::from(group.involves(*node));

@@ -130,11 +130,11 @@ impl Balancer {
         id: GroupId,
     ) -> Option<(Rank, Reverse<Shift>)> {
         let (group, weight) = (&cluster_state.groups[&id], self.weights.of_replica(id));
-        let c = &group.configuration;
+        let (c, primary_zone) = (&group.configuration, group.primary_zone.as_deref());
         let mut best = None;
         for from in c.replicas.iter().copied().filter(|node| self.fit.contains(node)) {
             let others: Vec<NodeId> = c.replicas.iter().copied().filter(|node| *node != from).collect();
-            let crowded = crowding(loads, &others, from);
+            let crowded = crowding(primary_zone, loads, &others, from);
             if crowded == 0 && totals.gain(weight, from, lightest).is_none() {
                 continue;
             }
@@ -143,7 +143,7 @@ impl Balancer {
                 if (gain.is_none() && crowded == 0) || group.involves(to) || !cluster_state.measured.fits(id, to) {
                     continue;
                 }
-                let wider = crowded.checked_sub(crowding(loads, &others, to));
+                let wider = crowded.checked_sub(crowding(primary_zone, loads, &others, to));
                 if let Some(wider) = wider.filter(|wider| *wider > 0 || gain.is_some()) {
                     let rank = (wider, gain, c.primary != Some(from));
                     best = best.max(Some((rank, Reverse(Shift { group: id, from, to }))));
@@ -158,7 +158,8 @@ impl Balancer {
         !group.moving && !self.relocations.contains_key(&id)
     }
 
-    /// Finds the primary transfer that most improves the balance of primaries.
+    /// Finds the primary transfer that most improves the balance of primaries. No transfer enters or leaves a
+    /// primary zone.
     pub(crate) fn best_transfer(&self, cluster_state: &ClusterState) -> Option<Shift> {
         let mut totals = Totals::default();
         let mut shifts = Vec::new();
@@ -168,7 +169,9 @@ impl Balancer {
             };
             totals.add(from, self.weights.of_primary(*id));
             if self.is_free(*id, group) && cluster_state.is_alive(from) {
-                let successors = living_members(cluster_state, group).filter(|to| self.fit.contains(to));
+                let in_zone = |node: NodeId| cluster_state.is_in_primary_zone(group, node);
+                let may_lead = |to: &NodeId| self.fit.contains(to) && in_zone(*to) == in_zone(from);
+                let successors = living_members(cluster_state, group).filter(may_lead);
                 shifts.extend(successors.map(|to| Shift { group: *id, from, to }));
             }
         }

@@ -4,6 +4,8 @@
 //! replicas overall. A rendezvous hash breaks ties, so that two groups that share one node do not always share their
 //! other nodes too. The first node in the resulting list becomes the primary. Placement gives this position to the
 //! chosen node with the fewest primaries. Replacement replicas use the same order of preference.
+//!
+//! A group with a primary zone gets one replica and its first primary in that zone, if a healthy node is there.
 
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
@@ -25,18 +27,23 @@ pub struct Load {
 /// Chooses `count` nodes for `group` and counts the new replicas in `loads`. Returns `None` if `loads` has fewer than
 /// `count` nodes.
 #[must_use]
-pub fn place(group: GroupId, count: usize, loads: &mut BTreeMap<NodeId, Load>) -> Option<Vec<NodeId>> {
+pub fn place(
+    group: GroupId,
+    count: usize,
+    primary_zone: Option<&str>,
+    loads: &mut BTreeMap<NodeId, Load>,
+) -> Option<Vec<NodeId>> {
     if count == 0 || loads.len() < count {
         return None;
     }
     let mut chosen: Vec<NodeId> = Vec::with_capacity(count);
     for _ in 0..count {
-        let node = best(group, loads, &chosen, |node| !chosen.contains(&node))?;
+        let node = best(group, primary_zone, loads, &chosen, |node| !chosen.contains(&node))?;
         chosen.push(node);
     }
     let first = (0..count).min_by_key(|at| {
         let load = &loads[&chosen[*at]];
-        (load.unfit, load.firsts, *at)
+        (load.unfit, primary_zone.is_some() && load.zone.as_deref() != primary_zone, load.firsts, *at)
     })?;
     chosen.swap(0, first);
     for (at, node) in chosen.iter().enumerate() {
@@ -51,23 +58,32 @@ pub fn place(group: GroupId, count: usize, loads: &mut BTreeMap<NodeId, Load>) -
 /// filters the candidates.
 pub(crate) fn best(
     group: GroupId,
+    primary_zone: Option<&str>,
     loads: &BTreeMap<NodeId, Load>,
     beside: &[NodeId],
     may: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
     let candidates = loads.iter().filter(|(node, _)| may(**node));
     let best = candidates.min_by_key(|(node, load)| {
-        let crowding = crowding(loads, beside, **node);
+        let crowding = crowding(primary_zone, loads, beside, **node);
         (load.unfit, crowding, load.replicas, load.firsts, weight(group, **node))
     });
     best.map(|(node, _)| *node)
 }
 
-/// Number of nodes in `beside` that share the zone of `node`. A node without a zone counts as a zone of its own.
-pub(crate) fn crowding(loads: &BTreeMap<NodeId, Load>, beside: &[NodeId], node: NodeId) -> usize {
+/// Number of nodes in `beside` that share the zone of `node`, plus 1 if none of all these nodes is in the primary zone.
+/// A node without a zone counts as a zone of its own.
+pub(crate) fn crowding(
+    primary_zone: Option<&str>,
+    loads: &BTreeMap<NodeId, Load>,
+    beside: &[NodeId],
+    node: NodeId,
+) -> usize {
     let zone = |node: &NodeId| loads.get(node)?.zone.as_deref();
-    let Some(own) = zone(&node) else { return 0 };
-    beside.iter().filter(|other| zone(other) == Some(own)).count()
+    let own = zone(&node);
+    let lacks_primary_zone =
+        primary_zone.is_some() && own != primary_zone && beside.iter().all(|other| zone(other) != primary_zone);
+    beside.iter().filter(|other| own.is_some() && zone(other) == own).count() + usize::from(lacks_primary_zone)
 }
 
 /// Number of occurrences of each zone.
@@ -115,7 +131,7 @@ mod tests {
         for (n, groups) in [(5, 8), (5, 16), (3, 8), (7, 64)] {
             let mut loads = nodes(n, 0);
             for group in 1..=groups {
-                let chosen = place(GroupId(group), 3, &mut loads).unwrap();
+                let chosen = place(GroupId(group), 3, None, &mut loads).unwrap();
                 assert_eq!(chosen.iter().collect::<BTreeSet<_>>().len(), 3);
             }
             let spread = |count: fn(&Load) -> usize| {
@@ -132,7 +148,7 @@ mod tests {
     fn replicas_of_a_group_are_in_different_zones_if_possible() {
         let mut loads = nodes(9, 3);
         for group in 1..=20 {
-            let chosen = place(GroupId(group), 3, &mut loads).unwrap();
+            let chosen = place(GroupId(group), 3, None, &mut loads).unwrap();
             let zones: BTreeSet<u64> = chosen.iter().map(|n| n.0 % 3).collect();
             assert_eq!(zones.len(), 3, "{chosen:?}");
         }
@@ -142,9 +158,23 @@ mod tests {
     fn fewer_zones_than_replicas_are_used_evenly() {
         let mut loads = nodes(8, 2);
         for group in 1..=20 {
-            let chosen = place(GroupId(group), 4, &mut loads).unwrap();
+            let chosen = place(GroupId(group), 4, None, &mut loads).unwrap();
             assert_eq!(chosen.iter().filter(|n| n.0 % 2 == 0).count(), 2, "{chosen:?}");
         }
+    }
+
+    #[test]
+    fn first_primaries_are_spread_over_the_healthy_nodes_of_the_primary_zone() {
+        let mut loads = nodes(10, 5);
+        for group in 1..=20 {
+            place(GroupId(group), 3, Some("z2"), &mut loads).unwrap();
+        }
+        assert_eq!((loads[&NodeId(2)].firsts, loads[&NodeId(7)].firsts), (10, 10));
+        for node in [2, 7] {
+            loads.get_mut(&NodeId(node)).unwrap().unfit = true;
+        }
+        let chosen = place(GroupId(21), 3, Some("z2"), &mut loads).unwrap();
+        assert!(chosen.iter().all(|node| node.0 % 5 != 2), "{chosen:?}");
     }
 
     #[test]
@@ -152,23 +182,23 @@ mod tests {
         let mut loads = nodes(4, 0);
         loads.get_mut(&NodeId(2)).unwrap().unfit = true;
         for group in 1..=8 {
-            assert!(!place(GroupId(group), 3, &mut loads).unwrap().contains(&NodeId(2)));
+            assert!(!place(GroupId(group), 3, None, &mut loads).unwrap().contains(&NodeId(2)));
         }
-        let all = place(GroupId(9), 4, &mut loads).unwrap();
+        let all = place(GroupId(9), 4, None, &mut loads).unwrap();
         assert!(all.contains(&NodeId(2)) && all[0] != NodeId(2), "{all:?}");
     }
 
     #[test]
     fn placement_fails_with_too_few_nodes() {
-        assert_eq!(place(GroupId(1), 3, &mut nodes(2, 0)), None);
-        assert_eq!(place(GroupId(1), 0, &mut nodes(2, 0)), None);
+        assert_eq!(place(GroupId(1), 3, None, &mut nodes(2, 0)), None);
+        assert_eq!(place(GroupId(1), 0, None, &mut nodes(2, 0)), None);
     }
 
     #[test]
     fn placement_of_a_known_cluster_does_not_change() {
         let mut loads = nodes(5, 0);
         let placed: Vec<Vec<u64>> =
-            (1..=4).map(|g| place(GroupId(g), 3, &mut loads).unwrap().iter().map(|n| n.0).collect()).collect();
+            (1..=4).map(|g| place(GroupId(g), 3, None, &mut loads).unwrap().iter().map(|n| n.0).collect()).collect();
         assert_eq!(placed, [[5, 3, 1], [4, 2, 1], [2, 3, 5], [1, 4, 3]]);
     }
 }

@@ -71,6 +71,8 @@ pub struct GroupEntry {
     pub moving: bool,
     /// The write quorum of a `leaderless` group. `None` in all other modes.
     pub write_quorum: Option<usize>,
+    /// The zone in which the keyspace wants its primaries.
+    pub primary_zone: Option<String>,
 }
 
 /// Placement timeouts and limits. They apply to the whole cluster.
@@ -184,6 +186,17 @@ impl ClusterState {
     #[must_use]
     pub fn zone(&self, node: NodeId) -> Option<&str> {
         self.nodes.get(&node)?.zone.as_deref()
+    }
+
+    /// Whether the group has a primary zone, and the node is in it.
+    pub(crate) fn is_in_primary_zone(&self, group: &GroupEntry, node: NodeId) -> bool {
+        group.primary_zone.is_some() && self.zone(node) == group.primary_zone.as_deref()
+    }
+
+    /// Returns the group's primary if it is outside the group's primary zone.
+    pub(crate) fn misplaced_primary(&self, group: &GroupEntry) -> Option<NodeId> {
+        let primary = group.configuration.primary;
+        primary.filter(|node| group.primary_zone.is_some() && !self.is_in_primary_zone(group, *node))
     }
 
     /// Number of replicas and primaries on each node.

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// A transfer of the primary role that has not completed after this time counts as failed.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent transfers into primary zones.
+const ZONE_TRANSFERS_MAX: usize = 8;
 /// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer blocks
 /// new ones.
 const REBUILD_COUNTS_FOR: Duration = Duration::from_secs(1800);
@@ -89,9 +91,9 @@ pub enum RebuildBlocked {
     },
 }
 
+/// A requested transfer of the primary role.
 #[derive(Clone, Copy, Debug)]
-struct Moving {
-    group: GroupId,
+struct Transfer {
     to: NodeId,
     since: Mono,
 }
@@ -110,7 +112,9 @@ pub struct Placement {
     failed_over: Option<Mono>,
     rebuilding: BTreeMap<Rebuild, Mono>,
     rebuilt: Vec<Rebuild>,
-    moving: Option<Moving>,
+    /// When each group last had a failover, a failed transfer, or no member in its primary zone.
+    unsettled: BTreeMap<GroupId, Mono>,
+    transfers: BTreeMap<GroupId, Transfer>,
     next_move: Mono,
     rebuild_blocked: Option<RebuildBlocked>,
     balancer: Balancer,
@@ -129,7 +133,8 @@ impl Placement {
             failed_over: None,
             rebuilding: BTreeMap::new(),
             rebuilt: Vec::new(),
-            moving: None,
+            unsettled: BTreeMap::new(),
+            transfers: BTreeMap::new(),
             next_move: Mono::default(),
             rebuild_blocked: None,
             balancer: Balancer::default(),
@@ -168,6 +173,7 @@ impl Placement {
         self.rebuild(now, &mut turn, effects);
         self.relocate(now, &mut turn, effects);
         self.hand_over(now, &turn, effects);
+        self.return_to_primary_zones(now, &turn, effects);
         self.looked = Some(now);
     }
 
@@ -187,18 +193,29 @@ impl Placement {
     /// step counts every group as failed over.
     fn note_epochs(&mut self, now: Mono, cluster_state: &ClusterState) {
         self.epochs.retain(|group, _| cluster_state.groups.contains_key(group));
+        self.unsettled.retain(|group, _| cluster_state.groups.contains_key(group));
         for (id, group) in &cluster_state.groups {
             let c = &group.configuration;
-            let moved = self.moving.is_some_and(|m| m.group == *id && Some(m.to) == c.primary);
-            if self.epochs.insert(*id, c.epoch) != Some(c.epoch) && !moved {
-                self.failed_over = Some(now);
+            let moved = self.transfers.get(id).is_some_and(|transfer| Some(transfer.to) == c.primary);
+            let before = self.epochs.insert(*id, c.epoch);
+            if before == Some(c.epoch) || moved {
+                continue;
+            }
+            self.failed_over = Some(now);
+            // The first election of a new group shows no fault.
+            if self.looked.is_none() || before.is_some_and(|epoch| epoch > Epoch::ZERO) {
+                self.unsettled.insert(*id, now);
             }
         }
-        let over = |m: &mut Moving| {
-            let primary = cluster_state.groups.get(&m.group).and_then(|g| g.configuration.primary);
-            primary.is_none_or(|p| p == m.to) || now.since(m.since) > HAND_OVER_WITHIN
-        };
-        self.moving.take_if(over);
+        self.transfers.retain(|id, transfer| {
+            let primary = cluster_state.groups.get(id).and_then(|group| group.configuration.primary);
+            let is_pending = primary.is_some_and(|primary| primary != transfer.to);
+            let has_failed = is_pending && now.since(transfer.since) > HAND_OVER_WITHIN;
+            if has_failed {
+                self.unsettled.insert(*id, now);
+            }
+            is_pending && !has_failed
+        });
     }
 
     fn note_rebuilds(&mut self, now: Mono, cluster_state: &ClusterState) {
@@ -244,7 +261,7 @@ impl Placement {
 
     /// Adds the learners of new relocations. [`Turn::remove`] later removes the replicas that they replace.
     fn relocate(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
-        let calm = self.is_cooled_down(now, turn) && self.moving.is_none();
+        let calm = self.is_cooled_down(now, turn) && self.transfers.is_empty();
         let room = if calm { self.room(now, turn) } else { 0 };
         for shift in self.balancer.relocate(now, turn.cluster_state, &turn.touched, room) {
             turn.add(shift.group, shift.to, Reason::Rebalance, effects);
@@ -259,15 +276,37 @@ impl Placement {
     /// Starts a primary transfer, unless one is already in progress. Moving primaries off draining nodes takes priority
     /// over balancing.
     fn hand_over(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
-        if self.moving.is_some() {
+        if !self.transfers.is_empty() {
             return;
         }
         let may_balance = self.may_balance(now, turn);
         let balancing = || may_balance.then(|| self.balancer.best_transfer(turn.cluster_state))?;
-        let Some(Shift { group, from, to }) = turn.primary_that_must_go().or_else(balancing) else {
-            return;
-        };
-        self.moving = Some(Moving { group, to, since: now });
+        if let Some(shift) = turn.primary_that_must_go().or_else(balancing) {
+            self.transfer(now, turn, shift, effects);
+        }
+    }
+
+    /// Transfers primaries into their primary zones. A group waits until it has been settled for `failover_cooldown`,
+    /// so that a zone that fails repeatedly does not cause a failover each time.
+    fn return_to_primary_zones(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
+        let cluster_state = turn.cluster_state;
+        for (id, group) in &cluster_state.groups {
+            let Some(from) = cluster_state.misplaced_primary(group) else { continue };
+            let Some(to) = turn.successor_in_primary_zone(*id, group) else {
+                self.unsettled.insert(*id, now);
+                continue;
+            };
+            let cooldown = cluster_state.settings.failover_cooldown;
+            let is_settled = self.unsettled.get(id).is_none_or(|at| now.since(*at) >= cooldown);
+            let is_free = !self.transfers.contains_key(id) && !turn.touched.contains(id);
+            if is_settled && is_free && cluster_state.is_alive(from) && self.transfers.len() < ZONE_TRANSFERS_MAX {
+                self.transfer(now, turn, Shift { group: *id, from, to }, effects);
+            }
+        }
+    }
+
+    fn transfer(&mut self, now: Mono, turn: &Turn, Shift { group, from, to }: Shift, effects: &mut Vec<Effect>) {
+        self.transfers.insert(group, Transfer { to, since: now });
         self.next_move = now + turn.cluster_state.settings.rebalance_interval;
         effects.push(Effect::HandOver { group, from, to });
     }

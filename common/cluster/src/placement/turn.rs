@@ -123,7 +123,8 @@ impl<'a> Turn<'a> {
             let crowded = self.cluster_state.zone(*node).and_then(|zone| zones.get(zone)).copied();
             let (gone, leaving) = (!self.cluster_state.is_alive(*node), self.leaving.contains(node));
             let load = self.loads.get(node).map_or(0, |load| load.replicas);
-            (leaving, gone, !c.is_in_sync(*node), crowded.unwrap_or(0), load, *node)
+            let is_needed_in_zone = crowded == Some(1) && self.cluster_state.is_in_primary_zone(group, *node);
+            (leaving, gone, !c.is_in_sync(*node), !is_needed_in_zone, crowded.unwrap_or(0), load, *node)
         })
     }
 
@@ -218,20 +219,21 @@ impl<'a> Turn<'a> {
         for (living, id) in short {
             let group = &cluster_state.groups[&id];
             let staying: Vec<NodeId> = self.staying(group).collect();
+            let primary_zone = group.primary_zone.as_deref();
             let may =
                 |node: NodeId| cluster_state.is_alive(node) && !self.leaving.contains(&node) && !group.involves(node);
-            let Some(ideal) = best(id, &self.loads, &staying, may) else {
+            let Some(ideal) = best(id, primary_zone, &self.loads, &staying, may) else {
                 no_room.push(id);
                 continue;
             };
             // Spreading over zones matters more than speed. If all candidates in the best zone are already receiving a
             // replica, the group waits for one of them.
-            let crowd = |node: NodeId| crowding(&self.loads, &staying, node);
+            let crowd = |node: NodeId| crowding(primary_zone, &self.loads, &staying, node);
             // A drain is not urgent, so it also waits for one of the emptiest nodes.
             let even =
                 |node: NodeId| living < group.wanted || self.loads[&node].replicas == self.loads[&ideal].replicas;
             let free = |node| may(node) && !receiving.contains(&node) && crowd(node) == crowd(ideal) && even(node);
-            let Some(node) = best(id, &self.loads, &staying, free).filter(|_| room > 0) else {
+            let Some(node) = best(id, primary_zone, &self.loads, &staying, free).filter(|_| room > 0) else {
                 continue;
             };
             room -= 1;
@@ -297,8 +299,17 @@ impl<'a> Turn<'a> {
             if (stays && !self.relocations.get(id).is_some_and(replaced)) || self.touched.contains(id) {
                 return None;
             }
-            let to = self.successors(group, from).min_by_key(|node| (self.led(*node), *node))?;
+            let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
+            let to = self.successors(group, from).min_by_key(|node| (is_outside(*node), self.led(*node), *node))?;
             Some(Shift { group: *id, from, to })
         })
+    }
+
+    /// Returns the member that can take the primary role into the group's primary zone.
+    pub(crate) fn successor_in_primary_zone(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
+        let replaced = self.relocations.get(&id).map(|shift| shift.from);
+        let members = living_members(self.cluster_state, group).filter(|node| Some(*node) != replaced);
+        let stays = |node: &NodeId| !self.leaving.contains(node) && self.cluster_state.is_in_primary_zone(group, *node);
+        members.filter(stays).min_by_key(|node| (self.led(*node), *node))
     }
 }

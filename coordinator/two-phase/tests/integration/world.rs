@@ -394,6 +394,7 @@ pub fn receipt(group: u64, index: u64) -> Receipt {
         achieved: Level::Linearizable,
         group: place(group).group,
         replica: NodeId(1),
+        zone: None,
         role: Role::Primary,
         epoch: Epoch(1),
         index: Index(index),

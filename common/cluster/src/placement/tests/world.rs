@@ -43,7 +43,7 @@ impl World {
         }
         let mut loads: BTreeMap<NodeId, Load> = cluster_state.loads();
         for id in (1..=groups).map(GroupId) {
-            let replicas = place(id, wanted, &mut loads).unwrap();
+            let replicas = place(id, wanted, None, &mut loads).unwrap();
             let member = |node: &NodeId| Member::new(*node, 1);
             let configuration = GroupConfiguration {
                 version: ConfigVersion(1),
@@ -53,7 +53,14 @@ impl World {
                 replicas: replicas.clone(),
                 ..GroupConfiguration::default()
             };
-            let entry = GroupEntry { wanted, placed: replicas, configuration, moving: false, write_quorum: None };
+            let entry = GroupEntry {
+                wanted,
+                placed: replicas,
+                configuration,
+                moving: false,
+                primary_zone: None,
+                write_quorum: None,
+            };
             cluster_state.groups.insert(id, entry);
         }
         Self {

@@ -26,6 +26,7 @@ fn answer_of_other(answer: TransactionAnswer) -> Result<Answered, RequestError> 
         achieved: Level::Linearizable,
         group: GroupId(77),
         replica: NodeId(1),
+        zone: None,
         role: Role::Primary,
         epoch: Epoch(1),
         index: Index(9),
