@@ -80,6 +80,7 @@ enum Command {
         cargo xtask sim --transactions --seeds 5000  with transactions. --seed replays one seed\n  \
         cargo xtask sim --moves --seeds 5000      with slot moves: keyspaces grow and shrink\n  \
         cargo xtask sim --applications            with ranges, counters and locks\n  \
+        cargo xtask sim --distant                 in three zones, with round trips of up to 150 ms\n  \
         cargo xtask sim --mode raft --seeds 5000  only keyspaces in this mode\n  \
         cargo xtask sim --mode leaderless         leaderless keyspaces, which run only with this flag\n  \
         cargo xtask sim -- --help                 all flags")]

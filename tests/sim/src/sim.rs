@@ -6,7 +6,8 @@
 //! **Real code:** the production node with its protocol core, state machine and storage layer, on an in-memory disk.
 //! **Simulated:** time ([`time`]), the network ([`network`]), disks ([`host`]), the metadata store ([`metadata`]),
 //! clients ([`client`], [`watcher`]) and faults ([`faults`], `nemesis`). Some runs add [`transactions`] or slot
-//! [`moves`]. Runs with [`applications`] and in the mode [`leaderless`] have their own clients and checks.
+//! [`moves`]. Runs with [`applications`] and in the mode [`leaderless`] have their own clients and checks. One
+//! seed in ten runs in three zones ([`distance`]).
 //!
 //! **Course of a run** ([`run`]). In the safety phase, faults occur at random, and invariants are checked after every
 //! iteration of a node's event loop. Then all faults end. Voting groups must first recover without the metadata store.
@@ -16,6 +17,7 @@
 //!
 //! **Out of scope:** sockets, the wire format, threads and real disks. The end-to-end tests cover them.
 
+pub mod distance;
 pub mod network;
 pub mod queue;
 pub mod rng;
@@ -40,6 +42,7 @@ pub mod world;
 
 mod cluster;
 mod expiry;
+mod liveness;
 mod nemesis;
 mod nodes;
 mod requests;

@@ -41,6 +41,9 @@ struct Arguments {
     /// Let the clients use ranges, counters and locks, with transactions. Slots move in three seeds of four
     #[arg(long)]
     applications: bool,
+    /// Run every seed in three zones with round trips of up to 150 ms. Without this flag, one seed in ten does
+    #[arg(long, conflicts_with = "applications")]
+    distant: bool,
     /// Number of threads [default: number of processors]
     #[arg(long)]
     threads: Option<usize>,
@@ -62,6 +65,7 @@ fn main() -> ExitCode {
         transactions: arguments.transactions,
         moves: arguments.moves,
         applications: arguments.applications,
+        distant: arguments.distant,
     };
     if !arguments.trace {
         quiet_panics();
@@ -115,8 +119,9 @@ fn reported(report: &SeedReport, arguments: &Arguments) -> String {
     let transactions = if arguments.transactions { " --transactions" } else { "" };
     let moves = if arguments.moves { " --moves" } else { "" };
     let applications = if arguments.applications { " --applications" } else { "" };
+    let distant = if arguments.distant { " --distant" } else { "" };
     format!(
-        "seed {} ({}, {}) FAILED at {} ms: {}: {}\n  replay: cargo xtask sim --seed {} --trace{applications}{moves}{transactions}{mode}{profile}",
+        "seed {} ({}, {}) FAILED at {} ms: {}: {}\n  replay: cargo xtask sim --seed {} --trace{applications}{moves}{transactions}{distant}{mode}{profile}",
         report.seed,
         report.mode,
         report.profile,

@@ -29,7 +29,8 @@ use requests::ActiveJob;
 /// Returns the plan of a seed with applications. They replace the clients of a run with transactions and moves.
 #[must_use]
 pub fn plan(seed: u64, choice: PlanOptions) -> Plan {
-    let mut plan = Plan::of(seed, PlanOptions { transactions: true, moves: true, applications: false, ..choice });
+    let choice = PlanOptions { transactions: true, moves: true, applications: false, distant: false, ..choice };
+    let mut plan = Plan::of(seed, choice);
     plan.applications = true;
     plan.safety = 3 * SEC;
     // The check of a time to live must allow for the error of replicated time, so keep that error small.

@@ -42,6 +42,10 @@ pub enum Fault {
     /// [`Fault::ALL`] omits this fault, so that existing seeds produce the same runs. See
     /// [`super::plan::Plan::drains`].
     Drain,
+    /// All nodes of a zone crash, or the zone is partitioned from the other zones. Only in runs with zones.
+    LostZone,
+    /// Messages from one zone to another take up to 2 s longer. Only in runs with zones.
+    OneWayDelay,
 }
 
 impl Fault {
@@ -86,6 +90,8 @@ impl fmt::Display for Fault {
             Fault::MetadataPartition => "metadata partition",
             Fault::HandOver => "hand-over",
             Fault::Drain => "drain",
+            Fault::LostZone => "lost zone",
+            Fault::OneWayDelay => "one-way delay",
         })
     }
 }

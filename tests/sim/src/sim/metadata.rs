@@ -33,6 +33,14 @@ pub struct RequestDelivery {
     pub answered: bool,
 }
 
+impl RequestDelivery {
+    /// Adds the delays of the way to the store and of the way back.
+    #[must_use]
+    pub fn delayed(self, there: Time, back: Time) -> Self {
+        Self { lands: self.lands.map(|at| at + there), ends: self.ends + there + back, ..self }
+    }
+}
+
 /// Quality of the connections to the store.
 #[derive(Clone, Copy, Debug)]
 pub struct MetadataQuality {

@@ -1,7 +1,7 @@
 //! Starts and ends faults. Each fault has a random kind, node and duration, within the limits of the plan.
 
 use super::faults::Fault;
-use super::network::{Endpoint, Quality};
+use super::network::{Endpoint, Quality, ZONES};
 use super::time::{MS, SEC, Time, US};
 use super::world::{SimulationEvent, World, rate};
 use fulcrum_shard_node::event::Event;
@@ -16,6 +16,8 @@ pub enum FaultEnd {
     Calm,
     /// Restores the disk speed of the plan.
     Speed(NodeId),
+    /// Restores the delay of the plan from the first zone to the second.
+    Delay(usize, usize),
 }
 
 impl World {
@@ -57,6 +59,8 @@ impl World {
             Fault::MetadataPartition => self.partition_metadata(node, lasts),
             Fault::HandOver => self.hand_over(),
             Fault::Drain => self.drain(node, lasts),
+            Fault::LostZone => self.lose_zone(node, lasts),
+            Fault::OneWayDelay => self.delay_one_way(lasts),
         }
     }
 
@@ -199,6 +203,9 @@ impl World {
             }
             FaultEnd::Calm if self.hostile => self.network.quality = self.plan.quality,
             FaultEnd::Calm => {}
+            FaultEnd::Delay(from, to) => {
+                self.network.zones.delays[from][to] = self.plan.zones.unwrap_or_default().delays[from][to];
+            }
             FaultEnd::Speed(node) => {
                 if let Some(host) = self.hosts.get_mut(&node) {
                     host.slow = 1;
@@ -248,6 +255,32 @@ impl World {
         let links = links_between(&ends, |a, b| side[a] != side[b]);
         self.struck(Fault::Split, || format!("{side:?} for {} ms", lasts / MS));
         self.partition(links, lasts);
+    }
+
+    /// Takes away the zone of `node`. The zone returns after `lasts`.
+    fn lose_zone(&mut self, node: NodeId, lasts: Time) {
+        let zones = self.network.zones;
+        let zone = zones.zone_of(Endpoint::Node(node));
+        let is_lost = |process: Endpoint| zones.zone_of(process) == zone;
+        self.struck(Fault::LostZone, || format!("zone {zone} for {} ms", lasts / MS));
+        if self.nemesis.percent(50) {
+            for node in self.plan.nodes.clone().into_iter().filter(|node| is_lost(Endpoint::Node(*node))) {
+                self.crash(node, lasts);
+            }
+            return;
+        }
+        let nodes = self.plan.nodes.iter().copied().map(Endpoint::Node);
+        let ends: Vec<Endpoint> = nodes.chain(self.outsiders()).chain([Endpoint::Metadata]).collect();
+        self.partition(links_between(&ends, |a, b| is_lost(ends[a]) != is_lost(ends[b])), lasts);
+    }
+
+    fn delay_one_way(&mut self, lasts: Time) {
+        let from = self.nemesis.below(ZONES as u64) as usize;
+        let to = (from + self.nemesis.range(1, 2) as usize) % ZONES;
+        let more = self.nemesis.skewed(50 * MS, 2 * SEC);
+        self.network.zones.delays[from][to] += more;
+        self.struck(Fault::OneWayDelay, || format!("{} ms from zone {from} to {to} for {} ms", more / MS, lasts / MS));
+        self.queue.at(self.now + lasts, SimulationEvent::Relief(FaultEnd::Delay(from, to)));
     }
 
     fn partition_one_way(&mut self, node: NodeId, lasts: Time) {

@@ -31,6 +31,36 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// Number of zones.
+pub const ZONES: usize = 3;
+
+/// The zones of all processes, and the delays between the zones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Zones {
+    /// The delay from one zone to another.
+    pub delays: [[Time; ZONES]; ZONES],
+    /// The zone of the metadata store.
+    pub store: usize,
+}
+
+impl Zones {
+    /// Returns the zone of a process. Processes of one kind take the zones in turn.
+    #[must_use]
+    pub fn zone_of(&self, process: Endpoint) -> usize {
+        match process {
+            Endpoint::Node(node) => node.0 as usize % ZONES,
+            Endpoint::Client(number) | Endpoint::Coordinator(number) => number as usize % ZONES,
+            Endpoint::Metadata => self.store,
+        }
+    }
+
+    /// Returns the delay of a message, without jitter.
+    #[must_use]
+    pub fn delay(&self, from: Endpoint, to: Endpoint) -> Time {
+        self.delays[self.zone_of(from)][self.zone_of(to)]
+    }
+}
+
 /// Quality of the links.
 #[derive(Clone, Copy, Debug)]
 pub struct Quality {
@@ -82,6 +112,8 @@ pub struct Network {
     rng: Rng,
     /// Current quality of the links.
     pub quality: Quality,
+    /// Current delays between the zones. They are 0 in runs without distance.
+    pub zones: Zones,
     /// Number of active interruptions for each direction of a link.
     partitions: BTreeMap<(Endpoint, Endpoint), u32>,
     /// A node that has no route to the metadata store, even after [`Self::heal`].
@@ -94,7 +126,14 @@ impl Network {
     /// Creates a network with this quality.
     #[must_use]
     pub fn new(rng: Rng, quality: Quality) -> Self {
-        Self { rng, quality, partitions: BTreeMap::new(), without_store: None, latest: BTreeMap::new() }
+        Self {
+            rng,
+            quality,
+            zones: Zones::default(),
+            partitions: BTreeMap::new(),
+            without_store: None,
+            latest: BTreeMap::new(),
+        }
     }
 
     /// Interrupts one direction of a link. Interruptions are counted, and each must be ended separately.
@@ -156,7 +195,7 @@ impl Network {
 
     fn arrival(&mut self, now: Time, from: Endpoint, to: Endpoint) -> Time {
         let Quality { delay_min, delay_max, straggler_max, straggler_ppm, fifo, .. } = self.quality;
-        let mut at = now + self.rng.skewed(delay_min, delay_max);
+        let mut at = now + self.zones.delay(from, to) + self.rng.skewed(delay_min, delay_max);
         if self.rng.ppm(straggler_ppm) {
             at += self.rng.skewed(delay_max, straggler_max);
         }

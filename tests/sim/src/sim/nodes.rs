@@ -265,6 +265,9 @@ impl World {
                 self.must("durable", verdict);
             }
         }
+        if let Ok(answered) = &result {
+            self.check_lease_use(&answered.receipt);
+        }
         let to = match caller {
             Caller::Lane(caller) => Endpoint::Client(caller.lane as u64),
             Caller::Leaderless { client, .. } => Endpoint::Client(client as u64),
@@ -279,6 +282,7 @@ impl World {
     }
 
     fn observed(&mut self, node: NodeId, observation: &Observation) {
+        self.check_observation(node, observation);
         let what = match observation {
             Observation::RoleChanged { .. } => "role change",
             Observation::TookOver { group, epoch, .. } => {

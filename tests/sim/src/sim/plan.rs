@@ -3,11 +3,12 @@
 //! Each seed enables a random subset of the faults ("swarm testing", Groce et al. 2012). A run with only a few kinds of
 //! faults can reach states that a run with all kinds would miss.
 
+use super::distance::{self, LONGEST_ROUND_TRIP};
 use super::faults::Fault;
 use super::leaderless::plan::LeaderlessPlan;
 use super::metadata::MetadataQuality;
 use super::moves::plan::MovePlan;
-use super::network::Quality;
+use super::network::{Quality, Zones};
 use super::rng::Rng;
 use super::time::{MS, SEC, Time, US};
 use super::transactions::plan::TransactionPlan;
@@ -91,6 +92,8 @@ pub struct PlanOptions {
     pub moves: bool,
     /// Whether clients use ranges, counters and locks. Such runs always have transactions, and most have moves.
     pub applications: bool,
+    /// Whether the processes are spread over [zones](distance). Runs with applications never are.
+    pub distant: bool,
 }
 
 impl PlanOptions {
@@ -181,6 +184,8 @@ pub struct Plan {
     /// client ids take their issue time from the groups' replicated time, as with real servers. Only tests enable this
     /// option, so that existing seeds produce the same runs.
     pub clock_steps: bool,
+    /// The delays between the zones, in runs with [`distance`].
+    pub zones: Option<Zones>,
     /// Quality of the network in the safety phase.
     pub quality: Quality,
     /// Quality of the connections to the metadata store in the safety phase.
@@ -259,6 +264,7 @@ impl Plan {
         let (nodes, factor) = sizes(&mut rng, mode);
         let nodes: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         let options = options(&mut rng, mode, factor);
+        let options = if choice.distant { distance::with_default_timers(&options) } else { options };
         // Voting groups always sync before they respond.
         let fsync = if rng.percent(8) && !mode.is_voting() { Fsync::Interval } else { Fsync::Always };
         let beyond = profile == Profile::BeyondBound;
@@ -269,7 +275,7 @@ impl Plan {
         // Use 49 %: at exactly 50 %, the two rates would differ by slightly more than the limit.
         let within = u64::from(options.drift_ppm) * 49 / 100;
         let heartbeat = options.heartbeat.as_nanos() as Time;
-        Plan {
+        let plan = Plan {
             seed,
             profile,
             mode,
@@ -278,6 +284,7 @@ impl Plan {
             odd_clocks: odd_clocks(seed, &nodes, factor),
             clock_steps: false,
             rate_ppm: if beyond { rng.range(100_000, 600_000) } else { within },
+            zones: None,
             quality: quality(&mut rng, profile, heartbeat),
             manners: manners(&mut rng, profile, heartbeat),
             disk: disk(&mut rng),
@@ -310,7 +317,35 @@ impl Plan {
             map,
             groups,
             options,
+        };
+        if choice.distant { plan.in_zones() } else { plan }
+    }
+
+    /// Spreads the processes over zones, and gives the clients and the recovery more time.
+    fn in_zones(mut self) -> Plan {
+        self.zones = Some(distance::zones(self.seed));
+        self.load.timeout = 5 * SEC;
+        self.fault_every *= 2;
+        self.fault_max = self.fault_max.max(3 * SEC);
+        self.healing *= 3;
+        if self.profile == Profile::Calm {
+            self.iteration_stall_ppm = 0;
+        } else {
+            self.faults.extend([Fault::LostZone, Fault::OneWayDelay]);
         }
+        self
+    }
+
+    /// Returns whether the run has zones and no faults.
+    #[must_use]
+    pub fn has_only_distance(&self) -> bool {
+        self.zones.is_some() && self.profile == Profile::Calm
+    }
+
+    /// Returns the time that simulated clients add to their timeouts for the distance.
+    #[must_use]
+    pub fn travel(&self) -> Time {
+        if self.zones.is_some() { 4 * LONGEST_ROUND_TRIP } else { 0 }
     }
 
     /// Returns the replication mode of a group. With [`Plan::mode_changes`], returns its first mode.

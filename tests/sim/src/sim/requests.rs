@@ -155,6 +155,7 @@ impl World {
         });
         let process = &mut self.processes[lane.process];
         let next = lane.silence(self.now, process);
+        self.note_trouble(|| format!("client {} received no response", caller.lane + 1));
         self.go_on(caller.lane, next);
     }
 

@@ -1,6 +1,7 @@
 //! Runs one seed: injects faults in a safety phase, ends all faults, then checks the recovery and the history.
 
 use super::client::{Lane, Tally};
+use super::distance::is_distant;
 use super::expiry;
 use super::inspect::Inspection;
 use super::judge::{Evidence, judge, watches_reported_all};
@@ -49,10 +50,10 @@ pub fn seeds_of(list: &str, prefix: &str) -> Vec<u64> {
     words.filter_map(|word| word.strip_prefix(prefix)?.parse().ok()).collect()
 }
 
-/// Runs one seed.
+/// Runs one seed. Some seeds run in zones even if `choice` does not ask for them.
 #[must_use]
 pub fn run(seed: u64, choice: PlanOptions, trace: bool) -> SeedReport {
-    let plan = Plan::of(seed, choice);
+    let plan = Plan::of(seed, PlanOptions { distant: choice.distant || is_distant(seed), ..choice });
     if trace {
         println!("{plan:#?}");
     }

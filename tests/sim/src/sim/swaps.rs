@@ -1,6 +1,7 @@
 //! Requests and responses between nodes and the metadata store.
 
 use super::leaderless;
+use super::metadata::RequestDelivery;
 use super::mode_changes::{CANCELLED_BY_VOTER, LEFT_VOTES};
 use super::network::Endpoint;
 use super::time::MS;
@@ -20,9 +21,8 @@ impl World {
         expected: ConfigVersion,
         proposal: GroupConfiguration,
     ) {
-        let (reaches, hears) = self.connection(by);
         let boot = self.hosts[&by].boot;
-        let passage = self.metadata.passage(self.now, reaches, hears);
+        let passage = self.passage(Endpoint::Node(by), self.connection(by));
         self.record.event(self.now, &[30, by.0, group.0, attempt.0, expected.0], || {
             format!("{by} proposes to change {group} from {expected} to {proposal:?}: {passage:?}")
         });
@@ -101,7 +101,9 @@ impl World {
     pub(super) fn announce_to(&mut self, nodes: Vec<NodeId>, group: GroupId, configuration: &GroupConfiguration) {
         for node in nodes {
             let boot = self.hosts[&node].boot;
-            let (first, second) = self.metadata.watch_arrivals(self.now);
+            let (first, second) = self
+                .metadata
+                .watch_arrivals(self.now + self.network.zones.delay(Endpoint::Metadata, Endpoint::Node(node)));
             for at in [Some(first), second].into_iter().flatten() {
                 self.queue.at(at, SimulationEvent::Configuration(node, boot, group, configuration.clone()));
             }
@@ -120,8 +122,7 @@ impl World {
         if !self.hosts[&node].is_running(boot) {
             return;
         }
-        let (reaches, hears) = self.connection(node);
-        let passage = self.metadata.passage(self.now, reaches, hears);
+        let passage = self.passage(Endpoint::Node(node), self.connection(node));
         if passage.answered {
             let configuration = self.metadata.read(group).clone();
             self.queue.at(passage.ends, SimulationEvent::Configuration(node, boot, group, configuration));
@@ -160,6 +161,13 @@ impl World {
         if answered && self.hosts.get(&of).is_some_and(|host| host.node.is_none()) {
             self.deliver(node, Event::LeaseGone { group, node: of });
         }
+    }
+
+    /// Chooses the delivery of a request to the store.
+    pub(super) fn passage(&mut self, from: Endpoint, (reaches, hears): (bool, bool)) -> RequestDelivery {
+        let zones = &self.network.zones;
+        let (there, back) = (zones.delay(from, Endpoint::Metadata), zones.delay(Endpoint::Metadata, from));
+        self.metadata.passage(self.now, reaches, hears).delayed(there, back)
     }
 
     /// Returns whether a node can send to the store, and whether it can receive from it.

@@ -201,6 +201,8 @@ pub struct World {
     pub changes: Vec<Change>,
     pub(super) without_store: WithoutStore,
     pub(super) boots: u64,
+    /// When each group last got a new primary.
+    pub(super) took_over: BTreeMap<GroupId, Time>,
 }
 
 impl World {
@@ -234,12 +236,14 @@ impl World {
             .map(|number| Lane::new(number + 1, (number / plan.load.lanes) as usize, rng.fork()))
             .collect();
         let transactions = Transactions::new(&plan);
+        let mut network = Network::new(rng.fork(), plan.quality);
+        network.zones = plan.zones.unwrap_or_default();
         World {
             transactions,
             moves: Moves::new(&plan),
             applications: Applications::new(&plan),
             leaderless: Leaderless::new(&plan),
-            network: Network::new(rng.fork(), plan.quality),
+            network,
             nemesis: rng.fork(),
             metadata,
             hosts,
@@ -257,6 +261,7 @@ impl World {
             changes: Vec::new(),
             without_store: WithoutStore::default(),
             boots: 0,
+            took_over: BTreeMap::new(),
             rng,
         }
     }
@@ -363,6 +368,7 @@ impl World {
     pub fn heal(&mut self) {
         self.hostile = false;
         self.network.heal();
+        self.network.zones = self.plan.zones.unwrap_or_default();
         self.metadata.heal();
         self.record.event(self.now, &[98], || "all faults end".into());
         let within = u64::from(self.plan.options.drift_ppm) * 49 / 100;

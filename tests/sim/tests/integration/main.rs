@@ -5,6 +5,7 @@ mod applications;
 mod clock_steps;
 mod crash_points;
 mod determinism;
+mod distance;
 mod increments;
 mod leaderless;
 mod mode_changes;

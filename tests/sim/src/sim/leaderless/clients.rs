@@ -197,13 +197,14 @@ impl World {
         let map = self.map_at(from);
         let random = self.leaderless.rng.one_of(map.replicas(call.group));
         let to = call.route.as_ref().map_or(random, |(_, node)| *node);
-        let is_late = !is_awaited || (self.hostile && !call.writes().is_empty() && self.leaderless.rng.percent(3));
+        let may_be_late = self.hostile && !self.plan.has_only_distance() && !call.writes().is_empty();
+        let is_late = !is_awaited || (may_be_late && self.leaderless.rng.percent(3));
         let timeout = self.leaderless.rng.range(100 * MS, SEC);
         let request = GroupRequest {
             keyspace: KeyspaceId(1),
             group: call.group,
             map_version: map.version(),
-            deadline: Duration::from_nanos(timeout),
+            deadline: Duration::from_nanos(timeout + self.plan.travel()),
             operation: self.begin_call(&mut call),
         };
         let number = self.leaderless.last_call;
@@ -214,7 +215,7 @@ impl World {
         if is_awaited {
             self.leaderless.clients[client].awaited = Some(number);
             // A client can give up before the deadline, like a router that turns to another replica.
-            let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS);
+            let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS) + 2 * self.plan.travel();
             self.plan_leaderless(gives_up_after, LeaderlessEvent::Silence(number));
         }
         let caller = Caller::Leaderless { client, number };
@@ -271,6 +272,7 @@ impl World {
         if self.leaderless.clients[call.client].awaited == Some(number) {
             self.leaderless.tally.unknown += 1;
             self.repeat_or_continue(call.clone(), AttemptError::Lost("silence".into()));
+            self.note_trouble(|| format!("call {number} got no response"));
         }
     }
 
@@ -293,6 +295,9 @@ impl World {
             Err(_) => tally.failed += 1,
         }
         if let Err(error) = result {
+            if !matches!(error, RequestError::CannotServe { .. } | RequestError::TooManySiblings) {
+                self.note_trouble(|| format!("call {number} failed: {error}"));
+            }
             return self.repeat_or_continue(call, AttemptError::Rejected(error.clone()));
         }
         self.continue_client(call.client);

@@ -37,7 +37,8 @@ pub struct LeaderlessPlan {
 /// Returns the plan of a seed. The network, the disks and the clocks are those of the seed in `async`.
 #[must_use]
 pub fn of(seed: u64, choice: PlanOptions) -> Plan {
-    let ordered = PlanOptions { mode: Some(Mode::Async), profile: choice.profile, ..PlanOptions::default() };
+    let ordered =
+        PlanOptions { mode: Some(Mode::Async), transactions: false, moves: false, applications: false, ..choice };
     let drawn = Plan::of(seed, ordered);
     let mut rng = Rng::new(seed ^ 0x1ead);
     let keyspace = KeyspaceOptions { fsync: drawn.fsync, ..keyspace(&mut rng) };
@@ -54,8 +55,8 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         fault_every: rng.range(200 * MS, 2 * SEC),
         // The longest faults last until all faults end.
         fault_max: rng.one_of(&[300 * MS, SEC, 3 * SEC, 10 * SEC]),
-        safety: rng.range(3, 6) * SEC,
-        healing: 30 * SEC,
+        safety: rng.range(3, 6) * SEC * if choice.distant { 2 } else { 1 },
+        healing: drawn.healing.max(30 * SEC),
         leaderless: Some(chosen(&mut rng, keyspace, drawn.profile)),
         // A single node has no relay.
         store_loss: if nodes.len() > 1 { drawn.store_loss } else { StoreLoss::None },

@@ -368,7 +368,7 @@ impl World {
     fn send_change(&mut self, number: u64, from: Endpoint, request: StoreRequest) {
         let reaches = !self.network.is_partitioned(from, Endpoint::Metadata);
         let hears = !self.network.is_partitioned(Endpoint::Metadata, from);
-        let passage = self.metadata.passage(self.now, reaches, hears);
+        let passage = self.passage(from, (reaches, hears));
         if let Some(at) = passage.lands {
             let answer = passage.answered.then_some((number, passage.ends));
             self.plan_move_event(at, MoveEvent::Store(Box::new(StoreRequest { answer, ..request })));

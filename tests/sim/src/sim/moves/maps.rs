@@ -217,7 +217,7 @@ impl World {
         let delay_max = self.plan.moves.as_ref().map_or(0, |plan| plan.map_delay_max);
         let is_late = self.hostile && (!matches!(to, Endpoint::Node(_)) || self.moves.rng.percent(10));
         let delay = self.moves.rng.skewed(MS / 2, if is_late { delay_max } else { 10 * MS });
-        let at = self.now.max(self.metadata.outage_until) + delay;
+        let at = self.now.max(self.metadata.outage_until) + delay + self.network.zones.delay(Endpoint::Metadata, to);
         self.plan_move_event(at, MoveEvent::Map(to, self.plan.map.clone()));
     }
 

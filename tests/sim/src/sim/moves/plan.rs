@@ -62,6 +62,9 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         // In long runs, slots move several times, and retry outcomes and tombstones expire.
         plan.safety *= 4;
     }
+    if choice.distant {
+        plan.safety *= 6;
+    }
     // With few faults, more moves finish during the fault phase, and more faults hit their steps.
     plan.fault_every *= rng.one_of(&[1, 1, 4]);
     plan.fault_max = plan.fault_max.min(plan.safety / 2);
@@ -78,8 +81,20 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         transactions.clients = transactions.clients.min(3);
         transactions.repeated = rng.one_of(&[10, 50, 100]);
     }
-    plan.moves = Some(chosen(&plan, &mut rng));
+    let drawn = chosen(&plan, &mut rng);
+    plan.moves = Some(if choice.distant { in_zones(drawn, plan.profile) } else { drawn });
     plan
+}
+
+/// Makes batches and pages larger, because each of them costs several round trips.
+fn in_zones(mut drawn: MovePlan, profile: Profile) -> MovePlan {
+    drawn.settings.batch_slots = drawn.settings.batch_slots.max(300);
+    drawn.settings.page_bytes = drawn.settings.page_bytes.max(100_000);
+    drawn.operate_every = drawn.operate_every.map(|every| every * 10);
+    if profile == Profile::Calm {
+        drawn.duplicate_ppm = 0;
+    }
+    drawn
 }
 
 fn chosen(plan: &Plan, rng: &mut Rng) -> MovePlan {

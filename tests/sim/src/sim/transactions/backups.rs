@@ -12,10 +12,11 @@
 use super::TransactionSimEvent;
 use super::group_calls::{BACKUP_CLIENT, Owner};
 use super::workload::{Item, Workload, balance, decode};
+use crate::sim::distance::WARM_UP;
 use crate::sim::network::Endpoint;
 use crate::sim::plan::Plan;
 use crate::sim::rng::Rng;
-use crate::sim::time::{MS, Time};
+use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_checker::bank::BankLog;
@@ -121,7 +122,7 @@ impl Backups {
             rng: Rng::new(plan.seed ^ 0x00ba_c4b5),
             attempt: 0,
             last_cut: 0,
-            has_rivals: plan.seed.is_multiple_of(RIVALS),
+            has_rivals: plan.seed.is_multiple_of(RIVALS) && !plan.has_only_distance(),
             is_partial: plan.seed % PARTIAL == 2 && plan.moves.is_none(),
             map: plan.map.clone(),
             rival: None,
@@ -154,7 +155,7 @@ impl World {
     }
 
     pub(super) fn plan_backup(&mut self) {
-        let pause = self.transactions.backups.rng.range(50 * MS, 500 * MS);
+        let pause = self.transactions.backups.rng.range(50 * MS, 500 * MS) + 4 * self.plan.travel();
         self.plan_step(self.now + pause, TransactionSimEvent::Backup);
     }
 
@@ -172,7 +173,9 @@ impl World {
             groups.retain(|_| at.next() == Some(kept) || backups.rng.below(2) == 0);
         }
         backups.last_cut += 1;
-        let pause = Duration::from_millis(backups.rng.one_of(&[30, 100, 400, 1_500]));
+        let drawn = backups.rng.one_of(&[30, 100, 400, 1_500]) * MS + self.plan.travel();
+        // A router pauses the groups for at most 2 s.
+        let pause = Duration::from_nanos(if self.plan.has_only_distance() { 2 * SEC } else { drawn });
         let id = CutId(backups.last_cut);
         self.rival_of(id, pause, &groups);
         let (cutting, asks) = Cutting::new(id, pause, groups);
@@ -252,6 +255,9 @@ impl World {
             Some(Err(why)) => {
                 self.record.event(self.now, &[71], || format!("the cut failed: {why}"));
                 self.record.reached("cut failed");
+                if self.plan.moves.is_none() && began > WARM_UP {
+                    self.note_trouble(|| format!("the cut failed: {why}"));
+                }
                 self.send_cut_requests(progress.asks);
                 self.end_backup();
             }

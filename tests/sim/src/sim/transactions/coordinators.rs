@@ -274,6 +274,7 @@ impl World {
             let again = Call { timeout: until - at, ..call };
             return self.plan_step(at, TransactionSimEvent::Call(number, Box::new(again)));
         }
+        self.check_transaction_result(&result);
         let Call { client, attempt, .. } = call;
         let ends = (Endpoint::Coordinator(number as u64), Endpoint::Client(client as u64));
         self.transmit(ends.0, ends.1, || {

@@ -141,7 +141,8 @@ impl World {
     }
 
     fn open_call(&mut self, owner: Owner, to: Participant, operation: Operation, span: Time) -> u64 {
-        let deadline = self.now + span;
+        let is_simulated_client = matches!(owner, Owner::Client(..) | Owner::Backup(_) | Owner::Batch(..));
+        let deadline = self.now + span + if is_simulated_client { self.plan.travel() } else { 0 };
         let view = self.picture(end_of(owner));
         let group_calls = &mut self.transactions.group_calls;
         group_calls.last += 1;
@@ -265,7 +266,7 @@ impl World {
             operation: call.operation.clone(),
         };
         let from = end_of(call.owner);
-        let wait = group_calls.rng.range(200 * MS, 900 * MS);
+        let wait = group_calls.rng.range(200 * MS + self.plan.travel(), 900 * MS);
         self.record.event(self.now, &[50, number, attempt, node.0], || {
             format!("{from} sends to {node} in {}: {:?}", request.group, request.operation)
         });
@@ -341,6 +342,7 @@ impl World {
         let Some(call) = self.transactions.group_calls.open.get(&number) else {
             return;
         };
+        let (owner, group) = (call.owner, call.to.group);
         let error = match (call.awaited, call.attempts.out_of_time()) {
             // An attempt is still unanswered and may yet be executed, so report an unknown outcome.
             (true, RequestError::DeadlineExceeded) => {
@@ -351,6 +353,9 @@ impl World {
             }
             (_, error) => error,
         };
+        if matches!(owner, Owner::Node(..) | Owner::Driver(..)) {
+            self.note_trouble(|| format!("call {number} of {owner:?} to {group} timed out: {error}"));
+        }
         self.end_call(number, Err(error));
     }
 

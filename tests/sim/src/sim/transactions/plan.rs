@@ -73,7 +73,21 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     // reproduce their bugs.
     let backups = matches!(seed % 11, 4 | 6 | 8 | 10);
     plan.transactions = Some(TransactionPlan { backups, ..chosen(&mut rng) });
+    if choice.distant {
+        plan.safety *= 3;
+        plan.transactions = plan.transactions.take().map(|drawn| in_zones(drawn, plan.profile));
+    }
     plan
+}
+
+/// Replaces the drawn timeouts by the defaults. In the profile `calm`, coordinators and clients cause no faults.
+fn in_zones(drawn: TransactionPlan, profile: Profile) -> TransactionPlan {
+    let options = Options { forget_batch: drawn.options.forget_batch, ..Options::default() };
+    let drawn = TransactionPlan { options, timeout: 8 * SEC, ..drawn };
+    if profile != Profile::Calm {
+        return drawn;
+    }
+    TransactionPlan { crash_ppm: 0, vanishing: 0, reused: 0, timeout: 16 * SEC, issued_before_ms: vec![0], ..drawn }
 }
 
 fn first_mode(seed: u64, choice: Option<Mode>) -> Mode {
