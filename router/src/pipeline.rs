@@ -2,7 +2,7 @@
 //!
 //! The task submits each operation as it arrives. It sends all available responses as one message. The gets and writes
 //! in one request message are coalesced (see [`crate::coalesce`]). An operation whose trace is recorded is not
-//! coalesced.
+//! coalesced. A batch runs in a task of its own (see [`crate::batch`]).
 //!
 //! The task stops reading the stream while too many operations are in flight, while their memory is spent, or while the
 //! client does not read its responses.
@@ -10,6 +10,7 @@
 //! When the router shuts down, the task rejects new operations, answers those in flight and ends the
 //! stream. The client then continues on another router.
 
+use crate::batch;
 use crate::coalesce::{CoalescedRequest, Coalescer, SingleGet, SingleWrite, split};
 use crate::dispatch::{Dispatch, RoutedRequest};
 use crate::key_issuer::IdempotencyKeyGuard;
@@ -21,6 +22,7 @@ use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{BatchBuilder, PassthroughKind, PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
+use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::{self, status, timeout, v1};
 use fulcrum_cluster::key::validate_key;
@@ -152,10 +154,24 @@ impl PipelineWaiter {
         self.span.end(result.as_ref().err());
         self.outbox.deliver(self.id, self.kind, result);
     }
+
+    /// Runs a batch in a new task, and responds with its result. Drops the batch if the stream ends first.
+    fn respond_after(self, work: impl Future<Output = Result<Answer, RequestError>> + Send + 'static) {
+        let Self { id, outbox, span, .. } = self;
+        Account::current().spawn(async move {
+            let Some(result) = outbox.gone.run_until_cancelled(work).await else { return };
+            span.end(result.as_ref().err());
+            let answer = match result {
+                Ok(answer) => v1::PipelineAnswer { id, answer: Some(answer) },
+                Err(error) => refused(id, &error),
+            };
+            outbox.fill(1, |answers| answers.push(&answer));
+        });
+    }
 }
 
 fn refused(id: u64, error: &RequestError) -> v1::PipelineAnswer {
-    v1::PipelineAnswer { id, answer: Some(v1::pipeline_answer::Answer::Error(Box::new(status::error_to_wire(error)))) }
+    v1::PipelineAnswer { id, answer: Some(Answer::Error(Box::new(status::error_to_wire(error)))) }
 }
 
 /// Serves one pipeline until it ends.
@@ -292,9 +308,9 @@ impl KvService {
                 }
                 Err(error) => outbox.deliver(id, PassthroughKind::Get, Err(error)),
             },
-            Op::Get(get) => {
-                let waiter = PipelineWaiter::new(id, PassthroughKind::Get, outbox);
-                self.submit(view, now, Op::Get(get), until, waiter);
+            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) => {
+                let waiter = PipelineWaiter::new(id, kind_of(&op), outbox);
+                self.submit(view, now, op, until, waiter);
             }
             Op::Put(put) => self.coalesce_write(view, now, id, put.try_into(), until, coalescer, outbox),
             Op::Delete(delete) => self.coalesce_write(view, now, id, delete.try_into(), until, coalescer, outbox),
@@ -360,6 +376,17 @@ impl KvService {
             Op::Put(put) => requests::write_one(view, put, until),
             Op::Delete(delete) => requests::write_one(view, delete, until),
             Op::Increment(increment) => requests::write_one(view, increment, until),
+            Op::BatchGet(request) => {
+                let (service, asked_by) = (self.clone(), waiter.span.context());
+                let work = async move { batch::get(&service, request, until, asked_by).await.map(Answer::BatchGet) };
+                return waiter.respond_after(work);
+            }
+            Op::BatchWrite(request) => {
+                let (service, asked_by) = (self.clone(), waiter.span.context());
+                let work =
+                    async move { batch::write(&service, request, until, asked_by).await.map(Answer::BatchWrite) };
+                return waiter.respond_after(work);
+            }
         };
         self.submit_request(view, now, request, waiter);
     }
@@ -463,6 +490,8 @@ fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
         Op::Put(_) => "put",
         Op::Delete(_) => "delete",
         Op::Increment(_) => "increment",
+        Op::BatchGet(_) => "batch_get",
+        Op::BatchWrite(_) => "batch_write",
     };
     span.set("db.operation.name", operation);
     span
@@ -470,8 +499,8 @@ fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
 
 fn kind_of(op: &Op) -> PassthroughKind {
     match op {
-        Op::Get(_) => PassthroughKind::Get,
-        Op::Put(_) | Op::Delete(_) | Op::Increment(_) => PassthroughKind::Write,
+        Op::Get(_) | Op::BatchGet(_) => PassthroughKind::Get,
+        Op::Put(_) | Op::Delete(_) | Op::Increment(_) | Op::BatchWrite(_) => PassthroughKind::Write,
     }
 }
 
@@ -482,6 +511,8 @@ fn map_of(op: &Op) -> MapVersion {
         Op::Put(put) => map_seen(put.session.as_ref()),
         Op::Delete(delete) => map_seen(delete.session.as_ref()),
         Op::Increment(increment) => map_seen(increment.session.as_ref()),
+        Op::BatchGet(batch) => map_read(batch.options.as_ref()),
+        Op::BatchWrite(batch) => map_seen(batch.session.as_ref()),
     }
 }
 

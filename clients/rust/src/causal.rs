@@ -208,8 +208,8 @@ impl ClientInner {
             Op::Put(put) => self.call_borrowed(put, until).await,
             Op::Delete(delete) => self.call_borrowed(delete, until).await,
             Op::Increment(increment) => self.call_borrowed(increment, until).await,
-            Op::Get(_) => Err(FinalError::Rejected(RequestError::Invalid {
-                reason: "internal error: a get was handled as a write".into(),
+            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) => Err(FinalError::Rejected(RequestError::Invalid {
+                reason: "internal error: a get or a batch was handled as a write of one key".into(),
             })),
         }
     }
@@ -219,7 +219,7 @@ impl ClientInner {
         let (keyspace, key, session, context) = match &mut op {
             Op::Put(put) => (&put.keyspace, &put.key, &put.session, &mut put.context),
             Op::Delete(delete) => (&delete.keyspace, &delete.key, &delete.session, &mut delete.context),
-            Op::Increment(_) | Op::Get(_) => return self.call_write(&op, until).await,
+            _ => return self.call_write(&op, until).await,
         };
         let get = v1::GetRequest {
             keyspace: keyspace.clone(),

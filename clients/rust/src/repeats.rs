@@ -52,7 +52,8 @@ impl<'a> WriteKinds<'a> {
 
     pub(crate) fn of_op(op: &'a Op) -> Option<Self> {
         match op {
-            Op::Get(_) => None,
+            Op::Get(_) | Op::BatchGet(_) => None,
+            Op::BatchWrite(batch) => Some(Self::of_batch(batch)),
             Op::Put(put) => Some(Self::put(&put.keyspace, &put.context)),
             Op::Delete(delete) => Some(Self::put(&delete.keyspace, &delete.context)),
             Op::Increment(increment) => Some(Self::increment(&increment.keyspace)),

@@ -46,8 +46,12 @@ impl KvService {
 
 /// Rejects a request that spans the groups of a keyspace.
 fn only_at_routers<T>(request: &str) -> Result<T, Status> {
+    Err(error_to_status(&needs_router(request)))
+}
+
+fn needs_router(request: &str) -> RequestError {
     let reason = format!("a shard-node holds only some groups of a keyspace; send the {request} to a router");
-    Err(error_to_status(&RequestError::Invalid { reason }))
+    RequestError::Invalid { reason }
 }
 
 impl StreamResponse for PipelineAnswer {
@@ -118,6 +122,7 @@ impl ServiceContext {
             Some(Op::Put(put)) => (ResponseKind::Write, frame.write(put)),
             Some(Op::Delete(delete)) => (ResponseKind::Write, frame.write(delete)),
             Some(Op::Increment(increment)) => (ResponseKind::Write, frame.write(increment)),
+            Some(Op::BatchGet(_) | Op::BatchWrite(_)) => (ResponseKind::Get, Err(needs_router("batch"))),
             None => (
                 ResponseKind::Get,
                 Err(RequestError::Invalid {

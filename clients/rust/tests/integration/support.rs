@@ -453,7 +453,7 @@ impl FakeServer {
                 reaction = self.check_mode(&put).map_or(reaction, Reaction::Refuse);
                 Answer::Write(self.write(&put, reaction.applies()))
             }
-            Op::Delete(_) => return Err(Status::unimplemented("not implemented by the fake server")),
+            _ => return Err(Status::unimplemented("not implemented by the fake server")),
         };
         let answer = match reaction {
             Reaction::Answer => answer,

@@ -377,7 +377,7 @@ impl PipelineResponse {
     }
 }
 
-/// Size of an operation's key and value in bytes, for memory budgets.
+/// Size of an operation's keys and values in bytes, for memory budgets.
 #[must_use]
 pub fn payload_bytes(op: &Op) -> usize {
     match op {
@@ -385,6 +385,8 @@ pub fn payload_bytes(op: &Op) -> usize {
         Op::Put(put) => put.key.len() + put.value.len() + put.context.len(),
         Op::Delete(delete) => delete.key.len() + delete.context.len(),
         Op::Increment(increment) => increment.key.len(),
+        Op::BatchGet(batch) => batch.encoded_len(),
+        Op::BatchWrite(batch) => batch.encoded_len(),
     }
 }
 

@@ -11,6 +11,9 @@ use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::RequestError;
 use prost::Message;
 
+/// Maximum size of a response. It leaves room for the id and the length prefixes of a pipeline's message.
+const RESPONSE_BYTES: usize = MAX_MESSAGE_BYTES - 32;
+
 /// Builds a response from those of the groups. It drops excess values as they arrive, because 127 groups can return
 /// 1 GiB together.
 pub struct BatchGetCollector {
@@ -66,9 +69,9 @@ impl BatchGetCollector {
     }
 }
 
-/// Replaces values by errors until the response has at most [`MAX_MESSAGE_BYTES`].
+/// Replaces values by errors until the response has at most [`RESPONSE_BYTES`].
 fn limit_size(response: &mut BatchGetResponse) {
-    let mut excess = response.encoded_len().saturating_sub(MAX_MESSAGE_BYTES);
+    let mut excess = response.encoded_len().saturating_sub(RESPONSE_BYTES);
     if excess == 0 {
         return;
     }
@@ -125,18 +128,20 @@ mod tests {
         let rest = MAX_MESSAGE_BYTES - response([MAX_VALUE_BYTES; 16]).encoded_len().min(MAX_MESSAGE_BYTES);
         assert_eq!(rest, 0, "16 values of the maximum size must not fit");
         let mut full = response([MAX_VALUE_BYTES; 15]);
-        let left = MAX_MESSAGE_BYTES - full.encoded_len();
+        let left = RESPONSE_BYTES - full.encoded_len();
         // The bytes that protobuf encoding adds to one value of about `MAX_VALUE_BYTES`.
         let framing =
             response([MAX_VALUE_BYTES - 4096]).encoded_len() - response([]).encoded_len() - (MAX_VALUE_BYTES - 4096);
         full.items.extend(response([left - framing]).items);
-        assert_eq!(full.encoded_len(), MAX_MESSAGE_BYTES);
+        assert_eq!(full.encoded_len(), RESPONSE_BYTES);
         let before = full.clone();
         limit_size(&mut full);
         assert_eq!(full, before);
+        let answer = v1::PipelineAnswer { id: u64::MAX, answer: Some(v1::pipeline_answer::Answer::BatchGet(before)) };
+        assert!(prost::encoding::message::encoded_len(1, &answer) <= MAX_MESSAGE_BYTES);
         full.items.extend(response([0]).items);
         limit_size(&mut full);
-        assert!(full.encoded_len() <= MAX_MESSAGE_BYTES);
+        assert!(full.encoded_len() <= RESPONSE_BYTES);
     }
 
     #[test]

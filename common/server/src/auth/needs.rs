@@ -115,6 +115,8 @@ impl Needs for v1::pipeline_op::Op {
             Self::Put(put) => put.check(caller),
             Self::Delete(delete) => delete.check(caller),
             Self::Increment(increment) => increment.check(caller),
+            Self::BatchGet(batch) => batch.check(caller),
+            Self::BatchWrite(batch) => batch.check(caller),
         }
     }
 }

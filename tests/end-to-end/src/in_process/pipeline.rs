@@ -283,7 +283,7 @@ async fn writes_of_one_key_are_applied_in_the_order_of_the_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_of_a_coalesced_write_is_recognized() {
+async fn a_retry_of_a_coalesced_write_or_a_batch_is_recognized() {
     let world = World::new().await;
     let mut kv = kv(world.cluster.router_address());
     let identity = kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
@@ -307,4 +307,25 @@ async fn a_retry_of_a_coalesced_write_is_recognized() {
         let alone = Answer::Write(alone);
         assert_eq!(version(&first[&number]), version(&alone), "k{number}");
     }
+    batches_have_the_results_of_their_unary_calls(&mut kv, keyed(50).idempotency).await;
+}
+
+async fn batches_have_the_results_of_their_unary_calls(kv: &mut Kv, idempotency: Option<v1::IdempotencyKey>) {
+    let keys: Vec<Bytes> = (0..60).map(|number| format!("k{number}").into()).collect();
+    let delete = |key: &Bytes| v1::Write {
+        key: key.clone(),
+        mutation: Some(v1::write::Mutation::Delete(v1::write::Delete {})),
+        ..Default::default()
+    };
+    let writes = keys[..20].iter().map(delete).collect();
+    let write = v1::BatchWriteRequest { keyspace: "accounts".into(), writes, idempotency, ..Default::default() };
+    let read = v1::BatchGetRequest { keyspace: "accounts".into(), keys, options: None };
+    let misdirected = v1::BatchGetRequest { keyspace: "nowhere".into(), ..read.clone() };
+    let seen = pipelined(kv, &[Some(Op::BatchWrite(write.clone())), Some(Op::BatchGet(misdirected))]).await;
+    let Answer::BatchWrite(written) = &seen[&0] else { panic!("{seen:?}") };
+    assert_eq!(written.items, kv.batch_write(write).await.unwrap().into_inner().items, "the retry is recognized");
+    assert_eq!(error_of(&seen[&1]).code(), "UNKNOWN_KEYSPACE");
+    let seen = pipelined(kv, &[Some(Op::BatchGet(read.clone()))]).await;
+    let Answer::BatchGet(found) = &seen[&0] else { panic!("{seen:?}") };
+    assert_eq!(found.items, kv.batch_get(read).await.unwrap().into_inner().items);
 }
