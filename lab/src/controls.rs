@@ -9,6 +9,7 @@ mod request;
 mod tests;
 
 use crate::lab::{Lab, LabError, require_loopback};
+use crate::local_cluster::ZoneFault;
 use crate::lock;
 use crate::scenarios::{self, Report};
 use crate::tradeoff::{self, Condition, Matrix};
@@ -162,6 +163,8 @@ impl Controls {
             Control::NodeMetadata(node, up) => lab.set_node_metadata(node, up),
             Control::Links(links, link) => lab.set_links(links, link),
             Control::Metadata(up) => lab.set_metadata(up),
+            Control::Zone(zone, up) => lab.set_zone(zone, (!up).then_some(ZoneFault::Lost)),
+            Control::Topology(topology) => lab.set_topology(topology),
             Control::Coordinator => lab.kill_busy_coordinator().await?,
             Control::Load(clients) => lab.set_load(clients),
             Control::Heal => lab.heal().await?,

@@ -1,8 +1,8 @@
 //! Breaks and heals the lab's cluster.
 //!
 //! Every control changes one [`FaultState`]. The cluster and the console both follow that state, so the page cannot
-//! show other faults than those in effect. Faults of links affect only messages between shard-nodes. Routers and
-//! clients reach every node that runs.
+//! show other faults than those in effect. Faults of links affect only messages between shard-nodes. Only faults of
+//! zones also affect routers.
 
 mod coordinator;
 mod state;
@@ -11,14 +11,14 @@ pub use state::Link;
 pub(crate) use state::all_links;
 
 use crate::lab::{Lab, LabError};
-use crate::local_cluster::{LocalCluster, Network, NodeFaults};
+use crate::local_cluster::{LocalCluster, Network, NodeFaults, Topology, Zone, ZoneFault, ZoneNetwork};
 use crate::lock;
 use fulcrum_api::{Clock, SystemClock};
 use fulcrum_metadata::EmbeddedMetadata;
 use fulcrum_types::NodeId;
 use serde_json::{Value, json};
 use state::{FaultHistory, FaultState};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
@@ -27,6 +27,7 @@ pub(crate) struct Faults {
     state: Mutex<FaultState>,
     history: Mutex<FaultHistory>,
     network: Network,
+    zone_network: ZoneNetwork,
     metadata: EmbeddedMetadata,
     nodes: Vec<(NodeId, Arc<NodeFaults>)>,
     /// The address of the second router, while it runs.
@@ -34,16 +35,17 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) fn of(cluster: &LocalCluster) -> Self {
+    pub(crate) fn of(cluster: &LocalCluster) -> Result<Self, LabError> {
         let nodes = cluster.nodes();
-        Self {
+        Ok(Self {
+            zone_network: cluster.zone_network().cloned().ok_or_else(|| LabError("the lab has no zones".to_owned()))?,
             state: Mutex::default(),
             history: Mutex::default(),
             network: cluster.network().clone(),
             metadata: cluster.metadata().clone(),
             nodes: nodes.filter_map(|node| Some((node, cluster.node_faults(node)?))).collect(),
             coordinator: Mutex::default(),
-        }
+        })
     }
 }
 
@@ -61,10 +63,11 @@ impl Lab {
                 Some(Link::Slow(delay)) => faults.network.delay_one_way(from, to, *delay),
             }
         }
+        faults.zone_network.set_faults(state.zones.clone());
         faults.network.delay_votes(state.late_votes);
         for (node, node_faults) in &faults.nodes {
             faults.network.set_paused(*node, state.paused.contains(node));
-            node_faults.partition_metadata(state.without_metadata.contains(node));
+            node_faults.partition_metadata(state.lacks_metadata(*node));
             node_faults.shift_wall_clock(state.clocks.get(node).map_or(0, |seconds| seconds.saturating_mul(1000)));
         }
         match (was_stopped, state.metadata_stopped) {
@@ -101,7 +104,7 @@ impl Lab {
     pub async fn restart(&self, node: NodeId) -> Result<(), LabError> {
         let mut cluster = self.cluster().await?;
         let state = lock(&self.inner.faults.state).clone();
-        if state.killed.contains(&node) && (state.metadata_stopped || state.without_metadata.contains(&node)) {
+        if state.killed.contains(&node) && (state.metadata_stopped || state.lacks_metadata(node)) {
             return Err(LabError(format!(
                 "{node} was not restarted, because it must register its new address; let it reach the metadata store"
             )));
@@ -144,6 +147,25 @@ impl Lab {
     pub fn isolate(&self, node: NodeId) {
         self.set_links([self.links_from(node), self.links_to(node)].concat(), Link::Cut);
         self.set_node_metadata(node, false);
+    }
+
+    /// Starts a fault of a whole zone, or ends it. During a fault, the zone's nodes cannot reach the metadata store.
+    pub fn set_zone(&self, zone: Zone, fault: Option<ZoneFault>) {
+        self.change(|state| {
+            state.zones.remove(&zone);
+            state.zones.extend(fault.map(|fault| (zone, fault)));
+        });
+    }
+
+    /// The delays between the zones.
+    #[must_use]
+    pub fn topology(&self) -> Topology {
+        self.inner.faults.zone_network.topology()
+    }
+
+    /// Changes the delays between the zones. They are no fault, so [`Self::heal`] keeps them.
+    pub fn set_topology(&self, topology: Topology) {
+        self.inner.faults.zone_network.set_topology(topology);
     }
 
     /// Starts or stops delaying each request for a vote until its election is over.
@@ -192,6 +214,7 @@ impl Lab {
             };
             json!({
                 "id": node.0,
+                "zone": Zone::of(node),
                 "state": running,
                 "clock_s": state.clocks.get(&node).unwrap_or(&0),
                 "metadata": !state.without_metadata.contains(&node),
@@ -204,7 +227,14 @@ impl Lab {
             };
             json!({ "from": from.0, "to": to.0, "cut": *link == Link::Cut, "delay_ms": delay_ms })
         });
+        let zones =
+            Zone::ALL.map(|zone| json!({ "id": zone, "lost": state.zones.get(&zone) == Some(&ZoneFault::Lost) }));
+        let topologies =
+            Topology::ALL.map(|id| json!({ "id": id, "round_trips_ms": BTreeMap::from(id.round_trips_ms()) }));
         json!({
+            "topology": self.topology(),
+            "topologies": topologies,
+            "zones": zones,
             "metadata": !state.metadata_stopped,
             "nodes": nodes.collect::<Value>(),
             "links": links.collect::<Value>(),

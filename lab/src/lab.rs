@@ -1,7 +1,7 @@
 //! Starts and stops the lab's cluster, and waits until its groups are healthy.
 
 use crate::faults::Faults;
-use crate::local_cluster::{LocalCluster, LocalClusterOptions};
+use crate::local_cluster::{LocalCluster, LocalClusterOptions, Topology, Zone};
 use crate::workload::Workload;
 use fulcrum_client::{Client, ClusterStatus, Config, GroupStatus, KeyspaceSpec, PlacementChange};
 use fulcrum_cluster::ClusterMap;
@@ -53,11 +53,13 @@ pub struct LabOptions {
     pub groups: u32,
     /// Loopback address of the router. Default: a free port.
     pub listen: SocketAddr,
+    /// The delays between the zones at the start. Default: none.
+    pub topology: Topology,
 }
 
 impl Default for LabOptions {
     fn default() -> Self {
-        Self { nodes: 5, groups: 3, listen: SocketAddr::from(([127, 0, 0, 1], 0)) }
+        Self { nodes: 5, groups: 3, listen: SocketAddr::from(([127, 0, 0, 1], 0)), topology: Topology::OneRoom }
     }
 }
 
@@ -101,7 +103,7 @@ impl Lab {
                 nodes: cluster.nodes().collect(),
                 router: cluster.router_address(),
                 store: cluster.store().clone(),
-                faults: Faults::of(&cluster),
+                faults: Faults::of(&cluster)?,
                 workload: Workload::start(&client),
                 client,
                 cluster: Mutex::new(Some(cluster)),
@@ -135,7 +137,7 @@ impl Lab {
         self.inner.nodes.clone()
     }
 
-    /// The address of the first router. No fault affects this router.
+    /// The address of the first router, which is in zone a. It keeps running during every fault.
     #[must_use]
     pub fn router_address(&self) -> SocketAddr {
         self.inner.router
@@ -145,6 +147,15 @@ impl Lab {
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.inner.client
+    }
+
+    /// Connects a new client to the router in `zone`.
+    ///
+    /// # Errors
+    /// The lab has stopped.
+    pub async fn client_in(&self, zone: Zone) -> Result<Client, LabError> {
+        let router = self.cluster().await?.router_address_in(zone);
+        connect(router).await
     }
 
     /// The status of all nodes and groups. The call takes 2 s while a node is paused.
@@ -245,8 +256,8 @@ pub(crate) async fn connect(router: SocketAddr) -> Result<Client, LabError> {
 /// Users of the lab cause one fault after the other. The options therefore shorten the two waits that protect a
 /// production cluster from flapping. All other timeouts keep their defaults.
 fn cluster_options(options: LabOptions) -> LocalClusterOptions {
-    let mut cluster =
-        LocalClusterOptions { nodes: options.nodes, listen: options.listen, ..LocalClusterOptions::default() };
+    let LabOptions { nodes, listen, topology, .. } = options;
+    let mut cluster = LocalClusterOptions { nodes, listen, topology: Some(topology), ..LocalClusterOptions::default() };
     cluster.times.failover_pause = Duration::from_secs(1);
     cluster.times.failover_pause_max = cluster.times.failover_pause;
     cluster.slow_replicas.return_after = Duration::from_secs(2);

@@ -29,6 +29,7 @@ pub mod ycsb;
 pub use controls::LabPage;
 pub use faults::Link;
 pub use lab::{KEYSPACES, Lab, LabError, LabOptions};
+pub use local_cluster::{Topology, Zone, ZoneFault};
 pub use workload::Sample;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

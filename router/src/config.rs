@@ -7,9 +7,10 @@ use fulcrum_server::config::{check_listen, check_most};
 use fulcrum_server::listener::ConnectionsConfig;
 use fulcrum_server::memory::ByteSize;
 use fulcrum_server::server::ServerConfig;
-use fulcrum_server::tls::TlsConfig;
+use fulcrum_server::tls::{Detour, TlsConfig};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Configuration of a router. TOML keys and `FULCRUM__...` environment variables use the names of these fields.
@@ -55,6 +56,9 @@ pub struct RouterConfig {
     /// Encryption of connections. Operators configure it in the separate section `tls`.
     #[serde(skip)]
     pub tls: TlsConfig,
+    /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
+    #[serde(skip)]
+    pub detour: Option<Arc<dyn Detour>>,
 }
 
 impl Default for RouterConfig {
@@ -76,6 +80,7 @@ impl Default for RouterConfig {
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
             tls: TlsConfig::default(),
+            detour: None,
         }
     }
 }
@@ -94,6 +99,7 @@ impl RouterConfig {
             auth: self.auth.clone(),
             audit: self.audit.clone(),
             tls: self.tls.clone(),
+            detour: self.detour.clone(),
         }
     }
 }

@@ -12,11 +12,12 @@ use fulcrum_server::auth::AuthConfig;
 use fulcrum_server::config::check_ports;
 use fulcrum_server::listener::ConnectionsConfig;
 use fulcrum_server::memory::{ByteSize, check_setting};
-use fulcrum_server::tls::TlsConfig;
+use fulcrum_server::tls::{Detour, TlsConfig};
 use fulcrum_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The lowest value of `limits.move_rate_min`.
@@ -63,6 +64,9 @@ pub struct ShardNodeConfig {
     /// Encryption. It has its own section in the configuration file.
     #[serde(skip)]
     pub tls: TlsConfig,
+    /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
+    #[serde(skip)]
+    pub detour: Option<Arc<dyn Detour>>,
 }
 
 /// Limits of queues and of slot moves. Requests and messages above a limit are rejected or dropped, and counted.
@@ -157,6 +161,7 @@ impl Default for ShardNodeConfig {
             connections: ConnectionsConfig::default(),
             auth: AuthConfig::default(),
             tls: TlsConfig::default(),
+            detour: None,
         }
     }
 }

@@ -205,7 +205,7 @@ pub(crate) async fn start(
     let tls = Tls::open(&config.tls, metrics.served())?;
     let memory = config.memory_shares();
     let limits = ConnectionLimits::of(&config.connections, memory.direct_calls, metrics.served());
-    let dialer = Dialer::of(tls.as_ref());
+    let dialer = Dialer::of(tls.as_ref()).through(config.detour.clone());
     let inbox = Arc::new(Inbox::new(config.bounds()));
     let (failpoints, watcher) = Failpoints::of(config.failpoints.as_deref()).unzip();
     let clock = match &failpoints {

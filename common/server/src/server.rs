@@ -203,7 +203,7 @@ impl ServerContext {
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
         let table = Arc::new(RoutingTable::new(map));
-        let backends = Backends::new(Dialer::of(tls.as_ref()), guard.to_show());
+        let backends = Backends::new(Dialer::of(tls.as_ref()).through(config.detour.clone()), guard.to_show());
         Ok(Self {
             audit: Audit::open(&config.audit, clock.clone())?,
             cluster_clock: ClusterClock::new(clock.clone()),

@@ -27,7 +27,7 @@ mod role;
 mod serve;
 
 pub use config::{ClientCertificates, TlsConfig};
-pub use connect::Dialer;
+pub use connect::{Detour, Dialer};
 pub use live::Tls;
 pub use role::{OnlyServices, PeerRole};
 pub use serve::{Acceptor, Connection, ConnectionInfo, Port, connections};

@@ -2,6 +2,7 @@
 
 use super::Rejection;
 use crate::faults::Link;
+use crate::local_cluster::{Topology, Zone};
 use crate::scenarios::{self, Scenario};
 use fulcrum_types::NodeId;
 use http::StatusCode;
@@ -23,6 +24,8 @@ pub(super) enum Control {
     NodeMetadata(NodeId, bool),
     Links(Vec<(NodeId, NodeId)>, Link),
     Metadata(bool),
+    Zone(Zone, bool),
+    Topology(Topology),
     Coordinator,
     Load(u32),
     Heal,
@@ -60,8 +63,13 @@ struct LinksBody {
 }
 
 #[derive(Deserialize)]
-struct MetadataBody {
+struct UpBody {
     up: bool,
+}
+
+#[derive(Deserialize)]
+struct TopologyBody {
+    id: Topology,
 }
 
 #[derive(Deserialize)]
@@ -91,7 +99,9 @@ impl Control {
                 }
             }
             ("links", "") => parse::<LinksBody>(body)?.control(nodes)?,
-            ("metadata", "") => Self::Metadata(parse::<MetadataBody>(body)?.up),
+            ("metadata", "") => Self::Metadata(parse::<UpBody>(body)?.up),
+            ("zones", zone) => Self::Zone(zone.parse().map_err(|_| not_found())?, parse::<UpBody>(body)?.up),
+            ("topology", "") => Self::Topology(parse::<TopologyBody>(body)?.id),
             ("coordinator", "") => Self::Coordinator,
             ("load", "") => Self::Load(within("clients", parse::<LoadBody>(body)?.clients, &CLIENTS)?),
             ("heal", "") => Self::Heal,

@@ -1,5 +1,6 @@
 //! The faults that are in effect, their labels, and the history of the labels for the console's time line.
 
+use crate::local_cluster::{Zone, ZoneFault};
 use fulcrum_types::NodeId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,7 @@ pub(crate) struct FaultState {
     pub(crate) late_votes: bool,
     /// The nodes that cannot reach the metadata store.
     pub(crate) without_metadata: BTreeSet<NodeId>,
+    pub(crate) zones: BTreeMap<Zone, ZoneFault>,
 }
 
 /// Every link between `nodes`, as sender and receiver.
@@ -45,9 +47,18 @@ pub(crate) fn all_links(nodes: &[NodeId]) -> Vec<(NodeId, NodeId)> {
 }
 
 impl FaultState {
+    /// Whether a fault of this node or of its zone keeps it from the metadata store.
+    pub(crate) fn lacks_metadata(&self, node: NodeId) -> bool {
+        self.without_metadata.contains(&node) || self.zones.contains_key(&Zone::of(node))
+    }
+
     /// Describes each fault in a few words. Links with the same fault share a label if possible.
     pub(crate) fn labels(&self, nodes: &[NodeId]) -> Vec<String> {
         let mut labels = Vec::new();
+        labels.extend(self.zones.iter().map(|(zone, fault)| match fault {
+            ZoneFault::Partitioned => format!("zone {zone} cut off"),
+            ZoneFault::Lost => format!("zone {zone} lost"),
+        }));
         labels.extend(self.killed.iter().map(|node| format!("{node} killed")));
         labels.extend(self.paused.iter().map(|node| format!("{node} paused")));
         for link in self.links.values().collect::<BTreeSet<_>>() {

@@ -2,6 +2,8 @@
 
 use crate::local_cluster::node_faults::NodeFaults;
 use crate::local_cluster::options::{LocalClusterOptions, MetricsPorts, loopback};
+use crate::local_cluster::topology::Zone;
+use crate::local_cluster::zone_network::ZoneNetwork;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_metadata::error::StartError;
 use fulcrum_metadata::{ClusterEvent, ClusterStore, EmbeddedMetadata, Metadata, StoreError};
@@ -32,8 +34,11 @@ pub struct LocalCluster {
     store: ClusterStore,
     nodes: BTreeMap<NodeId, NodeSlot>,
     network: Network,
+    zone_network: Option<ZoneNetwork>,
     router: RunningRouter,
     more_routers: BTreeMap<SocketAddr, RunningRouter>,
+    /// The addresses of the routers in the zones b and c.
+    zone_routers: BTreeMap<Zone, SocketAddr>,
     metrics: MetricsPorts,
     auth: AuthConfig,
     audit: AuditConfig,
@@ -48,6 +53,23 @@ struct NodeSlot {
     config: ShardNodeConfig,
     faults: Arc<NodeFaults>,
     running: Option<RunningShardNode>,
+}
+
+impl NodeSlot {
+    async fn start(&mut self, network: &Network, zone_network: Option<&ZoneNetwork>) -> Result<(), StartError> {
+        let zone = Zone::of(NodeId(self.config.node));
+        if let Some(zone_network) = zone_network {
+            self.config.zone = Some(zone.to_string());
+            self.config.detour = Some(zone_network.detour(zone, false));
+        }
+        let (metadata, clock) = (self.faults.clone(), self.faults.clone());
+        let running = ShardNode::start_in(network.clone(), self.config.clone(), metadata, clock).await?;
+        if let Some(zone_network) = zone_network {
+            zone_network.register(running.local_addr(), zone);
+        }
+        self.running = Some(running);
+        Ok(())
+    }
 }
 
 impl LocalCluster {
@@ -68,6 +90,12 @@ impl LocalCluster {
         if options.nodes == 0 {
             return Err(StartError::Config("a cluster needs at least 1 node".to_owned()));
         }
+        if options.topology.is_some() && options.tls.is_on() {
+            return Err(StartError::Config("encrypted connections cannot be delayed: omit the topology".to_owned()));
+        }
+        let zone_network = options.topology.map(ZoneNetwork::start).transpose();
+        let zone_network =
+            zone_network.map_err(|error| StartError::Config(format!("cannot start a thread: {error}")))?;
         let (data_dir, temporary) = data_dir(options.data_dir.as_deref())?;
         let metadata = open_metadata(data_dir.join("metadata"), Arc::clone(&clock)).await?;
         metadata.spawn_expiry(EXPIRE_EVERY);
@@ -96,27 +124,30 @@ impl LocalCluster {
                 ..ShardNodeConfig::default()
             };
             let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock)));
-            let node = ShardNode::start_in(network.clone(), config.clone(), faults.clone(), faults.clone()).await?;
-            nodes.insert(NodeId(number), NodeSlot { config, faults, running: Some(node) });
+            let mut slot = NodeSlot { config, faults, running: None };
+            slot.start(&network, zone_network.as_ref()).await?;
+            nodes.insert(NodeId(number), slot);
         }
         let router = RouterConfig {
             listen: options.listen,
-            metrics_listen: router_metrics(options.metrics)?,
+            metrics_listen: options.metrics.address(0)?,
             insecure_listen: options.insecure_listen,
             auth: options.auth.clone(),
             audit: options.audit.clone(),
             tls: options.tls.clone(),
-            ..RouterConfig::default()
+            ..router_in(Zone::A, zone_network.as_ref())
         };
         let router = Router::start(router, store.clone(), Arc::clone(&clock)).await?;
-        let cluster = Self {
+        let mut cluster = Self {
             clock,
             metadata,
             store,
             nodes,
             network,
+            zone_network,
             router,
             more_routers: BTreeMap::new(),
+            zone_routers: BTreeMap::new(),
             metrics: options.metrics,
             auth: options.auth,
             audit: options.audit,
@@ -126,6 +157,12 @@ impl LocalCluster {
         };
         let all: Vec<NodeId> = cluster.nodes.keys().copied().collect();
         cluster.wait_until_known(&all).await?;
+        if cluster.zone_network.is_some() {
+            for zone in [Zone::B, Zone::C] {
+                let address = cluster.add_router_in(zone).await?;
+                cluster.zone_routers.insert(zone, address);
+            }
+        }
         Ok(cluster)
     }
 
@@ -139,6 +176,12 @@ impl LocalCluster {
     #[must_use]
     pub fn router_address(&self) -> SocketAddr {
         self.router.address()
+    }
+
+    /// The address of the router in `zone`. The first router is in zone a, and serves all zones if there is no topology.
+    #[must_use]
+    pub fn router_address_in(&self, zone: Zone) -> SocketAddr {
+        self.zone_routers.get(&zone).copied().unwrap_or(self.router.address())
     }
 
     /// The address of the first router's metrics, if they are served.
@@ -185,6 +228,10 @@ impl LocalCluster {
     /// # Errors
     /// See [`LocalCluster::start`].
     pub async fn add_router(&mut self) -> Result<SocketAddr, StartError> {
+        self.add_router_in(Zone::A).await
+    }
+
+    async fn add_router_in(&mut self, zone: Zone) -> Result<SocketAddr, StartError> {
         let config = RouterConfig {
             listen: loopback(),
             // `MetricsPorts::From` has ports only for the first router and the nodes, so this router takes any free
@@ -193,7 +240,7 @@ impl LocalCluster {
             auth: self.auth.clone(),
             audit: self.audit.clone(),
             tls: self.tls.clone(),
-            ..RouterConfig::default()
+            ..router_in(zone, self.zone_network.as_ref())
         };
         let router = Router::start(config, self.store.clone(), Arc::clone(&self.clock)).await?;
         let address = router.address();
@@ -222,6 +269,12 @@ impl LocalCluster {
     #[must_use]
     pub fn network(&self) -> &Network {
         &self.network
+    }
+
+    /// The network between the zones, if the cluster has a topology. Its delays add to those of [`Self::network`].
+    #[must_use]
+    pub fn zone_network(&self) -> Option<&ZoneNetwork> {
+        self.zone_network.as_ref()
     }
 
     /// The wall clock of a node and its connection to the metadata store. Their faults survive a restart of the node.
@@ -303,9 +356,7 @@ impl LocalCluster {
         if slot.running.is_some() {
             return Ok(());
         }
-        let (metadata, clock) = (slot.faults.clone(), slot.faults.clone());
-        let started = ShardNode::start_in(self.network.clone(), slot.config.clone(), metadata, clock);
-        slot.running = Some(started.await?);
+        slot.start(&self.network, self.zone_network.as_ref()).await?;
         self.wait_until_known(&[node]).await
     }
 
@@ -370,8 +421,13 @@ impl LocalCluster {
     }
 }
 
-fn router_metrics(metrics: MetricsPorts) -> Result<Option<SocketAddr>, StartError> {
-    metrics.address(0)
+/// The default configuration of a router in `zone`. Without a topology, a router has no zone.
+fn router_in(zone: Zone, zone_network: Option<&ZoneNetwork>) -> RouterConfig {
+    RouterConfig {
+        zone: zone_network.map(|_| zone.to_string()),
+        detour: zone_network.map(|zone_network| zone_network.detour(zone, zone == Zone::A)),
+        ..RouterConfig::default()
+    }
 }
 
 fn data_dir(wanted: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StartError> {

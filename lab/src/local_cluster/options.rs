@@ -1,5 +1,6 @@
 //! Options of a one-process cluster.
 
+use crate::local_cluster::topology::Topology;
 use fulcrum_metadata::error::StartError;
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_server::auth::AuthConfig;
@@ -36,6 +37,9 @@ pub struct LocalClusterOptions {
     pub metrics: MetricsPorts,
     /// Number of zones. Nodes are assigned to z1, z2 and so on in turn. With 0, the default, nodes have no zone.
     pub zones: u64,
+    /// Puts the nodes and a router into each of the zones a, b and c, with these delays. It replaces `zones`, and
+    /// excludes `tls`. Default: none.
+    pub topology: Option<Topology>,
     /// The setting `memory` of each node. By default, the nodes share a quarter of the machine's memory.
     pub memory: Option<ByteSize>,
     /// Timeouts of the nodes.
@@ -59,6 +63,7 @@ impl Default for LocalClusterOptions {
             insecure_listen: false,
             metrics: MetricsPorts::None,
             zones: 0,
+            topology: None,
             memory: None,
             times: TimesConfig::default(),
             slow_replicas: SlowReplicasConfig::default(),

@@ -5,10 +5,11 @@ use crate::auth::AuthConfig;
 use crate::config::{check_most, check_ports};
 use crate::listener::ConnectionsConfig;
 use crate::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
-use crate::tls::TlsConfig;
+use crate::tls::{Detour, TlsConfig};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Configuration of a server, and all of the section `[coordinator]`. TOML keys and `FULCRUM__...` environment
@@ -41,6 +42,9 @@ pub struct ServerConfig {
     /// Encryption. Operators set it in the separate section `tls`.
     #[serde(skip)]
     pub tls: TlsConfig,
+    /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
+    #[serde(skip)]
+    pub detour: Option<Arc<dyn Detour>>,
 }
 
 impl Default for ServerConfig {
@@ -56,6 +60,7 @@ impl Default for ServerConfig {
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
             tls: TlsConfig::default(),
+            detour: None,
         }
     }
 }

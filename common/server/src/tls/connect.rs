@@ -6,18 +6,35 @@ use fulcrum_api::tls::{Encrypted, handshake};
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use std::fmt::Debug;
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
+/// Replaces TCP for the outgoing connections of a service. A cluster in one process uses it to simulate distance.
+pub trait Detour: Debug + Send + Sync {
+    /// Opens a connection to `address`, which has the form `host:port`.
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<DuplexStream>>;
+}
+
+impl PartialEq for dyn Detour {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::addr_eq(self, other)
+    }
+}
+
+impl Eq for dyn Detour {}
+
 /// Opens a service's connections to other processes of the cluster. `Dialer::default` opens unencrypted connections.
 #[derive(Clone, Default)]
 pub struct Dialer {
     tls: Option<Arc<Tls>>,
+    detour: Option<Arc<dyn Detour>>,
 }
 
 impl Dialer {
@@ -31,15 +48,22 @@ impl Dialer {
     /// Uses TLS if `tls` is set.
     #[must_use]
     pub fn of(tls: Option<&Arc<Tls>>) -> Self {
-        Self { tls: tls.cloned() }
+        Self { tls: tls.cloned(), detour: None }
+    }
+
+    /// Opens unencrypted connections through `detour`, if it is set. TLS connections never use it.
+    #[must_use]
+    pub fn through(self, detour: Option<Arc<dyn Detour>>) -> Self {
+        Self { detour, ..self }
     }
 
     /// Returns a channel that connects on first use and reconnects after failures.
     #[must_use]
     pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
-        match &self.tls {
-            None => endpoint.connect_lazy(),
-            Some(tls) => endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), heard: None }),
+        match (&self.tls, &self.detour) {
+            (None, None) => endpoint.connect_lazy(),
+            (None, Some(detour)) => endpoint.connect_with_connector_lazy(DetourConnector(detour.clone())),
+            (Some(tls), _) => endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), heard: None }),
         }
     }
 
@@ -50,7 +74,11 @@ impl Dialer {
     pub async fn now(&self, endpoint: &Endpoint) -> Result<Channel, String> {
         let describe = |error: tonic::transport::Error| chain_of(error.to_string(), &error);
         let Some(tls) = &self.tls else {
-            return endpoint.connect().await.map_err(describe);
+            let connected = match &self.detour {
+                None => endpoint.connect().await,
+                Some(detour) => endpoint.connect_with_connector(DetourConnector(detour.clone())).await,
+            };
+            return connected.map_err(describe);
         };
         let (heard, word) = oneshot::channel();
         let connector = Connector { tls: tls.clone(), heard: Some(heard) };
@@ -60,6 +88,24 @@ impl Dialer {
             Ok(word) => word.map(|()| channel),
             Err(_) => Err("the server closed the connection before it sent anything".to_owned()),
         }
+    }
+}
+
+/// Opens the connections of a channel through a [`Detour`].
+struct DetourConnector(Arc<dyn Detour>);
+
+impl Service<Uri> for DetourConnector {
+    type Response = TokioIo<DuplexStream>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<TokioIo<DuplexStream>>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, address: Uri) -> Self::Future {
+        let connecting = self.0.connect(address.authority().map_or("", |authority| authority.as_str()));
+        Box::pin(async move { connecting.await.map(TokioIo::new) })
     }
 }
 

@@ -1,0 +1,233 @@
+//! The network between the zones of a local cluster. It delays every connection from a router, coordinator or node to a
+//! node.
+//!
+//! The services open their connections through a [`Detour`]. A thread of this module forwards the bytes, in order and
+//! after half a round trip. A fault holds the bytes back, as TCP does when packets are lost. Clients are beside their
+//! router, and the metadata store has no delay.
+
+use crate::local_cluster::topology::{Topology, Zone};
+use fulcrum_server::tls::Detour;
+use futures::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+const CHUNK_BYTES: usize = 16 * 1024;
+/// Maximum number of chunks in transit, per connection and direction.
+const CHUNKS_MAX: usize = 1024;
+
+/// A fault of a whole zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ZoneFault {
+    /// The zone reaches no other zone. Its router still reaches its nodes.
+    Partitioned,
+    /// Nothing in the zone sends or receives, as in a power cut. Only the first router keeps its other connections,
+    /// because it serves the lab's page.
+    Lost,
+}
+
+/// Controls the delays and the faults of the zones. Clones share their state.
+#[derive(Clone)]
+pub struct ZoneNetwork {
+    state: watch::Sender<State>,
+    handle: Handle,
+    _thread: Arc<ForwardingThread>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    topology: Topology,
+    faults: BTreeMap<Zone, ZoneFault>,
+    /// The zone of each address that a node has or had.
+    addresses: BTreeMap<String, Zone>,
+}
+
+/// Stops the runtime without blocking, so that async code can drop it.
+struct ForwardingThread(Option<Runtime>);
+
+impl Drop for ForwardingThread {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl ZoneNetwork {
+    pub(super) fn start(topology: Topology) -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("zone-network").enable_all().build()?;
+        let state = watch::Sender::new(State { topology, ..State::default() });
+        Ok(Self { state, handle: runtime.handle().clone(), _thread: Arc::new(ForwardingThread(Some(runtime))) })
+    }
+
+    /// The current topology.
+    #[must_use]
+    pub fn topology(&self) -> Topology {
+        self.state.borrow().topology
+    }
+
+    /// Changes the delays of all connections, including the bytes in transit.
+    pub fn set_topology(&self, topology: Topology) {
+        self.state.send_modify(|state| state.topology = topology);
+    }
+
+    /// Replaces the faults of all zones.
+    pub fn set_faults(&self, faults: BTreeMap<Zone, ZoneFault>) {
+        self.state.send_modify(|state| state.faults = faults);
+    }
+
+    /// Records the address of a node. Connections to the address wait until then.
+    pub(super) fn register(&self, address: SocketAddr, zone: Zone) {
+        self.state.send_modify(|state| _ = state.addresses.insert(address.to_string(), zone));
+    }
+
+    /// Returns the detour for a service in `zone`. If `survives` is true, the loss of the zone spares the service.
+    pub(super) fn detour(&self, zone: Zone, survives: bool) -> Arc<dyn Detour> {
+        Arc::new(Caller { state: self.state.subscribe(), handle: self.handle.clone(), zone, survives })
+    }
+}
+
+/// A service that opens connections.
+#[derive(Clone, Debug)]
+struct Caller {
+    state: watch::Receiver<State>,
+    handle: Handle,
+    zone: Zone,
+    survives: bool,
+}
+
+impl Detour for Caller {
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<DuplexStream>> {
+        Box::pin(self.clone().open(address.to_owned()))
+    }
+}
+
+impl Caller {
+    async fn open(mut self, address: String) -> io::Result<DuplexStream> {
+        let is_known = |state: &State| state.addresses.contains_key(&address);
+        let to =
+            self.state.wait_for(is_known).await.map(|state| state.addresses[&address]).map_err(io::Error::other)?;
+        // The handshake of TCP takes one round trip, and so does a refusal.
+        self.travel(to, Instant::now()).await;
+        self.travel(to, Instant::now()).await;
+        let node = self.handle.spawn(TcpStream::connect(address)).await??;
+        node.set_nodelay(true)?;
+        let (own, end) = tokio::io::duplex(4 * CHUNK_BYTES);
+        let ((from_caller, to_caller), (from_node, to_node)) = (tokio::io::split(end), node.into_split());
+        self.handle.spawn(self.clone().forward(to, from_caller, to_node));
+        self.handle.spawn(self.clone().forward(to, from_node, to_caller));
+        Ok(own)
+    }
+
+    /// Forwards one direction of a connection to a node in `zone`. An empty chunk stands for the end of the stream.
+    async fn forward(mut self, zone: Zone, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
+        let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
+        let reading = async move {
+            let mut buffer = vec![0; CHUNK_BYTES];
+            loop {
+                let length = from.read(&mut buffer).await.unwrap_or(0);
+                if sender.send((Instant::now(), buffer[..length].to_vec())).await.is_err() || length == 0 {
+                    return;
+                }
+            }
+        };
+        let writing = async move {
+            while let Some((sent, chunk)) = chunks.recv().await {
+                self.travel(zone, sent).await;
+                if chunk.is_empty() || to.write_all(&chunk).await.is_err() {
+                    break;
+                }
+            }
+            // The receiver may have closed the connection already.
+            let _ = to.shutdown().await;
+        };
+        tokio::join!(reading, writing);
+    }
+
+    /// Waits until bytes that were sent at the time `sent` have travelled between the caller and `zone`.
+    async fn travel(&mut self, zone: Zone, sent: Instant) {
+        loop {
+            let (is_blocked, due) = {
+                let state = self.state.borrow_and_update();
+                let is_blocked = match (state.faults.get(&self.zone), state.faults.get(&zone)) {
+                    (_, Some(ZoneFault::Lost)) => true,
+                    (Some(ZoneFault::Partitioned), _) | (_, Some(ZoneFault::Partitioned)) => self.zone != zone,
+                    (Some(ZoneFault::Lost), None) => !self.survives,
+                    (None, None) => false,
+                };
+                (is_blocked, sent + state.topology.round_trip(self.zone, zone) / 2)
+            };
+            if !is_blocked && due <= Instant::now() {
+                return;
+            }
+            tokio::select! {
+                () = sleep_until(due), if !is_blocked => return,
+                changed = self.state.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    /// Connects a service in zone a to a node in `zone`.
+    async fn connect(network: &ZoneNetwork, survives: bool, zone: Zone) -> (DuplexStream, TcpStream) {
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = node.local_addr().unwrap();
+        network.register(address, zone);
+        let caller = network.detour(Zone::A, survives).connect(&address.to_string()).await.unwrap();
+        (caller, node.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn bytes_and_the_end_of_a_stream_arrive_in_order_after_half_a_round_trip() {
+        let network = ZoneNetwork::start(Topology::OneRoom).unwrap();
+        let (mut caller, mut node) = connect(&network, false, Zone::C).await;
+        network.set_topology(Topology::ThreeRegions);
+        let began = Instant::now();
+        caller.write_u8(1).await.unwrap();
+        assert_eq!(node.read_u8().await.unwrap(), 1);
+        assert!(began.elapsed() >= Duration::from_millis(40));
+
+        let (sent, mut received): (Vec<u8>, _) = ((0..=250).cycle().take(1 << 20).collect(), Vec::new());
+        node.write_all(&sent).await.unwrap();
+        drop(node);
+        caller.read_to_end(&mut received).await.unwrap();
+        assert!(received == sent && began.elapsed() >= Duration::from_millis(80));
+    }
+
+    #[tokio::test]
+    async fn a_fault_holds_bytes_back_until_it_ends() {
+        let network = ZoneNetwork::start(Topology::OneRoom).unwrap();
+        for (fault, survives, zone, passes) in [
+            ((Zone::A, ZoneFault::Partitioned), true, Zone::A, true),
+            ((Zone::A, ZoneFault::Partitioned), true, Zone::B, false),
+            ((Zone::A, ZoneFault::Lost), true, Zone::A, false),
+            ((Zone::A, ZoneFault::Lost), true, Zone::B, true),
+            ((Zone::A, ZoneFault::Lost), false, Zone::B, false),
+            ((Zone::B, ZoneFault::Partitioned), true, Zone::B, false),
+            ((Zone::B, ZoneFault::Lost), false, Zone::C, true),
+        ] {
+            let (mut caller, mut node) = connect(&network, survives, zone).await;
+            network.set_faults([fault].into());
+            caller.write_u8(1).await.unwrap();
+            if !passes {
+                assert!(timeout(Duration::from_millis(50), node.read_u8()).await.is_err(), "{fault:?} to {zone}");
+                network.set_faults(BTreeMap::new());
+            }
+            assert_eq!(timeout(Duration::from_secs(30), node.read_u8()).await.unwrap().unwrap(), 1);
+            network.set_faults(BTreeMap::new());
+        }
+    }
+}
