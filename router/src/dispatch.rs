@@ -482,8 +482,9 @@ impl Dispatch {
     pub(crate) async fn run_uncounted(&self, request: &RoutedRequest, started: Instant) -> Result<Reply, RequestError> {
         within_limits(&request.operation)?;
         let mut attempts = Attempts::new(request.group, request.kind, 0);
-        let next = attempts.next(&self.table.view());
-        let reply = request.borrowed(None).run(&self.table, &self.backends, &mut attempts, next, started).await?;
+        let routed = request.borrowed(None);
+        let next = routed.next(&self.table, &self.backends, &mut attempts);
+        let reply = routed.run(&self.table, &self.backends, &mut attempts, next, started).await?;
         self.proved(request, reply)
     }
 

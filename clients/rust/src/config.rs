@@ -32,6 +32,7 @@ pub struct Config {
     token: Option<Token>,
     token_in_clear: bool,
     tls: Option<Arc<ClientTls>>,
+    pub(crate) zone: Option<String>,
 }
 
 /// TLS settings: the authority that the client trusts and, optionally, the client's own certificate. All files are in
@@ -83,6 +84,7 @@ impl Config {
             token: None,
             token_in_clear: false,
             tls: None,
+            zone: None,
         }
     }
 
@@ -110,6 +112,14 @@ impl Config {
     #[must_use]
     pub fn or(mut self, router: impl Into<String>) -> Self {
         self.routers.push(router.into());
+        self
+    }
+
+    /// The zone of a smart client, which then prefers replicas in this zone. For all other clients, the zone of their
+    /// router counts.
+    #[must_use]
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = Some(zone.into());
         self
     }
 

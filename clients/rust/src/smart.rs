@@ -4,7 +4,8 @@
 //! decision table as the router (`fulcrum_server::routing`). If it does not know the group or cannot reach its nodes,
 //! it sends the request through a router. If a key's slot moves, the request continues at the new owner.
 //!
-//! Any replica of a leaderless group serves a request. The client asks replicas that have recently failed last.
+//! A request that any replica can serve goes to the client's zone first. The client asks replicas that have recently
+//! failed last. It measures no round-trip times, so all replicas outside its zone count as equally near.
 
 use crate::backoff::Backoff;
 use crate::config::Config;
@@ -31,7 +32,7 @@ use tonic::{Status, Streaming};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a request waits for a newer cluster map that a node already uses.
 const MAP_WAIT: Duration = Duration::from_millis(20);
-/// How long the client prefers the other replicas of a leaderless group after a node did not respond.
+/// How long the client prefers other replicas after a node did not respond.
 const SUSPECTED_FOR: Duration = Duration::from_secs(5);
 
 /// Routes requests to shard-nodes without a router.
@@ -39,7 +40,7 @@ pub(crate) struct SmartRouting {
     config: Config,
     table: Arc<RoutingTable>,
     nodes: Mutex<HashMap<NodeId, (String, Arc<Link>)>>,
-    /// When each node last failed to respond to a request for a leaderless group.
+    /// When each node last failed to respond to a request that any replica can serve.
     failed_at: Mutex<HashMap<NodeId, Instant>>,
     rotation: AtomicU64,
     watching: JoinHandle<()>,
@@ -53,6 +54,10 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    fn suits_any_replica(&self) -> bool {
+        self.is_leaderless || matches!(self.kind, RequestKind::Read(_))
+    }
+
     fn is_repeatable(&self) -> bool {
         !matches!(self.kind, RequestKind::Write { idempotent: false })
     }
@@ -87,6 +92,7 @@ impl SmartRouting {
         };
         let table = Arc::new(RoutingTable::new(first.map.clone()));
         table.merge(first);
+        table.set_zone(config.zone.clone());
         let watching = tokio::spawn(keep_watching(routers, table.clone(), maps, backoff));
         Ok(Self {
             config: config.clone(),
@@ -127,16 +133,19 @@ impl SmartRouting {
 
     fn attempts(&self, route: &Route) -> Attempts {
         let mut attempts = Attempts::new(route.group, route.kind, self.rotation.fetch_add(1, Ordering::Relaxed));
-        if route.is_leaderless {
+        if route.suits_any_replica() {
             let mut failed_at = self.failed_at.lock();
             failed_at.retain(|_, at| at.elapsed() < SUSPECTED_FOR);
             attempts.avoid(failed_at.keys().copied().collect());
+            attempts.avoid_stale(&self.table);
         }
         attempts
     }
 
     fn suspect(&self, route: &Route, node: NodeId, failure: &AttemptError) {
-        if route.is_leaderless && !matches!(failure, AttemptError::Rejected(_)) {
+        if let AttemptError::Rejected(error) = failure {
+            self.table.learn_staleness(route.group, node, error);
+        } else if route.suits_any_replica() {
             let mut failed_at = self.failed_at.lock();
             failed_at.insert(node, Instant::now());
         }

@@ -1,6 +1,7 @@
 //! Chooses the replica for a request, and decides about retries. This module does no I/O.
 //!
-//! - [`RoutingView`] is a consistent snapshot of the cluster map and of each group's last known primary.
+//! - [`RoutingView`] is a consistent snapshot of the cluster map, each group's last known primary, and the distance
+//!   to each node.
 //! - [`Attempts`] is the retry policy of one request. It returns the next node, a pause, or the error for the caller. It
 //!   retries a request only if the earlier attempt was certainly not applied, if the request changes nothing, or if it
 //!   carries an idempotency key.
@@ -8,6 +9,7 @@
 //!   `WrongGroup`, and its caller sends it to the new owner.
 
 mod attempts;
+mod distance;
 mod moved;
 mod view;
 

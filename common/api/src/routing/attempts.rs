@@ -1,6 +1,6 @@
 //! The retry policy of one request: where to send it, and how to handle each result.
 
-use super::view::RoutingView;
+use super::view::{RoutingTable, RoutingView};
 use fulcrum_types::{
     CutOperation, ErrorAction, GroupId, Level, LogPosition, MoveRequest, NodeId, Operation, RequestError,
     TransactionOperation,
@@ -30,6 +30,8 @@ const MOVE_IS_SLOW: Duration = Duration::from_secs(1);
 /// How long a prepare waits for a moving slot before its coordinator is told. The transaction may hold locks in other
 /// groups, and the seal may be waiting for a transaction that needs these locks.
 const PREPARE_WAITS_FOR_MOVE: Duration = Duration::from_millis(100);
+/// Shortest pause before a `session` read asks a near replica again.
+const CATCH_UP_PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// Returns whether a coalesced request must be split after this error, because the error may concern only one
 /// operation. The caller must then send each operation separately.
@@ -170,6 +172,10 @@ pub struct Attempts {
     unable: Vec<NodeId>,
     /// See [`Self::avoid`].
     suspects: Vec<NodeId>,
+    /// See [`Self::avoid_stale`].
+    stale: Vec<NodeId>,
+    /// The node of the last attempt.
+    node: Option<NodeId>,
     /// Time from the start of the request until the group first reported too few in-sync or reachable replicas.
     short_since: Option<Duration>,
     /// Time from the start of the request until it first met a moving slot.
@@ -204,6 +210,8 @@ impl Attempts {
             hint: None,
             unable: Vec::new(),
             suspects: Vec::new(),
+            stale: Vec::new(),
+            node: None,
             short_since: None,
             moving_since: None,
             is_prepare: false,
@@ -238,10 +246,23 @@ impl Attempts {
         Self { in_doubt, ..self }
     }
 
-    /// Sets the nodes that seem to be down or unreachable. A request to a `leaderless` group skips them, unless all
-    /// replicas are among them.
+    /// Sets the nodes that seem to be down or unreachable. A request that any replica can serve asks them last, or
+    /// in a `leaderless` group only if all replicas are among them.
     pub fn avoid(&mut self, suspects: Vec<NodeId>) {
         self.suspects = suspects;
+    }
+
+    /// Sends a bounded read to the primary if the nearest replica has recently failed to prove its bound.
+    pub fn avoid_stale(&mut self, table: &RoutingTable) {
+        if let RequestKind::Read(Level::Bounded(bound)) = self.kind {
+            self.stale = table.stale_replicas(self.group, bound);
+        }
+    }
+
+    /// Returns the node of the last attempt, if there was one.
+    #[must_use]
+    pub fn last_node(&self) -> Option<NodeId> {
+        self.node
     }
 
     /// Returns whether an attempt may have been applied.
@@ -267,8 +288,7 @@ impl Attempts {
         let Some(node) = self.choose(view) else {
             return self.pause();
         };
-        self.count += 1;
-        Next::Send(node)
+        self.send(node)
     }
 
     /// Returns the step after a failed attempt. `spent` is the time since the start of the request.
@@ -324,8 +344,7 @@ impl Attempts {
         if let RequestError::Locked { .. } = error {
             // The node has already waited for the lock. Ask the same node again, so that the wait continues there.
             self.last = Some(Box::new(error));
-            self.count += 1;
-            return Next::Send(node);
+            return self.send(node);
         }
         let may_lack_map = |error: &_| matches!(error, RequestError::NotReady | RequestError::WrongGroup { .. });
         if may_lack_map(&error) && spent >= ASK_OTHERS_AFTER {
@@ -341,6 +360,10 @@ impl Attempts {
         }
         if self.waits_for_move(view, &error) {
             return self.pause_for_move(error, spent);
+        }
+        if let Some(pause) = self.catch_up_pause(view, node, &error, spent) {
+            self.last = Some(Box::new(error));
+            return self.pause_for(pause);
         }
         let action = error.action();
         let hint = match &error {
@@ -367,6 +390,24 @@ impl Attempts {
         self.pause()
     }
 
+    /// Returns the pause after which a `session` read asks a replica again that lacks the session's position. The read
+    /// waits at most a quarter of the additional time that the way to the primary would take.
+    fn catch_up_pause(
+        &self,
+        view: &RoutingView,
+        node: NodeId,
+        error: &RequestError,
+        spent: Duration,
+    ) -> Option<Duration> {
+        if !matches!(error, RequestError::CannotServe { level: Level::Session, .. }) || self.kind.needs_primary() {
+            return None;
+        }
+        let near = view.round_trip(node)?;
+        let patience = view.round_trip(view.primary(self.group)?.node)?.saturating_sub(near) / 4;
+        let pause = CATCH_UP_PAUSE_MIN.max(patience / 4);
+        (spent + pause <= patience).then_some(pause)
+    }
+
     /// A read that needs more memory than it had reserved continues at once. Otherwise the node lacks the memory.
     fn throttled(&mut self, node: NodeId, bytes: usize) -> Next {
         self.last = Some(Box::new(RequestError::Overloaded));
@@ -374,8 +415,7 @@ impl Attempts {
             return self.pause();
         }
         self.needed_bytes = bytes;
-        self.count += 1;
-        Next::Send(node)
+        self.send(node)
     }
 
     /// Returns whether the group is leaderless and the error concerns only the replica that returned it.
@@ -464,10 +504,7 @@ impl Attempts {
             self.unable.push(node);
         }
         match self.choose(view) {
-            Some(next) => {
-                self.count += 1;
-                Next::Send(next)
-            }
+            Some(next) => self.send(next),
             None => match self.exhausted() {
                 Some(error) => Next::Fail(error),
                 None => self.pause(),
@@ -490,21 +527,29 @@ impl Attempts {
             return Some(hint);
         }
         let replicas = view.map.replicas(self.group);
+        let is_trusted = |node: &NodeId| !self.suspects.contains(node);
         if view.map.is_leaderless(self.group) {
-            // All senders prefer the same replica. It then has the writes of each session.
-            let is_trusted = |node: &NodeId| !self.suspects.contains(node);
+            // Requests do not rotate among equally near replicas, so that one replica has the writes of a session.
             let trusts_none = !replicas.iter().any(is_trusted);
-            let mut candidates = replicas.iter().copied().filter(able);
-            return candidates.find(|node| trusts_none || is_trusted(node));
+            return view
+                .distances
+                .nearest(&view.map, replicas, 0, |node| able(node) && (trusts_none || is_trusted(node)));
         }
-        let primary = view.primary(self.group).map(|primary| primary.node);
+        let primary = view.primary(self.group).map(|primary| primary.node).filter(able);
         if self.kind.needs_primary() {
-            return primary.filter(able).or_else(|| self.rotate(replicas).find(able));
+            return primary.or_else(|| self.rotate(replicas).find(able));
         }
-        // The first attempt of a read goes to any replica. After a replica has failed to serve the read, prefer the
-        // primary.
-        let fallback = if self.unable.is_empty() { None } else { primary.filter(able) };
-        fallback.or_else(|| self.rotate(replicas).find(able))
+        let nearest = view.distances.nearest(&view.map, replicas, self.rotation, |node| able(node) && is_trusted(node));
+        // The primary can prove every level, so it takes over from a replica that has failed.
+        let has_failed = !self.unable.is_empty() || nearest.is_some_and(|node| self.stale.contains(&node));
+        let fallback = primary.filter(|node| has_failed && is_trusted(node));
+        fallback.or(nearest).or_else(|| self.rotate(replicas).find(able))
+    }
+
+    fn send(&mut self, node: NodeId) -> Next {
+        self.count += 1;
+        self.node = Some(node);
+        Next::Send(node)
     }
 
     fn rotate<'a>(&self, replicas: &'a [NodeId]) -> impl Iterator<Item = NodeId> + use<'a> {

@@ -1,17 +1,21 @@
 //! The routing view: what this process knows about the cluster.
 
+use super::distance::Distances;
 use crate::wire::claims::{Claims, receipt_of};
 use crate::wire::shard::Reply;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_types::{Epoch, GroupConfiguration, GroupId, MapVersion, NodeId, RequestError, Role};
-use parking_lot::RwLock;
+use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Level, MapVersion, NodeId, RequestError, Role};
+use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// How long reads avoid a replica that could not prove their staleness bound.
+const STALE_FOR: Duration = Duration::from_secs(1);
 
 /// The last known primary of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,31 +26,44 @@ pub struct Primary {
     pub epoch: Epoch,
 }
 
-/// A consistent snapshot: the cluster map and the known primary of each group.
+/// A consistent snapshot: the cluster map, the known primary of each group, and the distance to each node.
 #[derive(Clone, Debug)]
 pub struct RoutingView {
     /// The cluster map.
     pub map: Arc<ClusterMap>,
     primaries: BTreeMap<GroupId, Primary>,
+    pub(super) distances: Distances,
 }
 
 impl RoutingView {
     /// Creates a view without known primaries.
     #[must_use]
     pub fn new(map: Arc<ClusterMap>) -> Self {
-        Self { map, primaries: BTreeMap::new() }
+        Self::with_primaries(map, [])
     }
 
     /// Creates a view with these primaries.
     #[must_use]
     pub fn with_primaries(map: Arc<ClusterMap>, primaries: impl IntoIterator<Item = (GroupId, Primary)>) -> Self {
-        Self { map, primaries: primaries.into_iter().collect() }
+        Self { map, primaries: primaries.into_iter().collect(), distances: Distances::default() }
     }
 
     /// Returns the last known primary of the group.
     #[must_use]
     pub fn primary(&self, group: GroupId) -> Option<Primary> {
         self.primaries.get(&group).copied()
+    }
+
+    /// Returns the round-trip time from this process to a node, once it is measured.
+    #[must_use]
+    pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.distances.round_trip(node)
+    }
+
+    /// Returns whether this process has a zone, and the node is not in it.
+    #[must_use]
+    pub fn is_outside_zone(&self, node: NodeId) -> bool {
+        self.distances.is_outside_zone(&self.map, node)
     }
 
     /// Returns the node that runs the driver of a keyspace's move. In an ordered keyspace, that is the source's primary.
@@ -66,13 +83,19 @@ impl RoutingView {
 pub struct RoutingTable {
     view: RwLock<Arc<RoutingView>>,
     changed: tokio::sync::watch::Sender<u64>,
+    /// The last staleness bound that each replica could not prove, and when it failed.
+    unproved: Mutex<BTreeMap<(GroupId, NodeId), (Duration, Instant)>>,
 }
 
 impl RoutingTable {
     /// Creates a table with this map and no known primaries.
     #[must_use]
     pub fn new(map: Arc<ClusterMap>) -> Self {
-        Self { view: RwLock::new(Arc::new(RoutingView::new(map))), changed: tokio::sync::watch::Sender::new(0) }
+        Self {
+            view: RwLock::new(Arc::new(RoutingView::new(map))),
+            changed: tokio::sync::watch::Sender::new(0),
+            unproved: Mutex::default(),
+        }
     }
 
     /// Returns the current view.
@@ -81,7 +104,32 @@ impl RoutingTable {
         self.view.read().clone()
     }
 
-    /// Returns a receiver that is notified of every change of the view.
+    /// Sets the zone of this process. An empty name means no zone.
+    pub fn set_zone(&self, zone: Option<String>) {
+        Arc::make_mut(&mut self.view.write()).distances.zone = zone.filter(|zone| !zone.is_empty());
+    }
+
+    /// Records how long a call to a node took. Returns the shortest of the recent times.
+    pub fn learn_round_trip(&self, node: NodeId, took: Duration) -> Duration {
+        Arc::make_mut(&mut self.view.write()).distances.measure(node, took)
+    }
+
+    /// Remembers for 1 s that a replica could not prove a staleness bound. Ignores all other errors.
+    pub fn learn_staleness(&self, group: GroupId, node: NodeId, error: &RequestError) {
+        if let RequestError::CannotServe { level: Level::Bounded(bound), .. } = error {
+            self.unproved.lock().insert((group, node), (*bound, Instant::now()));
+        }
+    }
+
+    /// Returns the replicas that have recently failed to prove `bound` or a longer one.
+    pub(super) fn stale_replicas(&self, group: GroupId, bound: Duration) -> Vec<NodeId> {
+        let unproved = self.unproved.lock();
+        let of_group = unproved.range((group, NodeId::ZERO)..=(group, NodeId(u64::MAX)));
+        let recent = of_group.filter(|(_, (failed, at))| bound <= *failed && at.elapsed() < STALE_FOR);
+        recent.map(|((_, node), _)| *node).collect()
+    }
+
+    /// Returns a receiver that is notified of every change of the map or of a primary.
     #[must_use]
     pub fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
         self.changed.subscribe()
@@ -131,11 +179,13 @@ impl RoutingTable {
 
     /// Installs a map, unless it is older than the current one. Removes the primaries of groups that no longer exist.
     pub fn set_map(&self, map: Arc<ClusterMap>) {
+        self.unproved.lock().retain(|_, (_, at)| at.elapsed() < STALE_FOR);
         self.change(|view| {
             if map.version() < view.map.version() {
                 return false;
             }
             view.primaries.retain(|group, _| map.groups().contains_key(group));
+            view.distances.keep_nodes_of(&map);
             view.map = map;
             true
         });

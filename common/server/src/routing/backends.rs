@@ -185,6 +185,13 @@ impl Backends {
         replicas.iter().copied().filter(is_suspected).collect()
     }
 
+    /// Sets the round-trip time to a node, so that a far node is not suspected.
+    pub(super) fn set_round_trip(&self, node: NodeId, round_trip: Duration) {
+        if let Some(known) = self.nodes.lock().get(&node) {
+            *known.outbox.liveness.round_trip.lock() = round_trip;
+        }
+    }
+
     /// Returns a client for the node's unary calls.
     ///
     /// # Errors

@@ -4,6 +4,8 @@
 //! after a fast wall clock is corrected. Groups would then reject timestamps from the corrected clock as too old.
 //! [`ClusterClock`] therefore polls the shard-nodes for their groups' time and extrapolates with the monotonic clock.
 //! Until it learns a group's time, it returns the machine's wall clock time.
+//!
+//! The same polls measure the round-trip time to each node.
 
 use super::Backends;
 use fulcrum_api::Clock;
@@ -18,13 +20,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Interval between two rounds of requests to all shard-nodes.
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// Time limit for one shard-node to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time limit for the remaining shard-nodes, once a majority has answered.
+/// How long a round waits for the remaining shard-nodes, once a majority has answered. Later answers still count.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum time that [`ClusterClock::refreshed`] waits.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -109,25 +111,30 @@ impl ClusterClock {
         let _ = timeout(REFRESH_TIMEOUT, rounds.wait_for(|rounds| *rounds > completed)).await;
     }
 
-    async fn ask_all(&self, table: &RoutingTable, backends: &Backends) {
-        let view = table.view();
-        let nodes = view.map.nodes();
-        let mut answers: FuturesUnordered<_> = nodes
-            .iter()
-            .map(|(node, info)| async move { (*node, ask(backends, *node, &info.address).await) })
-            .collect();
-        let mut missing = nodes.len();
+    async fn ask_all(self: &Arc<Self>, table: &Arc<RoutingTable>, backends: &Backends) {
+        let ask = |node: &NodeId| tokio::spawn(self.clone().ask(table.clone(), backends.clone(), *node));
+        let mut answers: FuturesUnordered<_> = table.view().map.nodes().keys().map(ask).collect();
+        let nodes = answers.len();
+        let mut missing = nodes;
         let mut time_limit = ANSWER_TIMEOUT;
-        while let Ok(Some((node, times))) = timeout(time_limit, answers.next()).await {
-            if let Some((oldest_ms, newest_ms)) = times {
-                missing -= 1;
-                self.note(node, oldest_ms, newest_ms);
-            }
-            if missing < nodes.len().div_ceil(2) {
+        while let Ok(Some(answer)) = timeout(time_limit, answers.next()).await {
+            missing -= usize::from(matches!(answer, Ok(Some(()))));
+            if missing < nodes.div_ceil(2) {
                 time_limit = STRAGGLER_TIMEOUT;
             }
         }
         self.rounds.send_modify(|rounds| *rounds += 1);
+    }
+
+    /// Records the times of a shard-node's groups, and the round-trip time. Returns `None` if the node does not answer.
+    async fn ask(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends, node: NodeId) -> Option<()> {
+        let mut client = backends.client(node, table.view().map.address(node)?).ok()?;
+        let asked = Instant::now();
+        let answer = timeout(ANSWER_TIMEOUT, client.group_times(GroupTimesRequest {})).await;
+        let times = answer.ok()?.ok()?.into_inner();
+        backends.set_round_trip(node, table.learn_round_trip(node, asked.elapsed()));
+        self.note(node, times.oldest_ms, times.newest_ms);
+        Some(())
     }
 
     fn note(&self, node: NodeId, oldest_ms: u64, newest_ms: u64) {
@@ -144,15 +151,6 @@ impl ClusterClock {
         drop(readings);
         *self.anchor.write() = Some((newest, now));
     }
-}
-
-/// Returns the lowest and the highest time of a shard-node's groups. Both are 0 if the node knows no time. Returns
-/// `None` if the node does not answer.
-async fn ask(backends: &Backends, node: NodeId, address: &str) -> Option<(u64, u64)> {
-    let mut client = backends.client(node, address).ok()?;
-    let answer = timeout(ANSWER_TIMEOUT, client.group_times(GroupTimesRequest {})).await;
-    let times = answer.ok()?.ok()?.into_inner();
-    Some((times.oldest_ms, times.newest_ms))
 }
 
 #[cfg(test)]

@@ -64,9 +64,8 @@ impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
             Err(failure) => failure,
         };
         self.owner.first_failed(self.node, &failure);
-        let view = self.owner.routes().0.view();
         let spent = now.saturating_duration_since(self.started);
-        let next = self.attempts.after(&view, self.node, failure, spent);
+        let next = self.owner.request().after(self.owner.routes(), &mut self.attempts, self.node, failure, spent);
         self.go_on(next);
     }
 }
@@ -74,11 +73,8 @@ impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
 impl<O: RequestOwner> InFlightRequest<O> {
     /// Sends a request. Its owner gets the result, at the latest shortly after the deadline.
     pub fn submit(backends: &Backends, view: &RoutingView, now: Instant, mut attempts: Attempts, owner: O) {
-        let group = owner.request().to.group;
-        let is_leaderless = view.map.is_leaderless(group);
-        if is_leaderless {
-            attempts.avoid(backends.suspects(view.map.replicas(group)));
-        }
+        let is_leaderless = view.map.is_leaderless(owner.request().to.group);
+        owner.request().advise(owner.routes().0, backends, view, &mut attempts);
         let next = attempts.next(view);
         let mut submitted = Box::new(Self {
             owner,

@@ -11,7 +11,6 @@ use fulcrum_types::{
     Answered, GroupId, GroupRequest, Level, LogPosition, MapVersion, NodeId, Operation, Participant, Query,
     ReadRequest, RequestError, SessionToken, SlotSet, TraceContext, VersionVector,
 };
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -145,13 +144,58 @@ impl<'a> RoutedRequestRef<'a> {
             request,
             passthrough: self.passthrough,
             give_up: now + deadline,
-            on_silence: match (is_leaderless, is_limited) {
+            on_silence: match (is_leaderless || self.is_read_at_any_replica(), is_limited) {
                 (false, _) => OnSilence::Wait,
                 (true, false) => OnSilence::Suspect,
                 (true, true) => OnSilence::Leave,
             },
             trace: self.trace,
         }
+    }
+
+    /// Whether this is a get or scan that any replica can serve. The poll of a watch waits on purpose, so its silence
+    /// shows no fault.
+    fn is_read_at_any_replica(&self) -> bool {
+        matches!(self.kind, RequestKind::Read(_))
+            && matches!(self.operation, Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. }))
+    }
+
+    /// Tells `attempts` which replicas are suspected or too stale now.
+    pub(super) fn advise(
+        &self,
+        table: &RoutingTable,
+        backends: &Backends,
+        view: &RoutingView,
+        attempts: &mut Attempts,
+    ) {
+        if matches!(self.kind, RequestKind::Read(_)) || view.map.is_leaderless(self.to.group) {
+            attempts.avoid(backends.suspects(view.map.replicas(self.to.group)));
+            attempts.avoid_stale(table);
+        }
+    }
+
+    /// Returns the first step, or the step after a pause.
+    pub fn next(&self, table: &RoutingTable, backends: &Backends, attempts: &mut Attempts) -> Next {
+        let view = table.view();
+        self.advise(table, backends, &view, attempts);
+        attempts.next(&view)
+    }
+
+    /// Returns the step after a failed attempt, and records what the failure shows about the replica.
+    pub(super) fn after(
+        &self,
+        (table, backends): (&RoutingTable, &Backends),
+        attempts: &mut Attempts,
+        node: NodeId,
+        failure: AttemptError,
+        spent: Duration,
+    ) -> Next {
+        if let AttemptError::Rejected(error) = &failure {
+            table.learn_staleness(self.to.group, node, error);
+        }
+        let view = table.view();
+        self.advise(table, backends, &view, attempts);
+        attempts.after(&view, node, failure, spent)
     }
 
     /// Sends and retries the request, starting with the step `next`, until it succeeds, fails with a final error or
@@ -185,30 +229,17 @@ impl<'a> RoutedRequestRef<'a> {
                             table.learn_primary(&reply);
                             return Ok(reply);
                         }
-                        Err(failure) => {
-                            let view = self.refresh(table, backends, attempts);
-                            attempts.after(&view, node, failure, started.elapsed())
-                        }
+                        Err(failure) => self.after((table, backends), attempts, node, failure, started.elapsed()),
                     }
                 }
                 Next::Pause(pause) if Instant::now() + pause >= self.until => return Err(attempts.out_of_time()),
                 Next::Pause(pause) => {
                     let _ = tokio::time::timeout(pause, changes.changed()).await;
-                    let view = self.refresh(table, backends, attempts);
-                    attempts.next(&view)
+                    self.next(table, backends, attempts)
                 }
                 Next::Fail(error) => return Err(error),
             };
         }
-    }
-
-    /// Returns the current view, and tells `attempts` which replicas are suspected now.
-    fn refresh(&self, table: &RoutingTable, backends: &Backends, attempts: &mut Attempts) -> Arc<RoutingView> {
-        let view = table.view();
-        if view.map.is_leaderless(self.to.group) {
-            attempts.avoid(backends.suspects(view.map.replicas(self.to.group)));
-        }
-        view
     }
 
     fn check_owner(&self, table: &RoutingTable) -> Result<(), RequestError> {

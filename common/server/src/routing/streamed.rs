@@ -41,7 +41,7 @@ impl StreamedGroupClient {
                 trace: call.trace,
             };
             let mut attempts = self.attempts(&call).of_doubt(in_doubt);
-            let first = attempts.next(&self.table.view());
+            let first = request.next(&self.table, &self.backends, &mut attempts);
             let reply = request.run(&self.table, &self.backends, &mut attempts, first, started);
             let result = reply.await;
             let has_moved = matches!(result, Err(RequestError::WrongGroup { .. }));

@@ -1,12 +1,13 @@
-//! Detects nodes that are down, paused or partitioned, so that requests to `leaderless` groups use other replicas.
+//! Detects nodes that are down, paused or partitioned, so that requests that any replica can serve use other ones.
 //!
 //! A node is **suspected** when its stream fails, or when it answers neither its requests nor a probe. Any response
-//! ends the suspicion. A slow request alone proves nothing, because it may wait for a disk. Only requests to
-//! `leaderless` groups cause probes.
+//! ends the suspicion. A slow request alone proves nothing, because it may wait for a disk. Requests that need a primary
+//! cause no probes.
 
 use super::{NodeClient, Outbox};
 use fulcrum_api::routing::AttemptError;
 use fulcrum_api::wire::internal::GroupTimesRequest;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::time::{sleep, timeout};
 /// A node is probed if it has unanswered requests and has sent no response for this long. This is also the pause
 /// between two probes of a suspected node.
 const QUIET: Duration = Duration::from_millis(50);
-/// Time limit of a probe.
+/// Time limit of a probe, in addition to the round-trip time.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What happens to a request if its node stops responding.
@@ -36,6 +37,7 @@ pub(super) struct Liveness {
     suspected: AtomicBool,
     /// Number of messages and probe responses received.
     responses: AtomicU64,
+    pub(super) round_trip: Mutex<Duration>,
     check: Notify,
 }
 
@@ -81,7 +83,8 @@ pub(super) async fn monitor(mut client: NodeClient, outbox: Arc<Outbox>) {
             continue;
         }
         // The node's event loop answers this call, so a paused node fails it, too.
-        if let Ok(Ok(_)) = timeout(PROBE_TIMEOUT, client.group_times(GroupTimesRequest {})).await {
+        let time_limit = PROBE_TIMEOUT + *liveness.round_trip.lock();
+        if let Ok(Ok(_)) = timeout(time_limit, client.group_times(GroupTimesRequest {})).await {
             liveness.responded();
         }
         // Requests to a node that was already suspected had no better replica, so they keep waiting.
