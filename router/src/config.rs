@@ -13,6 +13,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The default of [`RouterConfig::latency_goal`].
+pub(crate) const DEFAULT_LATENCY_GOAL: Duration = Duration::from_millis(100);
+
 /// Configuration of a router. TOML keys and `FULCRUM__...` environment variables use the names of these fields.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
@@ -36,6 +39,9 @@ pub struct RouterConfig {
     /// Deadline of requests that specify none, for example `5s`.
     #[serde(with = "duration")]
     pub default_deadline: Duration,
+    /// Requests that are answered within this time count in `fulcrum_router_requests_within_goal_total`.
+    #[serde(with = "duration")]
+    pub latency_goal: Duration,
     /// Maximum number of requests to groups in flight. Further requests are rejected as overload.
     pub requests_max: u32,
     /// Maximum number of watched groups, summed over all open watches. Further watches are rejected as overloaded.
@@ -72,6 +78,7 @@ impl Default for RouterConfig {
             console_hosts: String::new(),
             insecure_listen: false,
             default_deadline: Duration::from_secs(5),
+            latency_goal: DEFAULT_LATENCY_GOAL,
             requests_max: 20_000,
             watched_groups_max: 2_048,
             transactions_max: 4_000,

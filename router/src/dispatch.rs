@@ -154,7 +154,9 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         let mut request = self.request;
         let result = result.map_err(|error| request.retryable_after_mode_change(error));
         if !is_split_again {
-            let completed = request.completed(took, count);
+            let view = self.in_flight.dispatch.table.view();
+            let left_zone = attempts.last_node().is_some_and(|node| view.is_outside_zone(node));
+            let completed = CompletedRequest { left_zone, ..request.completed(took, count) };
             self.in_flight.dispatch.metrics.request(&completed, &result);
         }
         request.trace(self.span, first, count, &result);
@@ -265,6 +267,8 @@ impl RoutedRequest {
     fn completed(&self, took: Duration, attempts: u32) -> CompletedRequest<'_> {
         CompletedRequest {
             keyspace: &self.keyspace,
+            group: self.group,
+            left_zone: false,
             kind: self.kind,
             operation: self.name,
             requests: self.requests(),

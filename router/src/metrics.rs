@@ -1,18 +1,27 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
+mod pauses;
+
+use crate::config::DEFAULT_LATENCY_GOAL;
 use crate::proof::ViolationReason;
 use foldhash::fast::RandomState;
-use fulcrum_api::routing::RequestKind;
+use fulcrum_api::routing::{RequestKind, RoutingTable};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{Metrics as Registry, gauge};
 use fulcrum_types::{ErrorAction, GroupId, KeyspaceId, Level, RequestError};
 use parking_lot::Mutex;
+use pauses::LongestPause;
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+/// The gauge of the longest pause covers one to two such periods, so a scrape at this interval sees every pause.
+const PAUSE_PERIOD: Duration = Duration::from_secs(30);
+/// Interval between two updates of the round-trip times.
+const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// Keyspace, mode, level and operation of a request.
 type RequestKey = (KeyspaceId, &'static str, &'static str, &'static str);
@@ -23,6 +32,13 @@ fulcrum_server::declare_metrics! {
             "Time to the response or final error, including retries. A coalesced request counts once.",
         requests_total: IntCounterVec[keyspace, mode, level, operation, outcome] =
             "Requests to groups, by outcome: ok, or the action that the error requires of the caller.",
+        requests_within_goal_total: IntCounterVec[keyspace, mode, level, operation] =
+            "Requests that got a result, or an error that the caller caused, within the setting latency_goal.",
+        longest_pause_seconds: GaugeVec[keyspace, mode, level, operation] =
+            "Longest wait for a group in the last 30 to 60 s. Consecutive failed requests count as one wait.",
+        cross_zone_requests_total: IntCounterVec[keyspace, mode, level, operation] =
+            "Requests whose last attempt went to a node outside the router's zone. 0 if the router has no zone.",
+        round_trip_seconds: GaugeVec[node] = "Round-trip time to each shard-node: the shortest of the last 8 calls.",
         errors_total: IntCounterVec[keyspace, mode, cause] = "Requests that failed after all retries, by cause.",
         retries_total: IntCounterVec[keyspace, mode] = "Retries of requests to groups.",
         served_staleness_seconds: HistogramVec[keyspace, mode, level](STALENESS_BUCKETS) =
@@ -47,6 +63,7 @@ fulcrum_server::declare_metrics! {
     with(registry) {
         receipts_violated_total: IntCounterVec = violation_counters(registry),
         registry: Registry = registry.clone(),
+        latency_goal: Duration = DEFAULT_LATENCY_GOAL,
         // Metric handles by kind of request, so that they are not looked up for every request. Entries are removed with
         // their keyspaces.
         known: Mutex<HashMap<RequestKey, RequestMetrics, RandomState>> = Mutex::default(),
@@ -56,6 +73,9 @@ fulcrum_server::declare_metrics! {
 /// A completed request to a group. It contains one client request, or several coalesced ones with the same result.
 pub(crate) struct CompletedRequest<'a> {
     pub(crate) keyspace: &'a Keyspace,
+    pub(crate) group: GroupId,
+    /// Whether the last attempt went to a node outside the router's zone.
+    pub(crate) left_zone: bool,
     pub(crate) kind: RequestKind,
     pub(crate) operation: &'static str,
     pub(crate) requests: usize,
@@ -67,11 +87,32 @@ pub(crate) struct CompletedRequest<'a> {
 struct RequestMetrics {
     latency: Histogram,
     ok: IntCounter,
+    within_goal: IntCounter,
+    cross_zone: IntCounter,
+    longest_pause: LongestPause,
     /// Set for reads only.
     staleness: Option<Histogram>,
 }
 
 impl Metrics {
+    pub(crate) fn with_latency_goal(self, latency_goal: Duration) -> Self {
+        Self { latency_goal, ..self }
+    }
+
+    /// Updates the round-trip times and expires old pauses, forever.
+    pub(crate) async fn refresh_gauges(self: Arc<Self>, table: Arc<RoutingTable>) {
+        loop {
+            for _ in 0..PAUSE_PERIOD.as_secs() / REFRESH_EVERY.as_secs() {
+                tokio::time::sleep(REFRESH_EVERY).await;
+                let view = table.view();
+                for (node, time) in view.map.nodes().keys().filter_map(|node| Some((node, view.round_trip(*node)?))) {
+                    self.round_trip_seconds.with_label_values(&[node.to_string()]).set(time.as_secs_f64());
+                }
+            }
+            self.known.lock().values_mut().for_each(|metrics| metrics.longest_pause.next_period(PAUSE_PERIOD));
+        }
+    }
+
     /// Sets the number of a group's lost writes, and the number of those that are open.
     pub(crate) fn lost_writes(&self, keyspace: &str, group: GroupId, lost: u64, open: u64) {
         let labels = [keyspace, &group.to_string()];
@@ -82,6 +123,8 @@ impl Metrics {
     /// Applies a newer cluster map: updates its version and removes the series of keyspaces that no longer exist.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         self.map_version.set(gauge(map.version().0));
+        // Removes the series of removed nodes. The next refresh restores the others.
+        self.round_trip_seconds.reset();
         let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
         self.registry.keep_keyspaces(names);
         let mut known = self.known.lock();
@@ -100,12 +143,20 @@ impl Metrics {
             .entry((keyspace.id, mode, level, operation))
             .or_insert_with(|| self.request_metrics(keyspace, kind, level, operation));
         request_metrics.latency.observe(completed.took.as_secs_f64());
+        // Failed operations of a coalesced request are resent individually and counted then. The subtraction saturates,
+        // because a malformed response may report more errors than operations.
+        let ended = requests.saturating_sub(result.as_ref().map_or(0, |reply| reply.errors().len() as u64));
+        let has_failed = result.as_ref().is_err_and(is_unavailability);
+        request_metrics.longest_pause.observe(completed.group, completed.took, has_failed);
+        if !has_failed && completed.took <= self.latency_goal {
+            request_metrics.within_goal.inc_by(ended);
+        }
+        if completed.left_zone {
+            request_metrics.cross_zone.inc_by(ended);
+        }
         match result {
             Ok(reply) => {
-                // Count only the successful operations. Failed operations of a coalesced request are resent
-                // individually and counted then. The subtraction saturates, because a malformed response may report
-                // more errors than operations.
-                request_metrics.ok.inc_by(requests.saturating_sub(reply.errors().len() as u64));
+                request_metrics.ok.inc_by(ended);
                 if let (Some(histogram), Some(bound)) = (&request_metrics.staleness, reply.staleness()) {
                     histogram.observe(bound.as_secs_f64());
                 }
@@ -125,8 +176,12 @@ impl Metrics {
 
     fn request_metrics(&self, keyspace: &Keyspace, kind: RequestKind, level: &str, operation: &str) -> RequestMetrics {
         let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
+        let labels = [name, mode, level, operation];
         RequestMetrics {
-            latency: self.request_duration_seconds.with_label_values(&[name, mode, level, operation]),
+            latency: self.request_duration_seconds.with_label_values(&labels),
+            within_goal: self.requests_within_goal_total.with_label_values(&labels),
+            cross_zone: self.cross_zone_requests_total.with_label_values(&labels),
+            longest_pause: LongestPause::new(self.longest_pause_seconds.with_label_values(&labels)),
             ok: self.requests_total.with_label_values(&[name, mode, level, operation, "ok"]),
             staleness: kind.read_level().map(|_| self.served_staleness_seconds.with_label_values(&[name, mode, level])),
         }
@@ -179,6 +234,11 @@ fn violation_counters(registry: &Registry) -> IntCounterVec {
         counters.with_label_values(&[reason.name()]);
     }
     counters
+}
+
+/// Returns whether the cluster has failed to answer. Invalid requests and conflicts between transactions are answers.
+fn is_unavailability(error: &RequestError) -> bool {
+    !matches!(error.action(), ErrorAction::FixRequest | ErrorAction::RestartTransaction)
 }
 
 /// Returns the name of the action that an error requires of the caller.
