@@ -4,8 +4,8 @@
 //! If slots move meanwhile, the router splits the affected part again. All parts have the same idempotency key, and
 //! groups recognise a retry slot by slot.
 
-use crate::dispatch::{Dispatch, RoutedRequest};
-use crate::requests;
+use crate::dispatch::Dispatch;
+use crate::requests::{self, RoutedRequest};
 use crate::service::{KvService, map_read, map_seen, unexpected, written};
 use bytes::Bytes;
 use fulcrum_api::wire::batch_get::BatchGetCollector;
@@ -173,7 +173,7 @@ pub(crate) async fn write(
 mod tests {
     use super::*;
     use crate::dispatch::tests::{dispatch, earlier_owner};
-    use fulcrum_cluster::map::SlotTable;
+    use fulcrum_cluster::SlotTable;
     use fulcrum_types::Mutation;
     use std::sync::Mutex;
     use std::time::Duration;

@@ -10,7 +10,7 @@ pub use scale::{PlannedMove, Scale, Scaling};
 use crate::key::{Partitioning, slot_of, slot_of_range};
 use crate::limits::MAX_TXN_OPS;
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
-use crate::map::SlotTable;
+use crate::slot_table::SlotTable;
 use fulcrum_types::codec::millis;
 use fulcrum_types::{Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, Mode, Slot};
 use serde::{Deserialize, Serialize};

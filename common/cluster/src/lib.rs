@@ -16,7 +16,9 @@ pub mod map;
 pub mod placement;
 pub mod rights;
 pub mod ring;
+mod slot_table;
 
 pub use key::{Partitioning, slot_of};
 pub use keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, Timing};
-pub use map::{ClusterId, ClusterMap, MapError, NodeInfo, ShardGroup, SlotTable};
+pub use map::{ClusterId, ClusterMap, MapError, NodeInfo, ShardGroup};
+pub use slot_table::SlotTable;

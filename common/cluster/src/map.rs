@@ -7,16 +7,15 @@
 mod plan;
 mod removed;
 mod scaling;
-mod slot_table;
 
 pub use removed::UnreadableKeyspace;
 pub use scaling::ScaleRequest;
-pub use slot_table::SlotTable;
 
 use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_LOCATION_BYTES, MAX_NODES};
 use crate::placement::{Load, place};
 use crate::ring::propose_slots;
+use crate::slot_table::SlotTable;
 use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -67,6 +67,7 @@ mod balance;
 mod choose;
 mod cluster_state;
 mod core;
+mod effect;
 #[cfg(test)]
 mod tests;
 mod turn;
@@ -75,4 +76,5 @@ mod weights;
 pub use assessment::{Assessment, Draining, Rebuild, assess};
 pub use choose::{Load, place};
 pub use cluster_state::{ClusterState, GroupEntry, Measurements, NodeEntry, PlacementTimeouts, Usage};
-pub use core::{Effect, Placement, Reason, RebuildBlocked};
+pub use core::Placement;
+pub use effect::{Effect, Reason, RebuildBlocked};

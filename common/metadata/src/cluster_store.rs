@@ -14,11 +14,11 @@
 //! ([`GroupConfiguration::store_version`]). One transaction creates a keyspace together with the first configurations
 //! of its groups.
 
-use super::format::{decode_configuration, encode};
+use super::format::{decode_configuration, decode_tokens, encode};
+use super::store_error::StoreError;
 use super::stored_map::{MapKeys, MapReader, changes, put_head};
-use super::tokens::tokens_from;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use crate::{NotAToken, TokenTable};
+use crate::TokenTable;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
@@ -27,7 +27,6 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use thiserror::Error;
 use tokio::time::Instant;
 
 /// How long a starting process waits for the cluster map.
@@ -39,58 +38,6 @@ const START_RETRY: Duration = Duration::from_millis(200);
 const MAP_ATTEMPTS: u32 = 16;
 
 type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
-
-/// Reason why cluster metadata could not be read or changed.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum StoreError {
-    /// The store is unavailable. The change was not applied and can be retried.
-    #[error("the request to the metadata store was not applied: {0}")]
-    Unavailable(String),
-    /// The change may or may not have been applied. Read the current state to find out.
-    #[error("the request to the metadata store may have been applied: {0}")]
-    Unknown(String),
-    /// The store was restored from an older state and rejects this change until it is repaired. Nothing was applied.
-    #[error("the change was not applied: {0}")]
-    RolledBack(String),
-    /// The cluster map does not allow the change.
-    #[error(transparent)]
-    Map(#[from] MapError),
-    /// The token or its rights are invalid, or there is no such token.
-    #[error(transparent)]
-    Token(#[from] NotAToken),
-    /// A newer release wrote the value.
-    #[error(
-        "metadata key {key} has format {found}, and this release reads up to {supported}; use the release that wrote \
-         it, or a newer one"
-    )]
-    NewerFormat {
-        /// The key.
-        key: String,
-        /// Format of the stored value.
-        found: u32,
-        /// Newest format that this release can read.
-        supported: u32,
-    },
-    /// The stored value cannot be decoded.
-    #[error("metadata key {key} is corrupt ({detail}); restore the metadata store from a backup")]
-    Corrupt {
-        /// The key.
-        key: String,
-        /// What is wrong with the value.
-        detail: String,
-    },
-}
-
-impl From<MetadataError> for StoreError {
-    fn from(error: MetadataError) -> Self {
-        match error {
-            MetadataError::Unavailable(reason) => StoreError::Unavailable(reason),
-            MetadataError::Unknown(reason) => StoreError::Unknown(reason),
-            MetadataError::RolledBack(reason) => StoreError::RolledBack(reason),
-            other => StoreError::Unavailable(other.to_string()),
-        }
-    }
-}
 
 /// Result of a compare-and-swap of a group's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -465,4 +412,8 @@ fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
 
 pub(super) fn configuration_from(found: &KeyValue) -> Result<GroupConfiguration, StoreError> {
     decode_configuration(&found.key, &found.value, ConfigVersion(found.mod_revision.0))
+}
+
+pub(super) fn tokens_from(found: &KeyValue) -> Result<TokenTable, StoreError> {
+    decode_tokens(&found.key, &found.value, Revision(found.mod_revision.0))
 }

@@ -4,7 +4,7 @@
 //! kind. A change that older processes cannot read needs a new [`FORMAT`].
 
 use super::Revision;
-use super::cluster_store::StoreError;
+use super::store_error::StoreError;
 use crate::TokenTable;
 use bytes::Bytes;
 use fulcrum_cluster::map::MapError;

@@ -37,6 +37,7 @@ mod scaling;
 pub mod secret_files;
 mod snapshot;
 mod state;
+mod store_error;
 mod store_file;
 mod stored_map;
 #[cfg(test)]
@@ -45,12 +46,13 @@ mod token_table;
 mod tokens;
 mod watcher;
 
-pub use cluster_store::{CasResult, ClusterEvent, ClusterStore, NodeLease, StoreError};
+pub use cluster_store::{CasResult, ClusterEvent, ClusterStore, NodeLease};
 pub use embedded::EmbeddedMetadata;
 pub use error::StartError;
 pub use peers::{MetadataPeerService, Peers};
 pub use placing::{Leader, PlacementView, Replacement};
 pub use rollback::{GuardedMetadata, Repair};
+pub use store_error::StoreError;
 pub use token_table::{NotAToken, TOKENS_MAX, TokenRecord, TokenTable};
 
 use async_trait::async_trait;

@@ -3,7 +3,8 @@
 //! Each group with such a certificate has one value, under `/fulcrum/<cluster>/losses/<group>`. The copy keeps a loss in
 //! the reports while the node with the certificate is down, and after that node or the group was removed.
 
-use super::cluster_store::{ClusterStore, StoreError};
+use super::cluster_store::ClusterStore;
+use super::store_error::StoreError;
 use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
 use fulcrum_api::wire::internal::GroupLosses;
 use fulcrum_types::GroupId;

@@ -6,8 +6,8 @@
 //! Every change writes the changed parts and then the head, in one transaction. The head therefore serializes all
 //! changes, and its revision is the version of the map. A watcher has the complete map whenever it receives a head.
 
-use super::cluster_store::StoreError;
 use super::format::{corrupt, decode, encode, reason_of};
+use super::store_error::StoreError;
 use super::{KeyValue, Op};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::{Keyspace, validate_name};

@@ -4,9 +4,10 @@
 //! the watch, and a reader always gets all tokens from the same revision. The key is absent until the first token is
 //! created.
 
-use super::cluster_store::{ClusterStore, StoreError};
-use super::format::{decode_tokens, encode};
-use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
+use super::cluster_store::{ClusterStore, tokens_from};
+use super::format::encode;
+use super::store_error::StoreError;
+use super::{Compare, Op, TxnOutcome};
 use crate::{NotAToken, TokenRecord, TokenTable};
 use fulcrum_api::secret::TokenId;
 use fulcrum_cluster::rights::Grant;
@@ -103,8 +104,4 @@ impl ClusterStore {
             "the change was not applied because of repeated concurrent updates to the tokens; retry".to_owned(),
         ))
     }
-}
-
-pub(super) fn tokens_from(found: &KeyValue) -> Result<TokenTable, StoreError> {
-    decode_tokens(&found.key, &found.value, Revision(found.mod_revision.0))
 }

@@ -1,9 +1,8 @@
 //! Turns the changes of the cluster's keys into [`ClusterEvent`]s. They come from the store's watch, and from the copies
 //! of other processes.
 
-use super::cluster_store::configuration_from;
+use super::cluster_store::{configuration_from, tokens_from};
 use super::stored_map::MapReader;
-use super::tokens::tokens_from;
 use super::{ClusterEvent, ClusterStore, GuardedMetadata, KeyValue, Listing, Revision, WatchError, WatchEvent};
 use crate::TokenTable;
 use fulcrum_types::MapVersion;

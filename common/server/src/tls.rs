@@ -29,5 +29,6 @@ mod serve;
 pub use config::{ClientCertificates, TlsConfig};
 pub use connect::{Detour, Dialer};
 pub use live::Tls;
-pub use role::{OnlyServices, PeerRole};
-pub use serve::{Acceptor, Connection, ConnectionInfo, Port, connections};
+pub use material::Port;
+pub use role::{ConnectionInfo, OnlyServices, PeerRole};
+pub use serve::{Acceptor, Connection, connections};

@@ -10,10 +10,10 @@
 //! reasons.
 
 use crate::entry::LogPosition;
-use crate::operation::Versioned;
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use crate::transaction::{Fingerprint, Participant, TransactionId};
+use crate::write::Versioned;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@ use crate::ids::{GroupId, Index, MapVersion, NodeId};
 use crate::mode::{Feature, Level, Mode};
 use crate::right::Right;
 use crate::transaction::{AbortCause, TransactionId};
+use crate::write::WriteOutcome;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -339,6 +340,21 @@ impl RequestError {
                 RequestError::Unreachable { reason: format!("the read failed ({reason}); retry it") }
             }
             other => other,
+        }
+    }
+}
+
+impl WriteOutcome {
+    /// Converts the outcomes that clients receive as errors. Groups report them as outcomes, so that one key does not
+    /// fail the other writes of its request.
+    ///
+    /// # Errors
+    /// The outcome is [`Self::NotIncremented`] or [`Self::TooManySiblings`].
+    pub fn into_result(self) -> Result<Self, RequestError> {
+        match self {
+            WriteOutcome::NotIncremented { overflow } => Err(RequestError::NotIncremented { overflow }),
+            WriteOutcome::TooManySiblings => Err(RequestError::TooManySiblings),
+            outcome => Ok(outcome),
         }
     }
 }

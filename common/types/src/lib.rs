@@ -11,6 +11,7 @@
 //! - [`causal`] - causality and siblings in `leaderless` keyspaces.
 //! - [`data_size`] - amount of data in a replica.
 //! - [`traffic`] - request rates and hot slots.
+//! - [`write`](mod@write) - the write of one key, and versions.
 //! - [`operation`], [`transaction`] and [`error`]: requests to a group, and why they fail.
 //! - [`range`] - ranges of keys, and the direction of a scan.
 //! - [`receipt`] and [`session`]: the proof in a response, and the token that a client carries.
@@ -47,6 +48,7 @@ pub mod traffic;
 pub mod transaction;
 pub mod transaction_request;
 pub mod watch;
+pub mod write;
 
 pub use causal::{Dot, MAX_SIBLINGS, Sibling, Siblings, VersionVector};
 pub use certificate::LossReports;
@@ -59,8 +61,8 @@ pub use error::{ErrorAction, RequestError};
 pub use ids::*;
 pub use mode::{Conflicts, Feature, Fsync, Level, Mode};
 pub use operation::{
-    Answer, Answered, ChangesQuery, Condition, GroupRequest, IdempotencyKey, Mutation, Operation, Query, ReadRequest,
-    RecordedOutcome, ScanQuery, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, ChangesQuery, GroupRequest, IdempotencyKey, Operation, Query, ReadRequest, RecordedOutcome,
+    ScanQuery, WriteRequest,
 };
 pub use range::{Direction, KeyRange};
 pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows};
@@ -86,3 +88,4 @@ pub use transaction_request::{
     OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
 pub use watch::{Change, ChangeKind, Cursor, NotAToken, Selection, WatchFrontier, WatchPosition, WatchToken};
+pub use write::{Condition, Mutation, Version, Versioned, WriteOp, WriteOutcome};

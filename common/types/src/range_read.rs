@@ -1,8 +1,8 @@
 //! Range reads in transactions. A range lies within one partition key, so one group serves it.
 
 use crate::codec;
-use crate::operation::{Version, Versioned};
 use crate::range::{Direction, KeyRange};
+use crate::write::{Version, Versioned};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

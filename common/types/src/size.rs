@@ -2,10 +2,11 @@
 
 use crate::causal::Siblings;
 use crate::cut::CutAnswer;
-use crate::operation::{Answer, Condition, Mutation, Operation, Query, Versioned, WriteOp};
+use crate::operation::{Answer, Operation, Query};
 use crate::range::KeyRange;
 use crate::transaction::{Part, TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, ChangeKind};
+use crate::write::{Condition, Mutation, Versioned, WriteOp};
 use bytes::Bytes;
 
 /// Size of the fixed fields of one key, row, write or change.

@@ -8,9 +8,9 @@
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, Index, MoveId};
-use crate::operation::Version;
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
+use crate::write::Version;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -10,8 +10,8 @@
 
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
-use crate::operation::{Condition, Mutation, Version, Versioned};
 use crate::range_read::{ObservedRange, RangeCheck, RangeQuery};
+use crate::write::{Condition, Mutation, Version, Versioned};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -4,7 +4,6 @@
 //! the types of [`transaction`](crate::transaction).
 
 use crate::ids::GroupId;
-use crate::operation::Version;
 use crate::range_read::{RangeRead, RangeRows};
 use crate::receipt::Receipt;
 use crate::session::SessionToken;
@@ -12,6 +11,7 @@ use crate::transaction::{
     AbortCause, CommittedPart, Decision, KeyCondition, KeyWrite, Observed, Priority, ReadCheck, TransactionId,
     TransactionInfo, TransactionState,
 };
+use crate::write::Version;
 use bytes::Bytes;
 
 /// An item together with the name of its keyspace.

@@ -9,10 +9,10 @@ pub use frontier::WatchFrontier;
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, MapVersion, Slot};
-use crate::operation::{Version, Versioned};
 use crate::range::KeyRange;
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
+use crate::write::{Version, Versioned};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 //! of a certificate that has expired in the meantime.
 
 use super::explain::own_certificate;
-use super::{pem, validity};
+use super::pem;
 use crate::config::{ConfigError, invalid};
 use crate::{Clock, SystemClock};
 use rustls::client::Resumption;
@@ -13,7 +13,7 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
+use rustls::{CertificateError, ClientConfig, RootCertStore, SupportedProtocolVersion};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,7 +95,7 @@ pub fn client(contents: &Contents) -> Result<Arc<ClientConfig>, ConfigError> {
         // Check only the validity period of the client's certificate, not its issuer. The servers may trust a different
         // authority than this client does.
         if let Err(error) = as_client(&roots, identity)
-            && validity::is_about_time(&error)
+            && is_about_time(&error)
         {
             return Err(invalid("tls.cert", own_certificate(&error)));
         }
@@ -149,4 +149,17 @@ pub fn mismatch(error: &rustls::Error) -> ConfigError {
         other => format!("cannot use the certificate and its key: {other}"),
     };
     invalid("tls.key", reason)
+}
+
+/// Whether the error concerns only the period of validity.
+fn is_about_time(error: &rustls::Error) -> bool {
+    matches!(
+        error,
+        rustls::Error::InvalidCertificate(
+            CertificateError::Expired
+                | CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYet
+                | CertificateError::NotValidYetContext { .. }
+        )
+    )
 }

@@ -47,16 +47,3 @@ pub fn has_expired(authority: &[u8], certificate: &[u8]) -> bool {
         Some(CertificateError::Expired | CertificateError::ExpiredContext { .. })
     )
 }
-
-/// Whether the error concerns only the period of validity.
-pub fn is_about_time(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::InvalidCertificate(
-            CertificateError::Expired
-                | CertificateError::ExpiredContext { .. }
-                | CertificateError::NotValidYet
-                | CertificateError::NotValidYetContext { .. }
-        )
-    )
-}

@@ -181,7 +181,7 @@ impl Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::SlotTable;
+    use crate::slot_table::SlotTable;
     use fulcrum_types::{Fsync, GroupId, KeyspaceId, Member, NodeId, SLOTS};
 
     fn keyspace(mode: Mode) -> Keyspace {

@@ -3,9 +3,9 @@
 //! The plan has the property of consistent hashing: only slots for new groups and slots of leaving groups move, and no
 //! slot moves twice. It also has few moves, because every move reads all keys of its source once.
 
-use super::SlotTable;
 use crate::keyspace::PlannedMove;
 use crate::ring::{StableBuildHasher, load_bound};
+use crate::slot_table::SlotTable;
 use fulcrum_types::{GroupId, Rate, SLOTS, Slot, SlotSet, Traffic};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,8 +3,9 @@
 use crate::placement::assessment::{Rebuild, rebuilds_of};
 use crate::placement::balance::{Balancer, Shift};
 use crate::placement::cluster_state::ClusterState;
+use crate::placement::effect::{Effect, Reason, RebuildBlocked};
 use crate::placement::turn::Turn;
-use fulcrum_types::{ConfigVersion, Epoch, GroupId, Mono, NodeId};
+use fulcrum_types::{Epoch, GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -15,81 +16,6 @@ const ZONE_TRANSFERS_MAX: usize = 8;
 /// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer blocks
 /// new ones.
 const REBUILD_COUNTS_FOR: Duration = Duration::from_secs(1800);
-
-/// A change that the caller must carry out.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// Changes the cluster map and the group's configuration in one compare-and-swap.
-    Place {
-        /// The group.
-        group: GroupId,
-        /// [Store version](fulcrum_types::GroupConfiguration::store_version) of the configuration on which the decision
-        /// is based.
-        expected: ConfigVersion,
-        /// Nodes that keep the group's data. This list is written to the cluster map.
-        placed: Vec<NodeId>,
-        /// Nodes that have a replica of the group. This list is written to the group's configuration. In a leaderless
-        /// group, all other nodes leave the in-sync set.
-        replicas: Vec<NodeId>,
-        /// Reason for the change.
-        reason: Reason,
-    },
-    /// Asks the primary to transfer its role.
-    HandOver {
-        /// The group.
-        group: GroupId,
-        /// The current primary.
-        from: NodeId,
-        /// The successor, a member of the in-sync set.
-        to: NodeId,
-    },
-}
-
-/// Why the replicas of a group change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[derive(strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum Reason {
-    /// Adds a replica, because another one is lost or leaving.
-    Rebuild,
-    /// Adds a replica that will replace one on a fuller node or in a more crowded zone.
-    Rebalance,
-    /// Removes a replica that the group no longer needs.
-    Remove,
-    /// Lets a node delete data of a replica that no longer belongs to the group.
-    Release,
-}
-
-impl Reason {
-    /// The reason's name in metrics and logs.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
-}
-
-/// Why placement cannot start rebuilds for under-replicated groups.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RebuildBlocked {
-    /// At least half of the nodes count as down, because they have no lease at the metadata store.
-    /// This indicates a larger outage, not the loss of individual nodes.
-    TooManyGone {
-        /// Number of nodes that are down, hold replicas and are not draining.
-        gone: usize,
-        /// That number plus the number of live nodes.
-        of: usize,
-    },
-    /// No suitable live node is available for a new replica of these groups.
-    NoRoom {
-        /// The groups.
-        groups: Vec<GroupId>,
-    },
-    /// Nodes that are down can have the only copies of acknowledged writes of leaderless groups.
-    OnlyCopies {
-        /// The nodes.
-        nodes: BTreeSet<NodeId>,
-    },
-}
 
 /// A requested transfer of the primary role.
 #[derive(Clone, Copy, Debug)]

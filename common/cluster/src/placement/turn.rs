@@ -4,7 +4,7 @@ use crate::placement::assessment::{learners, living_members};
 use crate::placement::balance::Shift;
 use crate::placement::choose::{Load, best, crowding, zone_counts};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
-use crate::placement::core::{Effect, Reason, RebuildBlocked};
+use crate::placement::effect::{Effect, Reason, RebuildBlocked};
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

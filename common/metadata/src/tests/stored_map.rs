@@ -3,9 +3,10 @@
 use super::cluster::{cluster, memory, small};
 use super::*;
 use crate::stored_map::{put_head, put_part};
+use fulcrum_cluster::SlotTable;
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, MAX_GROUPS};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_NODES};
-use fulcrum_cluster::map::{ClusterMap, NodeInfo, ShardGroup, SlotTable};
+use fulcrum_cluster::map::{ClusterMap, NodeInfo, ShardGroup};
 use fulcrum_types::{GroupId, KeyspaceId, NodeId};
 
 const HEAD: &str = "/fulcrum/test/map";

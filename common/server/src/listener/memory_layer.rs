@@ -7,7 +7,7 @@
 //! Calls of the internal services pass unchanged. Their senders have budgets, and they are authenticated before their
 //! body is read.
 
-use super::stream_messages::StreamMessages;
+use super::stream_messages::{PREFIX_BYTES, StreamMessages};
 use crate::tls::ConnectionInfo;
 use bytes::{Buf, Bytes, BytesMut};
 use fulcrum_api::budget::{Account, Awaits, Charge, Pool};
@@ -37,8 +37,6 @@ const FIRST_BYTES: usize = 4 * 1024;
 const PART_BYTES_MIN: usize = 128 * 1024;
 /// Maximum size of a message to the services that need no token: health and reflection.
 const OPEN_MESSAGE_BYTES: usize = 4 * 1024;
-/// Length of the prefix of a gRPC message: a flag for compression, and the length.
-pub(super) const PREFIX_BYTES: usize = 5;
 
 /// A layer around the services of a port that limits the memory of their calls.
 #[derive(Clone, Debug)]

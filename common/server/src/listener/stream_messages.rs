@@ -5,7 +5,6 @@
 //! the [`MemoryLayer`](super::MemoryLayer) and the service. Errors and the end of a stream still pass through tonic and
 //! the authentication check.
 
-use super::memory_layer::PREFIX_BYTES;
 use bytes::{BufMut, Bytes};
 use fulcrum_api::budget::{Account, Pool};
 use fulcrum_api::wire::batch::Batch;
@@ -16,6 +15,9 @@ use prost::Message;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tonic::{Request, Status, Streaming};
+
+/// Length of the prefix of a gRPC message: a flag for compression, and the length.
+pub(super) const PREFIX_BYTES: usize = 5;
 
 /// The messages of a pipeline. Each has an account that keeps the message charged.
 pub type Batches<M> = BoxStream<'static, Result<(Batch<M>, Account), Status>>;

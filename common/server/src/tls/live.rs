@@ -7,9 +7,8 @@
 
 use super::config::TlsConfig;
 use super::handshake_failures::HandshakeFailures;
-use super::material::Material;
+use super::material::{Material, Port};
 use super::role::RoleName;
-use super::serve::{Acceptor, Port};
 use crate::log_rate_limiter::LogRateLimiters;
 use crate::metrics::Metrics;
 use fulcrum_api::config::{ConfigError, Validate, invalid};
@@ -29,7 +28,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60 * 60);
 
 /// TLS for all incoming and outgoing connections of one service.
 pub struct Tls {
-    config: TlsConfig,
+    pub(super) config: TlsConfig,
     role: RoleName,
     material: RwLock<Arc<Material>>,
     warned: Mutex<Option<Instant>>,
@@ -67,18 +66,6 @@ impl Tls {
         tls.report_expiry();
         tokio::spawn(reload_files(Arc::downgrade(&tls), contents.fingerprint()));
         Ok(Some(tls))
-    }
-
-    /// Returns the TLS acceptor for a port of this service.
-    #[must_use]
-    pub fn acceptor(self: &Arc<Self>, port: Port) -> Acceptor {
-        Acceptor::new(self.clone(), port)
-    }
-
-    /// Returns the TLS acceptor for the metrics port, if `tls.metrics` is set.
-    #[must_use]
-    pub fn of_metrics(self: &Arc<Self>) -> Option<Acceptor> {
-        self.config.metrics.then(|| self.acceptor(Port::Metrics))
     }
 
     fn material(&self) -> Arc<Material> {

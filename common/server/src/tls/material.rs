@@ -3,7 +3,6 @@
 
 use super::config::{ClientCertificates, TlsConfig};
 use super::role::{RoleName, ServersWithRole, ServicesOnly};
-use super::serve::Port;
 use fulcrum_api::config::{ConfigError, invalid};
 use fulcrum_api::tls::explain::own_certificate;
 use fulcrum_api::tls::material::{
@@ -17,6 +16,20 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::sync::Arc;
 
 const HTTP_1: &[u8] = b"http/1.1";
+
+/// Purpose of a port. It determines which peers may connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// The client API. `tls.client_certificates` determines which certificates are required.
+    Clients,
+    /// For the cluster's own processes. With `tls.direct_clients`, clients with a CA-signed certificate may also
+    /// connect.
+    Services,
+    /// Metrics and health probes, without client certificates.
+    Metrics,
+    /// The web console. It requires the same certificates as [`Port::Clients`], and uses HTTP/1.1.
+    Console,
+}
 
 /// All TLS configurations of a service.
 pub(super) struct Material {

@@ -5,8 +5,8 @@
 //! no dots, so a wildcard such as `*.example.com` cannot match it. The check is mutual: an internal service checks the
 //! connecting process, and the cluster's own processes check every server that they connect to.
 
-use super::serve::ConnectionInfo;
 use crate::log_rate_limiter::LogRateLimiters;
+use fulcrum_api::budget::ClientConnection;
 use fulcrum_api::config::{ConfigError, invalid};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
@@ -15,6 +15,7 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
@@ -30,6 +31,17 @@ pub enum PeerRole {
     Client,
     /// The peer has a CA-signed certificate with the service name. It is one of the cluster's own processes.
     Service,
+}
+
+/// Information about a connection, available in the extensions of each of its requests.
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    /// Address of the peer.
+    pub peer: Option<SocketAddr>,
+    /// Role of the peer.
+    pub role: PeerRole,
+    /// The connection's entry in the memory budget, if the port has one.
+    pub client: Option<Arc<ClientConnection>>,
 }
 
 /// An interceptor that rejects calls unless they come from the cluster's own processes. It protects internal services

@@ -4,9 +4,10 @@
 //! handshakes, the oldest is dropped for each new one. A rejected client receives only a TLS alert.
 
 use super::live::Tls;
-use super::role::PeerRole;
+use super::material::Port;
+use super::role::{ConnectionInfo, PeerRole};
 use crate::listener::{ConnectionLimits, Place, PrefaceTimeout};
-use fulcrum_api::budget::{ClientConnection, TICK};
+use fulcrum_api::budget::TICK;
 use fulcrum_api::sockets;
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
 use futures::Stream;
@@ -36,20 +37,6 @@ const ALERT_READ_TIMEOUT: Duration = Duration::from_millis(500);
 const ALERT_READS_MAX: usize = 64;
 const PAUSE_AFTER_ACCEPT_ERROR: Duration = Duration::from_millis(20);
 
-/// Purpose of a port. It determines which peers may connect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
-    /// The client API. `tls.client_certificates` determines which certificates are required.
-    Clients,
-    /// For the cluster's own processes. With `tls.direct_clients`, clients with a CA-signed certificate may also
-    /// connect.
-    Services,
-    /// Metrics and health probes, without client certificates.
-    Metrics,
-    /// The web console. It requires the same certificates as [`Port::Clients`], and uses HTTP/1.1.
-    Console,
-}
-
 /// Performs the TLS handshakes of a port.
 #[derive(Clone)]
 pub struct Acceptor {
@@ -57,11 +44,21 @@ pub struct Acceptor {
     port: Port,
 }
 
-impl Acceptor {
-    pub(super) fn new(tls: Arc<Tls>, port: Port) -> Self {
-        Self { tls, port }
+impl Tls {
+    /// Returns the TLS acceptor for a port of this service.
+    #[must_use]
+    pub fn acceptor(self: &Arc<Self>, port: Port) -> Acceptor {
+        Acceptor { tls: self.clone(), port }
     }
 
+    /// Returns the TLS acceptor for the metrics port, if `tls.metrics` is set.
+    #[must_use]
+    pub fn of_metrics(self: &Arc<Self>) -> Option<Acceptor> {
+        self.config.metrics.then(|| self.acceptor(Port::Metrics))
+    }
+}
+
+impl Acceptor {
     /// Performs a handshake. If it fails, counts and logs the reason and returns `None`.
     pub(crate) async fn handshake(&self, stream: TcpStream, peer: SocketAddr) -> Option<Box<TlsStream<TcpStream>>> {
         let acceptor = TlsAcceptor::from(self.tls.server(self.port));
@@ -193,17 +190,6 @@ impl Accepting {
             self.order.pop_front();
         }
     }
-}
-
-/// Information about a connection, available in the extensions of each of its requests.
-#[derive(Clone, Debug)]
-pub struct ConnectionInfo {
-    /// Address of the peer.
-    pub peer: Option<SocketAddr>,
-    /// Role of the peer.
-    pub role: PeerRole,
-    /// The connection's entry in the memory budget, if the port has one.
-    pub client: Option<Arc<ClientConnection>>,
 }
 
 impl Connection {
