@@ -12,7 +12,6 @@ use crate::inquiry::Inquiry;
 use crate::listen::{WINDOW_BYTES, failure, serve};
 use crate::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::node::{Boot, GroupStatus, Node, NodeSettings};
-use crate::server::{Orders, Started};
 use crate::service::{RequestBudgets, ServiceContext};
 use crate::slot_moves::{MoveRunner, ScaleReports};
 use crate::storage::{DataDirectoryOwner, DiskBackend, StorageError, Store};
@@ -33,6 +32,8 @@ use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::routing::{Backends, GroupClient, StreamedGroupClient};
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_types::{BootId, Mode, NodeId, Role};
+use prometheus::Registry;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -44,6 +45,20 @@ const LEAVE_WITHIN: Duration = Duration::from_secs(1);
 const LEAVE_SETS_WITHIN: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(20);
+
+/// Shutdown and crash signals for the node's thread.
+#[derive(Clone, Default)]
+pub(crate) struct Orders {
+    pub(crate) shutdown: CancellationToken,
+    pub(crate) crash: CancellationToken,
+}
+
+/// Addresses and metrics of a started node.
+pub(crate) struct Started {
+    pub(crate) address: SocketAddr,
+    pub(crate) metrics: Option<SocketAddr>,
+    pub(crate) registry: Registry,
+}
 
 /// Everything that the node runs except the event loop.
 struct NodeTasks {

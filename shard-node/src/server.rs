@@ -10,7 +10,7 @@
 //! - A node stops by itself if its storage or gRPC server has failed.
 
 use crate::config::ShardNodeConfig;
-use crate::runtime;
+use crate::runtime::{self, Orders, Started};
 use crate::transport::Network;
 use fulcrum_api::Clock;
 use fulcrum_api::config::Validate;
@@ -22,7 +22,6 @@ use prometheus::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// Starts shard-nodes.
 pub struct ShardNode;
@@ -75,20 +74,6 @@ impl ShardNode {
         let (started, thread) = ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
         Ok(RunningShardNode { node, started, orders, thread })
     }
-}
-
-/// Shutdown and crash signals for the node's thread.
-#[derive(Clone, Default)]
-pub(crate) struct Orders {
-    pub(crate) shutdown: CancellationToken,
-    pub(crate) crash: CancellationToken,
-}
-
-/// Addresses and metrics of a started node.
-pub(crate) struct Started {
-    pub(crate) address: SocketAddr,
-    pub(crate) metrics: Option<SocketAddr>,
-    pub(crate) registry: Registry,
 }
 
 /// A started shard-node. Dropping this handle crashes the node.

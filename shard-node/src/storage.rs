@@ -58,9 +58,11 @@ mod keys;
 mod log;
 mod memory;
 mod pace;
+mod reader;
 mod reclaim;
 mod record;
 mod snapshot;
+mod space;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -70,21 +72,22 @@ mod writer;
 
 pub use annotations::{annotations, put_annotation};
 pub use applied::Applied;
-pub use backend::{
-    BYTES_PER_WORK, Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, Reader, Record, RecordIter, Space,
-};
+pub use backend::{Backend, BatchDone, BatchId, Discarded, Durability, Notifier};
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
-pub use disk::{DiskBackend, DiskOptions};
+pub use disk::DiskBackend;
 pub use disk_version::{disk_version, dropped_tail, put_disk_version};
+pub use engine::DiskOptions;
 pub use error::StorageError;
 pub use gaps::GAP_WORK;
-pub use group::{GroupStore, Kept, LogBase, OpenedGroup, RemovalCursor};
+pub use group::{GroupStore, Kept, OpenedGroup, RemovalCursor};
 pub use history::Noted;
 pub(crate) use keys::STATE_PREFIX;
 pub use keys::{Generation, StateKind, state_key, state_range};
+pub use log::LogBase;
 pub use memory::{MemoryBackend, MemoryDisk};
-pub use reclaim::Discarded;
+pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
 pub use snapshot::{SNAPSHOT_PART_BYTES, SnapshotSource};
+pub use space::Space;
 pub use store::{SEEK_WORK, Store, StoreSnapshot};

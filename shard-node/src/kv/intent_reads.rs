@@ -28,7 +28,7 @@ use super::KeyValueService;
 use super::calls::CallPurpose;
 use super::in_doubt::verdict_of;
 use super::pending_reads::PendingRead;
-use super::read_table::{EvaluatedRead, Read, ReadKind, TransactionRead};
+use super::read_table::{EvaluatedRead, FoundIntents, Read, ReadKind, Spot, TransactionRead};
 use crate::context::NodeContext;
 use crate::event::{CallId, RequestId};
 use crate::kv::state_machine::Intent;
@@ -42,28 +42,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of intents per scan. A scan that reaches the limit ends at the last of these intents.
 const INTENTS_PER_SCAN: usize = 1_024;
-
-/// The part of a read's result that an intent can change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Spot {
-    /// The value of the key at this index in the request.
-    Key(usize),
-    /// The row of this key.
-    Row(Bytes),
-    /// Some rows of a transaction's range. The intent stands for all of its transaction there, and has no value.
-    Range,
-}
-
-/// The intents that can affect the result of a read.
-#[derive(Debug, Default)]
-pub(super) struct FoundIntents(Vec<(Spot, Intent)>);
-
-impl FoundIntents {
-    /// The transaction of the first intent.
-    pub(super) fn first(&self) -> Option<TransactionId> {
-        self.0.first().map(|(_, intent)| intent.id)
-    }
-}
 
 impl KeyValueService {
     /// Finds the intents that can affect a read that was just evaluated. Truncates the answer of a scan that finds too

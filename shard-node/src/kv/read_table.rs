@@ -1,7 +1,7 @@
 //! The reads of a replica that are not answered yet.
 
-use super::intent_reads::FoundIntents;
 use crate::event::RequestId;
+use crate::kv::state_machine::Intent;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_api::budget::Share;
@@ -107,6 +107,28 @@ impl Read {
 /// Whether keyspaces of this mode serve reads at this level.
 pub(super) const fn is_legal(level: Level, mode: Mode) -> bool {
     !(matches!(level, Level::Linearizable) && mode.may_lose_writes())
+}
+
+/// The part of a read's result that an intent can change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Spot {
+    /// The value of the key at this index in the request.
+    Key(usize),
+    /// The row of this key.
+    Row(Bytes),
+    /// Some rows of a transaction's range. The intent stands for all of its transaction there, and has no value.
+    Range,
+}
+
+/// The intents that can affect the result of a read.
+#[derive(Debug, Default)]
+pub(super) struct FoundIntents(pub(super) Vec<(Spot, Intent)>);
+
+impl FoundIntents {
+    /// The transaction of the first intent.
+    pub(super) fn first(&self) -> Option<TransactionId> {
+        self.0.first().map(|(_, intent)| intent.id)
+    }
 }
 
 /// A read that was evaluated and not answered yet.

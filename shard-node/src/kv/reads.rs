@@ -9,9 +9,8 @@
 //! names the level that was achieved.
 
 use super::KeyValueService;
-use super::intent_reads::FoundIntents;
 use super::moves::move_answer;
-use super::read_table::{EvaluatedRead, Read, ReadKind, TransactionRead, is_legal};
+use super::read_table::{EvaluatedRead, FoundIntents, Read, ReadKind, TransactionRead, is_legal};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;

@@ -4,10 +4,11 @@
 //! effect to record. Watches read the annotation together with the entry. Deleting the entry also deletes its
 //! annotation. Annotations are not part of the replicated state, because replicas retain different parts of the log.
 
-use super::backend::{Reader, Space};
 use super::error::StorageError;
 use super::keys::annotation_key;
+use super::reader::Reader;
 use super::record::{seal_bytes, unseal_bytes};
+use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
 use fulcrum_types::codec::Malformed;

@@ -3,9 +3,10 @@
 //! The state machine writes the record in the same batch as the effects of the applied entry. The storage layer compares
 //! its position with the positions of logs and snapshots.
 
-use super::backend::{Reader, Space};
 use super::error::StorageError;
 use super::keys::{Generation, StateKind, state_key};
+use super::reader::Reader;
+use super::space::Space;
 use super::store::Store;
 use fulcrum_types::{DataSize, GroupId, LogPosition, ReplicatedTime, codec};
 use serde::{Deserialize, Serialize};

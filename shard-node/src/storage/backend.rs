@@ -2,41 +2,14 @@
 
 use super::batch::Batch;
 use super::error::StorageError;
-use super::reclaim::Discarded;
+use super::reader::Reader;
+use super::space::Space;
 use bytes::Bytes;
-use fulcrum_types::{Direction, GroupId, Version};
+use fulcrum_types::GroupId;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// One of a node's ordered maps. All groups share them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Space {
-    /// Metadata of a group: hard state, generation, base of its log, and annotations of its entries.
-    Meta,
-    /// Log entries.
-    Log,
-    /// State produced by applying log entries.
-    State,
-    /// Entries that a failover lost.
-    Certificates,
-}
-
-impl Space {
-    /// All spaces.
-    pub const ALL: [Space; 4] = [Space::Meta, Space::Log, Space::State, Space::Certificates];
-
-    /// Returns the name of this space on disk.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Space::Meta => "meta",
-            Space::Log => "log",
-            Space::State => "state",
-            Space::Certificates => "certificates",
-        }
-    }
-}
 
 /// How soon a change must be written, and how durable it must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,68 +50,21 @@ pub struct BatchDone {
 /// Callback for completed batches. The backend calls it from its own thread, so it must not block.
 pub type Notifier = Arc<dyn Fn(BatchDone) + Send + Sync>;
 
-/// Records in key order.
-pub type RangeIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
+/// A completion flag that is set once the engine has dropped the tables of a discarded key range.
+#[derive(Clone, Debug, Default)]
+pub struct Discarded(pub(super) Arc<AtomicBool>);
 
-/// Records in the direction of a walk, including deleted ones.
-pub type RecordIter<'a> = Box<dyn Iterator<Item = Result<Record, StorageError>> + 'a>;
-
-/// Reading this many bytes is one unit of work, like reading a small record.
-pub const BYTES_PER_WORK: usize = 1_024;
-
-/// The newest version of a key, as a walk finds it.
-#[derive(Debug)]
-pub struct Record {
-    /// The key.
-    pub key: Bytes,
-    /// `None` if the key is deleted.
-    pub value: Option<Bytes>,
-    /// The work of reading large values that the walk does not return. Until a merge drops the older versions of a key,
-    /// each walk reads them too.
-    pub overhead: usize,
-    /// In a walk of [`Store::visible`](super::Store::visible): the highest version of this record, if it is hidden, and
-    /// of the hidden records that the walk skips after it. Otherwise 0.
-    pub hidden: Version,
-}
-
-impl Record {
-    pub(super) fn new(key: Bytes, value: Option<Bytes>) -> Self {
-        Self { key, value, overhead: 0, hidden: Version(0) }
-    }
-
-    /// The work of reading this record.
+impl Discarded {
+    /// Creates a `Discarded` that already reports completion.
     #[must_use]
-    pub fn work(&self) -> usize {
-        1 + self.overhead + (self.key.len() + self.value.as_ref().map_or(0, Bytes::len)) / BYTES_PER_WORK
+    pub fn at_once() -> Self {
+        Self(Arc::new(AtomicBool::new(true)))
     }
 
-    /// The part of the work that has not produced a value.
+    /// Whether the remaining records of the range may be deleted now.
     #[must_use]
-    pub fn wasted(&self) -> usize {
-        self.value.as_ref().map_or_else(|| self.work(), |_| self.overhead)
-    }
-}
-
-/// Reads from the store or from a snapshot of it.
-pub trait Reader {
-    /// Returns the value of a key.
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
-
-    /// Returns the records from `start` (inclusive) to `end` (exclusive) in a direction. An empty `end` means no end.
-    ///
-    /// It also returns the deleted records that it passes, so that the caller can limit its work. The deleted records
-    /// differ between replicas, so they must not affect replicated state.
-    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a>;
-
-    /// A forward [`Reader::walk`].
-    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
-        self.walk(space, start, end, Direction::Forward)
-    }
-
-    /// Like [`Reader::records`], without the deleted records.
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        let live = |record: Record| Some((record.key, record.value?));
-        Box::new(self.records(space, start, end).filter_map(move |record| record.map(live).transpose()))
+    pub fn is_done(&self) -> bool {
+        self.0.load(Ordering::Acquire)
     }
 }
 

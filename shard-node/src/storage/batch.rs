@@ -1,9 +1,10 @@
 //! Write batches: sets of changes that become durable atomically. Reads can see a batch's changes before they are
 //! durable.
 
-use super::backend::{Reader, Record, RecordIter, Space};
 use super::changes::{Changes, group_of};
 use super::error::StorageError;
+use super::reader::{Reader, Record, RecordIter};
+use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId};
 use std::collections::BTreeMap;

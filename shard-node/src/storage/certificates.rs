@@ -10,10 +10,11 @@
 //!
 //! Compactions and snapshots do not touch these records. They are deleted only with the group.
 
-use super::backend::{Reader, Space};
 use super::error::StorageError;
 use super::keys::{certificate_key, group_range};
+use super::reader::Reader;
 use super::record::{seal, unseal};
+use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
 use fulcrum_replication::contract::Divergence;

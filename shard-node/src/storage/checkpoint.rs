@@ -3,10 +3,10 @@
 //! The file lets a start detect damage that the LSM trees would not notice. A tree ignores the checksum of its table
 //! list, starts empty if that list is missing, and accepts an older copy of its folder.
 
-use super::backend::Space;
 use super::directory::Directory;
 use super::error::StorageError;
 use super::record::{seal, unseal};
+use super::space::Space;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -9,8 +9,8 @@
 //! - `checkpoint`: the last finished [checkpoint](super::checkpoint).
 //! - `store`: the tables, in one folder per space.
 
-use super::backend::Space;
 use super::error::StorageError;
+use super::space::Space;
 use fulcrum_api::entropy;
 use fulcrum_metadata::durable_file;
 use fulcrum_types::NodeId;

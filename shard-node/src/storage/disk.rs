@@ -8,39 +8,18 @@
 //! the changes of a running checkpoint, and the tables. The event loop owns the in-memory changes, so reading them
 //! needs no lock.
 
-use super::backend::{Backend, BatchId, Notifier, Reader, RecordIter, Space};
+use super::backend::{Backend, BatchId, Discarded, Notifier};
 use super::batch::{Batch, get_through, records_through};
 use super::directory::{DataDirectoryOwner, Directory};
-use super::engine::{Engine, PinnedTables};
+use super::engine::{DiskOptions, Engine, PinnedTables};
 use super::error::StorageError;
-use super::reclaim::Discarded;
+use super::reader::{Reader, RecordIter};
+use super::space::Space;
 use super::writer::{Job, Writer};
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-
-const MIB: u64 = 1024 * 1024;
-
-/// Memory limits of the disk backend, and when it frees disk space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskOptions {
-    /// Block cache of all spaces, in bytes.
-    pub cache_bytes: u64,
-    /// A checkpoint begins after this many bytes of changes have been written. While a checkpoint runs, new
-    /// writes are accepted up to twice this amount. The limit thus bounds memory, the size of the journal, and the work
-    /// of a restart.
-    pub checkpoint_bytes: u64,
-    /// Time between the end of a group's removal and the compaction that frees its disk space.
-    pub compact_after: Duration,
-}
-
-impl Default for DiskOptions {
-    fn default() -> Self {
-        DiskOptions { cache_bytes: 32 * MIB, checkpoint_bytes: 8 * MIB, compact_after: Duration::from_secs(20) }
-    }
-}
 
 /// An open data directory.
 pub struct DiskBackend {

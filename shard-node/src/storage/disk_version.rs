@@ -6,10 +6,11 @@
 //!
 //! A second record tells the replicas that a recovery has dropped an unreadable tail of the [journal](super::journal).
 
-use super::backend::{Reader, Space};
 use super::batch::Batch;
 use super::error::StorageError;
+use super::reader::Reader;
 use super::record::{seal, unseal};
+use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
 

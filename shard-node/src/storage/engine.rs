@@ -2,13 +2,13 @@
 //!
 //! The trees receive data only from checkpoints, as finished tables. Their memtables stay empty.
 
-use super::backend::{BYTES_PER_WORK, Reader, Record, RecordIter, Space};
 use super::batch::Batch;
 use super::checkpoint::Checkpoint;
 use super::directory::{Directory, is_full};
-use super::disk::DiskOptions;
 use super::error::StorageError;
 use super::pace::Urgency;
+use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
+use super::space::Space;
 use crate::disk::DiskSpace;
 use bytes::Bytes;
 use fulcrum_server::open_files;
@@ -24,6 +24,7 @@ use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 /// A checkpoint waits while a tree has this many unmerged runs of tables. Each run makes reads slower.
 const RUNS_MAX: usize = 20;
@@ -31,6 +32,27 @@ const RUNS_MAX: usize = 20;
 const RUNS_URGENT: usize = 8;
 /// Size of the tables that a full compaction writes, in bytes.
 const TABLE_BYTES: u64 = 64_000_000;
+
+const MIB: u64 = 1024 * 1024;
+
+/// Memory limits of the disk backend, and when it frees disk space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskOptions {
+    /// Block cache of all spaces, in bytes.
+    pub cache_bytes: u64,
+    /// A checkpoint begins after this many bytes of changes have been written. While a checkpoint runs, new
+    /// writes are accepted up to twice this amount. The limit thus bounds memory, the size of the journal, and the work
+    /// of a restart.
+    pub checkpoint_bytes: u64,
+    /// Time between the end of a group's removal and the compaction that frees its disk space.
+    pub compact_after: Duration,
+}
+
+impl Default for DiskOptions {
+    fn default() -> Self {
+        DiskOptions { cache_bytes: 32 * MIB, checkpoint_bytes: 8 * MIB, compact_after: Duration::from_secs(20) }
+    }
+}
 
 /// The tables of a data directory. Backend, storage threads and snapshots share them. The directory stays locked while
 /// any of these exists.

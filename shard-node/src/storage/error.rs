@@ -1,6 +1,6 @@
 //! Storage errors. Each message tells the operator what to do.
 
-use super::backend::Space;
+use super::space::Space;
 use fulcrum_types::{GroupId, Index, NodeId};
 
 /// Why a storage operation failed.

@@ -4,8 +4,8 @@
 //! read all keys that were ever deleted from it. A walk records one gap for each [`GAP_WORK`] that it spends on
 //! consecutive dead records. A put removes the gap that contains its key, so a walk repeats only that much work.
 
-use super::backend::{Record, RecordIter};
 use super::error::StorageError;
+use super::reader::{Record, RecordIter};
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, Version};
 use std::cell::RefCell;

@@ -10,29 +10,20 @@
 
 use super::annotations;
 use super::applied::Applied;
-use super::backend::{Reader, Space};
 use super::certificates::{self, EpochNeverLed, Opening};
 use super::error::StorageError;
 use super::keys::{self, Generation, MetaField, generation_range, group_range, meta_key};
-use super::log::Log;
+use super::log::{Log, LogBase};
+use super::reader::Reader;
 use super::record::{seal, unseal};
 use super::snapshot::Staging;
+use super::space::Space;
 use super::store::Store;
 use super::watch_backlog::WatchBacklog;
 use bytes::{Buf, Bytes};
 use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, TransferId};
-use fulcrum_types::{Entry, GroupId, Index, LogPosition, ReplicatedTime};
+use fulcrum_types::{Entry, GroupId, Index, LogPosition};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-
-/// The base of a log: the position just before its first retained entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogBase {
-    /// The last entry that a compaction or a snapshot removed.
-    pub position: LogPosition,
-    /// Replicated time of that entry.
-    pub time: ReplicatedTime,
-}
 
 /// The result of opening a group: its storage, hard state and log.
 pub struct OpenedGroup {

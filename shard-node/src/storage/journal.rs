@@ -23,10 +23,11 @@
 //!
 //! Checksums include a random tag of the store, so a stored value cannot imitate a frame.
 
-use super::backend::Space;
 use super::batch::Batch;
 use super::directory::Directory;
 use super::error::StorageError;
+use super::record::checksum;
+use super::space::Space;
 use super::watermark::Watermark;
 use bytes::{Buf, BufMut, Bytes};
 use fulcrum_types::codec::{self, Malformed};
@@ -265,13 +266,4 @@ fn decode(mut payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
         changes.set(space, key, value);
     }
     Ok(())
-}
-
-/// Computes the checksum of `content`. The checksum includes `tag`, which identifies the store, so records of another
-/// store do not validate.
-pub(super) fn checksum(tag: u64, content: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&tag.to_be_bytes());
-    hasher.update(content);
-    hasher.finalize()
 }

@@ -6,20 +6,30 @@
 //! Truncating inside a run rewrites the run with its remaining entries. Compacting inside a run keeps the whole run
 //! until all its entries are compacted. Readers skip the entries at or before the log's base.
 
-use super::backend::{Reader, Space};
 use super::error::StorageError;
-use super::group::LogBase;
 use super::keys::{group_range, log_key};
+use super::reader::Reader;
 use super::record::{seal, unseal};
+use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
 use fulcrum_types::{Entry, GroupId, Index, LogPosition, ReplicatedTime};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 /// Maximum number of entries in a run.
 const RUN_ENTRIES: usize = 256;
 /// Approximate size limit of a run in bytes. A single entry can be larger.
 const RUN_BYTES: usize = 128 * 1024;
+
+/// The base of a log: the position just before its first retained entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogBase {
+    /// The last entry that a compaction or a snapshot removed.
+    pub position: LogPosition,
+    /// Replicated time of that entry.
+    pub time: ReplicatedTime,
+}
 
 /// In-memory index of the runs in a group's log.
 #[derive(Debug)]

@@ -4,10 +4,12 @@
 //! [`MemoryDisk::complete`], or at once on a disk from [`MemoryDisk::immediate`]. A crash rolls back unsynced batches.
 //! The caller chooses how many of them survive, so tests can try every prefix that the guarantees allow.
 
-use super::backend::{Backend, BatchDone, BatchId, Notifier, Reader, Record, RecordIter, Space};
+use super::backend::{Backend, BatchDone, BatchId, Notifier};
 use super::batch::Batch;
 use super::error::StorageError;
 use super::log::record_of;
+use super::reader::{Reader, Record, RecordIter};
+use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, Index, KeyRange};
 use parking_lot::{Mutex, MutexGuard};

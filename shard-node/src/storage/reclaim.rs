@@ -14,15 +14,16 @@
 //!
 //! Once no snapshot refers to an obsolete table file, the next merge or checkpoint deletes the file.
 
-use super::backend::Space;
+use super::backend::Discarded;
 use super::engine::Engine;
 use super::error::StorageError;
 use super::pace::Urgency;
+use super::space::Space;
 use bytes::Bytes;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -30,24 +31,6 @@ use std::time::Duration;
 /// Size limit for compacting a whole space in one merge, in bytes. Regular merges must wait while such a compaction
 /// runs.
 const COMPACTED_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-
-/// A completion flag that is set once the engine has dropped the tables of a discarded key range.
-#[derive(Clone, Debug, Default)]
-pub struct Discarded(Arc<AtomicBool>);
-
-impl Discarded {
-    /// Creates a `Discarded` that already reports completion.
-    #[must_use]
-    pub fn at_once() -> Self {
-        Self(Arc::new(AtomicBool::new(true)))
-    }
-
-    /// Whether the remaining records of the range may be deleted now.
-    #[must_use]
-    pub fn is_done(&self) -> bool {
-        self.0.load(Ordering::Acquire)
-    }
-}
 
 enum ReclaimJob {
     Discard {

@@ -43,6 +43,15 @@ pub(super) fn unseal_bytes(record: &Bytes) -> Result<Bytes, Malformed> {
     Ok(record.slice(HEADER..))
 }
 
+/// Computes the checksum of `content`. The checksum includes `tag`, which identifies the store, so records of another
+/// store do not validate.
+pub(super) fn checksum(tag: u64, content: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&tag.to_be_bytes());
+    hasher.update(content);
+    hasher.finalize()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

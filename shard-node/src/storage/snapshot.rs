@@ -9,11 +9,13 @@
 //! write, the received data has no effect.
 
 use super::applied::Applied;
-use super::backend::{Durability, Reader, Space};
+use super::backend::Durability;
 use super::error::StorageError;
-use super::group::LogBase;
 use super::keys::{self, Generation, STATE_PREFIX, StateKind, generation_range, state_key};
+use super::log::LogBase;
+use super::reader::Reader;
 use super::record::{seal_bytes, unseal_bytes};
+use super::space::Space;
 use super::store::{Store, StoreSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, TransferId};

@@ -1,10 +1,11 @@
 //! The store of a node: the open batch and the batch in flight, both in memory, on top of a backend.
 
-use super::backend::{BYTES_PER_WORK, Backend, BatchId, Durability, Reader, Record, RecordIter, Space};
+use super::backend::{Backend, BatchId, Discarded, Durability};
 use super::batch::{Batch, get_through, records_through};
 use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
-use super::reclaim::Discarded;
+use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
+use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange, Version};
 use std::cell::{Cell, RefCell};

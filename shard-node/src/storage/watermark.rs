@@ -5,7 +5,7 @@
 
 use super::directory::Directory;
 use super::error::StorageError;
-use super::journal::checksum;
+use super::record::checksum;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt;

@@ -1,0 +1,71 @@
+//! The interface for reads, and the unit in which they count their work.
+
+use super::error::StorageError;
+use super::space::Space;
+use bytes::Bytes;
+use fulcrum_types::{Direction, Version};
+
+/// Records in key order.
+pub type RangeIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
+
+/// Records in the direction of a walk, including deleted ones.
+pub type RecordIter<'a> = Box<dyn Iterator<Item = Result<Record, StorageError>> + 'a>;
+
+/// Reading this many bytes is one unit of work, like reading a small record.
+pub const BYTES_PER_WORK: usize = 1_024;
+
+/// The newest version of a key, as a walk finds it.
+#[derive(Debug)]
+pub struct Record {
+    /// The key.
+    pub key: Bytes,
+    /// `None` if the key is deleted.
+    pub value: Option<Bytes>,
+    /// The work of reading large values that the walk does not return. Until a merge drops the older versions of a key,
+    /// each walk reads them too.
+    pub overhead: usize,
+    /// In a walk of [`Store::visible`](super::Store::visible): the highest version of this record, if it is hidden, and
+    /// of the hidden records that the walk skips after it. Otherwise 0.
+    pub hidden: Version,
+}
+
+impl Record {
+    pub(super) fn new(key: Bytes, value: Option<Bytes>) -> Self {
+        Self { key, value, overhead: 0, hidden: Version(0) }
+    }
+
+    /// The work of reading this record.
+    #[must_use]
+    pub fn work(&self) -> usize {
+        1 + self.overhead + (self.key.len() + self.value.as_ref().map_or(0, Bytes::len)) / BYTES_PER_WORK
+    }
+
+    /// The part of the work that has not produced a value.
+    #[must_use]
+    pub fn wasted(&self) -> usize {
+        self.value.as_ref().map_or_else(|| self.work(), |_| self.overhead)
+    }
+}
+
+/// Reads from the store or from a snapshot of it.
+pub trait Reader {
+    /// Returns the value of a key.
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+
+    /// Returns the records from `start` (inclusive) to `end` (exclusive) in a direction. An empty `end` means no end.
+    ///
+    /// It also returns the deleted records that it passes, so that the caller can limit its work. The deleted records
+    /// differ between replicas, so they must not affect replicated state.
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a>;
+
+    /// A forward [`Reader::walk`].
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        self.walk(space, start, end, Direction::Forward)
+    }
+
+    /// Like [`Reader::records`], without the deleted records.
+    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+        let live = |record: Record| Some((record.key, record.value?));
+        Box::new(self.records(space, start, end).filter_map(move |record| record.map(live).transpose()))
+    }
+}

@@ -1,0 +1,30 @@
+//! The ordered maps of a node.
+
+/// One of a node's ordered maps. All groups share them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Space {
+    /// Metadata of a group: hard state, generation, base of its log, and annotations of its entries.
+    Meta,
+    /// Log entries.
+    Log,
+    /// State produced by applying log entries.
+    State,
+    /// Entries that a failover lost.
+    Certificates,
+}
+
+impl Space {
+    /// All spaces.
+    pub const ALL: [Space; 4] = [Space::Meta, Space::Log, Space::State, Space::Certificates];
+
+    /// Returns the name of this space on disk.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Space::Meta => "meta",
+            Space::Log => "log",
+            Space::State => "state",
+            Space::Certificates => "certificates",
+        }
+    }
+}
