@@ -28,7 +28,6 @@ mod in_doubt;
 mod look_up;
 mod lost_home;
 mod metrics;
-mod pipeline;
 mod plan;
 mod server;
 mod service;

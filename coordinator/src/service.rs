@@ -1,8 +1,9 @@
 //! The public transactions API: decodes requests, computes deadlines, calls the coordinator and encodes responses.
 
+mod pipeline;
+
 use crate::coordinator::Coordinator;
 use crate::metrics::Metrics;
-use crate::pipeline;
 use fulcrum_api::budget::Account;
 use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transactions_server::{Transactions, TransactionsServer};
@@ -36,7 +37,7 @@ pub struct TransactionsService {
     coordinator: Coordinator,
     audit: Audit,
     default_deadline: Duration,
-    pub(crate) lifecycle: Lifecycle,
+    lifecycle: Lifecycle,
 }
 
 impl TransactionsService {

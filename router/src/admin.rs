@@ -7,12 +7,12 @@
 
 pub(crate) mod cluster_status;
 mod loss_reports;
+mod primary_change;
 pub(crate) mod scaling;
 
 use crate::dispatch::Dispatch;
 use crate::drops::{DropError, KeyspaceDrops};
 use crate::losses::LossLedger;
-use crate::primary_change::{PrimaryChange, PromotionCommand, has_primary};
 use crate::service::until;
 use crate::visible;
 use cluster_status::status_response;
@@ -31,6 +31,7 @@ use fulcrum_server::routing::NodeClient;
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError, Right};
 use futures::future::join_all;
 use futures::stream::BoxStream;
+use primary_change::{PrimaryChange, PromotionCommand, has_primary};
 use prost::Message;
 use serde::Serialize;
 use serde_json::json;

@@ -25,8 +25,8 @@ mod writes;
 pub(crate) use gets::SingleGet;
 pub(crate) use writes::SingleWrite;
 
-use crate::dispatch::RoutedRequest;
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
+use crate::requests::RoutedRequest;
 use bytes::Bytes;
 use fulcrum_api::wire::batch::PassthroughKind;
 use fulcrum_types::{KeyspaceId, Operation, Query, ReadRequest, SessionToken};

@@ -8,19 +8,19 @@
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::metrics::{CompletedRequest, Metrics};
 use crate::proof::{self, Violation};
+use crate::requests::RoutedRequest;
 use fulcrum_api::budget::Account;
 use fulcrum_api::routing::{AttemptError, Attempts, RequestKind, RoutingTable, RoutingView, has_moved, requires_split};
 use fulcrum_api::trace::{self, Span};
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use fulcrum_server::fair_queue::{FairQueue, Ticket, reply_cost};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
 use fulcrum_types::{
-    Answered, GroupId, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, SessionToken,
-    Slot, TraceContext, WriteRequest,
+    Answered, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, Slot, TraceContext,
+    WriteRequest,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -53,24 +53,6 @@ struct Paced {
     queue: FairQueue<Start>,
     /// Whether [`Dispatch::release_paced`] runs.
     has_task: bool,
-}
-
-/// A request to a group. It owns all its data.
-pub(crate) struct RoutedRequest {
-    pub(crate) keyspace: Arc<Keyspace>,
-    pub(crate) group: GroupId,
-    pub(crate) operation: Operation,
-    pub(crate) kind: RequestKind,
-    /// Name of the operation in metrics.
-    pub(crate) name: &'static str,
-    pub(crate) until: Instant,
-    /// Whether the response is encoded for the client, as a message of the public API, and forwarded unchanged.
-    pub(crate) passthrough: bool,
-    /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
-    /// its operations inherit the value.
-    pub(crate) in_doubt: bool,
-    /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
-    pub(crate) session: Option<Arc<SessionToken>>,
 }
 
 /// Callback for the result of a request. It is called exactly once, with the original request and the result.

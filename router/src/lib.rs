@@ -2,7 +2,7 @@
 //!
 //! Path of a request:
 //!
-//! - `service` decodes it and determines its deadline.
+//! - `methods` decodes it and determines its deadline.
 //! - `dispatch` finds the group in the [view](fulcrum_api::routing::RoutingView) and sends the request to a replica
 //!   that can serve the requested level. After an error, it follows the retry policy in `routing::Attempts`.
 //! - The streams of [`fulcrum_server::routing`] carry the request in batches, one long-lived stream per shard-node.
@@ -14,7 +14,7 @@
 //!   `coalesce` coalesces them.
 //! - `scan` merges the groups' keys in order, and `delete_range` deletes them. `watch` follows the groups' logs.
 //! - `locks` wakes the clients that wait for a lock.
-//! - `admin` serves operators. `primary_change` waits for an operator-requested change of primary to complete.
+//! - `admin` serves operators.
 //! - [`Inspector`] gives the web console read-only access to these services.
 //! - `backup` makes a consistent cut through all groups and reads it.
 //!
@@ -44,9 +44,9 @@ mod drops;
 mod inspector;
 mod locks;
 mod losses;
+mod methods;
 mod pipeline;
 mod placing;
-mod primary_change;
 mod proof;
 mod requests;
 mod retired;

@@ -13,12 +13,12 @@
 //!
 //! A client needs no entry if the lock is free and no other client waits.
 
-use crate::dispatch::RoutedRequest;
-use crate::requests;
+pub(crate) mod queues;
+
+use crate::requests::{self, RoutedRequest};
 use crate::service::{KvService, charge_call, unexpected, written};
 use bytes::Bytes;
 use fulcrum_api::budget::Account;
-use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
@@ -26,12 +26,11 @@ use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
 use fulcrum_server::routing::understood;
 use fulcrum_types::{
-    Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, KeyspaceId, Level, Mutation, Operation, Query,
-    ReadRequest, Receipt, RequestError, ScanQuery, Selection, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
+    Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, Level, Mutation, Operation, Query, ReadRequest,
+    Receipt, RequestError, ScanQuery, Selection, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
 };
 use futures::FutureExt;
-use parking_lot::Mutex;
-use std::collections::HashMap;
+use queues::QueueId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -56,50 +55,6 @@ const ROWS_MAX: u32 = 256;
 const ROW_BYTES: u32 = 64;
 /// Memory of a waiting client's task.
 const WAITER_BYTES: usize = 4 * 1024;
-
-/// A lock's keyspace, and the prefix of its queue.
-type QueueId = (KeyspaceId, Bytes);
-
-/// The clients that wait at this router, by lock.
-pub(crate) struct LockQueues {
-    /// Ends the keys of this router's entries.
-    router_id: u64,
-    queues: Mutex<HashMap<QueueId, LocalQueue>>,
-}
-
-#[derive(Default)]
-struct LocalQueue {
-    /// The first client holds this mutex, which is fair.
-    head: Arc<tokio::sync::Mutex<()>>,
-    waiters: usize,
-}
-
-impl LockQueues {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { router_id: random_u64(), queues: Mutex::default() })
-    }
-
-    /// Adds a client. Returns the mutex of the queue's head.
-    fn join(&self, id: &QueueId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut queues = self.queues.lock();
-        let queue = queues.entry(id.clone()).or_default();
-        queue.waiters += 1;
-        queue.head.clone()
-    }
-
-    fn has_one_waiter(&self, id: &QueueId) -> bool {
-        self.queues.lock().get(id).is_some_and(|queue| queue.waiters == 1)
-    }
-
-    fn leave(&self, id: &QueueId) {
-        let mut queues = self.queues.lock();
-        let Some(queue) = queues.get_mut(id) else { return };
-        queue.waiters -= 1;
-        if queue.waiters == 0 {
-            queues.remove(id);
-        }
-    }
-}
 
 /// Adds a client to the queue of a lock. Returns the stream for its wake-up.
 pub(crate) fn open(

@@ -12,9 +12,9 @@
 
 use crate::batch;
 use crate::coalesce::{CoalescedRequest, Coalescer, SingleGet, SingleWrite, split};
-use crate::dispatch::{Dispatch, RoutedRequest};
+use crate::dispatch::Dispatch;
 use crate::key_issuer::IdempotencyKeyGuard;
-use crate::requests;
+use crate::requests::{self, RoutedRequest};
 use crate::service::{KvService, map_read, map_seen, misplaced};
 use fulcrum_api::budget::Account;
 use fulcrum_api::routing::RoutingView;

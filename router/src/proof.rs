@@ -14,7 +14,7 @@
 //! A router cannot detect a false receipt that claims all requested guarantees. Some responses do not pass through this
 //! check: those of transactions, of backup cuts, and of requests that smart clients send to nodes directly.
 
-use crate::dispatch::RoutedRequest;
+use crate::requests::RoutedRequest;
 use bytes::Bytes;
 use fulcrum_api::routing::RoutingTable;
 use fulcrum_api::wire::Malformed;

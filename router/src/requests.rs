@@ -1,14 +1,31 @@
 //! Converts requests of the public API into requests to one group, using a view of the cluster.
 
-use crate::dispatch::RoutedRequest;
 use fulcrum_api::routing::{RequestKind, RoutingView};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::ReadConsistency;
-use fulcrum_types::{GroupId, Level, Operation, Query, RequestError};
+use fulcrum_types::{GroupId, Level, Operation, Query, RequestError, SessionToken};
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// A request to a group. It owns all its data.
+pub(crate) struct RoutedRequest {
+    pub(crate) keyspace: Arc<Keyspace>,
+    pub(crate) group: GroupId,
+    pub(crate) operation: Operation,
+    pub(crate) kind: RequestKind,
+    /// Name of the operation in metrics.
+    pub(crate) name: &'static str,
+    pub(crate) until: Instant,
+    /// Whether the response is encoded for the client, as a message of the public API, and forwarded unchanged.
+    pub(crate) passthrough: bool,
+    /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
+    /// its operations inherit the value.
+    pub(crate) in_doubt: bool,
+    /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
+    pub(crate) session: Option<Arc<SessionToken>>,
+}
 
 /// Returns the keyspace with this name.
 pub(crate) fn keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<Keyspace>, RequestError> {

@@ -11,7 +11,8 @@
 
 mod merge;
 
-use crate::dispatch::{RoutedRequest, validate_bound};
+use crate::dispatch::validate_bound;
+use crate::requests::RoutedRequest;
 use crate::service::{GROUP_BYTES, KvService, charge_call, unexpected};
 use bytes::Bytes;
 use fulcrum_api::trace::Span;

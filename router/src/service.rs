@@ -1,38 +1,21 @@
-//! The public key-value API: decodes requests, finds the group, sends the request and encodes the response.
+//! The state that all calls of the key-value API share, and their common helpers.
 
-use crate::batch;
-use crate::delete_range::RangeDelete;
-use crate::dispatch::{Dispatch, RoutedRequest};
-use crate::locks::{self, LockQueues};
-use crate::pipeline;
+use crate::dispatch::Dispatch;
+use crate::locks::queues::LockQueues;
 use crate::requests;
-use crate::scan;
-use crate::watch::{self, WatchLimiter};
+use crate::watch::limiter::WatchLimiter;
 use fulcrum_api::budget::Account;
-use fulcrum_api::routing::RoutingView;
-use fulcrum_api::trace::Span;
-use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
-use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_api::wire::{self, timeout, v1};
+use fulcrum_api::wire::{timeout, v1};
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::auth::Caller;
-use fulcrum_server::auth::needs::{Needs, permitted};
-use fulcrum_server::call::{begin_for, end};
 use fulcrum_server::lifecycle::Lifecycle;
-use fulcrum_server::listener::StreamMessages;
-use fulcrum_server::routing::{ClusterClock, understood};
-use fulcrum_types::{Answer, Answered, MapVersion, Receipt, RecordedOutcome, RequestError};
-use futures::stream::BoxStream;
-use prost::Message;
+use fulcrum_server::routing::ClusterClock;
+use fulcrum_types::{Answer, Answered, MapVersion, Receipt, RequestError};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Request;
 
-const PAGES_AHEAD: usize = 2;
 /// Memory of a call for each group that it asks: the request in flight, an empty buffer and the receipts.
 pub(crate) const GROUP_BYTES: usize = 2 * 1024;
 
@@ -57,11 +40,6 @@ pub(crate) fn until<T>(request: &Request<T>, default: Duration) -> Instant {
 }
 
 impl KvService {
-    /// Returns the deadline of a unary call. It also limits how long the call holds memory.
-    fn until<T>(&self, request: &Request<T>) -> Instant {
-        until(request, self.default_deadline).min(Instant::now() + timeout::LONGEST_DEADLINE)
-    }
-
     /// Returns the keyspace with this name in the current view.
     pub(crate) fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
         requests::keyspace(&self.dispatch.table.view(), name).cloned()
@@ -71,39 +49,6 @@ impl KvService {
     /// An older map can lack a keyspace that the session has used.
     pub(crate) async fn catch_up(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
         self.dispatch.table.catch_up_briefly(seen, until).await
-    }
-
-    /// Runs a put, delete or increment. `name` is its gRPC method.
-    async fn write_one<T: Needs + TryInto<SingleKeyWrite, Error = RequestError>>(
-        &self,
-        name: &'static str,
-        seen: MapVersion,
-        request: Request<T>,
-    ) -> Result<Response<v1::WriteResponse>, Status> {
-        let span = begin_for(name, &request);
-        let until = self.until(&request);
-        let request = permitted(request)?;
-        self.call(seen, until, span, |view| requests::write_one(view, request, until), one_key_response).await
-    }
-
-    /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response.
-    async fn call<T>(
-        &self,
-        seen: MapVersion,
-        until: Instant,
-        span: Span,
-        route: impl FnOnce(&RoutingView) -> Result<RoutedRequest, RequestError>,
-        answer: fn(Reply) -> Result<T, RequestError>,
-    ) -> Result<Response<T>, Status> {
-        let answered = async {
-            self.catch_up(seen, until).await?;
-            let request = route(&self.dispatch.table.view())?;
-            let kind = request.kind;
-            let answered = self.dispatch.run(request, span.context()).await.and_then(answer);
-            answered.map_err(|error| kind.final_error(error))
-        };
-        let result = answered.await;
-        end(span, result)
     }
 }
 
@@ -122,32 +67,6 @@ pub(crate) fn map_seen(session: Option<&v1::SessionToken>) -> MapVersion {
 /// Returns the newest map version that the session of a read has seen.
 pub(crate) fn map_read(options: Option<&v1::ReadOptions>) -> MapVersion {
     map_seen(options.and_then(|options| options.session.as_ref()))
-}
-
-/// Decodes the response to a read or write of one key. The shard-node encoded it for the client.
-fn one_key_response<T: Message + Default>(reply: Reply) -> Result<T, RequestError> {
-    let decoded = match reply {
-        Reply::Passthrough { message, .. } => T::decode(message).map_err(|error| error.to_string()),
-        other => return Err(misplaced(&other)),
-    };
-    decoded
-        .map_err(|error| RequestError::Unknown { reason: format!("cannot decode the shard-node's response: {error}") })
-}
-
-fn outcome_response(reply: Reply) -> Result<v1::GetOutcomeResponse, RequestError> {
-    use v1::get_outcome_response::State;
-    let answered = understood(reply)?;
-    let (state, outcomes) = match answered.answer {
-        Answer::Outcome(RecordedOutcome::Known(outcomes)) => (State::Known, outcomes),
-        Answer::Outcome(RecordedOutcome::NotSeen) => (State::NotSeen, Vec::new()),
-        Answer::Outcome(RecordedOutcome::Expired) => (State::Expired, Vec::new()),
-        other => return Err(unexpected(&other)),
-    };
-    Ok(v1::GetOutcomeResponse {
-        state: state.into(),
-        outcomes: outcomes.into_iter().map(Into::into).collect(),
-        receipt: Some(answered.receipt.into()),
-    })
 }
 
 /// Returns the outcomes and the receipt of a write.
@@ -180,137 +99,4 @@ pub(crate) fn unexpected(answer: &Answer) -> RequestError {
         Answer::Move(_) => "a step of a slot move",
     };
     RequestError::Unknown { reason: format!("the shard-node returned {kind}, which does not match the request") }
-}
-
-#[tonic::async_trait]
-impl v1::kv_server::Kv for KvService {
-    /// Every authenticated client gets a client id, which gives no access by itself.
-    async fn open_session(
-        &self,
-        _: Request<v1::OpenSessionRequest>,
-    ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        self.clock.refreshed().await;
-        let (client, issued_at_ms) = self.dispatch.key_issuer.for_client();
-        Ok(Response::new(v1::OpenSessionResponse { client: client.0, issued_at_ms }))
-    }
-
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let span = begin_for("fulcrum.v1.Kv/Get", &request);
-        let until = self.until(&request);
-        let request = permitted(request)?;
-        let seen = map_read(request.options.as_ref());
-        self.call(seen, until, span, |view| requests::get(view, request, until), one_key_response).await
-    }
-
-    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let seen = map_seen(request.get_ref().session.as_ref());
-        self.write_one("fulcrum.v1.Kv/Put", seen, request).await
-    }
-
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let seen = map_seen(request.get_ref().session.as_ref());
-        self.write_one("fulcrum.v1.Kv/Delete", seen, request).await
-    }
-
-    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let seen = map_seen(request.get_ref().session.as_ref());
-        self.write_one("fulcrum.v1.Kv/Increment", seen, request).await
-    }
-
-    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let span = begin_for("fulcrum.v1.Kv/BatchGet", &request);
-        let until = self.until(&request);
-        let result = batch::get(self, permitted(request)?, until, span.context()).await;
-        end(span, result)
-    }
-
-    async fn batch_write(
-        &self,
-        request: Request<v1::BatchWriteRequest>,
-    ) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        let span = begin_for("fulcrum.v1.Kv/BatchWrite", &request);
-        let until = self.until(&request);
-        let result = batch::write(self, permitted(request)?, until, span.context()).await;
-        end(span, result)
-    }
-
-    type ScanStream = ReceiverStream<Result<v1::ScanPage, Status>>;
-
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let span = begin_for("fulcrum.v1.Kv/Scan", &request);
-        let until = until(&request, self.default_deadline);
-        let (pages, stream) = mpsc::channel(PAGES_AHEAD);
-        let scan = match scan::Scan::new(self.clone(), permitted(request)?) {
-            Ok(scan) => scan,
-            Err(error) => return end(span, Err(error)),
-        };
-        let context = span.context();
-        Account::current().spawn(scan.run(until, span, pages));
-        wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
-    }
-
-    type DeleteRangeStream = ReceiverStream<Result<v1::DeleteRangeProgress, Status>>;
-
-    async fn delete_range(
-        &self,
-        request: Request<v1::DeleteRangeRequest>,
-    ) -> Result<Response<Self::DeleteRangeStream>, Status> {
-        let span = begin_for("fulcrum.v1.Kv/DeleteRange", &request);
-        // A range can have any size, so the time limit applies to each page.
-        let page_time = self.until(&request).saturating_duration_since(Instant::now());
-        let (progress, stream) = mpsc::channel(PAGES_AHEAD);
-        let delete = match RangeDelete::new(self, permitted(request)?, page_time).await {
-            Ok(delete) => delete,
-            Err(error) => return end(span, Err(error)),
-        };
-        let context = span.context();
-        Account::current().spawn(delete.run(span, progress));
-        wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
-    }
-
-    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
-
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        // The span covers only the opening of the watch, because the stream can stay open indefinitely.
-        let span = begin_for("fulcrum.v1.Kv/Watch", &request);
-        let ends = timeout::asked(&request).map(|time| Instant::now() + time);
-        let messages = StreamMessages::of(&request);
-        let opened = watch::open(self, permitted(request)?, ends, span.context()).await;
-        end(span, opened.map(|changes| messages.responses(changes)))
-    }
-
-    type AwaitLockStream = ReceiverStream<Result<v1::AwaitLockResponse, Status>>;
-
-    async fn await_lock(
-        &self,
-        request: Request<v1::AwaitLockRequest>,
-    ) -> Result<Response<Self::AwaitLockStream>, Status> {
-        let span = begin_for("fulcrum.v1.Kv/AwaitLock", &request);
-        end(span, locks::open(self, permitted(request)?))
-    }
-
-    type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
-
-    async fn pipeline(
-        &self,
-        request: Request<Streaming<PipelineRequest>>,
-    ) -> Result<Response<Self::PipelineStream>, Status> {
-        let caller = Caller::of(&request)?;
-        let (answers, stream) = mpsc::channel(4);
-        let messages = StreamMessages::of(&request);
-        let requests = messages.requests(request.into_inner());
-        Account::current().spawn(pipeline::serve(self.clone(), caller, requests, answers));
-        Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
-    }
-
-    async fn get_outcome(
-        &self,
-        request: Request<v1::GetOutcomeRequest>,
-    ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
-        let span = begin_for("fulcrum.v1.Kv/GetOutcome", &request);
-        let until = self.until(&request);
-        let request = permitted(request)?;
-        let route = |view: &RoutingView| requests::outcome(view, request, until);
-        self.call(MapVersion::ZERO, until, span, route, outcome_response).await
-    }
 }

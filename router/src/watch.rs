@@ -25,10 +25,11 @@
 
 mod current;
 mod follow;
+pub(crate) mod limiter;
 mod start;
 
-use crate::dispatch::RoutedRequest;
-use crate::metrics::{Metrics, cause};
+use crate::metrics::cause;
+use crate::requests::RoutedRequest;
 use crate::service::KvService;
 use follow::{GroupWatcher, WatchOutput};
 use fulcrum_api::budget::Account;
@@ -40,6 +41,7 @@ use fulcrum_types::{
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use limiter::WatchedGroupsGuard;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -53,49 +55,6 @@ const AHEAD: usize = 4;
 /// Maximum number of groups that hold a page of current values. Each needs more memory for its changes before it can
 /// send the page, so the pages alone must not use up the memory of the call.
 const PAGES_MAX: usize = 8;
-
-/// Limits the total number of groups followed by this router's watches.
-#[derive(Clone)]
-pub(crate) struct WatchLimiter {
-    metrics: Arc<Metrics>,
-    groups_max: u32,
-}
-
-impl WatchLimiter {
-    pub(crate) fn new(metrics: Arc<Metrics>, groups_max: u32) -> Self {
-        Self { metrics, groups_max }
-    }
-
-    fn admit(&self, groups: usize) -> Result<WatchedGroupsGuard, RequestError> {
-        let mut watched_groups = WatchedGroupsGuard { metrics: self.metrics.clone(), groups: 0 };
-        watched_groups.set(groups);
-        if self.metrics.watched_groups.get() > i64::from(self.groups_max) {
-            return Err(RequestError::Overloaded);
-        }
-        Ok(watched_groups)
-    }
-}
-
-/// Adds a watch's groups to the `watched_groups` gauge for as long as this guard lives.
-struct WatchedGroupsGuard {
-    metrics: Arc<Metrics>,
-    groups: i64,
-}
-
-impl WatchedGroupsGuard {
-    /// Changes the number of groups. A running watch may exceed the limit when it follows slots to new groups.
-    fn set(&mut self, groups: usize) {
-        let groups = i64::try_from(groups).unwrap_or(i64::MAX);
-        self.metrics.watched_groups.add(groups - self.groups);
-        self.groups = groups;
-    }
-}
-
-impl Drop for WatchedGroupsGuard {
-    fn drop(&mut self) {
-        self.metrics.watched_groups.sub(self.groups);
-    }
-}
 
 /// Opens a watch. Determines the start position of each group, then follows the groups until the client disconnects,
 /// `ends` is reached or an error occurs.

@@ -4,8 +4,8 @@ use crate::contract::{CallId, Coordinate, Effect, Ended, Input, Observation, Opt
 use crate::look_up::LookingUp;
 use crate::reads::MultiGroupRead;
 use crate::resolve::ResolveQueue;
-use crate::timers::{Timer, Timers};
-use crate::transaction::{Key, Stage, Transaction};
+use crate::timers::{Key, Timer, Timers};
+use crate::transaction::{Stage, Transaction};
 use fulcrum_types::{
     Answer, Answered, ErrorAction, Mono, Participant, Receipt, RequestError, TransactionAnswer, TransactionId,
     TransactionOperation, Verdict,

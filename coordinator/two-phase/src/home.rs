@@ -5,8 +5,8 @@
 
 use crate::contract::{Observation, Phase};
 use crate::core::{PendingCall, StepResult, TwoPhase};
-use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Key, LookUpCause, Outcome, Stage, Transaction};
+use crate::timers::{Key, Timer, Wait};
+use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction};
 use fulcrum_types::{
     AbortCause, CommittedPart, Decision, Receipt, RequestError, TransactionAnswer, TransactionState, Verdict,
 };

@@ -6,8 +6,8 @@
 
 use crate::contract::{CallId, Observation, Phase};
 use crate::core::{PendingCall, StepResult, TwoPhase};
-use crate::timers::{Timer, Wait};
-use crate::transaction::{Key, Stage};
+use crate::timers::{Key, Timer, Wait};
+use crate::transaction::Stage;
 use fulcrum_types::{
     Mono, Participant, Receipt, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
     Verdict,

@@ -1,9 +1,13 @@
 //! The queue of timers, ordered by time. They fire at ticks.
 
 use crate::contract::RequestId;
-use crate::transaction::Key;
-use fulcrum_types::{Mono, Participant};
+use fulcrum_types::{Fingerprint, Mono, Participant, TransactionId};
 use std::collections::BTreeSet;
+
+/// Identifies a transaction in flight. If a client uses an id twice, the fingerprint distinguishes the two
+/// transactions. The coordinator runs both and lets the groups reject one, because it cannot know whether either has
+/// already committed.
+pub(crate) type Key = (TransactionId, Fingerprint);
 
 /// The purpose of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,11 +8,6 @@ use fulcrum_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Identifies a transaction in flight. If a client uses an id twice, the fingerprint distinguishes the two
-/// transactions. The coordinator runs both and lets the groups reject one, because it cannot know whether either has
-/// already committed.
-pub(crate) type Key = (TransactionId, Fingerprint);
-
 /// A transaction in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Transaction {

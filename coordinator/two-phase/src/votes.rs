@@ -6,8 +6,8 @@
 use crate::contract::{Effect, Ended, Observation, Phase, Plan, PlannedPart, RequestId};
 use crate::core::{PendingCall, StepResult, Subject, TwoPhase, is_final, keep_reason, unexpected_response};
 use crate::reads::{FailedCondition, MultiGroupRead};
-use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Key, LookUpCause, Outcome, Stage, Transaction, aborted};
+use crate::timers::{Key, Timer, Wait};
+use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction, aborted};
 use fulcrum_types::{AbortCause, Mono, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote};
 
 impl TwoPhase {

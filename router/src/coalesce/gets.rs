@@ -1,7 +1,7 @@
 //! Coalesces gets that differ only in their keys.
 
 use super::{CoalescedRequest, MOST};
-use crate::dispatch::RoutedRequest;
+use crate::requests::RoutedRequest;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_api::routing::RequestKind;

@@ -1,9 +1,8 @@
 //! Coalesces writes to one group that have the same deadline and options, and different keys.
 
 use super::{CoalescedRequest, MOST};
-use crate::dispatch::RoutedRequest;
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
-use crate::requests;
+use crate::requests::{self, RoutedRequest};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_api::wire::batch::PassthroughKind;

@@ -5,9 +5,10 @@ use crate::requests;
 use fulcrum_api::SystemClock;
 use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
-use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_types::{
-    Condition, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, ScanQuery, WriteOp,
+    Condition, GroupId, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, ScanQuery, SessionToken,
+    WriteOp,
 };
 
 pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {

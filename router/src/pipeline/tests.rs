@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::dispatch::tests::dispatch;
-use crate::watch::WatchLimiter;
+use crate::watch::limiter::WatchLimiter;
 use fulcrum_api::SystemClock;
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::routing::ClusterClock;
@@ -11,7 +11,7 @@ pub(crate) fn service() -> KvService {
     let dispatch = dispatch(9).0;
     KvService {
         watches: WatchLimiter::new(dispatch.metrics.clone(), 1),
-        locks: crate::locks::LockQueues::new(),
+        locks: crate::locks::queues::LockQueues::new(),
         dispatch,
         clock: ClusterClock::new(Arc::new(SystemClock)),
         default_deadline: Duration::from_secs(5),

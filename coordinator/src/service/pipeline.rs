@@ -5,7 +5,7 @@
 //! service stops, the task stops reading the stream, answers the calls in flight and ends the stream. The client then
 //! continues at another server.
 
-use crate::service::TransactionsService;
+use super::TransactionsService;
 use fulcrum_api::wire::batch::{BatchBuilder, TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transaction_answer::Answer;
 use fulcrum_api::wire::v1::transaction_call::Call;

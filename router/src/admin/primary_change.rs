@@ -5,8 +5,8 @@
 //! ready. Meanwhile the router repeats the request, which restarts an abandoned change and does not affect one in
 //! progress.
 
-use crate::admin::cluster_status::is_from_primary;
-use crate::admin::{AdminService, ShardClient, timed};
+use super::cluster_status::is_from_primary;
+use super::{AdminService, ShardClient, timed};
 use fulcrum_api::routing::{Primary, RoutingView};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::status::error_to_status;
