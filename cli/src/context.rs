@@ -2,18 +2,21 @@
 
 use crate::args::{CausalArgs, Global, KeyArgs, Output, ReadArgs};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::follow;
 use crate::output_file;
 use crate::render::{Paint, json_text, read_receipt_line, write_receipt_line};
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{Admin, Client, Config, Get, Keyspace, Scan, Session, Tls, Token, Write};
-use fulcrum_types::Receipt;
+use fulcrum_types::{Receipt, TraceContext};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Read, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+/// The trace context of the command, if it is traced. A process runs only one command.
+pub(crate) static COMMAND_TRACE: OnceLock<TraceContext> = OnceLock::new();
 
 /// Result of a command.
 pub type CommandResult = Result<Exit, CliError>;
@@ -48,7 +51,7 @@ impl Context {
         let config = addresses.fold(Config::new(first), |config, next| config.or(next));
         let config = self
             .encrypted(config.deadline(self.global.deadline))?
-            .trace_parent(follow::current)
+            .trace_parent(|| COMMAND_TRACE.get().copied())
             .token_in_clear(self.global.token_in_clear);
         let config = self.token()?.into_iter().fold(config, Config::token);
         Client::connect(config).await.or_fail("cannot connect")

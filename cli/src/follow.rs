@@ -1,16 +1,7 @@
 //! `--trace`: traces the command. The command is the root span, and all its requests belong to the same trace.
 
-use crate::context::{CommandResult, note};
+use crate::context::{COMMAND_TRACE, CommandResult, note};
 use fulcrum_api::trace::{self, Failed, Span, SpanSide};
-use fulcrum_types::TraceContext;
-use std::sync::OnceLock;
-
-static COMMAND: OnceLock<TraceContext> = OnceLock::new();
-
-/// Returns the trace context of the command, for the client. A process runs only one command.
-pub(crate) fn current() -> Option<TraceContext> {
-    COMMAND.get().copied()
-}
 
 /// The span of a traced command.
 pub(crate) struct CommandSpan(Span);
@@ -18,7 +9,7 @@ pub(crate) struct CommandSpan(Span);
 pub(crate) fn begin() -> CommandSpan {
     let span = trace::wanted(SpanSide::Internal, "fulcrum");
     if let Some(context) = span.context() {
-        COMMAND.get_or_init(|| context);
+        COMMAND_TRACE.get_or_init(|| context);
     }
     CommandSpan(span)
 }

@@ -20,6 +20,8 @@ pub mod args;
 pub mod context;
 pub mod exit;
 mod follow;
+mod ids;
+mod stop_signals;
 
 pub mod commands;
 

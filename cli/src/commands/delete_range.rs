@@ -1,11 +1,11 @@
 //! `fulcrum delete-range`: deletes the keys of a range. If the command stops early, it prints how to continue.
 
-use super::dev::StopSignals;
 use super::scan::resume_token;
 use crate::args::DeleteRangeArgs;
 use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
 use crate::render::{ProgressDisplay, number_of, receipt_json};
+use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use fulcrum_client::{DeleteProgress, DeleteRange, Error, Keyspace};
 use futures::TryStreamExt;

@@ -1,9 +1,10 @@
 //! `fulcrum demo`: runs the demo of the lab, and prints its results.
 
-use super::dev::{StopSignals, serve};
+use super::dev::serve;
 use crate::args::DemoArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
+use crate::stop_signals::StopSignals;
 use fulcrum_lab::demo::{self, DemoOptions, Story, keyspace_of};
 use fulcrum_types::Mode;
 

@@ -2,9 +2,10 @@
 
 use crate::args::DevArgs;
 use crate::commands::cert::{config_of, exports};
-use crate::commands::failover::node_id;
 use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{CliError, Exit, OrFail};
+use crate::exit::{CliError, Exit};
+use crate::ids::node_id;
+use crate::stop_signals::StopSignals;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_metadata::StartError;
 use fulcrum_router::console::{Console, ConsoleOptions, RunningConsole};
@@ -12,7 +13,6 @@ use fulcrum_server::config::check_listen;
 use fulcrum_types::NodeId;
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, SocketAddr};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 /// Default port of the web console.
@@ -120,26 +120,6 @@ async fn execute(cluster: &mut LocalCluster, line: &str) -> String {
             Err(error) => format!("cannot restart {node}: {error}"),
         },
         _ => format!("type `kill NODE` or `restart NODE`, with a node from n1 to n{}", cluster.nodes().count()),
-    }
-}
-
-/// Listener for the signals that stop a command: SIGINT (Ctrl-C) and SIGTERM.
-pub(crate) struct StopSignals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl StopSignals {
-    pub(crate) fn listen() -> Result<Self, CliError> {
-        let listen = |kind| signal(kind).or_fail("cannot handle signals");
-        Ok(StopSignals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
-    }
-
-    pub(crate) async fn asked(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
     }
 }
 

@@ -4,13 +4,13 @@
 //! A regular file is renamed to its final name only when it is complete. [`crate::output_file`] describes how devices,
 //! pipes and links are written.
 
-use super::dev::StopSignals;
 use crate::args::ExportArgs;
 use crate::context::{CommandResult, Context, note, scan_at_levels};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
 use crate::render::{ProgressDisplay, number_of, span};
+use crate::stop_signals::StopSignals;
 use fulcrum_client::{Range, Row, Scan};
 use futures::TryStreamExt;
 use serde_json::json;

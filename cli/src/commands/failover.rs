@@ -3,10 +3,11 @@
 use crate::args::FailoverCommand;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::ids::{group_id, node_id};
 use crate::render::{Table, bytes_field, words};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
-use fulcrum_types::{GroupId, Mutation, NodeId};
+use fulcrum_types::Mutation;
 use serde_json::{Value, json};
 
 /// Runs a `fulcrum failover` subcommand.
@@ -19,21 +20,6 @@ pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult 
         FailoverCommand::Promote { group, node } => promote(context, group, node.as_deref()).await,
         FailoverCommand::Force { group, node, accept_loss } => force(context, group, node, *accept_loss).await,
     }
-}
-
-/// Parses a group, with or without its letter: `g3` or `3`.
-pub(super) fn group_id(text: &str) -> Result<GroupId, CliError> {
-    number(text, 'g', "group").map(GroupId)
-}
-
-/// Parses a node, with or without its letter: `n3` or `3`.
-pub(super) fn node_id(text: &str) -> Result<NodeId, CliError> {
-    number(text, 'n', "node").map(NodeId)
-}
-
-fn number(text: &str, letter: char, what: &str) -> Result<u64, CliError> {
-    let number = text.strip_prefix(letter).unwrap_or(text).parse().ok().filter(|number| *number > 0);
-    number.ok_or_else(|| CliError::usage(format!("invalid {what} '{text}'"), format!("use a form such as {letter}3")))
 }
 
 async fn report(context: &Context, group: Option<&str>, entries: bool) -> CommandResult {
@@ -183,18 +169,4 @@ async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) ->
              `fulcrum failover report {group}` lists them when the other replicas have returned\n"
         ),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_letter_of_groups_and_nodes_is_optional() {
-        assert_eq!(number("g12", 'g', "group"), Ok(12));
-        assert_eq!(number("12", 'g', "group"), Ok(12));
-        for bad in ["", "g", "g0", "n1", "-1", "g1x"] {
-            assert_eq!(number(bad, 'g', "group").unwrap_err().exit, Exit::Usage, "{bad}");
-        }
-    }
 }

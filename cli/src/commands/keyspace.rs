@@ -4,9 +4,9 @@ use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, OrFail, OrFailChange};
-use crate::render::{Table, number_of, words};
+use crate::render::{Table, keyspace_json, number_of, words};
 use fulcrum_api::config::duration;
-use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec, v1};
+use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::RequestError;
 use serde_json::{Value, json};
@@ -36,7 +36,8 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let admin = context.admin().await?;
     let what = format!("cannot create keyspace '{}'", args.name);
     let created = admin.create_keyspace(&args.name, spec).await.or_fail_change(what, LIST)?;
-    context.show(as_json(&created), format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))
+    context
+        .show(keyspace_json(&created), format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))
 }
 
 fn spec(args: &KeyspaceCreateArgs) -> KeyspaceSpec {
@@ -82,7 +83,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         let changed = changed.map_err(|_| unfinished(name, args.wait))?;
         keyspace = changed.or_fail(&what)?;
     }
-    context.show(as_json(&keyspace), format!("changed keyspace '{name}': {}\n", changeable(&keyspace.options)))
+    context.show(keyspace_json(&keyspace), format!("changed keyspace '{name}': {}\n", changeable(&keyspace.options)))
 }
 
 fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
@@ -142,7 +143,7 @@ async fn list(context: &Context) -> CommandResult {
         ]);
     }
     let text = if table.is_empty() { NO_KEYSPACES.to_owned() } else { table.render(context.paint) };
-    context.show(keyspaces.iter().map(as_json).collect::<Value>(), text)
+    context.show(keyspaces.iter().map(keyspace_json).collect::<Value>(), text)
 }
 
 async fn show(context: &Context, name: &str) -> CommandResult {
@@ -161,7 +162,7 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     if !keyspace.retired.is_empty() {
         table.row(["retired groups".to_owned(), words(&keyspace.retired)]);
     }
-    context.show(as_json(&keyspace), table.render(context.paint))
+    context.show(keyspace_json(&keyspace), table.render(context.paint))
 }
 
 async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) -> CommandResult {
@@ -256,18 +257,4 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
         ("primary_zone", options.primary_zone.clone().unwrap_or_else(|| "any".to_owned())),
     ]);
     rows
-}
-
-/// The options have the form of the request that would create the keyspace.
-pub(super) fn as_json(keyspace: &KeyspaceInfo) -> Value {
-    json!({
-        "id": keyspace.id,
-        "name": keyspace.name,
-        "dropping": keyspace.dropping,
-        "groups": keyspace.groups,
-        "options": v1::KeyspaceSpec::from(&keyspace.options),
-        "becoming": keyspace.becoming.as_ref().map(v1::KeyspaceSpec::from),
-        "scaling": keyspace.scaling,
-        "retired": keyspace.retired,
-    })
 }

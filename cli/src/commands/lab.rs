@@ -3,9 +3,9 @@
 mod scenarios;
 
 use crate::args::LabArgs;
-use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
+use crate::stop_signals::StopSignals;
 use fulcrum_lab::{KEYSPACES, Lab, LabError, LabOptions, LabPage};
 use serde_json::json;
 use std::net::{SocketAddr, TcpListener};

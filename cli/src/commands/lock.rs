@@ -2,10 +2,10 @@
 
 mod child;
 
-use super::dev::StopSignals;
 use crate::args::LockArgs;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
+use crate::stop_signals::StopSignals;
 use child::Child;
 use fulcrum_client::{Keyspace, Lock};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! `fulcrum node`: drains nodes, shows the progress, and removes an empty node.
 
-use super::failover::node_id;
 use crate::args::NodeCommand;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFailChange};
+use crate::ids::node_id;
 use crate::render::number_of;
 use fulcrum_client::Admin;
 use fulcrum_client::v1::status_response::placement::Draining;

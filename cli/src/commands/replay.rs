@@ -1,10 +1,10 @@
 //! `fulcrum failover replay`: reapplies the writes that a failover lost, except to keys that have been written since.
 //! A complete replay closes the loss. `fulcrum failover dismiss` closes it without a replay.
 
-use super::failover::group_id;
 use crate::args::ReplayArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::ids::group_id;
 use crate::render::{ProgressDisplay, count, number_of, visible, words};
 use crate::replay::{LostKey, LostWrite, ReplayAction, lost_keys, replay_start};
 use fulcrum_client::{Certificate, Client, Error, Keyspace, Outcome, UnfinishedWrite};

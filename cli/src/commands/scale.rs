@@ -1,11 +1,10 @@
 //! `fulcrum keyspace scale` and `fulcrum move list`: change the number of groups, and show the progress.
 
-use super::dev::StopSignals;
-use super::keyspace;
 use crate::args::{KeyspaceScaleArgs, MoveCommand};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
-use crate::render::{Paint, Table, bytes, count, latency, number_of, span, words};
+use crate::render::{Paint, Table, bytes, count, keyspace_json, latency, number_of, span, words};
+use crate::stop_signals::StopSignals;
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, MoveInfo, ScaleInfo, ScaleReport};
 use fulcrum_types::{MoveId, RequestError};
@@ -54,7 +53,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
 }
 
 fn show(context: &Context, keyspace: &KeyspaceInfo, report: Option<&ScaleReport>, text: &str) -> CommandResult {
-    context.show(json!({"keyspace": keyspace::as_json(keyspace), "scale": report}), format!("{text}\n"))
+    context.show(json!({"keyspace": keyspace_json(keyspace), "scale": report}), format!("{text}\n"))
 }
 
 fn not_awaited(keyspace: &KeyspaceInfo) -> String {

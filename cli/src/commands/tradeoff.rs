@@ -1,11 +1,11 @@
 //! `fulcrum tradeoff`: measures every mode under the same faults, and prints one matrix.
 
 use crate::args::TradeoffArgs;
-use crate::commands::dev::StopSignals;
 use crate::commands::lab::cannot_start;
 use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
 use crate::render::{Paint, ProgressDisplay, Table};
+use crate::stop_signals::StopSignals;
 use fulcrum_lab::tradeoff::{self, Condition, Matrix, ModeFigures};
 
 /// Measures and prints the matrix. Exits with [`Exit::Violation`] if a mode other than `async` lost a write.

@@ -1,10 +1,10 @@
 //! `fulcrum watch`: prints changes, one per line. On exit, the command prints a watch token for resuming the watch.
 
-use super::dev::StopSignals;
 use crate::args::WatchArgs;
 use crate::context::{CommandResult, Context, key_from, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Paint, bytes_field, json_text, latency, shorten, visible, width};
+use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use fulcrum_api::wire::types::micros;
 use fulcrum_client::{ChangeKind, Versioned, Watch, WatchEvent, WatchEvents, WatchProgress, WatchToken};

@@ -2,8 +2,9 @@
 
 use super::{is_harmful, latency};
 use crate::value::Encoding;
+use fulcrum_client::{KeyspaceInfo, v1};
 use fulcrum_types::{NodeId, Receipt, StalenessBasis};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::time::Duration;
 
@@ -114,11 +115,25 @@ pub fn bytes_field(object: &mut Value, name: &str, bytes: &[u8], encoding: Encod
     object[name] = text.into();
 }
 
+/// A keyspace as JSON. The options have the form of the request that would create the keyspace.
+pub fn keyspace_json(keyspace: &KeyspaceInfo) -> Value {
+    json!({
+        "id": keyspace.id,
+        "name": keyspace.name,
+        "dropping": keyspace.dropping,
+        "groups": keyspace.groups,
+        "options": v1::KeyspaceSpec::from(&keyspace.options),
+        "becoming": keyspace.becoming.as_ref().map(v1::KeyspaceSpec::from),
+        "scaling": keyspace.scaling,
+        "retired": keyspace.retired,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use fulcrum_types::{Epoch, GroupId, Index, Level, MapVersion, Mode, QuorumReceipt, Role};
-    use serde_json::{Map, json};
+    use serde_json::Map;
 
     fn read() -> Receipt {
         Receipt {

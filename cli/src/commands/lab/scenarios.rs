@@ -2,10 +2,10 @@
 
 use super::{CLIENTS, cannot_start};
 use crate::args::{LabCommand, LabRunArgs};
-use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Paint, wrap};
+use crate::stop_signals::StopSignals;
 use fulcrum_lab::scenarios::{self, Chapter, Report, Scenario, Verdict};
 use fulcrum_lab::{Lab, LabOptions};
 use serde_json::json;

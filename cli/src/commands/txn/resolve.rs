@@ -2,9 +2,9 @@
 
 use super::{outcome_in_words, outcome_json};
 use crate::args::TxnResolveArgs;
-use crate::commands::failover::group_id;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::ids::group_id;
 use fulcrum_client::{Client, GroupId, ListInDoubt, TransactionId, TransactionOutcome};
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;

@@ -1,0 +1,34 @@
+//! Parses the ids of groups and nodes in arguments.
+
+use crate::exit::CliError;
+use fulcrum_types::{GroupId, NodeId};
+
+/// Parses a group, with or without its letter: `g3` or `3`.
+pub(crate) fn group_id(text: &str) -> Result<GroupId, CliError> {
+    number(text, 'g', "group").map(GroupId)
+}
+
+/// Parses a node, with or without its letter: `n3` or `3`.
+pub(crate) fn node_id(text: &str) -> Result<NodeId, CliError> {
+    number(text, 'n', "node").map(NodeId)
+}
+
+fn number(text: &str, letter: char, what: &str) -> Result<u64, CliError> {
+    let number = text.strip_prefix(letter).unwrap_or(text).parse().ok().filter(|number| *number > 0);
+    number.ok_or_else(|| CliError::usage(format!("invalid {what} '{text}'"), format!("use a form such as {letter}3")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exit::Exit;
+
+    #[test]
+    fn the_letter_of_groups_and_nodes_is_optional() {
+        assert_eq!(number("g12", 'g', "group"), Ok(12));
+        assert_eq!(number("12", 'g', "group"), Ok(12));
+        for bad in ["", "g", "g0", "n1", "-1", "g1x"] {
+            assert_eq!(number(bad, 'g', "group").unwrap_err().exit, Exit::Usage, "{bad}");
+        }
+    }
+}
