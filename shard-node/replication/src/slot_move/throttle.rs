@@ -15,8 +15,9 @@ const RATE_MAX: u64 = 1 << 30;
 pub(crate) const WINDOW: Duration = Duration::from_millis(250);
 /// The rate is halved when the latency exceeds this percentage of the latency before the move.
 const TOLERATED_PERCENT: u32 = 130;
-/// Under a limit, a page holds the work of 1/100 s, so that each page delays client requests only briefly.
-const PAGES_PER_SECOND: u64 = 100;
+/// Under a limit, a page holds the work of this time, so that each page delays client requests only briefly. If even the
+/// fastest page took longer, a page holds the work of that time. Round trips would otherwise limit the rate.
+const PAGE_TIME: Duration = Duration::from_millis(10);
 /// At low rates, pages become rarer instead of smaller than this, because each page costs a commit.
 const PAGE_MIN: u32 = 40 * 1024;
 /// Limits the burst after a move has waited.
@@ -39,6 +40,8 @@ pub(crate) struct Throttle {
     credit: u64,
     /// The cost of a page that overtakes the keys which were created since the previous one.
     growth: u64,
+    /// The shortest time that a page has taken.
+    fastest_page: Option<Duration>,
 }
 
 impl Throttle {
@@ -53,6 +56,7 @@ impl Throttle {
             added: BTreeMap::new(),
             credit: 0,
             growth: 0,
+            fastest_page: None,
         }
     }
 
@@ -81,7 +85,8 @@ impl Throttle {
 
     /// The cost that the next page may have. It is at most `most`.
     pub(crate) fn budget(&self, most: u32) -> u32 {
-        let limited = self.limit().and_then(|rate| u32::try_from(rate / PAGES_PER_SECOND).ok());
+        let page_ms = self.fastest_page.unwrap_or_default().max(PAGE_TIME).as_millis();
+        let limited = self.limit().and_then(|rate| u32::try_from(u128::from(rate) * page_ms / 1_000).ok());
         limited.map_or(most, |limited| limited.max(PAGE_MIN)).min(most)
     }
 
@@ -94,6 +99,8 @@ impl Throttle {
 
     /// Returns how long to wait after a page that had this cost and was begun at `began`.
     pub(crate) fn pause_after(&mut self, now: Mono, began: Mono, cost: u32) -> Duration {
+        let took = now.since(began);
+        self.fastest_page = Some(self.fastest_page.map_or(took, |fastest| fastest.min(took)));
         if self.limit().is_none() {
             return Duration::ZERO;
         }
@@ -101,7 +108,7 @@ impl Throttle {
         let paid = self.credit.min(cost.into());
         self.credit -= paid;
         let allowed = Duration::from_micros((u64::from(cost) - paid) * 1_000_000 / self.rate);
-        allowed.saturating_sub(now.since(began))
+        allowed.saturating_sub(took)
     }
 
     fn adjust(&mut self, now: Mono) {
@@ -135,6 +142,21 @@ mod tests {
         assert_eq!(throttle.budget_with_credit(4 << 20), PAGE_MIN + (1 << 20));
         assert_eq!(throttle.pause_after(now, now, 1 << 20), Duration::ZERO);
         assert_eq!(throttle.pause_after(now, now, 1 << 20), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn a_move_across_regions_keeps_its_minimum_rate() {
+        let (mut throttle, mut now, mut copied) = (Throttle::new(512 << 10), Mono::default(), 0);
+        for page in 0..100 {
+            // The latency stays high after the first page, so the rate stays at its minimum.
+            throttle.observe(GroupId(1), Some(Duration::from_millis(if page == 0 { 150 } else { 300 })));
+            let (began, cost) = (now, throttle.budget(2 << 20));
+            now = now + Duration::from_millis(300);
+            now = now + throttle.pause_after(now, began, cost);
+            copied += u64::from(cost);
+        }
+        let kib_per_second = copied / 1024 / now.since(Mono::default()).as_secs();
+        assert!((480..=540).contains(&kib_per_second), "{kib_per_second}");
     }
 
     #[test]
