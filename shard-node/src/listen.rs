@@ -18,8 +18,6 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-/// HTTP/2 window of a stream. It is large, because one stream carries all traffic of a router or a peer.
-pub(crate) const WINDOW_BYTES: u32 = 1024 * 1024;
 const SERVICES: &[&str] =
     &[KvServer::<KvService>::NAME, ShardServer::<ShardService>::NAME, PeerServer::<PeerService>::NAME];
 

@@ -9,7 +9,7 @@ use crate::event_loop::{End, EventLoop};
 use crate::failpoints::{FailpointWatcher, Failpoints};
 use crate::inbox::{Inbox, Notice};
 use crate::inquiry::Inquiry;
-use crate::listen::{WINDOW_BYTES, failure, serve};
+use crate::listen::{failure, serve};
 use crate::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::node::{Boot, GroupStatus, Node, NodeSettings};
 use crate::service::{RequestBudgets, ServiceContext};
@@ -312,7 +312,7 @@ pub(crate) async fn start(
         acceptor: tls.map(|tls| tls.acceptor(Port::Services)),
         config: config.connections.clone(),
         limits,
-        window_bytes: WINDOW_BYTES,
+        window_bytes: memory.window_bytes,
     };
     let serving = serve(port, guard.clone(), context, peers, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
