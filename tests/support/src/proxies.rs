@@ -9,26 +9,26 @@
 //! Not supported: hiding that a connection has closed. When a member dies, its connected peers see their connections
 //! close.
 
-use super::super::{Link, Member, ObservedLink};
-use super::members::Address;
 use anyhow::{Context, Result};
-use fulcrum_api::sockets::ReservedPort;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
 /// Maximum number of bytes that the proxy takes from a socket in one read.
-const PIECE: usize = 16 * 1024;
-/// Maximum number of data chunks (one per socket read) that the proxy buffers, per connection and direction.
-const PIECES: usize = 64;
+const PIECE: usize = 64 * 1024;
+/// Maximum number of data chunks (one per socket read) that the proxy buffers, per connection and direction. It
+/// must exceed the chunks that arrive during one delay, or the link would be slower than intended.
+const PIECES: usize = 4_096;
+/// The timers of the runtime can be late by this much. A thread sleeps through this last part of a delay.
+const TIMER_ERROR: Duration = Duration::from_millis(2);
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// How long to watch a link for traffic. It is longer than the interval at which members send data to each other.
 const LISTEN_FOR: Duration = Duration::from_millis(400);
@@ -49,111 +49,72 @@ struct LinkControl {
     transit: AtomicU64,
 }
 
-type Pids = Arc<Mutex<BTreeMap<Member, i32>>>;
-type LinkControls = Arc<Mutex<HashMap<Link, Arc<LinkControl>>>>;
-
-pub(super) struct Proxies {
-    addresses: BTreeMap<Member, Address>,
-    pids: Pids,
-    gates: LinkControls,
-    _serving: JoinSet<()>,
-    /// Keeps the ports of the members reserved while members are down.
-    _members_ports: Vec<ReservedPort>,
+/// What the proxies share.
+struct Shared<M> {
+    /// The member of each process.
+    members: Mutex<BTreeMap<u32, M>>,
+    links: Mutex<BTreeMap<(M, M), Arc<LinkControl>>>,
 }
 
-impl Proxies {
-    pub(super) async fn make(members: &[Member]) -> Result<Self> {
-        let pids = Pids::default();
-        let gates = LinkControls::default();
-        let mut serving = JoinSet::new();
-        let mut fronts = BTreeMap::new();
-        let mut members_ports = Vec::new();
-        for member in members {
-            let proxy = TcpListener::bind(("127.0.0.1", 0)).await.context("cannot open the port of a proxy")?;
-            let front = proxy.local_addr()?;
-            let ports = [reserved()?, reserved()?, reserved()?];
-            let addresses = [ports[0].address()?, ports[1].address()?, ports[2].address()?];
-            members_ports.extend(ports);
-            let member_proxy =
-                MemberProxy { member: *member, back: addresses[0], front, pids: pids.clone(), gates: gates.clone() };
-            serving.spawn(member_proxy.serve(proxy));
-            fronts.insert(*member, (front, addresses));
-        }
-        let etcd = fronts.get(&Member::Etcd).map(|(front, _)| *front).context("the cluster has no etcd")?;
-        let address = |(member, (front, [listens, probed, peers])): (&Member, &(SocketAddr, [SocketAddr; 3]))| {
-            let probed = match member {
-                Member::Etcd => listens,
-                _ => probed,
-            };
-            let address = Address {
-                listens: listens.to_string(),
-                serves: front.to_string(),
-                probed: probed.to_string(),
-                etcd: format!("http://{etcd}"),
-                peers: peers.to_string(),
-            };
-            (*member, address)
-        };
-        Ok(Self {
-            addresses: fronts.iter().map(address).collect(),
-            pids,
-            gates,
-            _serving: serving,
-            _members_ports: members_ports,
-        })
+/// The proxies of one cluster. `M` names a member: one process, or all processes of a zone. A link is a pair of sender
+/// and receiver.
+pub struct Proxies<M> {
+    shared: Arc<Shared<M>>,
+    serving: JoinSet<()>,
+}
+
+impl<M> Default for Proxies<M> {
+    fn default() -> Self {
+        let shared = Arc::new(Shared { members: Mutex::default(), links: Mutex::default() });
+        Self { shared, serving: JoinSet::new() }
+    }
+}
+
+impl<M: Copy + Ord + Send + 'static> Proxies<M> {
+    /// Starts a proxy for a port of a member. Returns the address of the proxy.
+    ///
+    /// # Errors
+    /// The system has no free port.
+    pub async fn add(&mut self, member: M, back: SocketAddr) -> Result<SocketAddr> {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.context("cannot open the port of a proxy")?;
+        let front = listener.local_addr()?;
+        self.serving.spawn(serve(self.shared.clone(), member, listener, front, back));
+        Ok(front)
     }
 
-    pub(super) fn address(&self, member: Member) -> Address {
-        self.addresses[&member].clone()
+    /// Registers a new process of a member. The connections of other processes are never blocked or delayed.
+    pub fn set_process(&self, member: M, pid: u32) {
+        locked(&self.shared.members).insert(pid, member);
     }
 
-    /// Registers the new process of a member.
-    pub(super) fn set_process(&self, member: Member, pid: i32) {
-        let mut pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner);
-        pids.insert(member, pid);
+    /// Blocks a link.
+    pub fn partition(&self, link: (M, M)) {
+        self.shared.link(link).state.send_modify(|state| state.partitioned = true);
     }
 
-    fn gate(&self, link: Link) -> Arc<LinkControl> {
-        gate(&self.gates, link)
+    /// Delays the data of a link.
+    pub fn delay(&self, link: (M, M), by: Duration) {
+        self.shared.link(link).state.send_modify(|state| state.delay = by);
     }
 
-    pub(super) fn partition(&self, link: Link) {
-        self.gate(link).state.send_modify(|state| state.partitioned = true);
-    }
-
-    pub(super) fn mend(&self, link: Link) {
-        self.gate(link).state.send_replace(LinkState::OPEN);
+    /// Ends the block and the delay of a link.
+    pub fn mend(&self, link: (M, M)) {
+        self.shared.link(link).state.send_replace(LinkState::OPEN);
     }
 
     /// Returns all links that are blocked or delayed.
-    pub(super) fn partitions(&self) -> Vec<Link> {
-        let gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
-        let hurt = gates.iter().filter(|(_, gate)| *gate.state.borrow() != LinkState::OPEN);
-        hurt.map(|(link, _)| *link).collect()
+    pub fn impaired(&self) -> Vec<(M, M)> {
+        let links = locked(&self.shared.links);
+        links.iter().filter(|(_, control)| *control.state.borrow() != LinkState::OPEN).map(|(link, _)| *link).collect()
     }
 
-    pub(super) fn delay(&self, link: Link, by: Duration) {
-        self.gate(link).state.send_modify(|state| state.delay = by);
-    }
-
-    /// Tests whether data passes a link by watching existing traffic. Members constantly send data to each other.
-    pub(super) async fn passage(&self, link: Link) -> Result<ObservedLink> {
-        let gate = self.gate(link);
-        let before = gate.passed.load(Ordering::SeqCst);
+    /// Watches a link for 400 ms. If data passes, returns how long the proxy held the last chunk.
+    pub async fn transit(&self, link: (M, M)) -> Option<Duration> {
+        let control = self.shared.link(link);
+        let before = control.passed.load(Ordering::SeqCst);
         tokio::time::sleep(LISTEN_FOR).await;
-        Ok(if gate.passed.load(Ordering::SeqCst) > before { ObservedLink::Open } else { ObservedLink::Closed })
-    }
-
-    pub(super) async fn transit(&self, link: Link) -> Result<Duration> {
-        let gate = self.gate(link);
-        let before = gate.passed.load(Ordering::SeqCst);
-        for _ in 0..10 {
-            tokio::time::sleep(LISTEN_FOR).await;
-            if gate.passed.load(Ordering::SeqCst) > before {
-                return Ok(Duration::from_micros(gate.transit.load(Ordering::SeqCst)));
-            }
-        }
-        anyhow::bail!("no data passed {link} within {} ms", (LISTEN_FOR * 10).as_millis())
+        let has_passed = control.passed.load(Ordering::SeqCst) > before;
+        has_passed.then(|| Duration::from_micros(control.transit.load(Ordering::SeqCst)))
     }
 }
 
@@ -161,58 +122,39 @@ impl LinkState {
     const OPEN: LinkState = LinkState { partitioned: false, delay: Duration::ZERO };
 }
 
-fn reserved() -> Result<ReservedPort> {
-    ReservedPort::any().context("cannot reserve a port")
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn gate(gates: &LinkControls, link: Link) -> Arc<LinkControl> {
-    let mut gates = gates.lock().unwrap_or_else(PoisonError::into_inner);
-    let made = || {
-        Arc::new(LinkControl {
-            state: watch::Sender::new(LinkState::OPEN),
-            passed: AtomicU64::new(0),
-            transit: AtomicU64::new(0),
-        })
-    };
-    gates.entry(link).or_insert_with(made).clone()
-}
-
-struct MemberProxy {
-    member: Member,
-    back: SocketAddr,
-    front: SocketAddr,
-    pids: Pids,
-    gates: LinkControls,
-}
-
-impl MemberProxy {
-    async fn serve(self, proxy: TcpListener) {
-        let mut connections = JoinSet::new();
-        loop {
-            let Ok((client, from)) = proxy.accept().await else {
-                return;
-            };
-            while connections.try_join_next().is_some() {}
-            let caller = self.caller(from);
-            connections.spawn(connect(client, self.back, self.links(caller)));
-        }
+impl<M: Copy + Ord> Shared<M> {
+    fn link(&self, link: (M, M)) -> Arc<LinkControl> {
+        let made = || {
+            let state = watch::Sender::new(LinkState::OPEN);
+            Arc::new(LinkControl { state, passed: AtomicU64::new(0), transit: AtomicU64::new(0) })
+        };
+        locked(&self.links).entry(link).or_insert_with(made).clone()
     }
 
-    /// Returns the member that opened the connection. Returns `None` for a client.
-    fn caller(&self, from: SocketAddr) -> Option<Member> {
-        let pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let inode = inode_of(from, self.front)?;
-        let holds = |pid: i32| holds_socket(pid, &inode);
-        pids.into_iter().find(|(_, pid)| holds(*pid)).map(|(member, _)| member)
+    /// Returns both links between `member` and the member that opened a connection. Returns `None` for a client.
+    fn links_of(&self, member: M, from: SocketAddr, front: SocketAddr) -> Option<[Arc<LinkControl>; 2]> {
+        let inode = inode_of(from, front)?;
+        let members = locked(&self.members).clone();
+        let (_, caller) = members.into_iter().find(|(pid, _)| holds_socket(*pid, &inode))?;
+        Some([self.link((caller, member)), self.link((member, caller))])
     }
+}
 
-    /// Returns the controls of the two links between `caller` and this proxy's member, one per direction. Returns
-    /// `None` if the caller is a client, because client traffic is never blocked or delayed.
-    fn links(&self, caller: Option<Member>) -> Option<[Arc<LinkControl>; 2]> {
-        let other = caller?;
-        let there = Link { from: other, to: self.member };
-        let back = Link { from: self.member, to: other };
-        Some([gate(&self.gates, there), gate(&self.gates, back)])
+async fn serve<M>(shared: Arc<Shared<M>>, member: M, listener: TcpListener, front: SocketAddr, back: SocketAddr)
+where
+    M: Copy + Ord + Send + 'static,
+{
+    let mut connections = JoinSet::new();
+    while let Ok((client, from)) = listener.accept().await {
+        while connections.try_join_next().is_some() {}
+        let shared = shared.clone();
+        // Reading the connection table takes milliseconds, which must not delay other connections.
+        let links = spawn_blocking(move || shared.links_of(member, from, front));
+        connections.spawn(async move { connect(client, back, links.await.ok().flatten()).await });
     }
 }
 
@@ -279,13 +221,24 @@ impl LinkControl {
                 continue;
             }
             tokio::select! {
-                () = tokio::time::sleep_until(came + delay) => break,
+                () = sleep_until(came + delay) => break,
                 _ = state.changed() => {}
             }
         }
         let took = u64::try_from(came.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.transit.store(took, Ordering::SeqCst);
         self.passed.fetch_add(u64::try_from(bytes).unwrap_or(u64::MAX), Ordering::SeqCst);
+    }
+}
+
+/// Sleeps with an error of about 0.1 ms.
+#[expect(clippy::disallowed_methods, reason = "the sleep blocks a thread of its own")]
+async fn sleep_until(due: Instant) {
+    if due > Instant::now() + TIMER_ERROR {
+        tokio::time::sleep_until(due - TIMER_ERROR).await;
+    }
+    if due > Instant::now() {
+        let _ = spawn_blocking(move || std::thread::sleep(due.saturating_duration_since(Instant::now()))).await;
     }
 }
 
@@ -307,7 +260,7 @@ fn in_hex(address: SocketAddr) -> Option<String> {
     Some(format!("{number:08X}:{:04X}", address.port()))
 }
 
-fn holds_socket(pid: i32, inode: &str) -> bool {
+fn holds_socket(pid: u32, inode: &str) -> bool {
     let wanted = format!("socket:[{inode}]");
     let Ok(open) = std::fs::read_dir(format!("/proc/{pid}/fd")) else {
         return false;
@@ -320,11 +273,9 @@ fn holds_socket(pid: i32, inode: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::NodeId;
 
-    const NODE: Member = Member::Node(NodeId(1));
-    const THERE: Link = Link { from: Member::Etcd, to: NODE };
-    const BACK: Link = Link { from: NODE, to: Member::Etcd };
+    const THERE: (u8, u8) = (1, 2);
+    const BACK: (u8, u8) = (2, 1);
 
     async fn hears(stream: &mut TcpStream, word: &[u8]) -> bool {
         let mut heard = vec![0; word.len()];
@@ -333,12 +284,12 @@ mod tests {
     }
 
     /// Connects two members through a proxy. The test process acts as both members.
-    async fn connected() -> (Proxies, TcpStream, TcpStream) {
-        let proxies = Proxies::make(&[Member::Etcd, NODE]).await.unwrap();
-        proxies.set_process(Member::Etcd, i32::try_from(std::process::id()).unwrap());
-        let address = proxies.address(NODE);
-        let member = TcpListener::bind(&address.listens).await.unwrap();
-        let caller = TcpStream::connect(&address.serves).await.unwrap();
+    async fn connected() -> (Proxies<u8>, TcpStream, TcpStream) {
+        let mut proxies = Proxies::default();
+        proxies.set_process(1, std::process::id());
+        let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let front = proxies.add(2, member.local_addr().unwrap()).await.unwrap();
+        let caller = TcpStream::connect(front).await.unwrap();
         let (called, _) = member.accept().await.unwrap();
         (proxies, caller, called)
     }
@@ -353,7 +304,7 @@ mod tests {
         assert!(!hears(&mut called, b"two").await, "the link is partitioned");
         called.write_all(b"back").await.unwrap();
         assert!(hears(&mut caller, b"back").await, "the other direction is open");
-        assert_eq!(proxies.passage(THERE).await.unwrap(), ObservedLink::Closed);
+        assert_eq!(proxies.transit(THERE).await, None);
         proxies.mend(THERE);
         assert!(hears(&mut called, b"two").await, "blocked data arrives after the link is restored");
     }
@@ -372,6 +323,6 @@ mod tests {
         proxies.mend(THERE);
         caller.write_all(b"at once").await.unwrap();
         assert!(hears(&mut called, b"at once").await);
-        assert!(proxies.gate(THERE).transit.load(Ordering::SeqCst) < 80_000);
+        assert!(proxies.shared.link(THERE).transit.load(Ordering::SeqCst) < 80_000);
     }
 }

@@ -173,7 +173,7 @@ impl Backend for Processes {
             }
             Network::Proxies(network) => {
                 self.members.start(member, &network.address(member), Vec::new())?;
-                network.set_process(member, self.members.process(member)?.pid().cast_signed());
+                network.links.set_process(member, self.members.process(member)?.pid());
                 Ok(())
             }
         }
@@ -199,7 +199,7 @@ impl Backend for Processes {
         match &mut self.network {
             Network::Namespaces(network) => network.partition(link).await,
             Network::Proxies(network) => {
-                network.partition(link);
+                network.links.partition((link.from, link.to));
                 Ok(())
             }
         }
@@ -209,7 +209,7 @@ impl Backend for Processes {
         match &mut self.network {
             Network::Namespaces(network) => network.mend(link).await,
             Network::Proxies(network) => {
-                network.mend(link);
+                network.links.mend((link.from, link.to));
                 Ok(())
             }
         }
@@ -219,7 +219,7 @@ impl Backend for Processes {
         match &mut self.network {
             Network::Namespaces(_) => bail!("network namespaces cannot delay links; use --links proxies"),
             Network::Proxies(network) => {
-                network.delay(link, by);
+                network.links.delay((link.from, link.to), by);
                 Ok(())
             }
         }
@@ -228,14 +228,24 @@ impl Backend for Processes {
     async fn passage(&mut self, link: Link) -> Result<ObservedLink> {
         match &mut self.network {
             Network::Namespaces(network) => network.passage(link).await,
-            Network::Proxies(network) => network.passage(link).await,
+            Network::Proxies(network) => {
+                let transit = network.links.transit((link.from, link.to)).await;
+                Ok(transit.map_or(ObservedLink::Closed, |_| ObservedLink::Open))
+            }
         }
     }
 
     async fn transit(&mut self, link: Link) -> Result<Duration> {
         match &mut self.network {
             Network::Namespaces(_) => bail!("cannot measure a delay: network namespaces do not delay links"),
-            Network::Proxies(network) => network.transit(link).await,
+            Network::Proxies(network) => {
+                for _ in 0..10 {
+                    if let Some(transit) = network.links.transit((link.from, link.to)).await {
+                        return Ok(transit);
+                    }
+                }
+                bail!("no data passed {link} within 4 s")
+            }
         }
     }
 
@@ -274,7 +284,9 @@ impl Backend for Processes {
     async fn partitions(&mut self) -> Result<Vec<Link>> {
         Ok(match &self.network {
             Network::Namespaces(network) => network.partitions(),
-            Network::Proxies(network) => network.partitions(),
+            Network::Proxies(network) => {
+                network.links.impaired().into_iter().map(|(from, to)| Link { from, to }).collect()
+            }
         })
     }
 
