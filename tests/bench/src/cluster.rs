@@ -6,6 +6,8 @@
 //! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`sandbox`] runs the processes, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
+pub(crate) mod failover;
+pub(crate) mod floors;
 pub(crate) mod leaderless;
 pub(crate) mod repair;
 pub(crate) mod scale;
@@ -15,6 +17,7 @@ mod processes;
 mod report;
 mod sandbox;
 mod work;
+mod zones;
 
 mod etcd;
 pub(crate) mod flood;
@@ -40,6 +43,7 @@ use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 use work::{CASES, Case, System, Work};
+use zones::RoundTrips;
 
 /// Options of the scenario `cluster`.
 #[derive(Args)]
@@ -57,6 +61,10 @@ pub(crate) struct ClusterOptions {
     /// Path of etcd, which is both a peer and Fulcrum's metadata store.
     #[arg(long, value_name = "FILE", env = "FULCRUM_ETCD", default_value = "etcd")]
     etcd: PathBuf,
+    /// Spread the nodes over zones a, b and c with these round trips: a-b, a-c and b-c, in milliseconds. The scenarios
+    /// `floors` and `failover` have a default of 30,80,60. The others run without delays by default.
+    #[arg(long, value_name = "AB,AC,BC")]
+    round_trips: Option<RoundTrips>,
 }
 
 impl ClusterOptions {
@@ -88,8 +96,18 @@ fn with_processes<T>(
     nodes: u32,
     scenario: impl AsyncFnOnce(&Sandbox, &mut Processes) -> Result<T>,
 ) -> Result<T> {
+    with_delays(options, nodes, options.round_trips, scenario)
+}
+
+/// Like [`with_processes`], with these round trips between the zones.
+fn with_delays<T>(
+    options: &ClusterOptions,
+    nodes: u32,
+    round_trips: Option<RoundTrips>,
+    scenario: impl AsyncFnOnce(&Sandbox, &mut Processes) -> Result<T>,
+) -> Result<T> {
     let run = until_signal(async |sandbox: &Sandbox| {
-        let mut processes = Processes::start(sandbox, options, nodes).await?;
+        let mut processes = Processes::start(sandbox, options, nodes, round_trips).await?;
         scenario(sandbox, &mut processes).await
     });
     LocalSet::new().block_on(&crate::runtime()?, run)

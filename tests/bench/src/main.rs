@@ -10,6 +10,8 @@
 //! The scenarios [`cluster::leaderless`] and [`cluster::repair`] measure the mode `leaderless` on real processes.
 //!
 //! The scenario [`cluster::flood`] measures how keyspaces share real processes.
+//!
+//! The scenarios [`cluster::floors`] and [`cluster::failover`] measure latencies and pauses across zones.
 
 mod cluster;
 mod load;
@@ -20,7 +22,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{flood, leaderless, repair, scale};
+use cluster::{failover, flood, floors, leaderless, repair, scale};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -36,9 +38,10 @@ struct Options {
     /// Scenario to run. Each starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. The scenario `leaderless` has a default of 3.
+    /// Number of rounds. The medians of all rounds are reported. `leaderless` and `failover` have a default of 3.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"), default_value_if("only", "leaderless", "3"))]
+    #[arg(default_value_if("only", "failover", "3"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
@@ -56,7 +59,7 @@ struct Options {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Exit with code 1 if a scenario misses a requirement. The goals of `cluster` are only reported.
+    /// Exit with code 1 if a scenario misses a requirement, as `floors` always does. `cluster` only reports its goals.
     #[arg(long)]
     enforce: bool,
     #[command(flatten)]
@@ -79,6 +82,10 @@ enum Scenario {
     Repair,
     /// Measures how much a flood slows down another keyspace
     Flood,
+    /// Compares latencies across three zones with the round trips that each request needs
+    Floors,
+    /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
+    Failover,
 }
 
 /// Parameters of all scenarios.
@@ -110,13 +117,16 @@ fn main() -> Result<ExitCode> {
         Scenario::Leaderless => leaderless::run(plan, cluster)?,
         Scenario::Repair => repair::run(plan, cluster)?,
         Scenario::Flood => flood::run(plan, cluster)?,
+        Scenario::Floors => floors::run(plan, cluster)?,
+        Scenario::Failover => failover::run(plan, cluster)?,
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
     } else {
         print!("{}", report::table(&rows));
     }
-    let missed = options.enforce && rows.iter().any(|row| row.passes() == Some(false));
+    let missed =
+        (options.enforce || options.only == Scenario::Floors) && rows.iter().any(|row| row.passes() == Some(false));
     Ok(ExitCode::from(u8::from(missed || !is_correct)))
 }
 

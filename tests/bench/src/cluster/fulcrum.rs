@@ -5,7 +5,7 @@
 
 use super::ClusterOptions;
 use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
-use super::processes::Processes;
+use super::processes::{Node, Processes};
 use super::sandbox::{Sandbox, until_ready};
 use super::work::{ACCOUNTS, HOT_ACCOUNTS, Work};
 use crate::Plan;
@@ -61,7 +61,7 @@ struct Attempts {
 impl Fulcrum {
     /// Starts the processes, creates the keyspaces and fills them.
     pub(super) async fn start(sandbox: &Sandbox, options: &ClusterOptions, plan: Plan) -> Result<Self> {
-        let processes = Processes::start(sandbox, options, NODES).await?;
+        let processes = Processes::start(sandbox, options, NODES, options.round_trips).await?;
         let config = Config::new(&processes.router_address).deadline(DEADLINE);
         let control = Client::connect(config.clone()).await?;
 
@@ -159,7 +159,7 @@ impl Fulcrum {
         }
         self.processes.nodes.iter_mut().for_each(|node| node.server.kill());
         let begun = Instant::now();
-        self.processes.nodes.iter_mut().try_for_each(|node| node.server.restart())?;
+        self.processes.nodes.iter_mut().try_for_each(Node::restart)?;
         try_join_all(probes.into_values().map(|(keyspace, key)| first_put(keyspace, key))).await?;
         Ok(begun.elapsed())
     }

@@ -143,7 +143,7 @@ async fn pauses(processes: &mut Processes, pairs: &[Pair]) -> Result<Vec<Row>> {
         processes.nodes[0].server.kill();
     };
     let (killed, ()) = tokio::join!(write_all(), kill);
-    processes.nodes[0].server.restart()?;
+    processes.nodes[0].restart()?;
     let killed = killed?;
     let rows = pairs.iter().enumerate().map(|(place, pair)| {
         let name = format!("{}: slowest put while a node is killed", pair.quorums);

@@ -3,24 +3,30 @@
 use super::ClusterOptions;
 use super::etcd::{self, Members};
 use super::sandbox::{Program, Sandbox, until_ready};
+use super::zones::{A, RoundTrips, STORE_ZONE, Zone, Zones, zone_name};
 use anyhow::{Context, Result, ensure};
 use fulcrum_client::{Client, Config, NodeId};
 use fulcrum_test_support::cluster::{Launcher, Role};
 use fulcrum_test_support::process::Process;
+use fulcrum_test_support::proxies::Proxies;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// Deadline of every request. A request that takes longer counts as an error at a client.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// One etcd member, the shard-nodes and one router, all with their default settings.
+/// One etcd member, the shard-nodes and one router, all with their default settings. With delays, the router is
+/// in zone a.
 pub(super) struct Processes {
     pub(super) client: Client,
     pub(super) router_address: String,
     /// Node 1 comes first.
     pub(super) nodes: Vec<Node>,
     pub(super) router: Process,
+    zones: Option<Rc<Zones>>,
+    launcher: Launcher,
     _metadata: Members,
 }
 
@@ -29,11 +35,18 @@ pub(super) struct Node {
     pub(super) server: Process,
     pub(super) address: SocketAddr,
     pub(super) metrics: SocketAddr,
+    zone: Zone,
+    zones: Option<Rc<Zones>>,
 }
 
 impl Processes {
     /// Starts the processes, and waits until the router reaches all nodes.
-    pub(super) async fn start(sandbox: &Sandbox, options: &ClusterOptions, count: u32) -> Result<Self> {
+    pub(super) async fn start(
+        sandbox: &Sandbox,
+        options: &ClusterOptions,
+        count: u32,
+        round_trips: Option<RoundTrips>,
+    ) -> Result<Self> {
         let programs = std::path::absolute(options.programs()?)?;
         let advice = "run `cargo xtask bench`, which builds it, or name its directory with --programs";
         for program in [Role::Node, Role::Router].map(|role| programs.join(role.program())) {
@@ -42,25 +55,94 @@ impl Processes {
         let etcd = Program::find(&options.etcd).context(etcd::MISSING)?;
         eprintln!("starting Fulcrum in {} ...", sandbox.path().display());
         let metadata = Members::start(sandbox, &etcd, "metadata", 1, "").await?;
-        let launcher = Launcher { programs, etcd: metadata.urls.join(","), cluster: "bench".to_owned() };
-        let free_address = || sandbox.port().map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let mut nodes = Vec::new();
+        let mut proxies = round_trips.map(|_| Proxies::default());
+        let store = metadata.urls[0].trim_start_matches("http://").parse()?;
+        let etcd = format!("http://{}", front(&mut proxies, STORE_ZONE, store).await?);
+        let mut addresses = Vec::new();
         for number in 1..=u64::from(count) {
-            let (name, address, metrics) = (format!("node-{number}"), free_address()?, free_address()?);
-            let command = launcher.node(number, number, Path::new(&name), &address.to_string(), &metrics.to_string());
-            nodes.push(Node { server: sandbox.launch(&name, command)?, address, metrics });
+            let zone = if proxies.is_some() { (number - 1) % 3 + 1 } else { number };
+            let address = free_address(sandbox)?;
+            addresses.push((number, zone, address, front(&mut proxies, zone, address).await?));
         }
-        let router_address = free_address()?.to_string();
-        let router = sandbox.launch("router", launcher.service(Role::Router, &router_address, "127.0.0.1:0"))?;
-        let config = Config::new(&router_address).deadline(DEADLINE);
-        let client = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, count).await).await?;
-        Ok(Self { client, router_address, nodes, router, _metadata: metadata })
+        let zones = proxies.zip(round_trips).map(|(proxies, round_trips)| Rc::new(Zones::new(proxies, round_trips)));
+        let launcher = Launcher { programs, etcd, cluster: "bench".to_owned() };
+        let mut nodes = Vec::new();
+        for (number, zone, address, advertised) in addresses {
+            let (name, metrics) = (format!("node-{number}"), free_address(sandbox)?);
+            let mut command = launcher.node(number, zone, Path::new(&name), &address.to_string(), &metrics.to_string());
+            command.args(["--advertise", &advertised.to_string()]);
+            let node = Node { server: sandbox.launch(&name, command)?, address, metrics, zone, zones: zones.clone() };
+            node.register();
+            nodes.push(node);
+        }
+        let zone = zones.as_ref().map(|_| A);
+        let (router, router_address, client) = start_router(sandbox, &launcher, zones.as_deref(), zone, count).await?;
+        Ok(Self { client, router_address, nodes, router, zones, launcher, _metadata: metadata })
+    }
+
+    /// Returns the links of a cluster with delays.
+    pub(super) fn zones(&self) -> &Zones {
+        self.zones.as_ref().expect("the scenario has started its cluster with delays")
+    }
+
+    /// Starts another router. Returns its process and a client.
+    pub(super) async fn router_in(&self, sandbox: &Sandbox, zone: Zone) -> Result<(Process, Client)> {
+        let (zones, count) = (self.zones.as_deref(), self.nodes.len() as u32);
+        let (router, _, client) = start_router(sandbox, &self.launcher, zones, Some(zone), count).await?;
+        Ok((router, client))
     }
 
     /// Kills a node with SIGKILL, and starts it again immediately.
     pub(super) fn kill_and_restart(&mut self, node: NodeId) -> Result<()> {
-        self.nodes.get_mut(node.0 as usize - 1).context("unknown node")?.server.restart()
+        self.nodes.get_mut(node.0 as usize - 1).context("unknown node")?.restart()
     }
+}
+
+impl Node {
+    /// Kills the process if it runs, and starts it again.
+    pub(super) fn restart(&mut self) -> Result<()> {
+        self.server.restart()?;
+        self.register();
+        Ok(())
+    }
+
+    fn register(&self) {
+        if let Some(zones) = &self.zones {
+            zones.proxies.set_process(self.zone, self.server.pid());
+        }
+    }
+}
+
+fn free_address(sandbox: &Sandbox) -> Result<SocketAddr> {
+    sandbox.port().map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
+}
+
+/// Returns the address at which other processes reach a port: that of a new proxy if the cluster has delays.
+async fn front(proxies: &mut Option<Proxies<Zone>>, zone: Zone, address: SocketAddr) -> Result<SocketAddr> {
+    match proxies {
+        Some(proxies) => proxies.add(zone, address).await,
+        None => Ok(address),
+    }
+}
+
+/// Starts a router, and waits until it reaches `count` nodes. Returns its process, its address and a client.
+async fn start_router(
+    sandbox: &Sandbox,
+    launcher: &Launcher,
+    zones: Option<&Zones>,
+    zone: Option<Zone>,
+    count: u32,
+) -> Result<(Process, String, Client)> {
+    let address = free_address(sandbox)?;
+    let mut command = launcher.service(Role::Router, &address.to_string(), "127.0.0.1:0");
+    command.args(zone.into_iter().flat_map(|zone| ["--zone".to_owned(), zone_name(zone)]));
+    let router = sandbox.launch(&format!("router-{}", address.port()), command)?;
+    if let Some((zones, zone)) = zones.zip(zone) {
+        zones.proxies.set_process(zone, router.pid());
+    }
+    let config = Config::new(address.to_string()).deadline(DEADLINE);
+    let client = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, count).await).await?;
+    Ok((router, address.to_string(), client))
 }
 
 /// Connects to the router. Fails if the router does not reach all nodes yet.

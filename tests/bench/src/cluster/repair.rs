@@ -46,12 +46,12 @@ async fn measure(processes: &mut Processes, keys: u64) -> Result<Vec<Row>> {
     }
     for node in &mut nodes[1..] {
         node.server.kill();
-        node.server.restart()?;
+        node.restart()?;
     }
     let before = until_ready("a restarted node", async || total(&nodes[1..], BYTES_SENT).await).await?;
 
     let begun = Instant::now();
-    nodes[0].server.restart()?;
+    nodes[0].restart()?;
     let address = format!("http://{}", nodes[0].address);
     let mut returned = until_ready("n1", async || Ok(KvClient::connect(address.clone()).await?)).await?;
     let started = begun.elapsed().as_secs_f64();
