@@ -116,6 +116,7 @@ impl Extension for Controls {
         let mut state = self.lab.faults_json();
         state["clients"] = json!(self.lab.load());
         state["scenarios"] = json!(scenarios::all());
+        state["recording"] = self.lab.recorder().summary();
         state["run"] = json!(*lock(&self.scenario));
         state["tradeoff"] = json!(*lock(&self.tradeoff));
         state
@@ -151,7 +152,7 @@ impl Controls {
     async fn execute(self, control: Control) -> Result<Value, Rejection> {
         let lab = &self.lab;
         let _shared = match control {
-            Control::Write(_) | Control::Scenario(_) | Control::Tradeoff => None,
+            Control::Write(_) | Control::Events(_) | Control::Scenario(_) | Control::Tradeoff => None,
             _ => Some(self.activity.try_read().map_err(|_| busy())?),
         };
         match control {
@@ -168,6 +169,12 @@ impl Controls {
             Control::Coordinator => lab.kill_busy_coordinator().await?,
             Control::Load(clients) => lab.set_load(clients),
             Control::Heal => lab.heal().await?,
+            Control::Record(None) => lab.recorder().finish(),
+            Control::Record(Some(group)) => {
+                lab.recorder().begin();
+                lab.recorder().draw(&[group]);
+            }
+            Control::Events(from) => return Ok(lab.recorder().page(from)),
             Control::Write(write) => {
                 let keyspace = lab.client().keyspace(write.keyspace);
                 let written = keyspace.put(write.key, write.value).await;

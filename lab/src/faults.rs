@@ -75,6 +75,7 @@ impl Lab {
             (true, false) => faults.metadata.resume(),
             _ => {}
         }
+        self.recorder().set_faults(state.for_recording(&self.nodes()));
         lock(&faults.history).update(state.labels(&self.nodes()), SystemClock.now().wall_ms);
     }
 

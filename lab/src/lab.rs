@@ -2,6 +2,7 @@
 
 use crate::faults::Faults;
 use crate::local_cluster::{LocalCluster, LocalClusterOptions, Topology, Zone};
+use crate::recorder::Recorder;
 use crate::workload::Workload;
 use fulcrum_client::{Client, ClusterStatus, Config, GroupStatus, KeyspaceSpec, PlacementChange};
 use fulcrum_cluster::ClusterMap;
@@ -76,6 +77,7 @@ pub(crate) struct LabInner {
     router: SocketAddr,
     store: ClusterStore,
     client: Client,
+    recorder: Recorder,
     pub(crate) faults: Faults,
     pub(crate) workload: Workload,
 }
@@ -88,7 +90,9 @@ impl Lab {
     /// The address is not a free loopback address, or the cluster does not become healthy.
     pub async fn start(options: LabOptions) -> Result<Self, LabError> {
         require_loopback(options.listen)?;
-        let cluster = LocalCluster::start(cluster_options(options)).await?;
+        let recorder = Recorder::default();
+        let recorded = LocalClusterOptions { recorder: Some(recorder.clone()), ..cluster_options(options) };
+        let cluster = LocalCluster::start(recorded).await?;
         let setup = Config::new(cluster.router_address().to_string()).deadline(SETTLE_WITHIN);
         let admin = Client::connect(setup).await?.admin();
         // A primary that moves for load balancing would look like an effect of a fault.
@@ -106,6 +110,7 @@ impl Lab {
                 faults: Faults::of(&cluster)?,
                 workload: Workload::start(&client),
                 client,
+                recorder,
                 cluster: Mutex::new(Some(cluster)),
             }),
         };
@@ -156,6 +161,12 @@ impl Lab {
     pub async fn client_in(&self, zone: Zone) -> Result<Client, LabError> {
         let router = self.cluster().await?.router_address_in(zone);
         connect(router).await
+    }
+
+    /// The recorder of the cluster's messages.
+    #[must_use]
+    pub fn recorder(&self) -> &Recorder {
+        &self.inner.recorder
     }
 
     /// The status of all nodes and groups. The call takes 2 s while a node is paused.

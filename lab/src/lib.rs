@@ -7,6 +7,7 @@
 //! - [`tradeoff`] measures all modes under the same faults.
 //! - [`demo`] runs a load with crashes, and checks every guarantee.
 //! - [`recorded`] has the recording clients and the checks that the demo shares with the chaos tool.
+//! - [`recorder`] records the messages of chosen groups for the page's diagram.
 //! - [`ycsb`] selects the operations and keys of a synthetic load.
 //! - `controls` adds all of this to the console, as the routes below `lab/`.
 //!
@@ -22,6 +23,7 @@ mod workload;
 pub mod demo;
 pub mod local_cluster;
 pub mod recorded;
+pub mod recorder;
 pub mod scenarios;
 pub mod tradeoff;
 pub mod ycsb;

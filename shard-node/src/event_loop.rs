@@ -15,6 +15,7 @@ use crate::inquiry::{Inquiry, NodeHealth};
 use crate::metrics::{NodeMetrics, RequestLabels};
 use crate::node::{GroupStatus, Node, NodeStatus};
 use crate::storage::BatchDone;
+use crate::tap::Tap;
 use crate::transport::Network;
 use fulcrum_api::Clock;
 use fulcrum_types::{Mono, NodeId, Now, Operation};
@@ -49,6 +50,7 @@ pub(crate) struct EventLoop {
     outputs: Vec<Output>,
     writes_since_sync: u64,
     next_refresh: Mono,
+    tap: Option<Arc<dyn Tap>>,
 }
 
 impl EventLoop {
@@ -73,12 +75,14 @@ impl EventLoop {
             outputs: Vec::new(),
             writes_since_sync: 0,
             next_refresh,
+            tap: None,
         }
     }
 
     /// Runs iterations until a shutdown is requested or the storage fails. Runs none while `network` pauses `node`.
     pub(crate) async fn run(mut self, network: &Network, node: NodeId) -> (Node, End) {
         let mut inbox_batch = InboxBatch::default();
+        self.tap = network.tap();
         loop {
             let clock = &self.clock;
             self.inbox.take(&mut inbox_batch, || clock.now().mono).await;
@@ -106,7 +110,7 @@ impl EventLoop {
             let traces = self.effects.traces();
             traces.received(peer.from, peer.group, &peer.message, &peer.traced, now.mono);
             let event = Event::Peer { from: peer.from, group: peer.group, message: peer.message };
-            self.node.handle(now, event);
+            self.handle(now, event);
         }
         let mut unreleased = 0;
         for submission in inbox_batch.requests.drain(..) {
@@ -138,6 +142,9 @@ impl EventLoop {
         if self.node.end_iteration(now, &mut self.outputs) {
             self.inbox.nudge();
         }
+        if let Some(tap) = &self.tap {
+            tap.iteration(&self.node, now);
+        }
         self.effects.traces().iteration_ended(&self.node, batch, now.mono);
         end = self.run_outputs().or(end);
         self.inbox.done(now.mono, self.effects.take_completed());
@@ -149,6 +156,9 @@ impl EventLoop {
         let now = self.clock.now().mono;
         let mut end = None;
         for output in self.outputs.drain(..) {
+            if let Some(tap) = &self.tap {
+                tap.output(&output);
+            }
             if let Some(reason) = self.effects.run(now, output) {
                 end = Some(End::Fatal(reason));
             }
@@ -165,6 +175,13 @@ impl EventLoop {
             }
             _ => {}
         }
+        self.handle(now, event);
+    }
+
+    fn handle(&mut self, now: Now, event: Event) {
+        if let Some(tap) = &self.tap {
+            tap.event(&self.node, now, &event);
+        }
         self.node.handle(now, event);
     }
 
@@ -178,7 +195,7 @@ impl EventLoop {
         if let Some(trace) = trace {
             self.effects.traces().taken(id, &request, trace, arrived, now.mono);
         }
-        self.node.handle(now, Event::Request { id, request });
+        self.handle(now, Event::Request { id, request });
     }
 
     fn count(&mut self, done: &BatchDone) {

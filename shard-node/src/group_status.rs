@@ -1,7 +1,8 @@
 //! What a replica reports about itself, for status, metrics and checks.
 
+use bytes::Bytes;
 use fulcrum_replication::{Status, leaderless};
-use fulcrum_types::{DataSize, GroupId, KeyspaceId, Mode, NodeId, Traffic};
+use fulcrum_types::{DataId, DataSize, Epoch, GroupId, Index, KeyspaceId, Mode, NodeId, Traffic, VersionVector};
 use std::time::Duration;
 
 /// The status of a replica.
@@ -44,4 +45,19 @@ pub struct TransactionsStatus {
     pub locked_keys: usize,
     /// Number of requests that wait for locks.
     pub waiting: usize,
+}
+
+/// A replica's status with the shape of its log, or with its clock and some values. The lab draws it.
+#[derive(Clone, Debug)]
+pub struct ReplicaView {
+    /// The status.
+    pub status: GroupStatus,
+    /// The first index of each epoch in the log. Empty for a leaderless replica.
+    pub epoch_starts: Vec<(Epoch, Index)>,
+    /// The actor of a leaderless replica.
+    pub actor: DataId,
+    /// The writes that a leaderless replica has seen without a gap.
+    pub clock: VersionVector,
+    /// The values that a leaderless replica has for the requested keys.
+    pub values: Vec<(Bytes, Vec<leaderless::Imported>)>,
 }

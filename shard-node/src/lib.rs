@@ -37,6 +37,7 @@ mod placement;
 mod runtime;
 mod service;
 mod slot_moves;
+mod tap;
 mod traces;
 mod transport;
 
@@ -47,4 +48,5 @@ pub use config::ShardNodeConfig;
 pub use kv::state_machine;
 pub use memory::default_memory;
 pub use server::{RunningShardNode, ShardNode};
+pub use tap::Tap;
 pub use transport::Network;

@@ -32,7 +32,7 @@ mod tests;
 
 pub use crate::context::NodeSettings;
 pub use crate::disk::DiskSpace;
-pub use crate::group_status::{GroupStatus, TransactionsStatus};
+pub use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
 pub use status::{NodeStatus, Unfinished};
 
 use crate::context::NodeContext;

@@ -274,6 +274,9 @@ pub(crate) async fn start(
         config.limits.queued_bytes_per_peer,
     );
     let backends = Backends::new(dialer, guard.to_show());
+    if let Some(tap) = network.tap() {
+        backends.set_tap(tap);
+    }
     let groups = groups.unwrap_or_else(|| Arc::new(StreamedGroupClient::new(table.clone(), backends)));
     let group_caller = GroupCaller { groups: groups.clone(), inbox: inbox.clone() };
     let scales = Arc::<ScaleReports>::default();

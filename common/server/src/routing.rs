@@ -15,7 +15,7 @@ mod in_flight;
 mod request;
 mod streamed;
 
-pub use backends::{Backends, NodeClient};
+pub use backends::{AttemptEnded, Backends, NodeClient, RequestTap};
 pub use cluster_clock::ClusterClock;
 pub use follow::follow;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};

@@ -14,7 +14,7 @@ use crate::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
 use crate::memory;
 use crate::metrics::{Metrics, register_metadata};
 use crate::metrics_server::MetricsServer;
-use crate::routing::{Backends, ClusterClock, StreamedGroupClient, follow};
+use crate::routing::{Backends, ClusterClock, RequestTap, StreamedGroupClient, follow};
 use crate::tls::{Dialer, Port, Tls};
 use fulcrum_api::Clock;
 use fulcrum_api::routing::RoutingTable;
@@ -72,6 +72,7 @@ pub struct Server<T> {
     metrics_server: Option<MetricsServer>,
     registry: Registry,
     services: T,
+    backends: Backends,
     lifecycle: Lifecycle,
     crash: CancellationToken,
     thread: ServiceThread,
@@ -105,7 +106,7 @@ impl<T: Send + 'static> Server<T> {
             MetricsServer::start_if(config.metrics_listen, tls, registry.clone(), lifecycle.readiness()).await?;
         let acceptor = tls.map(|tls| tls.acceptor(port));
         let crash = CancellationToken::new();
-        let crashed = crash.clone();
+        let (crashed, backends) = (crash.clone(), context.backends.clone());
         let open = move || async move {
             let listener = reserved.listen().map_err(cannot_bind)?;
             let port =
@@ -131,7 +132,7 @@ impl<T: Send + 'static> Server<T> {
             Ok((services, serving))
         };
         let (services, thread) = ServiceThread::start(format!("fulcrum-{name}"), DRAIN, open).await?;
-        Ok(Self { address, metrics_server, registry, services, lifecycle, crash, thread })
+        Ok(Self { address, metrics_server, registry, services, backends, lifecycle, crash, thread })
     }
 
     /// Returns the address for client connections.
@@ -156,6 +157,11 @@ impl<T: Send + 'static> Server<T> {
     #[must_use]
     pub fn services(&self) -> &T {
         &self.services
+    }
+
+    /// Shows the server's requests to shard-nodes to `tap`.
+    pub fn set_tap(&self, tap: Arc<dyn RequestTap>) {
+        self.backends.set_tap(tap);
     }
 
     /// Waits until the server has ended.

@@ -4,7 +4,7 @@ use super::Rejection;
 use crate::faults::Link;
 use crate::local_cluster::{Topology, Zone};
 use crate::scenarios::{self, Scenario};
-use fulcrum_types::NodeId;
+use fulcrum_types::{GroupId, NodeId};
 use http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -32,6 +32,10 @@ pub(super) enum Control {
     Write(WriteBody),
     Scenario(&'static Scenario),
     Tradeoff,
+    /// Starts a new recording of a group, or stops recording.
+    Record(Option<GroupId>),
+    /// Reads the events of the recording, from this position on.
+    Events(usize),
 }
 
 #[derive(Deserialize)]
@@ -78,6 +82,17 @@ struct LoadBody {
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RecordBody {
+    group: Option<GroupId>,
+}
+
+#[derive(Deserialize)]
+struct EventsBody {
+    from: usize,
+}
+
+#[derive(Deserialize)]
 pub(super) struct WriteBody {
     pub(super) keyspace: String,
     pub(super) key: String,
@@ -107,6 +122,8 @@ impl Control {
             ("heal", "") => Self::Heal,
             ("write", "") => Self::Write(parse(body)?),
             ("scenarios", id) => Self::Scenario(scenarios::find(id).ok_or_else(not_found)?),
+            ("record", "") => Self::Record(parse::<RecordBody>(body)?.group),
+            ("events", "") => Self::Events(parse::<EventsBody>(body)?.from),
             ("tradeoff", "") => Self::Tradeoff,
             _ => return Err(not_found()),
         })

@@ -1,6 +1,7 @@
 //! The faults that are in effect, their labels, and the history of the labels for the console's time line.
 
 use crate::local_cluster::{Zone, ZoneFault};
+use crate::recorder;
 use fulcrum_types::NodeId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +79,16 @@ impl FaultState {
         labels.extend(self.late_votes.then(|| "votes delayed".to_owned()));
         labels.extend(self.metadata_stopped.then(|| "metadata store down".to_owned()));
         labels
+    }
+
+    /// The faults as the diagram shows them.
+    pub(crate) fn for_recording(&self, nodes: &[NodeId]) -> recorder::Faults {
+        recorder::Faults {
+            labels: self.labels(nodes),
+            killed: self.killed.iter().copied().collect(),
+            paused: self.paused.iter().copied().collect(),
+            cut: self.links.iter().filter(|(_, link)| **link == Link::Cut).map(|(pair, _)| *pair).collect(),
+        }
     }
 
     fn link_labels(&self, link: Link, nodes: &[NodeId]) -> Vec<String> {

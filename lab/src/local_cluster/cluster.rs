@@ -4,6 +4,7 @@ use crate::local_cluster::node_faults::NodeFaults;
 use crate::local_cluster::options::{LocalClusterOptions, MetricsPorts, loopback};
 use crate::local_cluster::topology::Zone;
 use crate::local_cluster::zone_network::ZoneNetwork;
+use crate::recorder::{Party, PartyTap, Recorder};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_metadata::error::StartError;
 use fulcrum_metadata::{ClusterEvent, ClusterStore, EmbeddedMetadata, Metadata, StoreError};
@@ -43,6 +44,7 @@ pub struct LocalCluster {
     auth: AuthConfig,
     audit: AuditConfig,
     tls: TlsConfig,
+    recorder: Option<Recorder>,
     data_dir: PathBuf,
     /// Deletes the temporary data directory when the cluster is dropped.
     _temporary: Option<TempDir>,
@@ -63,7 +65,7 @@ impl NodeSlot {
             self.config.detour = Some(zone_network.detour(zone, false));
         }
         let (metadata, clock) = (self.faults.clone(), self.faults.clone());
-        let running = ShardNode::start_in(network.clone(), self.config.clone(), metadata, clock).await?;
+        let running = ShardNode::start_in(self.faults.network(network), self.config.clone(), metadata, clock).await?;
         if let Some(zone_network) = zone_network {
             zone_network.register(running.local_addr(), zone);
         }
@@ -123,7 +125,8 @@ impl LocalCluster {
                 tls: options.tls.clone(),
                 ..ShardNodeConfig::default()
             };
-            let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock)));
+            let tap = node_tap(options.recorder.as_ref(), NodeId(number));
+            let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock), tap));
             let mut slot = NodeSlot { config, faults, running: None };
             slot.start(&network, zone_network.as_ref()).await?;
             nodes.insert(NodeId(number), slot);
@@ -138,6 +141,7 @@ impl LocalCluster {
             ..router_in(Zone::A, zone_network.as_ref())
         };
         let router = Router::start(router, store.clone(), Arc::clone(&clock)).await?;
+        tap_router(options.recorder.as_ref(), &router);
         let mut cluster = Self {
             clock,
             metadata,
@@ -152,6 +156,7 @@ impl LocalCluster {
             auth: options.auth,
             audit: options.audit,
             tls: options.tls,
+            recorder: options.recorder,
             data_dir,
             _temporary: temporary,
         };
@@ -243,6 +248,7 @@ impl LocalCluster {
             ..router_in(zone, self.zone_network.as_ref())
         };
         let router = Router::start(config, self.store.clone(), Arc::clone(&self.clock)).await?;
+        tap_router(self.recorder.as_ref(), &router);
         let address = router.address();
         self.more_routers.insert(address, router);
         Ok(address)
@@ -262,6 +268,9 @@ impl LocalCluster {
         };
         // Ignore the result. `crash` waits until the router's thread has ended, even if it ends with a panic.
         let _ = tokio::task::spawn_blocking(move || running.crash()).await;
+        if let Some(recorder) = &self.recorder {
+            recorder.crashed(Party::router(router));
+        }
         true
     }
 
@@ -339,7 +348,8 @@ impl LocalCluster {
             zone: zone.map(str::to_owned),
             ..slot.config.clone()
         };
-        let faults = Arc::new(NodeFaults::new(self.metadata.clone(), Arc::clone(&self.clock)));
+        let tap = node_tap(self.recorder.as_ref(), node);
+        let faults = Arc::new(NodeFaults::new(self.metadata.clone(), Arc::clone(&self.clock), tap));
         let running = None;
         self.nodes.insert(node, NodeSlot { config, faults, running });
         self.restart_node(node).await.map(|()| node)
@@ -427,6 +437,16 @@ fn router_in(zone: Zone, zone_network: Option<&ZoneNetwork>) -> RouterConfig {
         zone: zone_network.map(|_| zone.to_string()),
         detour: zone_network.map(|zone_network| zone_network.detour(zone, zone == Zone::A)),
         ..RouterConfig::default()
+    }
+}
+
+fn node_tap(recorder: Option<&Recorder>, node: NodeId) -> Option<Arc<PartyTap>> {
+    Some(recorder?.tap(Party::Node(node)))
+}
+
+fn tap_router(recorder: Option<&Recorder>, router: &RunningRouter) {
+    if let Some(recorder) = recorder {
+        router.set_tap(recorder.tap(Party::router(router.address())));
     }
 }
 

@@ -1,11 +1,13 @@
 //! One node's view of the clock and of the metadata store, with faults that affect only this node.
 
+use crate::recorder::PartyTap;
 use async_trait::async_trait;
 use fulcrum_api::clock::Clock;
 use fulcrum_metadata::{
     Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
     WatchError, WatchStream,
 };
+use fulcrum_shard_node::Network;
 use fulcrum_types::Now;
 use futures::StreamExt;
 use std::sync::Arc;
@@ -20,11 +22,20 @@ pub struct NodeFaults {
     partitioned: Arc<AtomicBool>,
     clock: Arc<dyn Clock>,
     ahead_ms: AtomicI64,
+    tap: Option<Arc<PartyTap>>,
 }
 
 impl NodeFaults {
-    pub(crate) fn new(metadata: EmbeddedMetadata, clock: Arc<dyn Clock>) -> Self {
-        Self { metadata, partitioned: Arc::default(), clock, ahead_ms: AtomicI64::new(0) }
+    pub(crate) fn new(metadata: EmbeddedMetadata, clock: Arc<dyn Clock>, tap: Option<Arc<PartyTap>>) -> Self {
+        Self { metadata, partitioned: Arc::default(), clock, ahead_ms: AtomicI64::new(0), tap }
+    }
+
+    /// The handle of `network` for this node. It carries the node's tap, if there is one.
+    pub(crate) fn network(&self, network: &Network) -> Network {
+        match &self.tap {
+            Some(tap) => network.with_tap(tap.clone()),
+            None => network.clone(),
+        }
     }
 
     /// Sets the node's wall clock ahead, or behind if `ahead_ms` is negative. The monotonic clock does not change.
@@ -65,7 +76,12 @@ impl Metadata for NodeFaults {
     }
 
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
-        self.store()?.txn(compare, ops).await
+        let group = PartyTap::configured_group(&ops);
+        let outcome = self.store()?.txn(compare, ops).await?;
+        if let Some((tap, group)) = self.tap.as_ref().zip(group) {
+            tap.swap_decided(group, &outcome);
+        }
+        Ok(outcome)
     }
 
     /// During a partition, the watch ends with an error in place of its next change.

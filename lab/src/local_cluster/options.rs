@@ -1,6 +1,7 @@
 //! Options of a one-process cluster.
 
 use crate::local_cluster::topology::Topology;
+use crate::recorder::Recorder;
 use fulcrum_metadata::error::StartError;
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_server::auth::AuthConfig;
@@ -52,6 +53,8 @@ pub struct LocalClusterOptions {
     pub audit: AuditConfig,
     /// Encryption of all connections except those for metrics.
     pub tls: TlsConfig,
+    /// Observes all nodes and routers. By default, nothing observes them.
+    pub recorder: Option<Recorder>,
 }
 
 impl Default for LocalClusterOptions {
@@ -70,6 +73,7 @@ impl Default for LocalClusterOptions {
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
             tls: TlsConfig::default(),
+            recorder: None,
         }
     }
 }

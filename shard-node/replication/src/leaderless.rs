@@ -21,7 +21,7 @@
 //! - `timeline` - how a group continues after all members have lost their data.
 //! - `repair`, `read_repair`, `copy` and `scrub` - how replicas become equal.
 //! - `collect` - garbage collection, expiry and the retirement of actors.
-//! - `message` and `codec` - encodings.
+//! - `message`, `codec` and `outline` - encodings.
 
 mod attempts;
 mod clock;
@@ -37,6 +37,7 @@ mod membership;
 mod memory;
 mod message;
 mod object;
+mod outline;
 mod peers;
 mod read_repair;
 mod reads;
@@ -57,4 +58,5 @@ pub use contract::*;
 pub use marks::Request;
 pub use memory::MemoryStore;
 pub use object::{Imported, Object};
+pub use outline::{Outline, Purpose};
 pub use rewrites::StoredBytes;

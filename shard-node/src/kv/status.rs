@@ -2,11 +2,11 @@
 
 use super::KeyValueService;
 use crate::event::RequestId;
-use crate::group_status::{GroupStatus, TransactionsStatus};
+use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
 use crate::kv::state_machine::StateMachine;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Idle, Status};
-use fulcrum_types::{LogPosition, Mono, NodeId, Now, ReplicatedTime, Role};
+use fulcrum_types::{DataId, LogPosition, Mono, NodeId, Now, ReplicatedTime, Role, VersionVector};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +34,16 @@ impl KeyValueService {
                 waiting: self.transactions.lock_queue.len(),
             },
             leaderless: None,
+        }
+    }
+
+    pub(crate) fn view(&self, now: Now) -> ReplicaView {
+        ReplicaView {
+            status: self.status(now),
+            epoch_starts: self.log.history().starts().to_vec(),
+            actor: DataId::ZERO,
+            clock: VersionVector::new(),
+            values: Vec::new(),
         }
     }
 

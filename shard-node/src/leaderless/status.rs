@@ -3,10 +3,10 @@
 use super::LeaderlessService;
 use crate::context::NodeContext;
 use crate::event::Observation;
-use crate::group_status::{GroupStatus, TransactionsStatus};
+use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
 use crate::storage::{Record, StorageError, Store};
 use bytes::Bytes;
-use fulcrum_replication::leaderless::{self, Counts, Table};
+use fulcrum_replication::leaderless::{self, Counts, Object, Table};
 use fulcrum_replication::{PeerStatus, Status};
 use fulcrum_types::{DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
 
@@ -25,6 +25,23 @@ impl LeaderlessService {
             traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus::default(),
             leaderless: Some(status),
+        }
+    }
+
+    /// Returns the view of this replica. It omits keys that are absent or cannot be read.
+    pub(crate) fn view(&self, store: &Store, keys: &[Bytes], now: Now) -> ReplicaView {
+        let values = keys.iter().filter_map(|key| {
+            let end = [&key[..], &[0_u8][..]].concat();
+            let record = self.records.range(store, Table::Objects, key, &end, Direction::Forward).next()?.ok()?;
+            let object = Object::decode(&record.value?)?;
+            Some((key.clone(), object.visible(self.keyspace.options.conflicts, now.wall_ms)))
+        });
+        ReplicaView {
+            status: self.status(now),
+            epoch_starts: Vec::new(),
+            actor: self.core.actor(),
+            clock: self.core.clock().base(),
+            values: values.collect(),
         }
     }
 

@@ -45,6 +45,10 @@ impl History {
         *self = Self::new(starts, position, &[]);
     }
 
+    pub(crate) fn starts(&self) -> &[(Epoch, Index)] {
+        &self.starts
+    }
+
     pub(crate) fn last(&self) -> Index {
         self.last
     }

@@ -1,7 +1,7 @@
 //! What a node reports about itself and its replicas, for status, metrics and checks.
 
 use super::hosted::HostedReplica;
-use super::{GroupStatus, Node};
+use super::{GroupStatus, Node, ReplicaView};
 use crate::disk::DiskSpace;
 use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
@@ -101,6 +101,15 @@ impl Node {
     #[must_use]
     pub fn group_status(&self, group: GroupId, now: Now) -> Option<Status> {
         Some(self.replicas.get(&group)?.status(now).core)
+    }
+
+    /// The view of one replica. A leaderless replica includes its values of `keys`.
+    #[must_use]
+    pub fn replica_view(&self, group: GroupId, keys: &[Bytes], now: Now) -> Option<ReplicaView> {
+        Some(match self.replicas.get(&group)? {
+            HostedReplica::Ordered(service) => service.view(now),
+            HostedReplica::Leaderless(service) => service.view(&self.context.io.store, keys, now),
+        })
     }
 
     /// The loss certificates on this node's disk, by group and epoch. If a certificate lists no diverged entries, the

@@ -1,5 +1,6 @@
 //! Simulated partitions, delays and pauses of the nodes of one process, for tests, the demo and the lab.
 
+use crate::tap::Tap;
 use fulcrum_types::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ const PAUSE_CHECK_EVERY: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug, Default)]
 pub struct Network {
     inner: Arc<Inner>,
+    tap: Option<Arc<dyn Tap>>,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +39,16 @@ impl Network {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns a clone for one node, which shows everything that the node does to `tap`.
+    #[must_use]
+    pub fn with_tap(&self, tap: Arc<dyn Tap>) -> Self {
+        Self { inner: self.inner.clone(), tap: Some(tap) }
+    }
+
+    pub(crate) fn tap(&self) -> Option<Arc<dyn Tap>> {
+        self.tap.clone()
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut NetworkFaults) -> T) {

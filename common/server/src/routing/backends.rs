@@ -8,8 +8,10 @@
 //! [`RequestError::Throttled`] if it is full of bytes. A request that does not fit into a message fails alone.
 
 mod liveness;
+mod tap;
 
 pub use liveness::OnSilence;
+pub use tap::{AttemptEnded, RequestTap};
 
 use crate::tls::Dialer;
 use foldhash::fast::RandomState;
@@ -27,7 +29,7 @@ use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -75,7 +77,7 @@ pub struct Attempt<'a> {
 
 /// Supplies a request for a node and handles the response.
 pub trait ResponseHandler: Send + 'static {
-    /// Returns the request. Called at most once, before [`Self::answered`].
+    /// Returns the request. Called only before [`Self::answered`].
     fn attempt(&self) -> Attempt<'_>;
 
     /// Handles the result. Called exactly once, on the task of the node's stream or on the submitting task. All
@@ -119,6 +121,7 @@ pub struct Backends {
     dialer: Dialer,
     nodes: Arc<Mutex<HashMap<NodeId, Backend, RandomState>>>,
     secret: Internal,
+    tap: Arc<OnceLock<Arc<dyn RequestTap>>>,
 }
 
 struct Backend {
@@ -137,7 +140,12 @@ impl Backends {
     /// Creates an empty set of connections. They will use `dialer` and authenticate with `secret`.
     #[must_use]
     pub fn new(dialer: Dialer, secret: Internal) -> Self {
-        Self { dialer, nodes: Arc::default(), secret }
+        Self { dialer, nodes: Arc::default(), secret, tap: Arc::default() }
+    }
+
+    /// Shows all further attempts to `tap`, also those of clones. Only the first call has an effect.
+    pub fn set_tap(&self, tap: Arc<dyn RequestTap>) {
+        self.tap.get_or_init(|| tap);
     }
 
     /// Sends a request to a node and waits for the result. Returns shortly after `give_up` at the latest.
@@ -167,6 +175,10 @@ impl Backends {
     /// Each stream has a single timer for all its requests. A timer per request would cost more than everything else
     /// here.
     pub fn submit(&self, node: NodeId, address: &str, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
+        let handler = match self.tap.get() {
+            Some(tap) => tap::observe(tap.as_ref(), node, handler),
+            None => handler,
+        };
         let outbox = {
             let mut nodes = self.nodes.lock();
             self.backend(&mut nodes, node, address).map(|backend| backend.outbox.clone())

@@ -16,7 +16,7 @@ use super::scrub::Scrub;
 use super::timeline::timeline_of;
 use super::writes::Writes;
 use bytes::Bytes;
-use fulcrum_types::{Dot, Mono, NodeId, Now, VersionVector, WriteId, codec};
+use fulcrum_types::{DataId, Dot, Mono, NodeId, Now, VersionVector, WriteId, codec};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The time, the store and the effects of one step.
@@ -212,6 +212,12 @@ impl Core {
     #[must_use]
     pub fn clock(&self) -> &Clock {
         &self.state.clock
+    }
+
+    /// The actor of the replica's own writes.
+    #[must_use]
+    pub fn actor(&self) -> DataId {
+        self.last_dot.actor
     }
 
     /// Counts of events since the core started.

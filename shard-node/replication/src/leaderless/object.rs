@@ -147,7 +147,9 @@ impl Object {
         with_data.map(|version| version.dot)
     }
 
-    pub(super) fn visible(&self, conflicts: Conflicts, wall_ms: u64) -> Vec<Imported> {
+    /// Like [`Self::values`], with the dot of each value.
+    #[must_use]
+    pub fn visible(&self, conflicts: Conflicts, wall_ms: u64) -> Vec<Imported> {
         let shown = |version: &Version| {
             let value = version.value().filter(|value| !value.is_expired(wall_ms))?;
             let sibling = Sibling {

@@ -1,0 +1,109 @@
+//! Records the real messages of chosen groups, and the states of their replicas, for the page's space-time diagram.
+//!
+//! Nodes and routers report to a [`Recorder`] through optional taps, which only the lab installs. Messages carry no
+//! id for it. The recorder finds the sending that belongs to an arrival by the content of the message.
+//!
+//! - `event` defines what a recording contains.
+//! - `describe` reduces a message to its kind and a few words.
+//! - `recording` keeps the events within a limit in bytes, and assigns Lamport times.
+//! - `tracker` pairs sendings with arrivals, and requests with responses.
+//! - `taps` connects nodes and routers to the tracker.
+
+mod describe;
+mod event;
+mod recording;
+mod taps;
+#[cfg(test)]
+mod tests;
+mod tracker;
+
+pub(crate) use event::Faults;
+pub use event::{Kind, Message, Party, Stamp};
+pub(crate) use taps::PartyTap;
+
+use crate::lock;
+use event::Event;
+use fulcrum_types::{GroupId, NodeId};
+use serde_json::Value;
+use std::sync::{Arc, Mutex};
+use tokio::time::Instant;
+use tracker::Tracker;
+
+/// Keeps one recording of at most 16 MiB. Clones refer to the same recorder.
+#[derive(Clone, Debug, Default)]
+pub struct Recorder(Arc<Mutex<Tracker>>);
+
+impl Recorder {
+    /// Replaces the recording by an empty one. It records nothing until [`Self::draw`] names groups.
+    pub fn begin(&self) {
+        lock(&self.0).begin();
+    }
+
+    /// Adds one diagram that shows these groups together, and records them from now on.
+    pub fn draw(&self, groups: &[GroupId]) {
+        lock(&self.0).recording.draw(groups);
+    }
+
+    /// Marks the start of a scenario's step.
+    pub fn step(&self, text: &str) {
+        self.push(Event::Step { text: text.to_owned() });
+    }
+
+    /// Marks the moment at which the page opens the diagrams.
+    pub fn moment(&self) {
+        self.push(Event::Moment);
+    }
+
+    /// Puts a short text on the line of a node.
+    pub fn mark(&self, node: NodeId, text: impl Into<String>) {
+        self.push(Event::Mark { at: Party::Node(node), text: text.into() });
+    }
+
+    /// Makes the page show Lamport times when it opens this recording.
+    pub fn show_lamport(&self) {
+        lock(&self.0).recording.shows_lamport = true;
+    }
+
+    /// Stops recording. The recording stays until the next [`Self::begin`].
+    pub fn finish(&self) {
+        lock(&self.0).recording.finish();
+    }
+
+    /// The messages that were sent at or after `since`, in that order. Heartbeats and the messages of the workload are
+    /// omitted, unless they were rejected.
+    #[must_use]
+    pub fn messages(&self, since: Instant) -> Vec<Message> {
+        lock(&self.0).recording.messages(since)
+    }
+
+    /// Returns the tap for a node or a router.
+    pub(crate) fn tap(&self, party: Party) -> Arc<PartyTap> {
+        Arc::new(PartyTap { party, tracker: self.0.clone() })
+    }
+
+    /// Records the faults that are in effect from now on.
+    pub(crate) fn set_faults(&self, faults: Faults) {
+        lock(&self.0).set_faults(faults);
+    }
+
+    /// Records the crash of a router.
+    pub(crate) fn crashed(&self, router: Party) {
+        self.push(Event::Crashed { at: router });
+    }
+
+    /// Describes the recording without its events, for the page.
+    pub(crate) fn summary(&self) -> Value {
+        lock(&self.0).recording.summary()
+    }
+
+    /// One page of the events, from the position `from` on.
+    pub(crate) fn page(&self, from: usize) -> Value {
+        // Encoding takes long, and every node needs the lock in each iteration.
+        let (id, events) = lock(&self.0).recording.page(from);
+        serde_json::json!({ "id": id, "events": events })
+    }
+
+    fn push(&self, event: Event) {
+        lock(&self.0).recording.push(event);
+    }
+}

@@ -1,0 +1,303 @@
+//! Reduces messages, requests, responses and replicas to a kind and a few words of bounded size.
+
+use super::event::{Content, DottedValue, Kind, Pairing, Party, Replica, Traffic};
+use bytes::Bytes;
+use fulcrum_replication::Message;
+use fulcrum_replication::leaderless::{self, Imported, Outline, Purpose};
+use fulcrum_replication::ordered::Body;
+use fulcrum_shard_node::node::ReplicaView;
+use fulcrum_types::{
+    Answer, Answered, Command, Decision, Entry, Epoch, GroupConfiguration, KeyWrite, LogPosition, MoveOperation,
+    MoveRequest, MoveStep, Mutation, Operation, Payload, Query, RequestError, TransactionAnswer, TransactionOperation,
+    TransactionState, Verdict, Vote, WriteOp, WriteOutcome,
+};
+
+/// The keys of the lab's workload begin with this text.
+const WORKLOAD_PREFIX: &[u8] = b"item/";
+/// Longer keys and values are cut.
+const TEXT_BYTES: usize = 32;
+/// Longer lists of keys, values, entries and epochs are cut.
+const ITEMS: usize = 6;
+
+pub(super) fn is_workload(key: &[u8]) -> bool {
+    key.starts_with(WORKLOAD_PREFIX)
+}
+
+fn content(kind: Kind, text: impl Into<String>) -> Content {
+    Content { kind, traffic: Traffic::Foreground, text: text.into(), ..Content::default() }
+}
+
+fn at(kind: Kind, position: LogPosition) -> Content {
+    Content { position: Some(position), ..content(kind, "") }
+}
+
+fn short(bytes: &[u8]) -> String {
+    let end = if bytes.len() > TEXT_BYTES { "…" } else { "" };
+    format!("{}{end}", String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES)]))
+}
+
+fn list(items: impl Iterator<Item = String>) -> String {
+    items.take(ITEMS).collect::<Vec<_>>().join(", ")
+}
+
+/// Describes keys, each with the text that follows it. Keys of the workload are named only if there are no others.
+fn keyed<'a>(kind: Kind, keys: impl Iterator<Item = (&'a Bytes, String)>) -> Content {
+    let (workload, other): (Vec<_>, Vec<_>) = keys.partition(|(key, _)| is_workload(key));
+    let is_background = other.is_empty() && !workload.is_empty();
+    let (traffic, named) = if is_background { (Traffic::Workload, workload) } else { (Traffic::Foreground, other) };
+    Content { traffic, ..content(kind, list(named.into_iter().map(|(key, rest)| short(key) + &rest))) }
+}
+
+fn change(mutation: &Mutation) -> String {
+    match mutation {
+        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => format!(" = {}", short(value)),
+        Mutation::Increment { by, .. } => format!(" {by:+}"),
+        Mutation::Delete => " deleted".to_owned(),
+        Mutation::Renew { .. } => " renewed".to_owned(),
+    }
+}
+
+fn writes<'a>(ops: impl Iterator<Item = &'a WriteOp>) -> Content {
+    keyed(Kind::Write, ops.map(|op| (&op.key, change(&op.mutation))))
+}
+
+fn transaction_writes(kind: Kind, writes: &[KeyWrite]) -> Content {
+    keyed(kind, writes.iter().map(|write| (&write.key, change(&write.mutation))))
+}
+
+fn reads(keys: &[Bytes]) -> Content {
+    Content { is_read: true, ..keyed(Kind::Read, keys.iter().map(|key| (key, String::new()))) }
+}
+
+/// Describes each body of a message between replicas.
+pub(super) fn message(message: &Message) -> Vec<Content> {
+    let described = match &message.body {
+        Body::Leaderless(bytes) => return leaderless::Message(bytes.clone()).outline().iter().map(outline).collect(),
+        Body::Append { entries, .. } if entries.is_empty() => Content::default(),
+        Body::Append { previous, entries, .. } => log_entries(Kind::Append, previous.epoch, entries),
+        Body::Fetched { previous, entries, .. } => {
+            Content { traffic: Traffic::Foreground, ..log_entries(Kind::Fetched, previous.epoch, entries) }
+        }
+        Body::Acknowledge { persisted, .. } => Content {
+            traffic: Traffic::Heartbeat,
+            pairing: Pairing::Through(persisted.0),
+            ..at(Kind::Acknowledge, LogPosition::new(message.header.epoch, *persisted))
+        },
+        Body::NodeHeartbeat(heartbeat) if heartbeat.is_acknowledgement => {
+            Content { kind: Kind::Acknowledge, ..Content::default() }
+        }
+        Body::NodeHeartbeat(_) => Content::default(),
+        Body::Mismatch { try_next, .. } => at(Kind::Mismatch, *try_next),
+        Body::Stale { .. } => content(Kind::Stale, ""),
+        Body::Snapshot { .. } | Body::SnapshotProgress { .. } => content(Kind::Snapshot, ""),
+        Body::Probe { extent, .. } => at(Kind::Probe, extent.last),
+        Body::ProbeReply { extent, eligible, .. } => {
+            Content { text: if *eligible { "yes" } else { "no" }.to_owned(), ..at(Kind::ProbeReply, extent.last) }
+        }
+        Body::RequestVote { last, .. } => at(Kind::RequestVote, *last),
+        Body::Vote { last, .. } => at(Kind::Vote, *last),
+        Body::Fetch { last, .. } => at(Kind::Fetch, *last),
+        Body::TakeOver { last, .. } => at(Kind::TakeOver, *last),
+        Body::MoveProbe(_) => content(Kind::Move, "confirm"),
+        _ => content(Kind::Other, ""),
+    };
+    vec![Content { epoch: message.header.epoch, ..described }]
+}
+
+fn log_entries(kind: Kind, mut epoch: Epoch, entries: &[Entry]) -> Content {
+    let mut described = Content { kind, position: entries.last().map(|entry| entry.position), ..Content::default() };
+    for Entry { position, payload, .. } in entries {
+        let begins_epoch = std::mem::replace(&mut epoch, position.epoch) != position.epoch;
+        let entry = match payload {
+            Payload::Noop if begins_epoch => content(Kind::Other, "no-op"),
+            Payload::Noop => Content::default(),
+            Payload::Command(encoded) => Command::decode(encoded).map(command).unwrap_or_default(),
+        };
+        if entry.traffic >= described.traffic {
+            (described.traffic, described.pairing) = (entry.traffic, Pairing::Awaits(position.index.0));
+        }
+        if entry.traffic == Traffic::Foreground && described.entries.len() < ITEMS {
+            described.entries.push((*position, entry.kind, entry.text));
+        }
+    }
+    described.text = list(described.entries.iter().map(|(.., text)| text.clone()));
+    described
+}
+
+fn command(command: Command) -> Content {
+    let step = match command {
+        Command::Write(requests) => return writes(requests.iter().flat_map(|request| &request.ops)),
+        Command::Move(step) => return slot_move(&step),
+        Command::Cut(_) => return content(Kind::Other, "backup cut"),
+        Command::Transact { request, .. } => TransactionOperation::Transact(request),
+        Command::Prepare { request, .. } => TransactionOperation::Prepare(request),
+        Command::Decide(decide) => TransactionOperation::Decide(decide),
+        Command::Resolve(resolutions) => TransactionOperation::Resolve(resolutions),
+        Command::Forget(ids) => TransactionOperation::Forget(ids),
+    };
+    transaction(&step)
+}
+
+fn outline(body: &Outline) -> Content {
+    let awaits = body.id.map_or(Pairing::None, Pairing::Awaits);
+    let answers = body.id.map_or(Pairing::None, Pairing::Answers);
+    let (kind, pairing) = match body.purpose {
+        Purpose::Store => (Kind::Store, awaits),
+        Purpose::Stored => (Kind::Acknowledge, answers),
+        Purpose::Get => (Kind::Read, awaits),
+        Purpose::Got => (Kind::Reply, answers),
+        Purpose::Repair => (Kind::Repair, Pairing::None),
+        Purpose::Compare => return Content::default(),
+    };
+    let equals = |values: &[Imported]| match values {
+        [] => String::new(),
+        _ => format!(" = {}", list(values.iter().map(|value| short(&value.sibling.value)))),
+    };
+    let described = keyed(kind, body.keys.iter().map(|(key, values)| (key, equals(values))));
+    Content {
+        traffic: if body.keys.is_empty() { Traffic::Workload } else { described.traffic },
+        values: dotted_values(&body.keys),
+        is_read: matches!(body.purpose, Purpose::Get | Purpose::Got),
+        pairing,
+        ..described
+    }
+}
+
+fn dotted_values(keys: &[(Bytes, Vec<Imported>)]) -> Vec<DottedValue> {
+    let values = keys.iter().filter(|(key, _)| !is_workload(key)).flat_map(|(key, values)| {
+        values.iter().map(move |value| {
+            let Imported { sibling, origin, .. } = value;
+            let dot = origin.unwrap_or_default();
+            DottedValue {
+                key: short(key),
+                text: short(&sibling.value),
+                actor: dot.actor.to_string(),
+                counter: dot.counter,
+            }
+        })
+    });
+    values.take(ITEMS).collect()
+}
+
+/// Describes a request to a group.
+pub(super) fn request(operation: &Operation) -> Content {
+    match operation {
+        Operation::Read(read) => match &read.query {
+            Query::Get { keys, .. } => {
+                let described = reads(keys);
+                Content { text: format!("{} ({})", described.text, read.level.name()), ..described }
+            }
+            Query::Scan(_) | Query::Current(_) => Content { is_read: true, ..content(Kind::Read, "a range") },
+            Query::Changes(_) => Content::default(),
+        },
+        Operation::Write(_) => writes(operation.write_ops()),
+        Operation::Transaction(step) => Content { is_read: step.is_read(), ..transaction(step) },
+        Operation::Move(step) => slot_move(step),
+        Operation::Outcome { .. } | Operation::Cut(_) => content(Kind::Other, ""),
+    }
+}
+
+fn transaction(step: &TransactionOperation) -> Content {
+    use TransactionOperation as Step;
+    match step {
+        Step::Transact(request) => transaction_writes(Kind::Transact, &request.part.writes),
+        Step::Prepare(request) if request.decides() => transaction_writes(Kind::Commit, &request.part.writes),
+        Step::Prepare(request) => transaction_writes(Kind::Prepare, &request.part.writes),
+        Step::Decide(decide) => content(Kind::Decide, decide.cause.name()),
+        Step::Resolve(resolutions) => {
+            let word = |verdict: Verdict| if matches!(verdict, Verdict::Commit(_)) { "commit" } else { "abort" };
+            content(Kind::Resolve, list(resolutions.iter().map(|one| word(one.verdict).to_owned())))
+        }
+        Step::Forget(_) => content(Kind::Forget, ""),
+        Step::LookUp(_) | Step::LookUpBySlot { .. } => content(Kind::LookUp, ""),
+        Step::Read { keys, .. } => reads(keys),
+        Step::Validate { reads, .. } => keyed(Kind::Read, reads.iter().map(|read| (&read.key, String::new()))),
+        Step::Heartbeat(_) | Step::List { .. } => Content::default(),
+    }
+}
+
+fn slot_move(operation: &MoveOperation) -> Content {
+    let text = match &operation.request {
+        MoveRequest::Pull { .. } => "pull",
+        MoveRequest::Step(MoveStep::Begin { .. }) => "begin",
+        MoveRequest::Step(MoveStep::Open { .. }) => "open",
+        MoveRequest::Step(MoveStep::Confirm { .. }) => "confirm",
+        MoveRequest::Step(MoveStep::Import { .. }) => "import",
+        MoveRequest::Step(MoveStep::Seal { .. }) => "seal",
+        MoveRequest::Step(MoveStep::Unseal { .. }) => "unseal",
+        MoveRequest::Step(MoveStep::Adopt { .. }) => "adopt",
+        MoveRequest::Step(MoveStep::Release { .. }) => "release",
+        MoveRequest::Step(MoveStep::End { .. }) => "end",
+        MoveRequest::Step(MoveStep::Purge { .. }) => "purge",
+    };
+    content(Kind::Move, text)
+}
+
+/// Describes the response to a request.
+pub(super) fn response(result: &Result<Answered, RequestError>) -> Content {
+    let error = |error: &RequestError| content(Kind::Error, error.code());
+    let value = |value: Option<&Bytes>| value.map_or_else(|| "no value".to_owned(), |value| short(value));
+    let text = match result.as_ref().map(|answered| &answered.answer) {
+        Err(failure) => return error(failure),
+        Ok(Answer::Values(values)) => list(values.iter().map(|one| value(one.as_ref().map(|one| &one.value)))),
+        Ok(Answer::Objects(keys)) if keys.iter().all(|key| key.values.is_empty()) => value(None),
+        Ok(Answer::Objects(keys)) => list(keys.iter().flat_map(|key| &key.values).map(|one| short(&one.value))),
+        Ok(Answer::Written(results)) => match results.first().map(|result| result.as_deref()) {
+            Some(Err(failure)) => return error(failure),
+            Some(Ok([WriteOutcome::ConditionFailed { .. }, ..])) => "condition failed".to_owned(),
+            _ => "ok".to_owned(),
+        },
+        Ok(Answer::Transaction(TransactionAnswer::Observations(read))) => {
+            list(read.observed.iter().map(|one| value(one.value.as_ref().map(|one| &one.value))))
+        }
+        Ok(Answer::Transaction(answer)) => transaction_answer(answer),
+        Ok(_) => "ok".to_owned(),
+    };
+    content(Kind::Reply, text)
+}
+
+fn transaction_answer(answer: &TransactionAnswer) -> String {
+    match answer {
+        TransactionAnswer::Vote(Vote::Prepared { .. }) => "yes".to_owned(),
+        TransactionAnswer::Vote(Vote::Refused(cause)) => format!("no: {}", cause.name()),
+        TransactionAnswer::Vote(Vote::Decided(decision))
+        | TransactionAnswer::Decision(decision)
+        | TransactionAnswer::State(TransactionState::Decided(decision)) => match decision {
+            Decision::Committed { .. } => "committed".to_owned(),
+            Decision::Aborted(cause) => format!("aborted: {}", cause.name()),
+        },
+        TransactionAnswer::State(_) => "undecided".to_owned(),
+        _ => "ok".to_owned(),
+    }
+}
+
+/// Describes a compare-and-swap.
+pub(super) fn proposal(proposal: &GroupConfiguration) -> Content {
+    let primary = proposal.primary.map_or_else(String::new, |node| format!("primary {node}, "));
+    let in_sync = list(proposal.in_sync.iter().map(|member| member.node.to_string()));
+    Content { epoch: proposal.epoch, ..content(Kind::CompareAndSwap, format!("{primary}in sync {in_sync}")) }
+}
+
+/// Describes the response of the metadata store.
+pub(super) fn swap_outcome(has_won: bool) -> Content {
+    content(Kind::Reply, if has_won { "won" } else { "lost" })
+}
+
+pub(super) fn replica(at: Party, view: &ReplicaView) -> Replica {
+    let (status, core) = (&view.status, &view.status.core);
+    Replica {
+        at,
+        group: status.group,
+        mode: status.mode,
+        role: core.role,
+        epoch: core.epoch,
+        in_sync: core.configuration.in_sync.iter().map(|member| member.node).collect(),
+        last: core.last.index,
+        commit: core.commit,
+        epoch_starts: view.epoch_starts[view.epoch_starts.len().saturating_sub(ITEMS)..].to_vec(),
+        locked_keys: status.transactions.locked_keys,
+        actor: view.actor.to_string(),
+        clock: view.clock.actors().map(|dot| (dot.actor.to_string(), dot.counter)).collect(),
+        values: dotted_values(&view.values),
+    }
+}

@@ -1,0 +1,189 @@
+//! The events of one recording in order, within a limit in bytes, and the Lamport clocks of their parties.
+
+use super::event::{Content, Event, Message, MessageId, Party, Stamp, Stamped, Traffic};
+use fulcrum_types::GroupId;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashMap};
+use tokio::time::Instant;
+
+/// A recording ends at this size. From half of it on, it omits heartbeats and the messages of the workload.
+pub(super) const BYTES_MAX: usize = 16 * 1024 * 1024;
+/// What an event may cost in the tables of the tracker.
+const TRACKING_BYTES: usize = 128;
+const PAGE_EVENTS: usize = 2_000;
+
+#[derive(Debug)]
+pub(super) struct Recording {
+    /// 0 before the first recording.
+    pub(super) id: u64,
+    pub(super) shows_lamport: bool,
+    began: Instant,
+    /// `None` while the recording runs.
+    ended_us: Option<u64>,
+    diagrams: Vec<Vec<GroupId>>,
+    events: Vec<Stamped>,
+    bytes: usize,
+    clocks: HashMap<Party, u64>,
+}
+
+impl Default for Recording {
+    fn default() -> Self {
+        Self { ended_us: Some(0), ..Self::new(0) }
+    }
+}
+
+impl Recording {
+    pub(super) fn new(id: u64) -> Self {
+        Self {
+            id,
+            shows_lamport: false,
+            began: Instant::now(),
+            ended_us: None,
+            diagrams: Vec::new(),
+            events: Vec::new(),
+            bytes: 0,
+            clocks: HashMap::new(),
+        }
+    }
+
+    pub(super) fn draw(&mut self, groups: &[GroupId]) {
+        if self.ended_us.is_none() && !self.diagrams.iter().any(|drawn| drawn == groups) {
+            self.diagrams.push(groups.to_vec());
+        }
+    }
+
+    pub(super) fn finish(&mut self) {
+        self.ended_us = self.ended_us.or(Some(self.micros(Instant::now())));
+    }
+
+    /// The groups that are being recorded. A group can appear twice.
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.diagrams.iter().flatten().copied().filter(|_| self.ended_us.is_none())
+    }
+
+    pub(super) fn records(&self, group: GroupId) -> bool {
+        self.groups().any(|recorded| recorded == group)
+    }
+
+    pub(super) fn push(&mut self, event: Event) {
+        self.append(0, event);
+    }
+
+    /// Records the sending of a message, if there is room for it.
+    pub(super) fn send(&mut self, from: Party, to: Party, group: GroupId, content: Content) -> Option<MessageId> {
+        if content.traffic != Traffic::Foreground && self.is_thinned() {
+            return None;
+        }
+        let lamport = if is_counted(&content) { self.tick(from, 0) } else { 0 };
+        self.append(lamport, Event::Sent { from, to, group, content })
+    }
+
+    pub(super) fn arrive(&mut self, message: MessageId, is_rejected: bool) {
+        let Some(Stamped { stamp, event: Event::Sent { to, content, .. } }) = self.events.get(message) else { return };
+        let (to, sent_at) = (*to, stamp.lamport);
+        let lamport = if is_counted(content) { self.tick(to, sent_at) } else { 0 };
+        self.append(lamport, Event::Arrived { message, is_rejected });
+    }
+
+    pub(super) fn content(&self, message: MessageId) -> Option<&Content> {
+        match &self.events.get(message)?.event {
+            Event::Sent { content, .. } => Some(content),
+            _ => None,
+        }
+    }
+
+    /// Records the response to `request`, from its recipient to its sender.
+    pub(super) fn respond(&mut self, request: MessageId, response: Content) -> Option<(MessageId, Party)> {
+        let Event::Sent { from, to, group, content } = &self.events.get(request)?.event else { return None };
+        let response =
+            Content { traffic: content.traffic, is_read: content.is_read, request: Some(request), ..response };
+        let (requester, responder, group) = (*from, *to, *group);
+        Some((self.send(responder, requester, group, response)?, requester))
+    }
+
+    pub(super) fn messages(&self, since: Instant) -> Vec<Message> {
+        let since_us = self.micros(since);
+        let mut found = BTreeMap::new();
+        for (id, Stamped { stamp, event }) in self.events.iter().enumerate() {
+            match event {
+                Event::Sent { from, to, group, content } if stamp.at_us >= since_us => {
+                    let message = Message {
+                        from: *from,
+                        to: *to,
+                        group: *group,
+                        kind: content.kind,
+                        epoch: content.epoch.0,
+                        text: content.text.clone(),
+                        sent: *stamp,
+                        arrived: None,
+                        is_rejected: false,
+                    };
+                    found.insert(id, (content.traffic, message));
+                }
+                Event::Arrived { message, is_rejected } => {
+                    if let Some((_, message)) = found.get_mut(message) {
+                        (message.arrived, message.is_rejected) = (Some(*stamp), *is_rejected);
+                    }
+                }
+                _ => {}
+            }
+        }
+        let shown = found.into_values().filter(|(traffic, one)| *traffic == Traffic::Foreground || one.is_rejected);
+        shown.map(|(_, message)| message).collect()
+    }
+
+    pub(super) fn summary(&self) -> Value {
+        json!({
+            "id": self.id,
+            "is_running": self.ended_us.is_none(),
+            "is_thinned": self.is_thinned(),
+            "is_full": self.bytes >= BYTES_MAX,
+            "shows_lamport": self.shows_lamport,
+            "diagrams": self.diagrams,
+            "events": self.events.len(),
+            "length_us": self.ended_us.unwrap_or_else(|| self.micros(Instant::now())),
+        })
+    }
+
+    /// Returns the id of the recording, and up to 2,000 events from the position `from` on.
+    pub(super) fn page(&self, from: usize) -> (u64, Vec<Stamped>) {
+        (self.id, self.events.iter().skip(from).take(PAGE_EVENTS).cloned().collect())
+    }
+
+    fn is_thinned(&self) -> bool {
+        self.bytes >= BYTES_MAX / 2
+    }
+
+    /// Advances a Lamport clock beyond its own time and `seen`.
+    fn tick(&mut self, party: Party, seen: u64) -> u64 {
+        if party == Party::Client {
+            return 0;
+        }
+        let clock = self.clocks.entry(party).or_default();
+        *clock = seen.max(*clock) + 1;
+        *clock
+    }
+
+    fn append(&mut self, lamport: u64, event: Event) -> Option<usize> {
+        if self.ended_us.is_some() {
+            return None;
+        }
+        let event = Stamped { stamp: Stamp { at_us: self.micros(Instant::now()), lamport }, event };
+        // The length of the JSON stands for the texts and lists of the event.
+        self.bytes += size_of::<Stamped>() + TRACKING_BYTES + serde_json::to_vec(&event).map_or(0, |json| json.len());
+        self.events.push(event);
+        if self.bytes >= BYTES_MAX {
+            self.finish();
+        }
+        Some(self.events.len() - 1)
+    }
+
+    fn micros(&self, at: Instant) -> u64 {
+        u64::try_from(at.saturating_duration_since(self.began).as_micros()).unwrap_or(u64::MAX)
+    }
+}
+
+/// Whether the Lamport clocks count a message. Their times stay small that way.
+fn is_counted(content: &Content) -> bool {
+    content.traffic == Traffic::Foreground && !content.is_read
+}

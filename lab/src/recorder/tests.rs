@@ -1,0 +1,80 @@
+//! Checks how the recorder pairs, counts and limits messages, without a cluster.
+
+use super::recording::BYTES_MAX;
+use super::tracker::Route;
+use super::*;
+use fulcrum_replication::Header;
+use fulcrum_replication::ordered::Body;
+use fulcrum_shard_node::event::RequestId;
+use fulcrum_types::{Epoch, LogPosition, Mutation, Operation, WriteOp, WriteRequest};
+
+const GROUP: GroupId = GroupId(1);
+
+fn recorder() -> (Recorder, Instant) {
+    let (recorder, began) = (Recorder::default(), Instant::now());
+    recorder.begin();
+    recorder.draw(&[GROUP]);
+    (recorder, began)
+}
+
+fn route(from: u64, to: u64) -> Route {
+    Route { from: NodeId(from), to: NodeId(to), group: GROUP }
+}
+
+fn vote(epoch: u64) -> fulcrum_replication::Message {
+    let header = Header { epoch: Epoch(epoch), ..Header::default() };
+    fulcrum_replication::Message { header, body: Body::Vote { last: LogPosition::default() } }
+}
+
+fn put(key: &'static str, value: Vec<u8>) -> Operation {
+    Operation::Write(vec![WriteRequest::new(None, vec![WriteOp::new(key, Mutation::put(value))])])
+}
+
+#[test]
+fn a_retransmission_is_not_the_arrival_of_a_dropped_message() {
+    let (recorder, began) = recorder();
+    recorder.set_faults(Faults { cut: vec![(NodeId(1), NodeId(2))], ..Faults::default() });
+    lock(&recorder.0).message_sent(route(1, 2), &vote(2));
+    recorder.set_faults(Faults::default());
+    lock(&recorder.0).message_sent(route(1, 2), &vote(2));
+    lock(&recorder.0).message_arrived(route(1, 2), &vote(2), Epoch(2));
+    let arrivals: Vec<bool> = recorder.messages(began).iter().map(|message| message.arrived.is_some()).collect();
+    assert_eq!(arrivals, [false, true]);
+}
+
+#[test]
+fn an_arrival_follows_its_sending_in_lamport_time_and_an_old_epoch_is_rejected() {
+    let (recorder, began) = recorder();
+    for (from, to, epoch) in [(1, 2, 3), (2, 3, 3), (1, 3, 2)] {
+        lock(&recorder.0).message_sent(route(from, to), &vote(epoch));
+        lock(&recorder.0).message_arrived(route(from, to), &vote(epoch), Epoch(3));
+    }
+    let fate = |message: &Message| (message.sent.lamport, message.arrived.unwrap().lamport, message.is_rejected);
+    let fates: Vec<_> = recorder.messages(began).iter().map(fate).collect();
+    assert_eq!(fates, [(1, 2, false), (3, 4, false), (2, 5, true)]);
+}
+
+#[test]
+fn a_large_value_is_cut_and_a_request_without_a_tap_comes_from_a_client() {
+    let (recorder, began) = recorder();
+    lock(&recorder.0).request_arrived(NodeId(1), RequestId(1), GROUP, &put("k", vec![b'x'; 1 << 20]));
+    lock(&recorder.0).request_arrived(NodeId(1), RequestId(2), GROUP, &put("item/1", Vec::new()));
+    let [message] = &recorder.messages(began)[..] else { panic!("the workload's write is listed") };
+    assert_eq!((message.from, message.kind), (Party::Client, Kind::Write));
+    assert_eq!(message.text, format!("k = {}…", "x".repeat(32)));
+}
+
+#[test]
+fn a_recording_first_omits_the_workload_and_then_ends() {
+    let (recorder, _) = recorder();
+    let send = |key| lock(&recorder.0).request_sent(Party::Router(1), NodeId(1), GROUP, &put(key, Vec::new()));
+    let fill_half = || (0..2).for_each(|_| recorder.step(&"x".repeat(BYTES_MAX / 4)));
+    assert!(send("item/1").is_some());
+    fill_half();
+    assert!(send("item/1").is_none() && send("k").is_some());
+    fill_half();
+    assert!(send("k").is_none());
+    assert_eq!(recorder.summary()["is_full"], true);
+    recorder.begin();
+    assert_eq!(recorder.summary()["events"], 0);
+}

@@ -1,0 +1,220 @@
+//! Pairs the sending of each message with its arrival, and each request with its response.
+//!
+//! Every entry of a table belongs to a recorded event, so the limit of the recording also bounds the tables.
+
+use super::describe;
+use super::event::{Content, Event, Faults, Kind, MessageId, Pairing, Party, Replica, Traffic};
+use super::recording::Recording;
+use bytes::Bytes;
+use fulcrum_api::routing::AttemptError;
+use fulcrum_replication::Message;
+use fulcrum_replication::ordered::Body;
+use fulcrum_shard_node::event::RequestId;
+use fulcrum_types::{Answered, Epoch, GroupConfiguration, GroupId, NodeId, Operation, RequestError, codec};
+use serde::Serialize;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+/// Number of keys whose values the state of a leaderless replica includes.
+const KEYS_PER_GROUP: usize = 2;
+
+/// The direction of a message between two replicas of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Route {
+    pub(super) from: NodeId,
+    pub(super) to: NodeId,
+    pub(super) group: GroupId,
+}
+
+/// A request of a router or node that has not ended.
+#[derive(Debug)]
+struct Attempt {
+    fingerprint: u64,
+    response: Option<MessageId>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tracker {
+    pub(super) recording: Recording,
+    faults: Faults,
+    /// The messages and requests that have not arrived, by fingerprint, oldest first.
+    in_flight: HashMap<u64, VecDeque<MessageId>>,
+    /// The traffic of the messages that wait for a response on a route, by their [`Pairing`].
+    awaited: HashMap<Route, BTreeMap<u64, Traffic>>,
+    attempts: HashMap<MessageId, Attempt>,
+    /// The requests that nodes have not answered.
+    serving: HashMap<(NodeId, RequestId), MessageId>,
+    /// The last compare-and-swap of each replica, and the response of the store.
+    swaps: HashMap<(NodeId, GroupId), (MessageId, Option<MessageId>)>,
+    replicas: HashMap<(Party, GroupId), Replica>,
+    /// The keys that were written last, except by the workload.
+    keys: HashMap<GroupId, Vec<Bytes>>,
+}
+
+fn fingerprint(address: impl Hash, content: &impl Serialize) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (address, codec::encode(content)).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The recorded groups that a message concerns. One heartbeat between nodes serves many idle groups.
+pub(super) fn groups_of(recording: &Recording, group: GroupId, message: &Message) -> Vec<GroupId> {
+    let mut groups = match &message.body {
+        Body::NodeHeartbeat(heartbeat) => heartbeat.groups.iter().map(|listed| listed.0).collect(),
+        _ => vec![group],
+    };
+    groups.retain(|group| recording.records(*group));
+    groups
+}
+
+impl Tracker {
+    pub(super) fn begin(&mut self) {
+        let faults = std::mem::take(&mut self.faults);
+        *self = Self { recording: Recording::new(self.recording.id + 1), ..Self::default() };
+        self.set_faults(faults);
+    }
+
+    pub(super) fn set_faults(&mut self, faults: Faults) {
+        if faults != self.faults {
+            self.recording.push(Event::Faults(faults.clone()));
+            self.faults = faults;
+        }
+    }
+
+    pub(super) fn message_sent(&mut self, route: Route, message: &Message) {
+        let bodies = describe::message(message).into_iter().map(|body| self.inherit_traffic(route, body));
+        let content = bodies.max_by_key(|body| body.traffic).unwrap_or_default();
+        let sent = self.recording.send(Party::Node(route.from), Party::Node(route.to), route.group, content);
+        // A retransmission can equal a dropped message, and must not count as its arrival.
+        if let Some(id) = sent.filter(|_| !self.faults.cut.contains(&(route.from, route.to))) {
+            self.in_flight.entry(fingerprint(route, message)).or_default().push_back(id);
+        }
+    }
+
+    /// Records an arrival at a replica that is in `epoch`.
+    pub(super) fn message_arrived(&mut self, route: Route, message: &Message, epoch: Epoch) {
+        let Some(id) = self.take_in_flight(fingerprint(route, message)) else { return };
+        let Some(&Content { kind, traffic, pairing, .. }) = self.recording.content(id) else { return };
+        // Replicas send these messages to find out who is behind, and the heartbeats of idle groups have no epoch.
+        let is_exempt = matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
+            || matches!(message.body, Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_));
+        let is_rejected = !is_exempt && message.header.epoch < epoch;
+        if let (Pairing::Awaits(number), false) = (pairing, is_rejected) {
+            let back = Route { from: route.to, to: route.from, ..route };
+            self.awaited.entry(back).or_default().insert(number, traffic);
+        }
+        self.recording.arrive(id, is_rejected);
+    }
+
+    fn inherit_traffic(&mut self, route: Route, body: Content) -> Content {
+        let Some(awaited) = self.awaited.get_mut(&route) else { return body };
+        let cause = match body.pairing {
+            Pairing::Answers(number) => awaited.remove(&number),
+            Pairing::Through(index) => {
+                let later = awaited.split_off(&index.saturating_add(1));
+                std::mem::replace(awaited, later).into_values().max()
+            }
+            Pairing::None | Pairing::Awaits(_) => None,
+        };
+        Content { traffic: body.traffic.max(cause.unwrap_or_default()), ..body }
+    }
+
+    fn take_in_flight(&mut self, fingerprint: u64) -> Option<MessageId> {
+        let mut equal = self.in_flight.remove(&fingerprint)?;
+        let oldest = equal.pop_front();
+        if !equal.is_empty() {
+            self.in_flight.insert(fingerprint, equal);
+        }
+        oldest
+    }
+
+    pub(super) fn request_sent(
+        &mut self,
+        from: Party,
+        to: NodeId,
+        group: GroupId,
+        operation: &Operation,
+    ) -> Option<MessageId> {
+        let id = self.recording.send(from, Party::Node(to), group, describe::request(operation))?;
+        let fingerprint = fingerprint((to, group), operation);
+        self.in_flight.entry(fingerprint).or_default().push_back(id);
+        self.attempts.insert(id, Attempt { fingerprint, response: None });
+        Some(id)
+    }
+
+    /// Records the arrival of a request. A request that no tap has seen comes directly from a client.
+    pub(super) fn request_arrived(&mut self, node: NodeId, id: RequestId, group: GroupId, operation: &Operation) {
+        let known = self.take_in_flight(fingerprint((node, group), operation));
+        let message = known.or_else(|| {
+            let content = Some(describe::request(operation)).filter(|one| one.traffic == Traffic::Foreground)?;
+            self.recording.send(Party::Client, Party::Node(node), group, content)
+        });
+        let Some(message) = message else { return };
+        self.recording.arrive(message, false);
+        self.serving.insert((node, id), message);
+        let keys = self.keys.entry(group).or_default();
+        for op in operation.write_ops().filter(|op| !describe::is_workload(&op.key)) {
+            if !keys.contains(&op.key) {
+                keys.insert(0, Bytes::copy_from_slice(&op.key));
+                keys.truncate(KEYS_PER_GROUP);
+            }
+        }
+    }
+
+    pub(super) fn response_sent(&mut self, node: NodeId, id: RequestId, result: &Result<Answered, RequestError>) {
+        let Some(request) = self.serving.remove(&(node, id)) else { return };
+        let Some((response, to)) = self.recording.respond(request, describe::response(result)) else { return };
+        if to == Party::Client {
+            self.recording.arrive(response, false);
+        } else if let Some(attempt) = self.attempts.get_mut(&request) {
+            attempt.response = Some(response);
+        }
+    }
+
+    pub(super) fn attempt_ended(&mut self, request: MessageId, error: Option<&AttemptError>) {
+        let Some(Attempt { fingerprint, response }) = self.attempts.remove(&request) else { return };
+        match (error, response) {
+            // A paused node can still receive the request.
+            (Some(AttemptError::Lost(_)), _) => {}
+            (_, Some(response)) => self.recording.arrive(response, false),
+            (_, None) => {
+                if let Some(equal) = self.in_flight.get_mut(&fingerprint) {
+                    equal.retain(|id| *id != request);
+                }
+            }
+        }
+    }
+
+    pub(super) fn swap_sent(&mut self, node: NodeId, group: GroupId, proposal: &GroupConfiguration) {
+        if let Some(id) = self.recording.send(Party::Node(node), Party::Store, group, describe::proposal(proposal)) {
+            self.swaps.insert((node, group), (id, None));
+        }
+    }
+
+    pub(super) fn swap_decided(&mut self, node: NodeId, group: GroupId, has_won: bool) {
+        if let Some((request, response @ None)) = self.swaps.get_mut(&(node, group)) {
+            self.recording.arrive(*request, false);
+            *response = self.recording.respond(*request, describe::swap_outcome(has_won)).map(|(id, _)| id);
+        }
+    }
+
+    pub(super) fn swap_ended(&mut self, node: NodeId, group: GroupId) {
+        if let Some((_, Some(response))) = self.swaps.remove(&(node, group)) {
+            self.recording.arrive(response, false);
+        }
+    }
+
+    /// The recorded groups, each with the keys whose values belong to the state of a leaderless replica.
+    pub(super) fn wanted_states(&self) -> Vec<(GroupId, Vec<Bytes>)> {
+        self.recording.groups().map(|group| (group, self.keys.get(&group).cloned().unwrap_or_default())).collect()
+    }
+
+    /// Records the state of a replica if it has changed.
+    pub(super) fn set_replica(&mut self, replica: Replica) {
+        let key = (replica.at, replica.group);
+        if self.replicas.get(&key) != Some(&replica) {
+            self.recording.push(Event::Replica(replica.clone()));
+            self.replicas.insert(key, replica);
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Outlines a message between replicas, for tools that display it.
+
+use super::contract::Message;
+use super::message::{Body, Header, Objects};
+use super::object::{Imported, Object};
+use bytes::Bytes;
+use fulcrum_types::{Conflicts, codec};
+
+/// What one body of a message does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Passes new writes to a peer.
+    Store,
+    /// Acknowledges them.
+    Stored,
+    /// Asks a peer for objects, on behalf of a client.
+    Get,
+    /// Answers that request.
+    Got,
+    /// Carries objects that the recipient lacks.
+    Repair,
+    /// Compares the replicas' states.
+    Compare,
+}
+
+/// One body of a message.
+#[derive(Clone, Debug)]
+pub struct Outline {
+    /// What the body does.
+    pub purpose: Purpose,
+    /// The number that a request and its response share.
+    pub id: Option<u64>,
+    /// The keys that the body names, with the values that it carries.
+    pub keys: Vec<(Bytes, Vec<Imported>)>,
+}
+
+impl Message {
+    /// Outlines the bodies of this message, up to the first one that is malformed.
+    #[must_use]
+    pub fn outline(&self) -> Vec<Outline> {
+        let mut rest = self.0.clone();
+        if codec::take::<Header>(&mut rest).is_err() {
+            return Vec::new();
+        }
+        std::iter::from_fn(|| codec::take(&mut rest).ok()).map(outline).collect()
+    }
+}
+
+fn outline(body: Body) -> Outline {
+    let (purpose, id, keys) = match body {
+        Body::Store { id: None, objects } | Body::Pulled { objects, .. } => (Purpose::Repair, None, values(objects)),
+        Body::Store { id, objects } => (Purpose::Store, id, values(objects)),
+        Body::Stored { id, .. } => (Purpose::Stored, Some(id), Vec::new()),
+        Body::Get { id, keys, .. } => {
+            (Purpose::Get, Some(id), keys.into_iter().map(|(key, _)| (key, Vec::new())).collect())
+        }
+        Body::Got(page) => (Purpose::Got, Some(page.id), values(page.objects)),
+        Body::Fetched(page) => (Purpose::Repair, None, values(page.objects)),
+        Body::Fetch(_)
+        | Body::Probe(_)
+        | Body::Report(_)
+        | Body::Pull { .. }
+        | Body::Inquire { .. }
+        | Body::Known(_) => (Purpose::Compare, None, Vec::new()),
+    };
+    Outline { purpose, id, keys }
+}
+
+fn values(objects: Objects) -> Vec<(Bytes, Vec<Imported>)> {
+    let entries = objects.entries.into_iter().filter(|entry| !entry.key.is_empty());
+    let decode = |record: &Bytes| Object::decode(record).unwrap_or_default().visible(Conflicts::Siblings, 0);
+    entries.map(|entry| (entry.key, decode(&entry.object))).collect()
+}
