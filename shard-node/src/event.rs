@@ -195,6 +195,8 @@ pub struct FailoverPhases {
     pub catch_up: Duration,
     /// Time from the end of `catch_up` until the new primary acknowledges its first client write.
     pub first_acknowledgement: Duration,
+    /// Whether the old primary asked this replica to take over. Nothing has failed then.
+    pub is_planned: bool,
 }
 
 /// Facts about the groups of a node, for metrics and logs.

@@ -28,10 +28,10 @@ pub(crate) struct FailoverHistory(VecDeque<PastFailover>);
 
 impl FailoverHistory {
     /// Records the observations of failovers, and ignores all others. The first primary of a new group replaces no
-    /// other, so its start is not a failover.
+    /// other, so its start is not a failover. Neither is a planned transfer.
     pub(crate) fn observe(&mut self, now: Mono, observation: &Observation) {
         match *observation {
-            Observation::TookOver { group, epoch, from, phases } if epoch.0 > 1 => {
+            Observation::TookOver { group, epoch, from, phases } if epoch.0 > 1 && !phases.is_planned => {
                 if self.0.len() == KEPT {
                     self.0.pop_front();
                 }

@@ -198,6 +198,9 @@ impl ReplicatedLog {
         let is_from_primary = matches!(message.body, Body::Append { .. } | Body::TakeOver { .. });
         if is_from_primary && self.last_status.primary == Some(from) {
             self.failover.heard_primary(from, now.mono);
+            if matches!(message.body, Body::TakeOver { .. }) {
+                self.failover.asked_to_take_over(now.mono);
+            }
         }
         if self.last_status.mode.is_voting() {
             self.contacts.note(from, message.header.data, now.mono);

@@ -8,6 +8,9 @@ use crate::event::FailoverPhases;
 use fulcrum_types::{Epoch, Mono, NodeId, Role};
 use std::time::Duration;
 
+/// A campaign that begins this soon after the primary's request to take over is a planned transfer.
+const PLANNED_WITHIN: Duration = Duration::from_secs(1);
+
 /// Tracks the failover timing of one replica.
 #[derive(Debug)]
 pub(super) struct Failover {
@@ -15,6 +18,8 @@ pub(super) struct Failover {
     heard: Mono,
     /// The primary that sent that message.
     followed: Option<NodeId>,
+    /// When the primary last asked this replica to take over.
+    asked: Option<Mono>,
     /// Whether this replica was primary in the last status.
     leads: bool,
     /// When this replica last led the group. A primary hears no other primary, so `heard` is older than its term.
@@ -36,6 +41,7 @@ impl Failover {
         Self {
             heard: now,
             followed: None,
+            asked: None,
             leads: false,
             led_until: now,
             campaigned: None,
@@ -53,6 +59,11 @@ impl Failover {
         self.heard = now;
         self.followed = Some(primary);
         self.campaigned = None;
+    }
+
+    /// Records the primary's request to take over.
+    pub(super) fn asked_to_take_over(&mut self, now: Mono) {
+        self.asked = Some(now);
     }
 
     /// Returns the primary that this replica last heard, and forgets it.
@@ -92,6 +103,7 @@ impl Failover {
             self.phases = FailoverPhases {
                 detect: campaigned.since(self.heard.max(self.led_until)),
                 fence: now.since(campaigned),
+                is_planned: self.asked.take().is_some_and(|asked| campaigned.since(asked) <= PLANNED_WITHIN),
                 ..Default::default()
             };
         }

@@ -91,6 +91,24 @@ fn the_detect_phase_of_a_re_elected_primary_excludes_its_previous_term() {
 }
 
 #[test]
+fn a_transfer_is_reported_as_planned_and_a_failover_is_not() {
+    let mut world = raft();
+    let primary = world.primary();
+    world.until_in_sync(3);
+    world.observed.clear();
+    world.inbox.push_back((primary, Event::HandOver { group: GROUP, to: None }));
+    world.pass(3_000);
+    let successor = world.primary();
+    world.crash(successor);
+    world.pass(6_000);
+    let planned = world.observed.iter().filter_map(|(_, observation)| match observation {
+        Observation::TookOver { phases, .. } => Some(phases.is_planned),
+        _ => None,
+    });
+    assert_eq!(planned.collect::<Vec<_>>(), [true, false]);
+}
+
+#[test]
 fn a_backup_with_a_primary_does_not_miss_the_other_backups() {
     let mut world = raft();
     let primary = world.primary();
