@@ -213,11 +213,8 @@ pub struct KeyArgs {
 /// The commands of `fulcrum`. `--help` lists them in this order.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a demonstration: a cluster in this process, real data, a crash, and a check of every guarantee (about a
-    /// minute)
-    #[command(
-        after_help = "Example:\n  fulcrum demo --duration 15s\n\n-v also prints every check and the failover phases."
-    )]
+    /// Run a demonstration: compare the modes in three zones, crash a node, and check every guarantee (about 45 s)
+    #[command(after_help = "Example:\n  fulcrum demo --duration 15s\n\n-v also prints every check.")]
     Demo(DemoArgs),
     /// Run a whole cluster in this process until stopped
     #[command(after_help = "Example:\n  fulcrum dev --nodes 5 --data-dir ./data")]
@@ -225,7 +222,7 @@ pub enum Command {
     /// Run a cluster in this process, with a web page on which you kill nodes, cut links and play scenarios
     #[command(after_help = "Examples:\n  fulcrum lab --nodes 5\n  fulcrum lab run lose-a-write")]
     Lab(LabArgs),
-    /// Measure latency, availability, staleness and lost writes of every mode under faults (about 40 s)
+    /// Measure what each mode costs and gives up when its replicas are far apart (about 25 s)
     #[command(after_help = "Example:\n  fulcrum tradeoff -o json")]
     Tradeoff(TradeoffArgs),
     /// Create, list, show, alter, scale and drop keyspaces
@@ -421,6 +418,7 @@ mod tests {
             "fulcrum dev --listen nowhere",
             "fulcrum lab --nodes 2",
             "fulcrum lab --data-dir d",
+            "fulcrum lab --topology two-moons",
             "fulcrum tradeoff --duration 1s",
             "fulcrum outcome k --client 1 --sequence 1 --issued-at 1",
             "fulcrum keyspace scale k",

@@ -12,7 +12,7 @@ use crate::lab::{Lab, LabError, require_loopback};
 use crate::local_cluster::ZoneFault;
 use crate::lock;
 use crate::scenarios::{self, Report};
-use crate::tradeoff::{self, Condition, Matrix};
+use crate::tradeoff;
 use access::LabKey;
 use bytes::Bytes;
 use fulcrum_api::{Clock, SystemClock};
@@ -93,9 +93,10 @@ struct ScenarioRun {
 #[derive(Serialize)]
 struct TradeoffRun {
     running: bool,
-    conditions_total: usize,
+    steps: u64,
+    steps_done: u64,
     error: Option<String>,
-    matrix: Option<Matrix>,
+    table: Option<Value>,
 }
 
 #[derive(Clone)]
@@ -215,25 +216,26 @@ impl Controls {
     /// Measures the matrix on a second cluster. The workload of the page pauses, so that it does not add latency.
     async fn measure(&self, exclusive: OwnedRwLockWriteGuard<()>) {
         *lock(&self.tradeoff) =
-            Some(TradeoffRun { running: true, conditions_total: Condition::ALL.len(), error: None, matrix: None });
-        let observer = |matrix: &Matrix| {
+            Some(TradeoffRun { running: true, steps: tradeoff::STEPS, steps_done: 0, error: None, table: None });
+        let progress = |steps_done| {
             if let Some(run) = &mut *lock(&self.tradeoff) {
-                run.matrix = Some(matrix.clone());
+                run.steps_done = steps_done;
             }
         };
         let clients = self.lab.load();
         self.lab.set_load(0);
         let measured = async {
-            let lab = tradeoff::start_lab().await?;
-            let matrix = tradeoff::measure(&lab, &Condition::ALL, tradeoff::DEFAULT_DURATION, observer).await;
+            let lab = tradeoff::start_lab(3).await?;
+            let matrix = tradeoff::measure(&lab, tradeoff::DEFAULT_DURATION, progress).await;
             lab.stop().await;
             matrix
         };
-        let error = measured.await.err().map(|error| error.0);
+        let table = measured.await.map(|matrix| matrix.table_json());
         self.lab.set_load(clients);
         if let Some(run) = &mut *lock(&self.tradeoff) {
             drop(exclusive);
-            (run.running, run.error) = (false, error);
+            (run.running, run.error) = (false, table.as_ref().err().map(ToString::to_string));
+            run.table = table.ok();
         }
     }
 }

@@ -1,49 +1,41 @@
-//! `fulcrum demo`: demonstrates a cluster and checks every guarantee.
+//! `fulcrum demo`: compares the modes, and then checks every guarantee under crashes.
 //!
-//! The demo runs a router, shard-nodes and embedded metadata in one process, with real files and real gRPC. It has
-//! these steps:
+//! The demo runs a [`Lab`] in three regions. It first measures and prints the [`tradeoff`] matrix. These steps follow:
 //!
 //! 1. Import a real data set into three keyspaces: `sync`, `async` and `raft` (`setup`).
-//! 2. Let clients read and write in each of them, at several levels (`load`).
-//! 3. During the load, stop the metadata store for a while and crash a primary (`incident`). Only `raft` fails over
-//!    before the store is back.
-//! 4. After recovery, move money between two more keyspaces, while a primary and then the coordinator crash (`bank`).
-//! 5. Check everything that the clients observed ([`crate::recorded::judge`]).
-//! 6. Return the results (`results`, `report`).
+//! 2. Let clients read and write there (`load`), and move money between two more keyspaces (`bank`). Meanwhile, a node
+//!    with primaries and then the coordinator crash.
+//! 3. Check everything that the clients observed ([`crate::recorded::judge`]), and return the results (`results`).
 //!
-//! No two nodes crash at the same time. The only network fault is a partition of 60 ms before the first crash. The
-//! simulation covers the other cases.
+//! The crashes come at fixed times, not at chosen steps of a protocol. The simulation covers the other cases.
 
 mod bank;
-mod incident;
 mod load;
-mod metrics;
-mod report;
 mod results;
-mod series;
 mod setup;
 mod story;
 
 pub use results::DemoResults;
 pub use story::Story;
 
-use crate::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
+use crate::lab::Lab;
 use crate::recorded::health::until_healthy;
 use crate::recorded::judge::{self, final_reads};
-use crate::recorded::{ClientRecords, between, now};
+use crate::recorded::{ClientRecords, LoadContext};
+use crate::tradeoff;
 use anyhow::{Context, Result};
 use fulcrum_client::{Client, Config};
-use fulcrum_metadata::StartError;
-use fulcrum_terminal::span;
+use fulcrum_terminal::ProgressDisplay;
 use fulcrum_types::Mode;
-use results::KeyspaceResults;
+use futures::future::try_join_all;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The modes of the load. Each has one keyspace.
 const MODES: [Mode; 3] = [Mode::Sync, Mode::Async, Mode::Raft];
-/// Deadline for requests outside the measured load: imports, status requests and final reads.
+/// Deadline for requests outside the load: imports, status requests and final reads.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time after the load for the cluster to recover.
+/// Maximum time for the cluster to recover from a crash.
 const RECOVER_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns the name of the keyspace with this mode.
@@ -57,7 +49,7 @@ pub fn keyspace_of(mode: Mode) -> String {
 pub struct DemoOptions {
     /// Duration of the load.
     pub duration: Duration,
-    /// Number of clients for each keyspace and read level.
+    /// Number of clients for each keyspace and zone.
     pub clients: u64,
     /// Seed of the load.
     pub seed: u64,
@@ -65,81 +57,51 @@ pub struct DemoOptions {
 
 /// What every step of the demo needs.
 struct Demo<'a> {
-    cluster: &'a mut LocalCluster,
-    /// The client for everything except the measured load.
+    lab: &'a Lab,
+    /// The client for everything except the load.
     client: Client,
+    context: Arc<LoadContext>,
     options: DemoOptions,
     story: Story,
-}
-
-/// Starts the cluster of the demo.
-///
-/// # Errors
-/// A service cannot start.
-pub async fn start(nodes: u64, story: Story) -> Result<LocalCluster, StartError> {
-    story.step(1, "Start", &format!("1 router and {nodes} shard-nodes in this process"));
-    let began = now();
-    let options = LocalClusterOptions { nodes, metrics: MetricsPorts::Any, ..LocalClusterOptions::default() };
-    let cluster = LocalCluster::start(options).await?;
-    story.detail(&format!(
-        "started in {}; the router listens on {}; an embedded metadata store replaces etcd",
-        span(between(began, now())),
-        cluster.router_address()
-    ));
-    Ok(cluster)
 }
 
 async fn connect(config: Config, deadline: Duration) -> Result<Client> {
     Client::connect(config.deadline(deadline)).await.context("cannot connect")
 }
 
-/// Runs the demo in a cluster from [`start`]. A broken guarantee is part of the results.
+/// Runs the demo in a lab from [`tradeoff::start_lab`]. A broken guarantee is part of the results.
 ///
 /// # Errors
-/// A request outside the measured load failed, or a crashed node cannot restart.
-pub async fn run(cluster: &mut LocalCluster, options: DemoOptions, story: Story) -> Result<DemoResults> {
-    let client = connect(Config::new(cluster.router_address().to_string()), TIMEOUT).await?;
-    let mut demo = Demo { cluster, client, options, story };
+/// A request outside the load failed, or the cluster does not recover from a crash.
+pub async fn run(lab: &Lab, options: DemoOptions, story: Story) -> Result<DemoResults> {
+    let progress = ProgressDisplay::of_parts("comparing the modes", tradeoff::STEPS);
+    let matrix = tradeoff::measure(lab, tradeoff::DEFAULT_DURATION, |steps| progress.read_so_far(steps)).await;
+    progress.finish();
+    let matrix = matrix?;
+    story.say(&matrix.render(story.paint));
+
+    let client = connect(Config::new(lab.router_address().to_string()), TIMEOUT).await?;
+    let demo = Demo { lab, client, context: Arc::new(LoadContext::new(options.seed)), options, story };
     let data = setup::data_set()?;
     let mut records = ClientRecords::default();
-    let keyspaces = demo.prepare(&data, &mut records).await?;
-    let (incident, mut series) = demo.load(&keyspaces, &data, &mut records).await?;
+    let (keyspaces, bank) = tokio::try_join!(demo.prepare(&data, &mut records), demo.open_bank())?;
+    records.join(demo.load(&keyspaces, &data, &bank).await?);
 
-    story.step(5, "Recover", "the crashed node catches up and reports its lost writes");
-    let health = until_healthy(&demo.client, &MODES.map(keyspace_of), true, RECOVER_WITHIN).await?;
-    let took = span(health.took);
-    match &health.problem {
-        None => story.detail(&format!("all replicas are in sync after {took}; every loss certificate is complete")),
-        Some(problem) => story.warn(&format!("not recovered after {took}: {problem}")),
-    }
-    let mut finals = Vec::new();
-    for mode in MODES {
-        finals.push(final_reads(&demo.client, &keyspace_of(mode), mode).await?);
-    }
-
-    let bank = demo.bank().await?;
-
-    story.step(7, "Check", "compare every response with the guarantees");
-    let began = now();
-    let mut keyspaces = Vec::new();
+    story.step(3, "Check", "compare every response with the guarantees");
+    let (client, names) = (&demo.client, MODES.map(keyspace_of));
+    let health = until_healthy(client, &names, true, RECOVER_WITHIN).await?;
+    let finals = try_join_all(names.iter().zip(MODES).map(|(name, mode)| final_reads(client, name, mode))).await?;
+    let (mut checks, mut lost) = (Vec::new(), 0);
     for (mode, finals) in MODES.into_iter().zip(finals) {
         let name = keyspace_of(mode);
-        let (history, own_health) = (records.take_history(&name), health.clone());
-        let judging = tokio::task::spawn_blocking(move || judge::keyspace(&name, mode, &history, &finals, &own_health));
+        let (history, health) = (records.take_history(&name), health.clone());
+        let judging = tokio::task::spawn_blocking(move || judge::keyspace(&name, mode, &history, &finals, &health));
         let judged = judging.await.context("a checker stopped unexpectedly")?;
-        series.iter_mut().filter(|row| row.series.mode == mode).for_each(|row| row.add_checks(&judged));
-        keyspaces.push(KeyspaceResults::new(mode, judged, &incident, &health));
+        lost += judged.lost.len();
+        checks.extend(judged.checks.into_iter().map(|check| (keyspace_of(mode), check)));
     }
-    story.detail(&format!("checked in {}", span(between(began, now()))));
-    Ok(DemoResults {
-        seed: options.seed,
-        nodes: demo.cluster.nodes().count(),
-        records: data.len(),
-        series,
-        keyspaces,
-        incident,
-        recovered_after: health.took,
-        not_recovered: health.problem,
-        bank,
-    })
+    checks.extend(demo.judge_bank(&bank).await?.map(|check| ("bank".to_owned(), check)));
+    let transfers = bank.records().transfers.len();
+    let operations = records.samples.len();
+    Ok(DemoResults { seed: options.seed, matrix, operations, transfers, lost, not_recovered: health.problem, checks })
 }

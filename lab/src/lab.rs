@@ -108,7 +108,7 @@ impl Lab {
                 router: cluster.router_address(),
                 store: cluster.store().clone(),
                 faults: Faults::of(&cluster)?,
-                workload: Workload::start(&client),
+                workload: Workload::start(&client, "item"),
                 client,
                 recorder,
                 cluster: Mutex::new(Some(cluster)),

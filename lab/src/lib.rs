@@ -4,8 +4,8 @@
 //! - [`Lab`] starts the cluster. `faults` breaks and heals it, `workload` sends requests through its router, and
 //!   `direct` sends requests to a chosen node.
 //! - [`scenarios`] are guided sequences of faults with an expected result.
-//! - [`tradeoff`] measures all modes under the same faults.
-//! - [`demo`] runs a load with crashes, and checks every guarantee.
+//! - [`tradeoff`] measures what each mode costs and gives up.
+//! - [`demo`] shows that matrix, runs a load with crashes, and checks every guarantee.
 //! - [`recorded`] has the recording clients and the checks that the demo shares with the chaos tool.
 //! - [`recorder`] records the messages of chosen groups for the page's diagram.
 //! - [`ycsb`] selects the operations and keys of a synthetic load.

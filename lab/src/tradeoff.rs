@@ -1,206 +1,231 @@
-//! The trade-off matrix: what each replication mode costs and risks under the same workload and the same faults.
+//! The trade-off matrix: what each replication mode costs and gives up when its replicas are far apart.
 //!
-//! The measurement has its own lab of 3 nodes. Each keyspace has one group. All primaries are on the node that the
-//! router prefers for the `leaderless` group, so one fault hits all modes at the same moment and in the same role.
-//! After each fault, the measurement heals the cluster and reads every acknowledged write back.
+//! The measurement uses a lab in three regions. Each mode has one group, with a replica in each zone and its primary in
+//! zone a. A near client in a and a far client in c send the workload to all modes at once. Latencies therefore come
+//! from round trips, and each fault hits all modes at the same moment.
+//!
+//! The matrix states only the kind of an effect, because its size is chance. For example, the number of lost writes
+//! depends on the age of a lease.
 
 mod figures;
-mod probe;
+mod probes;
+mod table;
 
-pub use figures::ModeFigures;
+pub use figures::{FaultFigures, Latency, Matrix, ModeFigures, ReadFigures, Writes};
 
-use crate::faults::Link;
 use crate::lab::{KEYSPACES, Lab, LabError, LabOptions};
-use crate::workload::CLIENT_RATE;
-use figures::{AVAILABLE_WITHIN, acknowledged_writes, ms};
-use fulcrum_types::{GroupId, NodeId};
-use serde::Serialize;
+use crate::local_cluster::{Topology, Zone, ZoneFault};
+use crate::workload::{Sample, Workload, levels};
+use figures::acknowledged;
+use fulcrum_client::Client;
+use fulcrum_types::{GroupId, Mode, NodeId};
+use futures::future::{join_all, try_join_all};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
-/// Default time for which each condition is measured.
+/// Default time for which latencies are measured.
 pub const DEFAULT_DURATION: Duration = Duration::from_secs(6);
-/// The workload runs for this long before a fault, so that the fault finds writes in flight.
-const LEAD_IN: Duration = Duration::from_secs(1);
-const CLIENTS: u32 = 8;
-const DELAY: Duration = Duration::from_millis(40);
-
-/// The state of the cluster during one measurement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Condition {
-    /// All nodes and links work.
-    NoFault,
-    /// Messages to one backup are delayed.
-    SlowReplica,
-    /// The primary is killed.
-    DeadPrimary,
-    /// The primary reaches neither its backups nor the metadata store.
-    Partition,
-}
-
-impl Condition {
-    /// All conditions, in the order of the matrix.
-    pub const ALL: [Self; 4] = [Self::NoFault, Self::SlowReplica, Self::DeadPrimary, Self::Partition];
-
-    fn title_and_text(self) -> (&'static str, &'static str) {
-        match self {
-            Self::NoFault => ("no fault", "all nodes and links work"),
-            Self::SlowReplica => ("slow replica", "messages to one backup take 40 ms"),
-            Self::DeadPrimary => ("dead primary", "the primary is killed; async loses its unsent writes, often none"),
-            Self::Partition => ("partition", "only clients reach the primary; async loses up to 1 s of writes"),
-        }
-    }
-
-    async fn begin(self, lab: &Lab, primary: NodeId, backup: NodeId) {
-        match self {
-            Self::NoFault => {}
-            Self::SlowReplica => lab.set_links(lab.links_to(backup), Link::Slow(DELAY)),
-            Self::DeadPrimary => lab.kill(primary).await,
-            Self::Partition => lab.isolate(primary),
-        }
-    }
-}
-
-/// The figures of all modes under all conditions that were measured so far.
-#[derive(Clone, Debug, Serialize)]
-pub struct Matrix {
-    /// Time for which each condition is measured.
-    pub seconds: f64,
-    /// Rate of requests to each mode. Half of them are writes. An overloaded machine sends fewer.
-    pub requests_per_second: u32,
-    /// A request counts as available if it succeeds within this time.
-    pub available_within_ms: u128,
-    /// One element for each measured condition.
-    pub conditions: Vec<ConditionFigures>,
-}
-
-/// The figures of all modes under one condition.
-#[derive(Clone, Debug, Serialize)]
-pub struct ConditionFigures {
-    /// The condition.
-    pub id: Condition,
-    /// Name of the condition, for people.
-    pub title: &'static str,
-    /// What happens to the cluster.
-    pub text: &'static str,
-    /// One element for each mode.
-    pub modes: Vec<ModeFigures>,
-}
-
-impl Matrix {
-    /// Whether a mode lost an acknowledged write although it guarantees not to.
-    #[must_use]
-    pub fn breaks_a_guarantee(&self) -> bool {
-        let mut figures = self.conditions.iter().flat_map(|condition| &condition.modes);
-        figures.any(|figures| figures.lost > 0 && !figures.mode.may_lose_writes())
-    }
-}
+/// Number of steps of a measurement: the latencies, and two faults.
+pub const STEPS: u64 = 3;
+const TOPOLOGY: Topology = Topology::ThreeRegions;
+/// Number of clients in each of the two zones.
+const CLIENTS: u32 = 2;
+/// The workload runs for this long before each step, so that connections are open and no group is idle.
+const WARM_UP: Duration = Duration::from_millis(700);
+/// Shortest time from a fault until its writes are judged. It is longer than a failover takes.
+const FAULT_MIN: Duration = Duration::from_secs(2);
+/// Longest such time, for an overloaded machine.
+const FAULT_MAX: Duration = Duration::from_secs(15);
+/// The writes that begin within this time show whether a client can write during a fault.
+const JUDGE_FOR: Duration = Duration::from_millis(400);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Starts the lab for [`measure`].
 ///
 /// # Errors
 /// See [`Lab::start`].
-pub async fn start_lab() -> Result<Lab, LabError> {
-    let options = LabOptions { nodes: 3, groups: 1, ..LabOptions::default() };
-    Lab::start(options).await
+pub async fn start_lab(nodes: u64) -> Result<Lab, LabError> {
+    Lab::start(LabOptions { nodes, groups: 1, topology: TOPOLOGY, ..LabOptions::default() }).await
 }
 
-/// Measures each condition for `duration`. `observer` receives the matrix at the start and after each condition.
+/// Measures latencies for `duration`, and then the effects of two faults. `progress` receives the number of finished
+/// steps. The cluster is healthy afterwards.
 ///
 /// # Errors
-/// The cluster does not recover from a fault, or the writes cannot be read back.
-pub async fn measure(
-    lab: &Lab,
-    conditions: &[Condition],
-    duration: Duration,
-    observer: impl Fn(&Matrix),
-) -> Result<Matrix, LabError> {
-    let mut matrix = Matrix {
-        seconds: duration.as_secs_f64(),
-        requests_per_second: CLIENTS * CLIENT_RATE,
-        available_within_ms: AVAILABLE_WITHIN.as_millis(),
-        conditions: Vec::new(),
-    };
-    observer(&matrix);
-    for &id in conditions {
-        let (title, text) = id.title_and_text();
-        let modes = measure_condition(lab, id, duration).await?;
-        matrix.conditions.push(ConditionFigures { id, title, text, modes });
-        observer(&matrix);
+/// The cluster does not recover from a fault, or a request fails although there is no fault.
+pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> Result<Matrix, LabError> {
+    let (near, far) = (lab.client_in(Zone::A).await?, lab.client_in(Zone::C).await?);
+    let loads = [Workload::start(&near, "item/near"), Workload::start(&far, "item/far")];
+    let run = Measurement { lab, near, far, loads };
+    let mut modes = run.without_fault(duration).await?;
+    progress(1);
+    let partition = run.during(Fault::Partition).await?;
+    progress(2);
+    let crash = run.during(Fault::CrashWithoutMetadata).await?;
+    progress(STEPS);
+    for ((figures, partition), crash) in modes.iter_mut().zip(partition).zip(crash) {
+        (figures.partition, figures.crash_without_metadata) = (partition, crash);
     }
-    Ok(matrix)
+    Ok(Matrix { round_trips_ms: TOPOLOGY.round_trips_ms().into(), modes })
 }
 
-/// Moves all primaries to the node of the preferred `leaderless` replica. Returns this node and another one.
-async fn arrange(lab: &Lab) -> Result<(NodeId, NodeId), LabError> {
-    let map = lab.map().await?;
-    let leaderless = map.groups().iter().find(|(id, _)| map.is_leaderless(**id));
-    let Some(&[primary, .., backup]) = leaderless.map(|(_, group)| &group.replicas[..]) else {
-        return Err(LabError("the lab has no leaderless group; start it again".to_owned()));
-    };
-    for group in lab.settle().await?.groups {
-        if !group.is_leaderless() {
-            lab.move_primary(GroupId(group.id), primary).await?;
-        }
-    }
-    Ok((primary, backup))
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    /// Zone a, with the primaries and the near client, reaches neither the other zones nor the metadata store.
+    Partition,
+    /// The metadata store stops, and the nodes in zone a are killed.
+    CrashWithoutMetadata,
 }
 
-async fn measure_condition(lab: &Lab, condition: Condition, duration: Duration) -> Result<Vec<ModeFigures>, LabError> {
-    let (primary, backup) = arrange(lab).await?;
-    let load_began = Instant::now();
-    lab.set_load(CLIENTS);
-    sleep(LEAD_IN).await;
-    let fault_began = Instant::now();
-    condition.begin(lab, primary, backup).await;
-    let window = fault_began..fault_began + duration;
-    let polled_staleness = probe::staleness(lab, backup, window.end).await;
-    lab.finish_load().await;
-    lab.heal().await?;
-    lab.settle().await?;
+struct Measurement<'a> {
+    lab: &'a Lab,
+    near: Client,
+    far: Client,
+    /// The workloads of the near and of the far client.
+    loads: [Workload; 2],
+}
 
-    let mut modes = Vec::new();
-    for (keyspace, mode) in KEYSPACES {
-        let mut samples = lab.samples(load_began);
-        samples.retain(|sample| sample.mode == mode);
-        let keys: Vec<String> = acknowledged_writes(&samples).map(|(write, _)| write.key.clone()).collect();
-        let lost = lab.missing(keyspace, &keys).await?;
-        let mut figures = ModeFigures::of(mode, &samples, &window, &lost);
-        if !mode.is_ordered() {
-            figures.staleness_ms = ms(polled_staleness);
+impl Measurement<'_> {
+    /// Moves all primaries to zone a, and starts the workloads.
+    async fn prepare(&self) -> Result<(), LabError> {
+        let mut moves = Vec::new();
+        for group in self.lab.settle().await?.groups.iter().filter(|group| !group.is_leaderless()) {
+            let near = group.in_sync.iter().copied().map(NodeId).find(|node| Zone::of(*node) == Zone::A);
+            let near = near.ok_or_else(|| LabError(format!("g{} has no replica in zone a", group.id)))?;
+            moves.push(self.lab.move_primary(GroupId(group.id), near));
         }
-        modes.push(figures);
+        try_join_all(moves).await?;
+        self.loads.iter().for_each(|load| load.set_clients(CLIENTS));
+        sleep(WARM_UP).await;
+        Ok(())
     }
-    Ok(modes)
+
+    /// The finished requests of the near and of the far client to one mode.
+    fn samples(&self, mode: Mode, since: Instant) -> [Vec<Sample>; 2] {
+        self.loads.each_ref().map(|load| load.samples(since).into_iter().filter(|one| one.mode == mode).collect())
+    }
+
+    async fn without_fault(&self, duration: Duration) -> Result<Vec<ModeFigures>, LabError> {
+        self.prepare().await?;
+        let began = Instant::now();
+        let measure = |(keyspace, mode)| self.mode_without_fault(keyspace, mode, began, duration);
+        try_join_all(KEYSPACES.map(measure)).await
+    }
+
+    async fn mode_without_fault(
+        &self,
+        keyspace: &str,
+        mode: Mode,
+        began: Instant,
+        duration: Duration,
+    ) -> Result<ModeFigures, LabError> {
+        let transactions = probes::commits_a_transaction(&self.near, keyspace).await?;
+        let mut stale = Vec::new();
+        for &level in levels(mode) {
+            stale.push((level, probes::misses_a_write(&self.near, &self.far, keyspace, level).await?));
+        }
+        sleep_until(began + duration).await;
+        Ok(ModeFigures::of(mode, &self.samples(mode, began), &stale, transactions))
+    }
+
+    /// Causes a fault and heals it. Returns its effects on each mode.
+    async fn during(&self, fault: Fault) -> Result<Vec<FaultFigures>, LabError> {
+        let (lab, prepared) = (self.lab, Instant::now());
+        self.prepare().await?;
+        if fault == Fault::Partition {
+            lab.set_zone(Zone::A, Some(ZoneFault::Partitioned));
+        } else {
+            lab.set_metadata(false);
+            for node in lab.nodes().into_iter().filter(|node| Zone::of(*node) == Zone::A) {
+                lab.kill(node).await;
+            }
+        }
+        let key = format!("item/conflict/{}", fault as u8);
+        tokio::join!(probes::write_in_all_modes(&self.near, &key, "near"), self.until_failed_over(fault));
+
+        let judged = Instant::now();
+        tokio::join!(probes::write_in_all_modes(&self.far, &key, "far"), async {
+            sleep(JUDGE_FOR).await;
+            join_all(self.loads.each_ref().map(Workload::finish)).await
+        });
+        lab.heal().await?;
+        lab.settle().await?;
+        try_join_all(KEYSPACES.map(|(keyspace, mode)| self.effects(keyspace, mode, &key, [prepared, judged]))).await
+    }
+
+    /// Waits until the far client writes again in all modes that can elect a primary during `fault`.
+    async fn until_failed_over(&self, fault: Fault) {
+        let began = Instant::now();
+        let waits = |(_, mode): (&str, Mode)| {
+            let [_, far] = self.samples(mode, began);
+            (fault == Fault::Partition || mode.is_voting()) && acknowledged(&far).next().is_none()
+        };
+        sleep(FAULT_MIN).await;
+        while began.elapsed() < FAULT_MAX && KEYSPACES.into_iter().any(waits) {
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Reads back what the clients wrote before and during a fault. Both have tried to write `key`.
+    async fn effects(
+        &self,
+        keyspace: &str,
+        mode: Mode,
+        key: &str,
+        [prepared, judged]: [Instant; 2],
+    ) -> Result<FaultFigures, LabError> {
+        let [near, far] = self.samples(mode, prepared);
+        let keys: Vec<String> = acknowledged(&near).chain(acknowledged(&far)).map(|(key, ..)| key.to_owned()).collect();
+        Ok(FaultFigures {
+            near_writes: Writes::of(&near, judged),
+            far_writes: Writes::of(&far, judged),
+            lost_writes: !self.lab.missing(keyspace, &keys).await?.is_empty(),
+            siblings: probes::has_siblings(&self.near, keyspace, mode, key).await?,
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::Mode;
 
-    /// On an overloaded machine, the old primary may acknowledge nothing before its lease ends. The test therefore
-    /// repeats the measurement until it finds a loss, a stale `leaderless` replica, and a surviving write in every
-    /// mode.
+    /// The effects of each mode: its stale levels, its transactions, and the two faults.
+    fn effects(matrix: &Matrix) -> Vec<String> {
+        let describe = |one: &ModeFigures| {
+            let stale: Vec<_> = one.reads.iter().map(|read| read.stale).collect();
+            let FaultFigures { near_writes, far_writes, lost_writes, siblings } = one.partition;
+            let (mode, transactions, crash) = (one.mode, one.transactions, one.crash_without_metadata.far_writes);
+            format!("{mode} {stale:?} {transactions} {near_writes:?} {far_writes:?} {lost_writes} {siblings} {crash:?}")
+        };
+        matrix.modes.iter().map(describe).collect()
+    }
+
+    /// An overloaded machine can hide an effect, so the test repeats the measurement until all effects show.
     #[tokio::test]
-    async fn a_partition_loses_writes_of_async_and_of_no_other_mode() {
-        let lab = start_lab().await.unwrap();
+    async fn the_matrix_shows_what_each_mode_costs_and_gives_up() {
+        let expected = [
+            "sync [false, true, true, true] true Stop FailOver false false Stop",
+            "async [true, true, true] false Stop FailOver true false Stop",
+            "raft [false, true, true, true] true Stop FailOver false false FailOver",
+            "paxos [false, true, true, true] true Stop FailOver false false FailOver",
+            "leaderless [true, true, true] false Continue Continue false true Continue",
+        ];
+        let write_floors = [(80.0, 160.0), (0.0, 80.0), (30.0, 110.0), (30.0, 110.0), (0.0, 0.0)];
         let until = Instant::now() + Duration::from_secs(120);
-        loop {
-            let measured = measure(&lab, &[Condition::Partition], Duration::from_secs(3), |_| {}).await;
-            if let Ok(matrix) = &measured {
-                assert!(!matrix.breaks_a_guarantee(), "{matrix:?}");
-                let modes = &matrix.conditions[0].modes;
-                let loses = |figures: &ModeFigures| figures.mode == Mode::Async && figures.lost > 0;
-                let diverges = |figures: &ModeFigures| !figures.mode.is_ordered() && figures.staleness_ms > 1000.0;
-                let all_write = modes.iter().all(|figures| figures.acknowledged > figures.lost);
-                if all_write && modes.iter().any(loses) && modes.iter().any(diverges) {
-                    break;
-                }
+        let matrix = loop {
+            let lab = start_lab(3).await.unwrap();
+            let measured = measure(&lab, Duration::from_secs(1), |_| {}).await;
+            lab.stop().await;
+            assert!(!measured.as_ref().is_ok_and(Matrix::breaks_a_guarantee), "{measured:?}");
+            match measured {
+                Ok(matrix) if effects(&matrix) == expected => break matrix,
+                other => assert!(Instant::now() < until, "{:#?}", other.as_ref().map(effects)),
             }
-            assert!(Instant::now() < until, "{measured:?}");
+        };
+        for (figures, (near, far)) in matrix.modes.iter().zip(write_floors) {
+            assert!(figures.write.near_ms >= Some(near) && figures.write.far_ms >= Some(far), "{figures:?}");
         }
-        lab.stop().await;
+        let text = matrix.render(fulcrum_terminal::Paint::plain());
+        assert!(text.lines().all(|line| fulcrum_terminal::width(line) <= 80), "{text}");
     }
 }

@@ -17,9 +17,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Requests per second that one client sends to each keyspace.
-pub(crate) const CLIENT_RATE: u32 = 25;
+const CLIENT_RATE: u32 = 10;
 /// Deadline of a request, including all retries.
-const DEADLINE: Duration = Duration::from_secs(1);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(1);
 /// Values expire, so that a lab that runs for days does not fill the disk.
 const TIME_TO_LIVE: Duration = Duration::from_secs(600);
 /// At this number of requests in flight, the workload waits.
@@ -36,6 +36,22 @@ const LEVELS: [Level; 4] =
     [Level::Linearizable, Level::Bounded(Duration::from_millis(500)), Level::Session, Level::Eventual];
 /// The same for `leaderless`. Its replicas prove a staleness bound by repair, which takes seconds.
 const LEADERLESS_LEVELS: [Level; 3] = [Level::Bounded(Duration::from_secs(10)), Level::Session, Level::Eventual];
+
+/// The read levels that the workload uses in a mode.
+pub(crate) fn levels(mode: Mode) -> &'static [Level] {
+    match mode {
+        Mode::Leaderless => &LEADERLESS_LEVELS,
+        mode => &LEVELS[usize::from(!mode.is_strict())..],
+    }
+}
+
+/// Makes the reads of a keyspace see every surviving write that is older than 100 ms.
+pub(crate) fn latest(keyspace: Keyspace, mode: Mode) -> Keyspace {
+    match mode {
+        Mode::Leaderless => keyspace.at(Level::Session).with_read_quorum(REPLICAS),
+        _ => keyspace.at(Level::Bounded(READ_BACK_BOUND)),
+    }
+}
 
 /// One finished request of the workload.
 #[derive(Clone, Debug)]
@@ -65,19 +81,21 @@ pub(crate) struct Workload {
 struct Target {
     keyspace: Keyspace,
     mode: Mode,
+    prefix: &'static str,
     /// The session of reads at the `session` level. It observes all writes.
     session: Mutex<Session>,
     samples: Arc<Mutex<VecDeque<Sample>>>,
 }
 
 impl Workload {
-    /// Starts the workload with no clients.
-    pub(crate) fn start(client: &Client) -> Self {
+    /// Starts the workload with no clients. Its keys begin with `prefix`.
+    pub(crate) fn start(client: &Client, prefix: &'static str) -> Self {
         let samples = Arc::<Mutex<VecDeque<Sample>>>::default();
         let targets = KEYSPACES.map(|(name, mode)| {
             Arc::new(Target {
                 keyspace: client.keyspace(name).within(DEADLINE),
                 mode,
+                prefix,
                 session: Mutex::new(Session::new()),
                 samples: samples.clone(),
             })
@@ -86,6 +104,20 @@ impl Workload {
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
         let task = tokio::spawn(generate(targets, changes, in_flight.clone()));
         Self { clients, in_flight, samples, _task: AbortOnDropHandle::new(task) }
+    }
+
+    pub(crate) fn set_clients(&self, clients: u32) {
+        self.clients.send_replace(clients);
+    }
+
+    /// Stops the clients and waits until their requests have finished.
+    pub(crate) async fn finish(&self) {
+        self.set_clients(0);
+        drop(self.in_flight.acquire_many(IN_FLIGHT_MAX).await);
+    }
+
+    pub(crate) fn samples(&self, since: Instant) -> Vec<Sample> {
+        lock(&self.samples).iter().filter(|sample| sample.began >= since).cloned().collect()
     }
 }
 
@@ -127,11 +159,8 @@ impl Target {
     /// Writes a new key in an even round. Reads that key in the next round.
     async fn request(&self, round: usize) {
         let number = round / 2;
-        let key = format!("item/{number:07}");
-        let levels = match self.mode {
-            Mode::Leaderless => &LEADERLESS_LEVELS[..],
-            mode => &LEVELS[usize::from(!mode.is_strict())..],
-        };
+        let key = format!("{}/{number:07}", self.prefix);
+        let levels = levels(self.mode);
         let level = (round % 2 == 1).then(|| levels[number % levels.len()]);
         let began = Instant::now();
         let response = match level {
@@ -168,9 +197,9 @@ impl Target {
 }
 
 impl Lab {
-    /// Sets the number of clients. Each sends 25 requests per second to each of the [`KEYSPACES`].
+    /// Sets the number of clients. Each sends 10 requests per second to each of the [`KEYSPACES`].
     pub fn set_load(&self, clients: u32) {
-        self.inner.workload.clients.send_replace(clients);
+        self.inner.workload.set_clients(clients);
     }
 
     /// The number of clients.
@@ -181,21 +210,13 @@ impl Lab {
 
     /// Stops the workload and waits until its requests have finished.
     pub async fn finish_load(&self) {
-        self.set_load(0);
-        drop(self.inner.workload.in_flight.acquire_many(IN_FLIGHT_MAX).await);
+        self.inner.workload.finish().await;
     }
 
     /// The finished requests that began at or after `since`, in the order in which they finished.
     #[must_use]
     pub fn samples(&self, since: Instant) -> Vec<Sample> {
-        let samples = lock(&self.inner.workload.samples);
-        samples.iter().filter(|sample| sample.began >= since).cloned().collect()
-    }
-
-    /// The write to the keyspace of `mode` that was acknowledged last.
-    pub(crate) fn last_write(&self, mode: Mode) -> Option<Sample> {
-        let is_write = |sample: &&Sample| sample.mode == mode && sample.level.is_none() && sample.receipt.is_some();
-        lock(&self.inner.workload.samples).iter().rfind(is_write).cloned()
+        self.inner.workload.samples(since)
     }
 
     /// Reads keys back and returns those without a value. The reads see every write that was acknowledged before the
@@ -206,12 +227,8 @@ impl Lab {
     pub async fn missing(&self, keyspace: &str, keys: &[String]) -> Result<Vec<String>, LabError> {
         // `async` has no linearizable reads. A bounded read is as good for writes that are older than its bound.
         tokio::time::sleep(READ_BACK_BOUND).await;
-        let handle = self.client().keyspace(keyspace);
-        let keyspace = if KEYSPACES.contains(&(keyspace, Mode::Leaderless)) {
-            handle.at(Level::Session).with_read_quorum(REPLICAS)
-        } else {
-            handle.at(Level::Bounded(READ_BACK_BOUND))
-        };
+        let mode = KEYSPACES.iter().find(|(name, _)| *name == keyspace).map_or(Mode::Sync, |(_, mode)| *mode);
+        let keyspace = latest(self.client().keyspace(keyspace), mode);
         let mut missing = Vec::new();
         for batch in keys.chunks(MAX_BATCH_OPS) {
             for (key, item) in batch.iter().zip(keyspace.batch_get(batch).await?.items) {

@@ -8,7 +8,6 @@ const {
   openPage,
   picture,
   review,
-  shows,
   sleep,
   startBrowser,
   startCluster,
@@ -58,13 +57,14 @@ test("every other scenario shows its effect, and the page then equals fulcrum st
   }
 });
 
-test("the trade-off picture has a bar for every mode, condition and measure", async () => {
+test("the trade-off picture has a column for every mode, and marks what a mode gives up", async () => {
   await page.click("#measure");
   await page.locator("#measure", { hasText: "Measure again" }).waitFor({ timeout: RUN_TIMEOUT_MS });
   const modes = new Set((await lab.cli("status")).groups.map((group) => group.mode));
-  assert.deepEqual(new Set(await page.locator("tbody .mode").allTextContents()), modes);
-  assert.equal(await page.locator(".picture td").count(), modes.size * 4 * 5);
-  await shows(page, "#modes", /leaderless: any one replica/);
+  assert.deepEqual(new Set(await page.locator(".picture .mode").allTextContents()), modes);
+  assert.equal(await page.locator(".picture .latency").count(), 2 * (5 + 18));
+  const costs = page.locator(".picture tr", { hasText: "transactions" }).locator(".cost");
+  assert.deepEqual(await costs.allTextContents(), ["no", "no"]);
   await picture(page.locator("#tradeoff"), "tradeoff");
 });
 

@@ -3,6 +3,7 @@
 use super::LabCommand;
 use clap::Args;
 use fulcrum_api::config::duration;
+use fulcrum_lab::Topology;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -13,6 +14,9 @@ pub struct LabArgs {
     #[arg(long, global = true, value_name = "N", default_value_t = 5)]
     #[arg(value_parser = clap::value_parser!(u64).range(3..=9))]
     pub nodes: u64,
+    /// Delays between the three zones: one-room (none), three-zones (3 to 8 ms) or three-regions (30 to 80 ms)
+    #[arg(long, global = true, value_name = "NAME", default_value_t = Topology::ThreeZones, value_parser = topology)]
+    pub topology: Topology,
     /// Loopback address of the router [default: 127.0.0.1:7400, or a free port if that one is in use]
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
@@ -27,13 +31,17 @@ pub struct LabArgs {
 /// Arguments of `fulcrum tradeoff`.
 #[derive(Debug, Args)]
 pub struct TradeoffArgs {
-    /// Time for each of the four conditions, from 3s to 60s
-    #[arg(long, default_value = "6s", value_parser = condition_duration, value_name = "TIME")]
+    /// Time for which latencies are measured, from 3s to 60s
+    #[arg(long, default_value = "6s", value_parser = measuring_time, value_name = "TIME")]
     pub duration: Duration,
 }
 
-/// A shorter time would not contain a whole failover. The lab does not keep the requests of a longer time.
-fn condition_duration(text: &str) -> Result<Duration, String> {
+fn topology(text: &str) -> Result<Topology, String> {
+    text.parse().map_err(|_| "must be one-room, three-zones or three-regions".to_owned())
+}
+
+/// A shorter time has too few requests for a median.
+fn measuring_time(text: &str) -> Result<Duration, String> {
     let time = duration::parse(text)?;
     if (Duration::from_secs(3)..=Duration::from_secs(60)).contains(&time) {
         Ok(time)

@@ -11,13 +11,13 @@ use std::time::Duration;
 /// Arguments of `fulcrum demo`.
 #[derive(Debug, Args)]
 pub struct DemoArgs {
-    /// How long the load runs. One node crashes during this time
-    #[arg(long, default_value = "30s", value_parser = positive, value_name = "TIME")]
+    /// How long the checked load runs. A node and the coordinator crash during this time
+    #[arg(long, default_value = "10s", value_parser = positive, value_name = "TIME")]
     pub duration: Duration,
     /// Number of shard-nodes
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u64).range(3..=9))]
     pub nodes: u64,
-    /// Number of clients for each keyspace and read level
+    /// Number of clients for each keyspace and zone. Each sends 5 requests per second
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u64).range(1..=64))]
     pub clients: u64,
     /// Keep the cluster running afterwards, and print how to connect

@@ -1,29 +1,34 @@
 //! `fulcrum demo`: runs the demo of the lab, and prints its results.
 
-use super::dev::serve;
+use super::lab::cannot_start;
 use crate::args::DemoArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::stop_signals::StopSignals;
 use fulcrum_lab::demo::{self, DemoOptions, Story, keyspace_of};
+use fulcrum_lab::{Lab, tradeoff};
 use fulcrum_types::Mode;
 
 /// Runs the demo.
 pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
     let mut stopping = StopSignals::listen()?;
+    let lab = tradeoff::start_lab(args.nodes).await.map_err(cannot_start)?;
+    let result = show(context, args, &lab, &mut stopping).await;
+    lab.stop().await;
+    result
+}
+
+async fn show(context: &Context, args: &DemoArgs, lab: &Lab, stopping: &mut StopSignals) -> CommandResult {
     let json = args.json || context.json();
     let story = Story::new(json, context.global.verbose > 0);
-    let started = demo::start(args.nodes, story).await;
-    let mut cluster = started.map_err(|error| CliError::start("cannot start the cluster", &error))?;
     let seed = args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     let options = DemoOptions { duration: args.duration, clients: args.clients, seed };
     let results = tokio::select! {
-        results = demo::run(&mut cluster, options, story) => Some(results),
+        results = demo::run(lab, options, story) => Some(results),
         () = stopping.asked() => None,
     };
     let Some(results) = results else {
         note("stopped before the demo was complete");
-        cluster.stop().await;
         return Ok(Exit::Failed);
     };
     let results = results.map_err(|error| match error.downcast_ref() {
@@ -42,11 +47,10 @@ pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
             "\nThe cluster keeps running. In another terminal:\n  export FULCRUM_ROUTER={}\n  \
              fulcrum get {} char/U+00BD -v\n  fulcrum status\n  fulcrum failover report\n\
              Press Ctrl-C to stop the cluster.",
-            cluster.router_address(),
+            lab.router_address(),
             keyspace_of(Mode::Sync)
         ));
-        serve(&mut cluster, &mut stopping, false).await?;
+        stopping.asked().await;
     }
-    cluster.stop().await;
     Ok(if results.holds() { Exit::Ok } else { Exit::Violation })
 }

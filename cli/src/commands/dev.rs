@@ -75,11 +75,7 @@ async fn start_console(cluster: &LocalCluster, listen: Option<SocketAddr>) -> Re
 }
 
 /// Runs until a signal arrives or the last node fails. If `is_interactive`, executes the commands on standard input.
-pub(crate) async fn serve(
-    cluster: &mut LocalCluster,
-    stopping: &mut StopSignals,
-    is_interactive: bool,
-) -> CommandResult {
+async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals, is_interactive: bool) -> CommandResult {
     let (sender, mut lines) = mpsc::channel(1);
     if is_interactive {
         // Tokio's reader of standard input would delay the exit until the next line.

@@ -18,19 +18,16 @@ const CLIENTS: u32 = 4;
 
 /// Runs the lab until a signal arrives, or runs a subcommand.
 pub async fn run(context: &Context, args: &LabArgs) -> CommandResult {
+    let options = LabOptions { nodes: args.nodes, topology: args.topology, ..LabOptions::default() };
     if let Some(command) = &args.command {
         if args.listen.or(args.console_listen).is_some() {
             let why = "--listen and --console-listen apply only to `fulcrum lab` without a subcommand";
             return Err(CliError::usage("cannot start the lab", why));
         }
-        return scenarios::run(context, command, args.nodes).await;
+        return scenarios::run(context, command, options).await;
     }
     let mut stopping = StopSignals::listen()?;
-    let options = LabOptions {
-        nodes: args.nodes,
-        listen: args.listen.unwrap_or_else(|| preferred(ROUTER_PORT)),
-        ..LabOptions::default()
-    };
+    let options = LabOptions { listen: args.listen.unwrap_or_else(|| preferred(ROUTER_PORT)), ..options };
     let lab = Lab::start(options).await.map_err(cannot_start)?;
     let result = serve(context, &lab, args, &mut stopping).await;
     lab.stop().await;
@@ -72,7 +69,7 @@ fn welcome(context: &Context, lab: &Lab, page: &LabPage) -> String {
         format!("  export FULCRUM_ROUTER={router}\n")
     };
     format!(
-        "{}: {} shard-nodes and {CLIENTS} clients in this process; data is deleted on exit\n\n  \
+        "{}: {} shard-nodes in 3 zones and {CLIENTS} clients; data is deleted on exit\n\n  \
          page       {}\n  router     {router}\n  keyspaces  {keyspaces}\n\n\
          {}\n{export}  fulcrum status\n\nPress Ctrl-C to stop the lab.\n",
         paint.bold("lab"),

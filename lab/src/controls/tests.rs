@@ -15,7 +15,8 @@ const N1: NodeId = NodeId(1);
 
 /// Starts a lab of 3 nodes with one group for each mode.
 async fn start() -> Controls {
-    Controls::new(tradeoff::start_lab().await.unwrap(), LabKey::random().unwrap())
+    let options = crate::LabOptions { nodes: 3, groups: 1, ..Default::default() };
+    Controls::new(Lab::start(options).await.unwrap(), LabKey::random().unwrap())
 }
 
 impl Controls {
@@ -74,6 +75,8 @@ async fn a_rejected_request_changes_nothing() {
         ("links", r#"{"form":1,"cut":true}"#, 400),
         ("load", r#"{"clients":33}"#, 400),
         ("metadata", "", 400),
+        ("zones/d", r#"{"up":false}"#, 404),
+        ("topology", r#"{"id":"two-moons"}"#, 400),
     ] {
         assert_eq!(controls.post(route, body).await.0, status, "{route} {body}");
     }
@@ -146,10 +149,37 @@ async fn controls_break_and_heal_the_cluster() {
 }
 
 #[tokio::test]
+async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
+    let controls = start().await;
+    let lab = &controls.lab;
+    let (ledger, far) = (lab.client().keyspace("ledger"), lab.client_in(crate::Zone::C).await.unwrap());
+    let group = lab.status().await.unwrap().groups.into_iter().find(|group| group.keyspace == "ledger").unwrap();
+    lab.move_primary(fulcrum_types::GroupId(group.id), N1).await.unwrap();
+    controls.apply("topology", r#"{"id":"three-regions"}"#).await;
+    // The router in c is 80 ms from the primary, which is 30 ms from a majority.
+    let (began, far) = (Instant::now(), far.keyspace("ledger").within(WITHIN));
+    let receipt = far.put("before", "v").await.unwrap().receipt;
+    assert!(receipt.replica != N1 || began.elapsed() >= Duration::from_millis(110));
+
+    controls.apply("zones/a", r#"{"up":false}"#).await;
+    assert_eq!(controls.labels(), ["zone a lost"]);
+    eventually!("another zone takes over", ledger.put("during", "v").await.is_ok_and(|put| put.receipt.replica != N1));
+    controls.apply("zones/a", r#"{"up":true}"#).await;
+    for key in ["before", "during"] {
+        eventually!("the returned zone has the write", {
+            lab.read_at(N1, "ledger", key, Level::Eventual, None, WITHIN).await.is_ok_and(|got| got.value.is_some())
+        });
+    }
+    controls.apply("heal", "{}").await;
+    assert_eq!(controls.state()["topology"], "three-regions");
+    lab.stop().await;
+}
+
+#[tokio::test]
 async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     let controls = start().await;
     let (lab, began) = (&controls.lab, Instant::now());
-    controls.apply("load", r#"{"clients":2}"#).await;
+    controls.apply("load", r#"{"clients":4}"#).await;
     eventually!("5 kinds of writes and 18 kinds of reads succeed", {
         let answered = lab.samples(began).into_iter().filter(|sample| sample.receipt.is_some());
         let kinds: std::collections::BTreeSet<_> = answered.map(|sample| (sample.mode, sample.level)).collect();

@@ -1,15 +1,16 @@
 //! Creates the keyspaces and imports the data set into each. The import is the start of each history.
 
 use super::{Demo, MODES, keyspace_of};
+use crate::local_cluster::Zone;
 use crate::recorded::health::create_keyspaces;
-use crate::recorded::{ClientRecords, between, now, outcome_of_failure, spec};
+use crate::recorded::{ClientRecords, now, outcome_of_failure, spec};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
-use fulcrum_client::Error;
+use fulcrum_client::{Error, KeyspaceSpec};
 use fulcrum_cluster::Keyspace;
-use fulcrum_terminal::{ProgressDisplay, count, rate, span};
+use fulcrum_terminal::{ProgressDisplay, count};
 use fulcrum_types::{ClientId, Index, Mode, Mutation, WriteOp, WriteOutcome};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use std::time::Duration;
 static CHARACTERS: &[u8] = include_bytes!("../../data/unicode/characters.tsv.gz");
 
 /// Number of groups of each keyspace.
-const GROUPS: u32 = 8;
+const GROUPS: u32 = 4;
 const REPLICAS: u32 = 3;
 /// Client id of the import in the history. The clients of the load have ids from 1.
 const IMPORTER: ClientId = ClientId(0);
@@ -40,25 +41,21 @@ pub(super) fn data_set() -> Result<Vec<Record>> {
 }
 
 impl Demo<'_> {
-    /// Creates keyspaces and waits until they are healthy. Returns their entries of the cluster map.
+    /// Creates keyspaces with their primaries in zone a, and waits until they are healthy.
     pub(super) async fn create(&self, keyspaces: &[(String, Mode)]) -> Result<Vec<Arc<Keyspace>>> {
-        let specs = keyspaces.iter().map(|(name, mode)| (name.clone(), spec(*mode, GROUPS, REPLICAS)));
+        let in_zone_a = |mode| KeyspaceSpec { primary_zone: Some(Zone::A.to_string()), ..spec(mode, GROUPS, REPLICAS) };
+        let specs = keyspaces.iter().map(|(name, mode)| (name.clone(), in_zone_a(*mode)));
         create_keyspaces(&self.client, &specs.collect::<Vec<_>>()).await?;
-        let map = self.cluster.store().load_map().await.context("cannot read the cluster map")?;
+        let map = self.lab.map().await?;
         let found = keyspaces.iter().map(|(name, _)| map.keyspace_by_name(name).cloned());
         found.collect::<Option<_>>().context("a new keyspace is not in the cluster map")
     }
 
     /// Creates a keyspace for each of the [`MODES`], and imports `data`. Adds the writes to `records`.
     pub(super) async fn prepare(&self, data: &[Record], records: &mut ClientRecords) -> Result<Vec<Arc<Keyspace>>> {
-        let modes = MODES.map(Mode::name).join(", ");
-        self.story.step(2, "Create", &format!("one keyspace per mode ({modes}), {REPLICAS} replicas each"));
-        let began = now();
+        let (characters, modes) = (count(data.len() as u64), MODES.map(Mode::name).join(", "));
+        self.story.step(1, "Import", &format!("{characters} Unicode characters into three keyspaces: {modes}"));
         let keyspaces = self.create(&MODES.map(|mode| (keyspace_of(mode), mode))).await?;
-        let (names, took) = (MODES.map(keyspace_of).join(", "), span(between(began, now())));
-        self.story.detail(&format!("{names} have {GROUPS} shard groups each; all ready after {took}"));
-
-        self.story.step(3, "Import", &format!("{} Unicode characters into each keyspace", count(data.len() as u64)));
         let total = (keyspaces.len() * data.len()) as u64;
         let progress = ProgressDisplay::start("  import", Some(total));
         for keyspace in &keyspaces {
@@ -67,8 +64,7 @@ impl Demo<'_> {
             let logs = logs.with_context(|| format!("cannot import into '{}'", keyspace.name))?;
             records.logs.insert(keyspace.name.clone(), logs);
         }
-        let took = progress.finish();
-        self.story.detail(&format!("{} records in {} ({}/s)", count(total), span(took), rate(total, took)));
+        progress.finish();
         Ok(keyspaces)
     }
 

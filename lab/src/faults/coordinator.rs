@@ -6,6 +6,7 @@ use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::Client;
 use futures::StreamExt;
 use futures::stream;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Number of concurrent transactions in [`Lab::kill_busy_coordinator`].
@@ -19,6 +20,11 @@ impl Lab {
     /// # Errors
     /// The metadata store is stopped.
     pub async fn start_coordinator(&self) -> Result<Client, LabError> {
+        connect(self.start_second_router().await?).await
+    }
+
+    /// Starts the second router unless it runs. Returns its address.
+    pub(crate) async fn start_second_router(&self) -> Result<SocketAddr, LabError> {
         let mut cluster = self.cluster().await?;
         let running = *lock(&self.inner.faults.coordinator);
         let address = match running {
@@ -26,8 +32,7 @@ impl Lab {
             None => cluster.add_router().await?,
         };
         *lock(&self.inner.faults.coordinator) = Some(address);
-        drop(cluster);
-        connect(address).await
+        Ok(address)
     }
 
     /// Crashes the second router with its transactions. Returns false if it did not run.

@@ -1,7 +1,7 @@
 //! Starts, crashes, restarts and stops the parts of a cluster.
 
 use crate::local_cluster::node_faults::NodeFaults;
-use crate::local_cluster::options::{LocalClusterOptions, MetricsPorts, loopback};
+use crate::local_cluster::options::{LocalClusterOptions, loopback};
 use crate::local_cluster::topology::Zone;
 use crate::local_cluster::zone_network::ZoneNetwork;
 use crate::recorder::{Party, PartyTap, Recorder};
@@ -40,7 +40,6 @@ pub struct LocalCluster {
     more_routers: BTreeMap<SocketAddr, RunningRouter>,
     /// The addresses of the routers in the zones b and c.
     zone_routers: BTreeMap<Zone, SocketAddr>,
-    metrics: MetricsPorts,
     auth: AuthConfig,
     audit: AuditConfig,
     tls: TlsConfig,
@@ -152,7 +151,6 @@ impl LocalCluster {
             router,
             more_routers: BTreeMap::new(),
             zone_routers: BTreeMap::new(),
-            metrics: options.metrics,
             auth: options.auth,
             audit: options.audit,
             tls: options.tls,
@@ -183,7 +181,7 @@ impl LocalCluster {
         self.router.address()
     }
 
-    /// The address of the router in `zone`. The first router is in zone a, and serves all zones if there is no topology.
+    /// The address of the router in `zone`. Without a topology, it is always the first router.
     #[must_use]
     pub fn router_address_in(&self, zone: Zone) -> SocketAddr {
         self.zone_routers.get(&zone).copied().unwrap_or(self.router.address())
@@ -228,7 +226,7 @@ impl LocalCluster {
         self.nodes.get(&node)?.running.as_ref()
     }
 
-    /// Starts another router with its own coordinator, on any free port. Returns its address for clients.
+    /// Starts another router with its own coordinator, on any free port and without metrics. Returns its address.
     ///
     /// # Errors
     /// See [`LocalCluster::start`].
@@ -239,9 +237,7 @@ impl LocalCluster {
     async fn add_router_in(&mut self, zone: Zone) -> Result<SocketAddr, StartError> {
         let config = RouterConfig {
             listen: loopback(),
-            // `MetricsPorts::From` has ports only for the first router and the nodes, so this router takes any free
-            // port.
-            metrics_listen: (self.metrics != MetricsPorts::None).then(loopback),
+            metrics_listen: None,
             auth: self.auth.clone(),
             audit: self.audit.clone(),
             tls: self.tls.clone(),
@@ -252,12 +248,6 @@ impl LocalCluster {
         let address = router.address();
         self.more_routers.insert(address, router);
         Ok(address)
-    }
-
-    /// The address of an added router's metrics, if they are served.
-    #[must_use]
-    pub fn added_router_metrics_address(&self, router: SocketAddr) -> Option<SocketAddr> {
-        self.more_routers.get(&router)?.metrics_address()
     }
 
     /// Crashes an added router and its coordinator without a shutdown, like a kill. Returns false if there is no such

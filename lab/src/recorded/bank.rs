@@ -15,7 +15,6 @@ use fulcrum_checker::transactions::{TransactionKey, TransactionOutcome as Outcom
 use fulcrum_client::{Client, Error, TransactionOutcome, TransactionResult};
 use fulcrum_terminal::count;
 use fulcrum_types::{ClientId, KeyspaceId};
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -55,46 +54,23 @@ pub struct BankRecords {
     pub transfers: Vec<Duration>,
     /// The failed transactions.
     pub failures: Failures,
-    /// Duration of the commit of each transfer that moved money.
-    pub(crate) commits: Vec<Duration>,
-    pub(crate) statements: Vec<Duration>,
     /// Number of statements whose balances do not add up to the total.
-    pub(crate) wrong_totals: usize,
-    /// Number of transfers that were declined because the balance was too low.
-    pub(crate) declined: u64,
+    wrong_totals: usize,
     pub(crate) attempts: usize,
-    /// Number of retries, by cause.
-    pub(crate) retries: BTreeMap<&'static str, u32>,
-    /// Number of transfers whose response was lost.
-    pub(crate) looked_up: u64,
-    /// Number of transfers whose outcome stayed unknown.
-    pub(crate) unknown: u64,
 }
 
 impl BankRecords {
-    fn count_attempts<T>(&mut self, done: &TransactionResult<T>) {
-        self.attempts += done.attempts as usize;
-        for (cause, number) in &done.retries {
-            *self.retries.entry(cause).or_default() += number;
-        }
-    }
-
     fn note_transfer(&mut self, done: &TransactionResult<bool>, took: Duration) -> Outcome {
-        self.count_attempts(done);
+        self.attempts += done.attempts as usize;
         if done.outcome != Ok(true) {
-            self.declined += 1;
             return Outcome::Failed;
         }
         self.transfers.push(took);
-        self.commits.push(done.took.committing);
         Outcome::Committed
     }
 
-    fn note_failure(&mut self, error: &Error, outcome: Outcome) -> Outcome {
+    fn note_failure(&mut self, error: &Error) {
         self.failures.note("bank transaction", error);
-        self.looked_up += u64::from(matches!(error, Error::UnknownTransaction { .. }));
-        self.unknown += u64::from(outcome == Outcome::Unknown);
-        outcome
     }
 }
 
@@ -121,7 +97,7 @@ impl Bank {
     }
 
     /// The sum of all balances.
-    pub(crate) fn total(&self) -> i64 {
+    fn total(&self) -> i64 {
         OPENING_BALANCE * self.accounts.len() as i64
     }
 
@@ -143,8 +119,8 @@ impl Bank {
             let outcome = match transfer(&client, &accounts[from], &accounts[to], amount.cast_signed()).await {
                 Ok(done) => self.records().note_transfer(&done, between(began, now())),
                 Err(error) => {
-                    let outcome = find_outcome(&client, &error).await;
-                    self.records().note_failure(&error, outcome)
+                    self.records().note_failure(&error);
+                    find_outcome(&client, &error).await
                 }
             };
             log.end(ticket, now(), outcome);
@@ -158,7 +134,7 @@ impl Bank {
         let mut log = BankLog::new(ClientId(number));
         while !self.context.is_over() {
             if let Err(error) = self.statement(&client, kind, &mut log).await {
-                self.records().note_failure(&error, Outcome::Failed);
+                self.records().note_failure(&error);
             }
             tokio::time::sleep(pause).await;
         }
@@ -175,16 +151,14 @@ impl Bank {
             }
             Statement::Validated => {
                 let done = read_in_halves(client, &keys).await?;
-                self.records().count_attempts(&done);
+                self.records().attempts += done.attempts as usize;
                 // The transaction has no conditions, so none can fail.
                 done.outcome.unwrap_or_default()
             }
         };
         let ended = now();
         let balances: Vec<Option<i64>> = values.iter().map(|value| balance(value.as_ref()?)).collect();
-        let mut records = self.records();
-        records.statements.push(between(began, ended));
-        records.wrong_totals += usize::from(balances.iter().flatten().sum::<i64>() != self.total());
+        self.records().wrong_totals += usize::from(balances.iter().flatten().sum::<i64>() != self.total());
         log.statement(began, ended, balances);
         Ok(())
     }

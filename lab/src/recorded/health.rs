@@ -130,6 +130,6 @@ pub async fn until_decided(client: &Client, unresolved: bool, within: Duration) 
 }
 
 /// Counts each transaction once, although all its participants list it.
-pub(crate) fn transactions_in(listed: &InDoubt) -> usize {
+fn transactions_in(listed: &InDoubt) -> usize {
     listed.transactions.iter().map(|(_, info)| info.id).collect::<BTreeSet<_>>().len()
 }

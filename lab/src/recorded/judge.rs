@@ -16,8 +16,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use evidence::{losses, surviving_logs};
 use fulcrum_checker::receipts::{self, Promise};
-use fulcrum_checker::staleness::{self, Served};
-use fulcrum_checker::{History, Seen, Violation, durability, epochs, linearizability, sessions};
+use fulcrum_checker::{History, Seen, Violation, durability, epochs, linearizability, sessions, staleness};
 use fulcrum_client::{Certificate, Client, Range};
 use fulcrum_terminal::count;
 use fulcrum_types::{ClientId, Fsync, Level, Mode};
@@ -82,10 +81,6 @@ pub struct KeyspaceChecks {
     pub checks: Vec<Check>,
     /// The client of each acknowledged write that was lost.
     pub lost: Vec<ClientId>,
-    /// Whether complete loss certificates list every lost write, and no other.
-    pub(crate) certificates_match: bool,
-    /// The staleness of the reads, by the name of their level.
-    pub(crate) served: BTreeMap<&'static str, Served>,
 }
 
 /// Reads every key after the load and all faults have ended, at the strongest level of the keyspace.
@@ -149,10 +144,5 @@ pub fn keyspace(
     let report = receipts::check(history, &Promise { mode, fsync: Fsync::Always, min_in_sync, weaker_accepted: false });
     checks.push(check("receipts are correct", report.receipts, "receipts", &report.violations));
     checks.push(check("one primary per epoch", logs.len(), "groups", &epochs::check(history)));
-    KeyspaceChecks {
-        checks,
-        lost: lost.iter().map(|place| history.operations()[*place].client).collect(),
-        certificates_match: durable.violations.is_empty() && certificates.iter().all(|one| one.extent_known),
-        served: stale.levels,
-    }
+    KeyspaceChecks { checks, lost: lost.iter().map(|place| history.operations()[*place].client).collect() }
 }

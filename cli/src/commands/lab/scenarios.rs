@@ -19,11 +19,11 @@ const MARGIN: usize = 10;
 ///
 /// # Errors
 /// An id is unknown, the cluster cannot start, or a signal stops the command.
-pub async fn run(context: &Context, command: &LabCommand, nodes: u64) -> CommandResult {
+pub async fn run(context: &Context, command: &LabCommand, options: LabOptions) -> CommandResult {
     match command {
         LabCommand::List if context.json() => context.print_json(&json!({ "scenarios": scenarios::all() }))?,
         LabCommand::List => print(list(context.paint))?,
-        LabCommand::Run(args) => return start_and_play(context, &select(args)?, nodes).await,
+        LabCommand::Run(args) => return start_and_play(context, &select(args)?, options).await,
     }
     Ok(Exit::Ok)
 }
@@ -56,9 +56,8 @@ fn select(args: &LabRunArgs) -> Result<Vec<&'static Scenario>, CliError> {
     args.ids.iter().map(find).collect()
 }
 
-async fn start_and_play(context: &Context, selected: &[&Scenario], nodes: u64) -> CommandResult {
+async fn start_and_play(context: &Context, selected: &[&Scenario], options: LabOptions) -> CommandResult {
     let mut signals = StopSignals::listen()?;
-    let options = LabOptions { nodes, ..LabOptions::default() };
     let lab = Lab::start(options).await.map_err(cannot_start)?;
     lab.set_load(CLIENTS);
     let played = tokio::select! {

@@ -1,0 +1,44 @@
+//! Single requests that provoke what a mode gives up.
+
+use crate::lab::KEYSPACES;
+use crate::workload::{DEADLINE, latest};
+use fulcrum_client::{Client, Error};
+use fulcrum_types::{ErrorAction, Level, Mode};
+use futures::future::join_all;
+
+/// Number of attempts to provoke a stale read. The first one succeeds, unless the machine stalls for 40 ms.
+const ATTEMPTS: u32 = 4;
+
+/// Whether the keyspace accepts a transaction.
+pub(super) async fn commits_a_transaction(client: &Client, keyspace: &str) -> Result<bool, Error> {
+    match client.commit().put(keyspace, "item/debit", "1").put(keyspace, "item/credit", "1").await {
+        Err(error) if error.action() == ErrorAction::FixRequest => Ok(false),
+        result => Ok(result?.committed()),
+    }
+}
+
+/// Whether a read by `far` misses a write that `near` has just completed. The news of the commit needs 40 ms to reach
+/// the replica beside `far`.
+pub(super) async fn misses_a_write(near: &Client, far: &Client, keyspace: &str, level: Level) -> Result<bool, Error> {
+    let (writer, reader) = (near.keyspace(keyspace), far.keyspace(keyspace).at(level));
+    for attempt in 0..ATTEMPTS {
+        let key = format!("item/{level}/{attempt}");
+        writer.put(&key, "new").blind().await?;
+        if reader.get(&key).await?.value.is_none() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Tries to write a key in all modes, without reading it first. Ignores failures, because a fault is in effect.
+pub(super) async fn write_in_all_modes(client: &Client, key: &str, value: &str) {
+    let keyspaces = KEYSPACES.map(|(name, _)| client.keyspace(name).within(DEADLINE));
+    join_all(keyspaces.each_ref().map(|keyspace| keyspace.put(key, value).blind().send())).await;
+}
+
+/// Whether a key has more than one value.
+pub(super) async fn has_siblings(client: &Client, keyspace: &str, mode: Mode, key: &str) -> Result<bool, Error> {
+    let keyspace = latest(client.keyspace(keyspace), mode);
+    Ok(keyspace.get(key).siblings().send().await?.values.len() > 1)
+}
