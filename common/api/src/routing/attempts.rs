@@ -2,7 +2,7 @@
 
 use super::view::{RoutingTable, RoutingView};
 use fulcrum_types::{
-    CutOperation, ErrorAction, GroupId, Level, LogPosition, MoveRequest, NodeId, Operation, RequestError,
+    CutOperation, Epoch, ErrorAction, GroupId, Level, LogPosition, MoveRequest, NodeId, Operation, RequestError,
     TransactionOperation,
 };
 use std::time::Duration;
@@ -11,6 +11,11 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// First pause between two attempts. Each further pause is twice as long.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
+/// Longest of the first [`FAILOVER_PAUSES`] pauses of a request that finds no primary. Nothing tells the request when a
+/// new primary becomes ready, so a longer pause would add to the failover.
+const FAILOVER_PAUSE_MAX: Duration = Duration::from_millis(20);
+/// These pauses last about 0.5 s, which covers the failover after a killed process.
+const FAILOVER_PAUSES: u32 = 25;
 /// How long a request is retried while the group has too few in-sync replicas. The timeout is long enough to wait out a
 /// failover, but not an outage. It counts from the first `NotEnoughReplicas` error, because earlier attempts may have
 /// spent time waiting for a primary.
@@ -165,6 +170,8 @@ pub struct Attempts {
     rotation: u64,
     count: u32,
     pauses: u32,
+    /// The epoch of the group's primary in the last view.
+    epoch: Option<Epoch>,
     /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
     hint: Option<NodeId>,
@@ -206,6 +213,7 @@ impl Attempts {
             rotation,
             count: 0,
             pauses: 0,
+            epoch: None,
             in_doubt: false,
             hint: None,
             unable: Vec::new(),
@@ -285,6 +293,7 @@ impl Attempts {
 
     /// Returns the first step, or the step after a pause.
     pub fn next(&mut self, view: &RoutingView) -> Next {
+        self.note_epoch(view);
         let Some(node) = self.choose(view) else {
             return self.pause();
         };
@@ -294,6 +303,7 @@ impl Attempts {
     /// Returns the step after a failed attempt. `spent` is the time since the start of the request.
     pub fn after(&mut self, view: &RoutingView, node: NodeId, failure: AttemptError, spent: Duration) -> Next {
         self.hint = None;
+        self.note_epoch(view);
         match failure {
             AttemptError::NotSent(reason) => {
                 // `NoQuorum` says more than the failure of one of the replicas that it counts as unreachable.
@@ -558,8 +568,21 @@ impl Attempts {
         replicas.iter().cycle().skip(start).take(replicas.len()).copied()
     }
 
+    /// Starts with short pauses again if the group has a new primary, which will be ready soon.
+    fn note_epoch(&mut self, view: &RoutingView) {
+        let epoch = view.primary(self.group).map(|primary| primary.epoch);
+        if std::mem::replace(&mut self.epoch, epoch) != epoch {
+            self.pauses = 0;
+        }
+    }
+
     fn pause(&mut self) -> Next {
-        let pause = (PAUSE_MIN * 2u32.saturating_pow(self.pauses.min(10))).min(PAUSE_MAX);
+        let finds_no_primary = matches!(
+            self.last.as_deref(),
+            Some(RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Unreachable { .. })
+        );
+        let longest = if finds_no_primary && self.pauses < FAILOVER_PAUSES { FAILOVER_PAUSE_MAX } else { PAUSE_MAX };
+        let pause = (PAUSE_MIN * 2u32.saturating_pow(self.pauses.min(10))).min(longest);
         self.pauses += 1;
         self.pause_for(pause)
     }

@@ -471,3 +471,25 @@ fn a_session_read_waits_briefly_at_the_near_replica_only_if_the_primary_is_far()
     assert_eq!(waited([80, 60, 0]), (Next::Send(NodeId(1)), 20));
     assert_eq!(waited([2, 2, 0]), (Next::Send(NodeId(1)), 0));
 }
+
+#[test]
+fn pauses_stay_short_during_a_failover_and_start_again_with_a_new_primary() {
+    let (table, group) = table();
+    let mut write = Attempts::new(group, SAFE, 0);
+    let mut pause = |view: &RoutingView| {
+        let mut next = write.next(view);
+        loop {
+            match next {
+                Next::Send(node) => next = write.after(view, node, AttemptError::NotSent("refused".into()), EARLY),
+                Next::Pause(pause) => return pause,
+                Next::Fail(error) => panic!("{error}"),
+            }
+        }
+    };
+    let early: Vec<Duration> = (0..FAILOVER_PAUSES).map(|_| pause(&table.view())).collect();
+    assert_eq!(early.iter().max(), Some(&FAILOVER_PAUSE_MAX));
+    assert!(early.iter().sum::<Duration>() > Duration::from_millis(400));
+    assert_eq!(pause(&table.view()), PAUSE_MAX);
+    table.set_primary(group, Primary { node: NodeId(2), epoch: Epoch(2) });
+    assert_eq!(pause(&table.view()), PAUSE_MIN);
+}
