@@ -94,6 +94,11 @@ pub enum Event {
         /// The node without a lease.
         node: NodeId,
     },
+    /// An attempt to open the connection to a peer has failed. Repeated after each further attempt.
+    Disconnected {
+        /// The peer.
+        node: NodeId,
+    },
     /// An operator asks a primary on this node to transfer its role. A planned transfer loses nothing.
     HandOver {
         /// The group.

@@ -161,6 +161,10 @@ impl Node {
                 self.control(now, group, Input::CasOutcome { attempt, outcome })
             }
             Event::LeaseGone { group, node } => self.control(now, group, Input::LeaseGone { node }),
+            Event::Disconnected { node: peer } => {
+                self.resume_peers_of(now, peer);
+                self.each(now, |replica, node| replica.control(node, now, Input::Disconnected { node: peer }));
+            }
             Event::HandOver { group, to } => self.control(now, group, Input::HandOver { to }),
             Event::ForcePromotion { group, checked } => self.control(now, group, Input::ForcePromotion { checked }),
             Event::Drain => {

@@ -174,7 +174,7 @@ async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
     let _ = tokio::time::timeout(within, free).await;
     match holds {
         Holds::Leads => tracing::warn!(
-            "stopping while still the primary of some groups; their backups take over after the grace period"
+            "stopping while still the primary of some groups; their backups take over when their promises end"
         ),
         Holds::Counted => tracing::warn!(
             "stopping while still in the in-sync set; writes to this node's groups stall until it is removed from \
@@ -271,6 +271,7 @@ pub(crate) async fn start(
         network.clone(),
         map.clone(),
         dialer.clone(),
+        inbox.clone(),
         config.limits.queued_bytes_per_peer,
     );
     let backends = Backends::new(dialer, guard.to_show());

@@ -8,7 +8,7 @@
 //! **Protocol.** The sender opens `Peer.Link` and first sends its cluster id, its node id, the expected receiver and
 //! its boot id. A receiver with another cluster id or node id rejects the stream, so messages cannot reach a different
 //! node that has taken over the address. Keep-alive pings detect a peer that disappears. The sender then reconnects to
-//! the address in its current cluster map, with increasing delays.
+//! the address in its current cluster map, with increasing delays. It reports each failed attempt to the node.
 //!
 //! `fulcrum_server::tls` checks the sender's certificate before the sender's first message.
 
@@ -22,6 +22,8 @@ pub(crate) use accept::{PeerIncarnations, PeerService};
 pub use network::Network;
 pub(crate) use queue::Depth;
 
+use crate::event::Event;
+use crate::inbox::Inbox;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::{PeerMessage, TracedEntry};
 use fulcrum_cluster::{ClusterId, ClusterMap};
@@ -62,6 +64,7 @@ pub(crate) struct Transport {
     network: Network,
     map: watch::Receiver<Arc<ClusterMap>>,
     dialer: Dialer,
+    inbox: Arc<Inbox>,
     bound_bytes: usize,
     links: BTreeMap<NodeId, Link>,
     late_votes: LateVotes,
@@ -73,9 +76,19 @@ impl Transport {
         network: Network,
         map: watch::Receiver<Arc<ClusterMap>>,
         dialer: Dialer,
+        inbox: Arc<Inbox>,
         bound_bytes: usize,
     ) -> Self {
-        Self { local, network, map, dialer, bound_bytes, links: BTreeMap::new(), late_votes: LateVotes::default() }
+        Self {
+            local,
+            network,
+            map,
+            dialer,
+            inbox,
+            bound_bytes,
+            links: BTreeMap::new(),
+            late_votes: LateVotes::default(),
+        }
     }
 
     /// Queues a message. Delivery is not guaranteed. Call this method within a tokio runtime.
@@ -91,7 +104,14 @@ impl Transport {
         let Some(message) = message else { return };
         let link = self.links.entry(to).or_insert_with(|| {
             let queue = Outgoing::new(self.bound_bytes);
-            let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queue.clone());
+            let (from, network, inbox) = (self.local.node, self.network.clone(), self.inbox.clone());
+            let report = move || {
+                // A simulated partition also hides the closed connection.
+                if network.connects(to, from) {
+                    inbox.event(Event::Disconnected { node: to });
+                }
+            };
+            let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queue.clone(), report);
             Link { queue, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
         });
         link.queue.push(PeerMessage { group: group.0, body: codec::encode_versioned(&message), traced });

@@ -127,10 +127,10 @@ pub struct KeyspaceCreateArgs {
     /// Interval between heartbeats of a primary [default: 100ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub heartbeat: Option<Duration>,
-    /// Lease: how long an acknowledged heartbeat allows a primary to serve requests [default: 1s]
+    /// Longest lease of a primary, and how long a backup may be silent [default: 1s]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub lease: Option<Duration>,
-    /// How long a backup waits without a heartbeat before it may take over [default: 1300ms]
+    /// How long a primary may be silent before a backup takes over [default: 1300ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub grace: Option<Duration>,
     /// A restarted replica takes part in an election, or in a leaderless read, only after the other members have

@@ -63,7 +63,7 @@ fn between(pauses: Option<FailoverPauses>) -> String {
         Some(pauses) => format!(
             "a sync or async group waits at least {} between failovers (times.failover_pause); this pause doubles \
              with each failover in quick succession, up to {} (times.failover_pause_max).\n\
-             There is no pause if the primary's node has no lease",
+             There is no pause if the primary's process was killed, or if its node has no lease",
             span(pauses.first),
             span(pauses.longest)
         ),
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!((&between["first_ms"], &between["longest_ms"]), (&2_000.into(), &30_000.into()));
         assert_eq!(as_json(&keyspace, None)["between_failovers"], Value::Null);
         let shown = render(&keyspace, Paint::plain());
-        for word in ["orders, sync", "detect", "fence", "catch up", "grace", "1.30 s", "1.20 s"] {
+        for word in ["orders, sync", "detect", "fence", "catch up", "grace", "225 ms", "125 ms"] {
             assert!(shown.contains(word), "'{word}' is not in:\n{shown}");
         }
     }

@@ -9,7 +9,8 @@
 //! options. Groups in `raft` and `paxos` have no such pauses.
 //!
 //! The timers are implemented in `in_sync/{election,membership,failover_backoff}.rs` and `voting/election.rs` under
-//! `shard-node/replication/src/ordered`. `shard-node/src/context/settings.rs` passes the configured values there.
+//! `shard-node/replication/src/ordered`. `Options::promise` of that crate has the length of a promise.
+//! `shard-node/src/context/settings.rs` passes the configured values there.
 
 use crate::keyspace::{CAMPAIGN_INTERVAL, KeyspaceOptions};
 use fulcrum_types::Mode;
@@ -88,13 +89,24 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
     } else {
         options.replication_factor.saturating_sub(2)
     };
+    let (promise, set_by) = match options.mode {
+        Mode::Async => (timing.grace, "grace"),
+        _ => ((timing.heartbeat * 9 / 4).min(timing.grace), "heartbeat"),
+    };
     let mut waits = vec![
         wait(
             Phase::Detect,
             "a backup's promise not to campaign expires (it starts with the last heartbeat)",
+            Some(set_by),
+            promise.saturating_sub(timing.heartbeat),
+            promise,
+        ),
+        wait(
+            Phase::Detect,
+            "the backup suspects a silent primary (at once if its process was killed)",
             Some("grace"),
-            timing.grace.saturating_sub(timing.heartbeat),
-            timing.grace,
+            Duration::ZERO,
+            timing.grace - promise,
         ),
         wait(Phase::Detect, "the backup checks its timers", Some("heartbeat"), Duration::ZERO, timing.heartbeat / 4),
         wait(
@@ -151,7 +163,8 @@ mod tests {
     fn with_default_timers_the_next_epoch_starts_within_3_s() {
         for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
             let options = KeyspaceOptions::of(mode, 3);
-            assert_eq!(total(&options, |wait| wait.least), Duration::from_millis(1200));
+            let least = if mode == Mode::Async { 1200 } else { 125 };
+            assert_eq!(total(&options, |wait| wait.least), Duration::from_millis(least));
             let most = total(&options, |wait| wait.most);
             assert!(most > options.timing.grace, "{most:?}");
         }
@@ -177,13 +190,13 @@ mod tests {
             },
             ..KeyspaceOptions::of(Mode::Sync, 3)
         };
-        assert_eq!(total(&slow, |wait| wait.least), Duration::from_millis(5600));
+        assert_eq!(total(&slow, |wait| wait.least), Duration::from_millis(500));
         let of = |setting: &str| {
             let waits = failover_budget(&slow);
             waits.iter().find(|wait| wait.setting == Some(setting)).map(|wait| wait.most)
         };
-        assert_eq!(of("grace"), Some(Duration::from_secs(6)));
-        assert_eq!(of("heartbeat"), Some(Duration::from_millis(100)));
+        assert_eq!(of("grace"), Some(Duration::from_millis(5100)));
+        assert_eq!(of("heartbeat"), Some(Duration::from_millis(900)));
         assert_eq!(of("lease"), Some(Duration::from_secs(4) + CAMPAIGN_INTERVAL));
     }
 

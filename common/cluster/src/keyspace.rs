@@ -75,10 +75,10 @@ pub struct Timing {
     /// Interval between two heartbeats of a primary.
     #[serde(with = "millis")]
     pub heartbeat: Duration,
-    /// How long a heartbeat acknowledgement allows the primary to serve reads without a confirming round.
+    /// The longest lease of a primary, and how long a backup may be silent.
     #[serde(with = "millis")]
     pub lease: Duration,
-    /// How long after a heartbeat a backup promises not to campaign for primary.
+    /// How long a primary may be silent, and the longest promise of a backup not to campaign.
     #[serde(with = "millis")]
     pub grace: Duration,
 }
@@ -306,9 +306,9 @@ pub struct KeyspaceSpec {
     pub tombstone_retention: Option<Duration>,
     /// Interval between two heartbeats of a primary.
     pub heartbeat: Option<Duration>,
-    /// How long a heartbeat acknowledgement allows the primary to serve reads without a confirming round.
+    /// The longest lease of a primary, and how long a backup may be silent.
     pub lease: Option<Duration>,
-    /// How long after a heartbeat a backup promises not to campaign for primary.
+    /// How long a primary may be silent, and the longest promise of a backup not to campaign.
     pub grace: Option<Duration>,
     /// Whether a restarted replica waits for the other members before it takes part in an election.
     pub wait_after_restart: Option<bool>,

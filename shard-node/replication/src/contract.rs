@@ -14,7 +14,7 @@ pub use input::{
 };
 pub use message::{Header, Message};
 pub use options::{Options, SlowLimits};
-pub use quiescence::{Contact, Idle, IdleState, NodeHeartbeat};
+pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 
 use fulcrum_types::{Mono, Now, ReplicatedTime};

@@ -20,16 +20,16 @@
 //!    entry to its disk and sends it to all replicas in parallel. A backup checks that its log contains the previous
 //!    entry, appends the new one and acknowledges it once it is durable. In `sync`, an entry is committed when all
 //!    members have it on disk. In `async`, the primary's disk is enough.
-//! 2. *A backup is silent or lags.* The primary removes it from the in-sync set by compare-and-swap. Commits wait for
-//!    the backup until that change has succeeded (rule "joint quorum"). The backup becomes a learner and catches up
-//!    from the log or from a snapshot. Once the learner holds all committed entries, the primary adds it to the set
-//!    again.
-//! 3. *The primary is silent.* Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises
-//!    not to take over for `grace`. The primary's lease ends before these promises do. When its promises have ended, a
-//!    member tries to become primary of the next epoch by compare-and-swap. The winner records on disk that it leads
-//!    the epoch, appends a no-op and replicates its log. It serves clients once the no-op is committed (rule
-//!    "new epoch").
-//! 4. *The primary cannot get a lease.* It releases the backups from their promises, so that members that can still
+//! 2. *A backup is silent, disconnected or lags.* The primary removes it from the in-sync set by compare-and-swap.
+//!    Commits wait for the backup until that change has succeeded (rule "joint quorum"). The backup becomes a learner
+//!    and catches up from the log or from a snapshot. Once the learner holds all committed entries, the primary adds it
+//!    to the set again.
+//! 3. *The primary is silent or disconnected.* A backup that acknowledges a heartbeat promises not to take over for a
+//!    short time. The primary's lease ends before these promises do. When a member suspects the primary and its
+//!    promises have ended, it tries to become primary of the next epoch by compare-and-swap. The winner records on disk
+//!    that it leads the epoch, appends a no-op and replicates its log. It serves clients once the no-op is committed
+//!    (rule "new epoch").
+//! 4. *The primary loses contact.* It releases the backups from their promises, so that members that can still
 //!    reach each other can take over. If no member takes over in time, the primary removes the silent members from the
 //!    in-sync set and continues alone.
 //! 5. *Logs diverge.* Replicas compare epoch and index to find the last common entry, not a high-water mark (Kafka
@@ -44,7 +44,7 @@
 //! | message | from, to | content |
 //! | --- | --- | --- |
 //! | `Append` | primary to all replicas | new entries, commit index and clocks; without entries, a heartbeat |
-//! | `Acknowledge` | backup to primary | last durable entry, acknowledged heartbeat, own clock |
+//! | `Acknowledge` | backup to primary | last durable entry, acknowledged heartbeat, promise, own clock |
 //! | `Mismatch` | backup to primary | the previous entry is not in the backup's log; where to continue |
 //! | `Stale` | any replica to one that is behind | the newer configuration |
 //! | `Snapshot`, `SnapshotProgress` | primary to learner, and back | a chunk; the next chunk needed |
@@ -60,13 +60,13 @@
 //! and answers with the newer configuration.
 //!
 //! # Files
-//! - All roles: `core` (fields, dispatch of inputs), `log`, `durability`.
+//! - All roles: `core` (fields, dispatch of inputs), `log`, `durability`, `disconnect` (closed connections).
 //! - Primary: `primary`, `replicate`, `progress` (state per peer), `quorum`, `pace` (slow disks), `hand_over`.
 //! - Other replicas: `backup`, `campaign`, `staleness`.
 //! - Elections and changes of the members: `in_sync` for `sync` and `async`, `voting` for `raft` and `paxos`.
 //! - Idle groups: `quiescence`.
 //! - Changes between the modes: `mode_change`.
-//! - Clocks and reads: `lease`, `reads`, `replicated_time`, `wall`.
+//! - Clocks and reads: `lease`, `round_trip`, `reads`, `replicated_time`, `wall`.
 //! - Diverged and lost data: `certificate`, `snapshot`, `reverted` (older copies of disks), `restart` (elections after
 //!   a restart).
 //! - Tests: `invariants` runs after every step.
@@ -86,6 +86,7 @@ mod body;
 mod campaign;
 mod certificate;
 mod core;
+mod disconnect;
 mod durability;
 mod hand_over;
 mod in_sync;
@@ -103,6 +104,7 @@ mod replicate;
 mod replicated_time;
 mod restart;
 mod reverted;
+mod round_trip;
 mod snapshot;
 mod staleness;
 mod voting;

@@ -10,9 +10,12 @@
 //! 4. Both nodes keep only the newest message per group and peer. Any event resumes the replica, which first
 //!    receives these messages.
 //!
-//! A replica also resumes if a peer is silent for three heartbeat intervals. All replicas resume after a change of the
-//! cluster map, after a step of a wall clock, and while the disk is unhealthy. Elections, changes of the members and
-//! all other work thus use the ordinary protocol.
+//! A replica also resumes if a peer is disconnected or [silent](Idle::is_silent). All replicas resume after a change of
+//! the cluster map, after a step of a wall clock, and while the disk is unhealthy. Elections, changes of the members
+//! and all other work thus use the ordinary protocol.
+//!
+//! The promises of a quiescent backup all have the same length, so the newest one ends last. If the round trip grows
+//! beyond that length, the primary loses its lease, resumes and measures the round trip again.
 //!
 //! **Source.** CockroachDB quiesces idle ranges, and sends their merged heartbeats with range id 0.
 //!
@@ -21,7 +24,7 @@
 use super::Node;
 use crate::event::Output;
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Contact, Header, Idle, IdleState, Input, Message, NodeHeartbeat};
+use fulcrum_replication::{Contact, Header, Idle, IdleState, Input, ListedGroup, Message, NodeHeartbeat};
 use fulcrum_types::{BootId, GroupId, Mono, NodeId, Now};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,6 +58,7 @@ struct Quiescent {
     /// The newest message of each peer since the replica became quiescent.
     contacts: Vec<Contact>,
     last_event: Mono,
+    since: Mono,
 }
 
 impl Quiescent {
@@ -75,13 +79,8 @@ impl Quiescent {
 
     /// Whether a peer has been silent for too long. A primary without a silent peer has a lease.
     fn has_silent_peer(&self, now: Mono) -> bool {
-        let limit = self.idle.heartbeat * Idle::SILENT_HEARTBEATS;
-        self.idle.peers.iter().any(|peer| {
-            let contact = self.contacts.iter().find(|contact| contact.from == *peer);
-            let heard = contact
-                .and_then(|contact| if *peer == self.idle.primary { Some(contact.received) } else { contact.returned });
-            now.since(heard.unwrap_or_default().max(self.idle.heard)) > limit
-        })
+        let contact = |peer: &NodeId| self.contacts.iter().find(|contact| contact.from == *peer);
+        self.idle.peers.iter().any(|peer| self.idle.is_silent(now, contact(peer)))
     }
 }
 
@@ -112,8 +111,8 @@ impl Quiescence {
 
     fn quiesce(&mut self, now: Mono, group: GroupId, idle: Idle) {
         self.next_check = self.next_check.min(now + idle.heartbeat);
-        let quiescent = Quiescent { idle, contacts: Vec::new(), last_event: self.active.remove(&group).unwrap_or(now) };
-        self.quiescent.insert(group, quiescent);
+        let last_event = self.active.remove(&group).unwrap_or(now);
+        self.quiescent.insert(group, Quiescent { idle, contacts: Vec::new(), last_event, since: now });
         self.was_active = true;
     }
 
@@ -153,6 +152,11 @@ impl Node {
         }
     }
 
+    /// Resumes the replicas that exchange heartbeats with this node.
+    pub(super) fn resume_peers_of(&mut self, now: Now, node: NodeId) {
+        self.resume_where(now, |quiescent| quiescent.idle.peers.contains(&node));
+    }
+
     /// Updates the leases and staleness bounds that quiescent replicas report in their status. They stay quiescent.
     pub fn update_quiescent(&mut self, now: Now) {
         let quiescent = self.quiescence.quiescent.iter();
@@ -190,7 +194,7 @@ impl Node {
         if sends {
             self.quiesce_primaries(now);
         }
-        self.resume_silent(now);
+        self.resume_where(now, |quiescent| quiescent.has_silent_peer(now.mono));
         if sends {
             self.send_node_heartbeats(now);
         }
@@ -215,23 +219,23 @@ impl Node {
         }
     }
 
-    fn resume_silent(&mut self, now: Now) {
-        let quiescent = self.quiescence.quiescent.iter();
-        let silent = quiescent.filter(|(_, q)| q.has_silent_peer(now.mono));
-        for group in silent.map(|(group, _)| *group).collect::<Vec<_>>() {
+    fn resume_where(&mut self, now: Now, is_chosen: impl Fn(&Quiescent) -> bool) {
+        let chosen = self.quiescence.quiescent.iter().filter(|(_, quiescent)| is_chosen(quiescent));
+        for group in chosen.map(|(group, _)| *group).collect::<Vec<_>>() {
             self.keep_active(now, group);
         }
     }
 
-    /// Call [`Node::resume_silent`] first, with the same time: a listed group must have a lease.
+    /// Resume the replicas with a silent peer first, with the same time: a listed group must have a lease.
     fn send_node_heartbeats(&mut self, now: Now) {
-        let mut lists: BTreeMap<NodeId, Vec<(GroupId, IdleState)>> = BTreeMap::new();
+        let mut lists: BTreeMap<NodeId, Vec<ListedGroup>> = BTreeMap::new();
         let mut interval = CHECK_EVERY;
         let quiescent = self.quiescence.quiescent.iter();
         for (group, Quiescent { idle, .. }) in quiescent.filter(|(_, q)| q.idle.primary == self.context.settings.node) {
             interval = interval.min(idle.heartbeat);
+            let listed = ListedGroup { group: *group, state: idle.state, promise: Duration::ZERO };
             for peer in &idle.peers {
-                lists.entry(*peer).or_default().push((*group, idle.state));
+                lists.entry(*peer).or_default().push(listed);
             }
         }
         self.quiescence.next_heartbeat = now.mono + interval;
@@ -265,12 +269,16 @@ impl Node {
             wall_ms: header.wall_ms,
             received: now.mono,
             returned: heartbeat.returned.filter(is_own).map(|(_, clock)| clock),
+            promise: Duration::ZERO,
         };
         let mut groups = heartbeat.groups;
         if heartbeat.is_acknowledgement {
             return self.note_acknowledgement(contact, &groups);
         }
-        groups.retain(|(group, state)| self.promise(now, *group, *state, contact));
+        groups.retain_mut(|listed| {
+            listed.promise = self.promise(now, listed.group, listed.state, contact).unwrap_or_default();
+            !listed.promise.is_zero()
+        });
         let acknowledgement = NodeHeartbeat {
             is_acknowledgement: true,
             clock: now.mono,
@@ -281,38 +289,39 @@ impl Node {
     }
 
     /// Records an acknowledgement for the quiescent primaries that it lists. Active primaries ignore it, because they
-    /// send their own heartbeats.
-    fn note_acknowledgement(&mut self, contact: Contact, groups: &[(GroupId, IdleState)]) {
+    /// send their own heartbeats. A heartbeat from an earlier quiescent period does not count, because the primary may
+    /// have released its promise since.
+    fn note_acknowledgement(&mut self, contact: Contact, groups: &[ListedGroup]) {
         if contact.returned.is_none() {
             return;
         }
         let (me, quiescence) = (self.context.settings.node, &mut self.quiescence);
         quiescence.acknowledged.insert(contact.from, (contact.boot, contact.clock));
-        for (group, state) in groups {
-            if let Some(quiescent) = quiescence.quiescent.get_mut(group)
-                && (quiescent.idle.primary, quiescent.idle.state) == (me, *state)
+        for listed in groups {
+            if let Some(quiescent) = quiescence.quiescent.get_mut(&listed.group)
+                && (quiescent.idle.primary, quiescent.idle.state) == (me, listed.state)
                 && quiescent.idle.peers.contains(&contact.from)
+                && contact.returned >= Some(quiescent.since)
             {
-                quiescent.note(contact);
+                quiescent.note(Contact { promise: listed.promise, ..contact });
             }
         }
     }
 
-    /// Passes a node heartbeat to the backup of a listed group. Returns whether the backup promises not to take over.
-    fn promise(&mut self, now: Now, group: GroupId, state: IdleState, contact: Contact) -> bool {
+    /// Passes a node heartbeat to the backup of a listed group. Returns the length of its promise, if it makes one.
+    fn promise(&mut self, now: Now, group: GroupId, state: IdleState, contact: Contact) -> Option<Duration> {
         let agrees = |idle: &Idle| (idle.primary, idle.state) == (contact.from, state);
         if !self.quiescence.contains(group) {
-            let Some(idle) = self.idle(now, group).filter(agrees) else {
-                return false;
-            };
+            let idle = self.idle(now, group).filter(agrees)?;
             if self.has_tasks(now, group, &idle) {
-                self.pass_contacts(now, group, vec![contact]);
-                return true;
+                self.pass_contacts(now, group, vec![Contact { promise: idle.promise, ..contact }]);
+                return Some(idle.promise);
             }
             self.quiescence.quiesce(now.mono, group, idle);
         }
-        let quiescent = self.quiescence.quiescent.get_mut(&group);
-        quiescent.is_some_and(|quiescent| agrees(&quiescent.idle) && quiescent.note(contact))
+        let quiescent = self.quiescence.quiescent.get_mut(&group).filter(|quiescent| agrees(&quiescent.idle))?;
+        let promise = quiescent.idle.promise;
+        quiescent.note(Contact { promise, ..contact }).then_some(promise)
     }
 
     fn idle(&self, now: Now, group: GroupId) -> Option<Idle> {

@@ -12,7 +12,7 @@ use fulcrum_types::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tonic::Code;
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 /// How long a peer may be missing from the cluster map before the node logs a warning.
@@ -21,44 +21,65 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// A connection counts as broken if the peer answers no ping within `PING_EVERY` plus `PONG_WITHIN`.
 const PING_EVERY: Duration = Duration::from_secs(1);
 const PONG_WITHIN: Duration = Duration::from_secs(2);
+/// A connection that ends sooner counts as a failed attempt. The peer has rejected the stream, or a proxy has accepted
+/// the connection for a peer that is dead.
+const ESTABLISHED_AFTER: Duration = Duration::from_millis(500);
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Sends the queued messages and reconnects when the connection ends. Runs until the task is aborted.
+/// Sends the queued messages and reconnects when the connection ends. Calls `report` after each attempt that fails.
+/// Runs until the task is aborted.
 pub(super) async fn run(
     local: LocalPeer,
     peer: NodeId,
     mut map: watch::Receiver<Arc<ClusterMap>>,
     dialer: Dialer,
     queue: Arc<Outgoing>,
+    report: impl Fn() + Send,
 ) {
     let mut pause = FIRST_PAUSE;
     while let Some(address) = address_of(peer, &mut map).await {
-        match connect(&dialer, &address).await {
-            Ok(channel) => {
-                tracing::debug!(%peer, %address, "connected to a peer");
-                queue.set_online(true);
-                let hello = hello(&local, peer);
-                tokio::select! {
-                    end = stream(channel, local.shows.clone(), hello, &queue) => {
-                        tracing::debug!(%peer, %address, reason = end.reason, "lost a peer connection; reconnecting");
-                        if !end.refused {
-                            pause = FIRST_PAUSE;
-                        }
-                    }
-                    () = moved(peer, &address, &mut map) => {
-                        tracing::debug!(%peer, %address, "the address of a peer changed; reconnecting");
-                    }
-                }
-                queue.set_online(false);
+        let has_failed = tokio::select! {
+            lasted = connection(&local, peer, &address, &dialer, &queue) => lasted < ESTABLISHED_AFTER,
+            () = moved(peer, &address, &mut map) => {
+                tracing::debug!(%peer, %address, "the address of a peer changed; reconnecting");
+                false
             }
-            Err(error) => tracing::debug!(%peer, %address, %error, "cannot connect to a peer; retrying"),
+        };
+        queue.set_online(false);
+        if !has_failed {
+            pause = FIRST_PAUSE;
+            continue;
         }
+        report();
         tokio::select! {
             () = tokio::time::sleep(pause) => pause = (pause * 2).min(LONGEST_PAUSE),
             () = moved(peer, &address, &mut map) => pause = FIRST_PAUSE,
         }
     }
+}
+
+/// Opens one connection and sends messages until it ends. Returns how long it was open.
+async fn connection(
+    local: &LocalPeer,
+    peer: NodeId,
+    address: &str,
+    dialer: &Dialer,
+    queue: &Arc<Outgoing>,
+) -> Duration {
+    let channel = match connect(dialer, address).await {
+        Ok(channel) => channel,
+        Err(error) => {
+            tracing::debug!(%peer, %address, %error, "cannot connect to a peer; retrying");
+            return Duration::ZERO;
+        }
+    };
+    tracing::debug!(%peer, %address, "connected to a peer");
+    queue.set_online(true);
+    let opened = Instant::now();
+    let reason = stream(channel, local.shows.clone(), hello(local, peer), queue).await;
+    tracing::debug!(%peer, %address, reason, "lost a peer connection; reconnecting");
+    opened.elapsed()
 }
 
 /// Waits until the cluster map has the peer's address. Returns `None` if the channel that delivers map updates is
@@ -100,23 +121,12 @@ fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
     PeerBatch { hello: Some(hello), messages: Vec::new() }
 }
 
-/// Why a stream ended.
-struct StreamEnd {
-    reason: String,
-    /// Whether the peer rejected the stream. The peer will probably reject the next stream too, so the reconnect delay
-    /// keeps growing.
-    refused: bool,
-}
-
 /// Sends messages until the stream ends. Returns the reason.
-async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc<Outgoing>) -> StreamEnd {
+async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc<Outgoing>) -> String {
     let batches = Batches { queue: queue.clone(), introduction: Some(hello) };
     let mut client = PeerClient::with_interceptor(channel, shows).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
     match client.link(batches).await {
-        Ok(closed) => StreamEnd { reason: closed.into_inner().reason, refused: false },
-        Err(status) => StreamEnd {
-            refused: matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument | Code::Unauthenticated),
-            reason: status.to_string(),
-        },
+        Ok(closed) => closed.into_inner().reason,
+        Err(status) => status.to_string(),
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The replication protocol retransmits lost messages, and newer messages are more useful than older ones. Dropping the
 //! oldest therefore keeps a slow link useful. While the peer is disconnected, the queue keeps only the last 64
-//! messages, because older ones would be outdated after a reconnect.
+//! messages, because older ones would be outdated after a reconnect. That limit does not apply during the first attempt
+//! to connect: in a failover, all groups can send their first messages to a peer at once.
 
 use super::MAX_PEER_MESSAGE_BYTES;
 use bytes::Bytes;
@@ -26,7 +27,8 @@ const MESSAGE_BYTES: usize = 48;
 struct PeerQueue {
     messages: VecDeque<PeerMessage>,
     bytes: usize,
-    online: bool,
+    /// `None` until the first attempt to connect has ended.
+    online: Option<bool>,
     waker: Option<Waker>,
     dropped: u64,
     sent: u64,
@@ -83,7 +85,7 @@ impl Outgoing {
         while state.messages.len() > 1 && state.bytes > self.bound_bytes {
             state.drop_oldest();
         }
-        while !state.online && state.messages.len() > KEPT_OFFLINE {
+        while state.online == Some(false) && state.messages.len() > KEPT_OFFLINE {
             state.drop_oldest();
         }
         let waker = state.waker.take();
@@ -95,7 +97,7 @@ impl Outgoing {
 
     pub(crate) fn set_online(&self, online: bool) {
         let mut state = self.state.lock();
-        state.online = online;
+        state.online = Some(online);
         state.waker = None;
         while !online && state.messages.len() > KEPT_OFFLINE {
             state.drop_oldest();
@@ -107,7 +109,7 @@ impl Outgoing {
         Depth {
             messages: state.messages.len(),
             bytes: state.bytes,
-            online: state.online,
+            online: state.online == Some(true),
             dropped: state.dropped,
             sent: state.sent,
         }
@@ -224,7 +226,12 @@ mod tests {
     #[test]
     fn only_the_latest_messages_are_kept_for_an_unreachable_peer() {
         let queue = Outgoing::new(usize::MAX);
-        for group in 0..1000 {
+        for group in 0..500 {
+            queue.push(message(group, 10));
+        }
+        assert_eq!(queue.depth().messages, 500, "the first attempt to connect has not failed yet");
+        queue.set_online(false);
+        for group in 500..1000 {
             queue.push(message(group, 10));
         }
         assert_eq!(queue.depth().messages, KEPT_OFFLINE);

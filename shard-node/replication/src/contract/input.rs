@@ -231,6 +231,12 @@ pub enum Input {
         /// The node.
         node: NodeId,
     },
+    /// The connection to a node has closed and cannot be opened again. The node's process is probably dead, but a
+    /// firewall can cause the same (rule "closed connections"). The runner repeats this after each failed attempt.
+    Disconnected {
+        /// The node.
+        node: NodeId,
+    },
     /// This node is about to stop. A primary hands over. A backup asks to leave the in-sync set, and leaves it if
     /// enough other members remain. The core stays in this leaving state until the process ends.
     Leave,

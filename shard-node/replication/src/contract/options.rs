@@ -49,11 +49,11 @@ pub struct Options {
     pub wait_after_restart: bool,
     /// Interval between two heartbeats of the primary.
     pub heartbeat: Duration,
-    /// How long a heartbeat acknowledgement lets the primary serve linearizable reads. Counted from the moment when the
-    /// heartbeat was sent.
+    /// The longest lease that an acknowledgement gives the primary, counted from when the heartbeat was sent.
+    /// A short promise gives a shorter one.
     pub lease: Duration,
-    /// How long a backup promises not to take over after it has received a heartbeat. Must exceed
-    /// `lease x (1 + drift)`.
+    /// How long a primary may be silent before its backups suspect it. This is also the longest promise not to take
+    /// over. Must exceed `lease x (1 + drift)`.
     pub grace: Duration,
     /// Maximum difference between the rates of any two clocks, in parts per million.
     pub drift_ppm: u32,
@@ -138,6 +138,19 @@ impl Options {
         duration + duration * self.drift_ppm / 1_000_000
     }
 
+    /// The length of a backup's promise in a group with this round-trip time, except in `async`. The resulting lease
+    /// outlasts one lost heartbeat and a round trip that has doubled.
+    #[must_use]
+    pub fn promise(&self, round_trip: Duration) -> Duration {
+        (self.heartbeat * 9 / 4 + round_trip.min(self.grace) * 2).min(self.grace)
+    }
+
+    /// The lease that a promise gives the primary. The lease ends first, even if the backup's clock runs faster.
+    #[must_use]
+    pub fn lease_for(&self, promise: Duration) -> Duration {
+        without_drift(promise.min(self.grace), self.drift_ppm).min(self.lease)
+    }
+
     /// Checks that the options do not contradict each other.
     ///
     /// # Errors
@@ -161,4 +174,9 @@ impl Options {
         }
         Ok(())
     }
+}
+
+/// The shortest time that can pass on this node's clock while `duration` passes on another node's clock.
+pub(super) fn without_drift(duration: Duration, drift_ppm: u32) -> Duration {
+    duration.saturating_sub(duration.saturating_mul(drift_ppm) / 1_000_000)
 }

@@ -5,6 +5,7 @@
 //! newest of these messages to the core as [`Input::Resume`](super::Input::Resume). Otherwise a backup would break the
 //! promises that the runner made for it.
 
+use super::options::without_drift;
 use fulcrum_types::{BootId, ConfigVersion, Epoch, GroupId, Index, Mono, NodeId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -31,23 +32,38 @@ pub struct Idle {
     pub peers: Vec<NodeId>,
     /// The group's heartbeat interval.
     pub heartbeat: Duration,
-    /// When this node last heard from its most silent peer. On a primary, this is the send time of the heartbeat that
-    /// the peer acknowledged.
-    pub heard: Mono,
+    /// On a backup, the length of the promise that the runner makes for each node heartbeat. Zero on a primary.
+    pub promise: Duration,
+    /// When the first peer counts as silent, unless a node heartbeat is exchanged before.
+    pub silent_at: Mono,
+    /// How long after a node heartbeat a peer counts as silent.
+    pub silent_after: Duration,
+    /// See [`super::Options::drift_ppm`].
+    pub drift_ppm: u32,
     /// Whether the core still needs ticks, because a compare-and-swap has no known outcome. A backup accepts node
     /// heartbeats even then.
     pub needs_ticks: bool,
 }
 
 impl Idle {
-    /// The runner must resume a core that has had no contact with a peer for this many heartbeat intervals.
-    pub const SILENT_HEARTBEATS: u32 = 3;
+    /// Whether the runner must resume the core, because a peer is silent. `contact` is the peer's newest message. On a
+    /// primary, a peer also counts as silent when its promise no longer gives a lease.
+    #[must_use]
+    pub fn is_silent(&self, now: Mono, contact: Option<&Contact>) -> bool {
+        let renewed = contact.and_then(|contact| {
+            if contact.from == self.primary {
+                return Some(contact.received + self.silent_after);
+            }
+            Some(contact.returned? + self.silent_after.min(without_drift(contact.promise, self.drift_ppm)))
+        });
+        now >= renewed.unwrap_or_default().max(self.silent_at)
+    }
 }
 
 /// A heartbeat for the idle groups that a node leads, or its acknowledgement.
 ///
 /// For each listed group, a heartbeat states that the primary has a lease and has committed nothing beyond the listed
-/// index. An acknowledgement promises that the backup does not take over for one `grace`.
+/// index. An acknowledgement promises that the backup does not take over for the listed time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
     /// Whether this message acknowledges a heartbeat.
@@ -58,7 +74,19 @@ pub struct NodeHeartbeat {
     /// heartbeat. A heartbeat returns the clock of the last acknowledgement, which proves a staleness bound.
     pub returned: Option<(BootId, Mono)>,
     /// The groups that this message applies to.
-    pub groups: Vec<(GroupId, IdleState)>,
+    pub groups: Vec<ListedGroup>,
+}
+
+/// One group in a [`NodeHeartbeat`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedGroup {
+    /// The group.
+    pub group: GroupId,
+    /// The state of the sender's replica.
+    pub state: IdleState,
+    /// In an acknowledgement, the length of the backup's promise. Zero in a heartbeat.
+    #[serde(with = "fulcrum_types::codec::millis")]
+    pub promise: Duration,
 }
 
 /// A [`NodeHeartbeat`] that listed a replica's group with the replica's own [`IdleState`].
@@ -76,4 +104,6 @@ pub struct Contact {
     pub received: Mono,
     /// This node's clock reading that the message echoed. `None` if it is from an earlier incarnation.
     pub returned: Option<Mono>,
+    /// The length of the backup's promise for this heartbeat.
+    pub promise: Duration,
 }

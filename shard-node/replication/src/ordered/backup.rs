@@ -3,10 +3,12 @@
 use super::body::{Body, HeartbeatClocks};
 use super::campaign::Campaign;
 use super::core::OrderedReplica;
+use super::pace::Pace;
 use super::snapshot::{Incoming, Outgoing};
 use super::staleness::Staleness;
 use crate::contract::{Effect, HardState, Header, LogChange, Options};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Member, Mono, NodeId, Now};
+use std::time::Duration;
 
 /// State as a backup or learner. Most of it is valid only in the current epoch.
 #[derive(Clone, Debug)]
@@ -30,8 +32,19 @@ pub(super) struct Backup {
     pub(super) round: u64,
     /// End of the promise not to take over, on this node's clock.
     pub(super) promise_until: Mono,
+    /// Length of the promise for `heartbeat_ack`.
+    promised: Duration,
+    /// See [`HeartbeatClocks::round_trip`].
+    pub(super) round_trip: Duration,
+    /// Until then, this replica does not suspect the primary, so it neither campaigns nor votes. This is one `grace`
+    /// after the last heartbeat, unless the connection has closed. Safety depends only on `promise_until`.
+    pub(super) trusts_until: Mono,
+    /// When the connection to the primary closed, if no heartbeat has arrived since.
+    pub(super) disconnected: Option<Mono>,
+    /// How fast this replica's disk is.
+    pub(super) pace: Pace,
     /// End of the startup grace period. This incarnation does not know the promises of earlier incarnations, so it
-    /// waits one full `grace` before it campaigns (rule "lasting promises"). A hand-over does not shorten the wait.
+    /// waits for the longest possible one, `grace` (rule "lasting promises"). A hand-over does not shorten the wait.
     pub(super) start_grace_until: Mono,
     /// End of the election timeout. Until then, this replica waits for a heartbeat even if no promise prevents it from
     /// campaigning.
@@ -67,6 +80,11 @@ impl Backup {
             heartbeat_ack: None,
             round: 0,
             promise_until: now,
+            promised: Duration::ZERO,
+            round_trip: Duration::ZERO,
+            trusts_until: now,
+            disconnected: None,
+            pace: Pace::default(),
             start_grace_until: free,
             election_timeout_until: free,
             released: None,
@@ -87,15 +105,17 @@ impl Backup {
         self.heartbeat_ack = None;
         self.round = 0;
         self.released = None;
+        self.disconnected = None;
+        self.pace.interrupt();
         self.election_timeout_until = election_timeout_until;
         self.staleness = Staleness::default();
         self.incoming = None;
         self.campaign.reset();
     }
 
-    /// Processes the heartbeat data of a message. Renews this replica's promise not to take over, or ends the promise
-    /// if the primary releases it.
-    fn take_heartbeat(&mut self, now: Mono, options: &Options, heartbeat: HeartbeatClocks) {
+    /// Processes the heartbeat data of a message. Promises not to take over for `length`, or ends the promise if the
+    /// primary releases it.
+    fn take_heartbeat(&mut self, now: Mono, options: &Options, heartbeat: HeartbeatClocks, length: Duration) {
         let clock = Some(heartbeat.primary_clock);
         if clock <= self.released || (heartbeat.unleased && clock <= self.heartbeat_ack) {
             return;
@@ -106,14 +126,22 @@ impl Backup {
             self.release_promises(now, heartbeat.primary_clock);
             return;
         }
-        self.promise(now, options, heartbeat.primary_clock);
+        if clock >= self.heartbeat_ack {
+            self.round_trip = heartbeat.round_trip;
+        }
+        self.promise(now, options, heartbeat.primary_clock, length);
     }
 
-    /// Promises not to take over for one `grace` after a heartbeat was `received`. `sent` is on the primary's clock.
-    pub(super) fn promise(&mut self, received: Mono, options: &Options, sent: Mono) {
-        self.promise_until = self.promise_until.max(received + options.grace);
-        self.election_timeout_until = self.election_timeout_until.max(self.promise_until);
-        self.heartbeat_ack = self.heartbeat_ack.max(Some(sent));
+    /// Promises not to take over for `length` after a heartbeat was `received`. `sent` is on the primary's clock. An
+    /// earlier promise that ends later stays in force.
+    pub(super) fn promise(&mut self, received: Mono, options: &Options, sent: Mono, length: Duration) {
+        self.promise_until = self.promise_until.max(received + length);
+        self.trusts_until = self.trusts_until.max(received + options.grace);
+        self.election_timeout_until = self.election_timeout_until.max(self.trusts_until);
+        self.disconnected = None;
+        if Some(sent) >= self.heartbeat_ack {
+            (self.heartbeat_ack, self.promised) = (Some(sent), length);
+        }
         self.campaign.reset();
     }
 
@@ -125,8 +153,9 @@ impl Backup {
     /// been released.
     pub(super) fn release_promises(&mut self, now: Mono, at: Mono) {
         self.released = Some(at);
-        if self.promise_until > now {
-            self.promise_until = now;
+        self.promise_until = self.promise_until.min(now);
+        if self.trusts_until > now {
+            self.trusts_until = now;
             self.election_timeout_until = now;
         }
     }
@@ -172,7 +201,8 @@ impl OrderedReplica {
             return false;
         }
         self.note_time(now.mono, heartbeat);
-        self.backup.take_heartbeat(now.mono, &self.options, heartbeat);
+        let length = self.promise_length(heartbeat.round_trip);
+        self.backup.take_heartbeat(now.mono, &self.options, heartbeat, length);
         self.backup.unverified = self.backup.unverified.max(heartbeat.unverified);
         if heartbeat.forced > self.hard.forced {
             self.hard.forced = heartbeat.forced;
@@ -204,6 +234,7 @@ impl OrderedReplica {
                 return false;
             }
             self.append(fresh.to_vec(), effects);
+            self.backup.pace.sent(through, now.mono);
         }
         self.backup.matched = self.backup.matched.max(through);
         // Set `confirmed` if this message proves that the log holds every entry that this replica ever acknowledged.
@@ -220,6 +251,12 @@ impl OrderedReplica {
         self.note_proof(now.mono, commit, heartbeat);
         self.acknowledge(now, effects);
         true
+    }
+
+    /// The length of a promise in a group with this round-trip time. An `async` primary acknowledges no write without a
+    /// lease, so its backups make the longest promise. A short stall of one backup would otherwise stop all writes.
+    pub(super) fn promise_length(&self, round_trip: Duration) -> Duration {
+        if self.is_async() { self.options.grace } else { self.options.promise(round_trip) }
     }
 
     /// Sets the group's replicated time. A delayed heartbeat would move the time backwards, so only the newest
@@ -265,12 +302,14 @@ impl OrderedReplica {
             return;
         }
         let matched = self.backup.matched;
+        let is_released = self.backup.heartbeat_ack <= self.backup.released;
         let body = Body::Acknowledge {
             persisted: matched,
             matched,
             applied: self.applied,
             heartbeat_ack,
-            promises: self.backup.heartbeat_ack > self.backup.released,
+            promise: if is_released { Duration::ZERO } else { self.backup.promised },
+            disk_time: self.backup.pace.last_average(),
             round: self.backup.round,
             own_clock: now.mono,
             leaving: self.leaving,

@@ -3,6 +3,7 @@
 use crate::contract::{NodeHeartbeat, SnapshotChunk, TransferId};
 use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, ReplicatedTime};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// Clock readings and other heartbeat data. Every [`Body::Append`] carries it, with or without entries. Leases and
 /// staleness bounds depend on it.
@@ -22,6 +23,9 @@ pub struct HeartbeatClocks {
     /// The group's replicated time when the primary sent the message, if the primary knows it. The backup sets its own
     /// replicated time to this value (rule "replicated time").
     pub time: Option<ReplicatedTime>,
+    /// The round-trip time from the primary to its farthest member. The length of the backup's promise follows it.
+    #[serde(with = "fulcrum_types::codec::millis")]
+    pub round_trip: Duration,
     /// Set if the primary cannot get a lease. Such a heartbeat does not ask the backup to promise not to take over. It
     /// also releases the backup from the promises that it made for earlier heartbeats.
     pub unleased: bool,
@@ -87,8 +91,12 @@ pub enum Body {
         applied: Index,
         /// Newest reading of the primary's clock that the backup has received in this epoch.
         heartbeat_ack: Mono,
-        /// Whether the backup promises not to take over for `grace` after it received `heartbeat_ack`.
-        promises: bool,
+        /// How long after it received `heartbeat_ack` the backup promises not to take over. Zero: no promise.
+        #[serde(with = "fulcrum_types::codec::millis")]
+        promise: Duration,
+        /// How long the backup's disk has recently needed to persist an entry.
+        #[serde(with = "fulcrum_types::codec::millis")]
+        disk_time: Duration,
         /// Newest confirming round that the backup has received in this epoch.
         round: u64,
         /// The backup's own clock when it sent the message.
@@ -150,7 +158,7 @@ pub enum Body {
         /// End of the candidate's log. All of it is durable.
         last: LogPosition,
         /// Set in a planned hand-over: the time at which the old primary gave up its lease, on that primary's clock.
-        /// When a voter acknowledges a heartbeat, it promises not to help replace the primary during the grace period.
+        /// When a voter acknowledges a heartbeat, it promises not to help replace the primary for some time.
         /// This field releases the voter from the promises that it made for heartbeats sent up to this time.
         given_up_at: Option<Mono>,
     },

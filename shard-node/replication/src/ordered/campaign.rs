@@ -94,13 +94,19 @@ pub(super) fn log_order(position: LogPosition) -> (Epoch, fulcrum_types::Index) 
 }
 
 impl OrderedReplica {
-    pub(super) fn promise_is_over(&self, now: Mono) -> bool {
+    fn promise_is_over(&self, now: Mono) -> bool {
         now >= self.backup.start_grace_until && now >= self.backup.promise_until
+    }
+
+    /// Whether this replica suspects the primary, and all its promises have ended.
+    pub(super) fn may_replace_primary(&self, now: Mono) -> bool {
+        now >= self.backup.trusts_until && self.promise_is_over(now)
     }
 
     pub(super) fn tick_backup(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.try_to_lead(now, effects);
         self.campaign(now, effects);
+        self.repeat_refused_pre_vote(now, effects);
         self.search(now, effects);
     }
 
@@ -109,10 +115,10 @@ impl OrderedReplica {
     pub(super) fn try_to_lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let configuration = &self.hard.configuration;
         let elected = configuration.epoch == self.hard.epoch && configuration.primary == Some(self.me.node);
-        if !elected || self.primary.is_some() || !self.is_member() || !self.may_campaign(now.mono) {
+        if !elected || self.primary.is_some() || !self.is_member() || !self.is_healthy(now.mono) {
             return;
         }
-        if self.is_doubtful_win() {
+        if !self.promise_is_over(now.mono) || self.is_doubtful_win() {
             return;
         }
         if self.claimed_epoch != self.hard.epoch && self.hard.led < self.hard.epoch {
@@ -140,7 +146,7 @@ impl OrderedReplica {
     }
 
     pub(super) fn may_campaign(&self, now: Mono) -> bool {
-        self.promise_is_over(now) && self.is_healthy(now)
+        self.may_replace_primary(now) && self.is_healthy(now)
     }
 
     // ---- exchange of log extents and data ids while there is no primary ----
@@ -289,7 +295,7 @@ impl OrderedReplica {
             (c.epoch == self.hard.epoch, self.is_member() && !self.must_wait(self.log.last()))
         };
         let known = settled && c.epoch > Epoch::ZERO && c.replicas.contains(&self.me.node);
-        if !known || self.primary.is_some() || needless || !self.promise_is_over(now.mono) {
+        if !known || self.primary.is_some() || needless || !self.may_replace_primary(now.mono) {
             return;
         }
         self.hard.forced = self.next_forced_epoch();

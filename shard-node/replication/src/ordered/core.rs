@@ -214,9 +214,10 @@ impl OrderedReplica {
     fn on_persisted(&mut self, now: Now, through: WriteId, effects: &mut Vec<Effect>) {
         self.disk.completed(through);
         if let Some(primary) = &mut self.primary {
-            primary.pace.persisted(self.disk.persisted(), now.mono);
+            primary.pace.persisted(self.disk.persisted(), now.mono, None);
             self.advance(now, effects);
         } else {
+            self.backup.pace.persisted(self.disk.persisted(), now.mono, None);
             self.advance_as_backup(now, effects);
             self.count_votes(now, effects);
             self.try_to_lead(now, effects);
@@ -507,6 +508,7 @@ impl Replica for OrderedReplica {
             Input::Leave => self.on_leave(now, effects),
             Input::HandOver { to } => self.on_hand_over(now, to, effects),
             Input::LeaseGone { node } => self.on_lease_gone(node),
+            Input::Disconnected { node } => self.on_disconnected(now, node, effects),
             Input::ForcePromotion { checked } if checked == self.hard.configuration.version => {
                 self.on_force(now, effects)
             }

@@ -45,7 +45,7 @@ impl OrderedReplica {
         let named = |p: &PeerProgress| to.map_or(!p.leaving, |to| to == p.node);
         // Do not choose a silent voter as successor. `raft` and `paxos` keep silent voters in the configuration,
         // whereas `sync` and `async` remove silent members.
-        let answers = |p: &PeerProgress| !is_voting || now.mono.since(p.heard) <= silent_after;
+        let answers = |p: &PeerProgress| !is_voting || p.answers(now.mono, silent_after);
         let able = |p: &&PeerProgress| members.iter().any(|m| p.is(*m)) && named(p) && answers(p);
         // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would
         // stall meanwhile.

@@ -3,6 +3,9 @@
 //! The primary measures how long each replica, including itself, takes to persist an entry. A replica's delay is how
 //! much longer it takes than the fastest quorum. If all replicas are equally slow, the cause is load, and none of them
 //! has a delay.
+//!
+//! A far replica is not a slow one. Each backup therefore also measures its own disk, and reports the result. The
+//! primary counts the smaller of the two times, which excludes the network.
 
 use super::core::OrderedReplica;
 use crate::contract::{Effect, SlowLimits};
@@ -37,14 +40,20 @@ impl Pace {
         self.timed.get_or_insert((last, now));
     }
 
-    pub(super) fn persisted(&mut self, through: Index, now: Mono) {
+    /// Ends the measurement if its entry is durable. `reported` is the time that a backup has measured itself.
+    pub(super) fn persisted(&mut self, through: Index, now: Mono, reported: Option<Duration>) {
         let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= through) else {
             return;
         };
-        let took = now.since(since);
+        let took = now.since(since).min(reported.unwrap_or(Duration::MAX));
         let recent = self.average.filter(|(_, at)| now.since(*at) <= AVERAGED_WITHIN);
         let average = recent.map_or(took, |(average, _)| (average + took) / 2);
         self.average = Some((average, now));
+    }
+
+    /// The average time until an entry is durable, however old it is. Zero before the first measurement.
+    pub(super) fn last_average(&self) -> Duration {
+        self.average.map_or(Duration::ZERO, |(average, _)| average)
     }
 
     /// Cancels the current measurement, which would include time without a connection.

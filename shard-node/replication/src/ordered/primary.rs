@@ -59,9 +59,9 @@ pub(super) struct Primary {
     /// in `async`, a lease.
     pub(super) withheld: Option<Mono>,
     pub(super) next_heartbeat: Mono,
-    /// Last time that the lease was valid. A new primary initializes this to a future time, because it may have to
-    /// remove silent members before it can get its first lease.
-    pub(super) leased: Mono,
+    /// Last time that the primary [had contact](OrderedReplica::has_contact). A new primary initializes this to a
+    /// future time, because it may have to remove silent members first.
+    pub(super) last_contact: Mono,
     /// When the primary last released the backups from their promises not to take over, on its own clock. Only
     /// heartbeats sent after this time count towards a lease.
     pub(super) released: Option<Mono>,
@@ -99,13 +99,13 @@ impl Primary {
     pub(super) fn release_promises(&mut self, now: Mono) {
         self.released = Some(now);
         self.asking = false;
-        self.peers.values_mut().for_each(|p| p.heartbeat_ack = None);
+        self.peers.values_mut().for_each(PeerProgress::forget_promise);
     }
 
     /// Makes heartbeats ask the backups again to promise not to take over. The primary keeps asking for at least
     /// `retry_after`, even if not all members answer.
     pub(super) fn ask_again(&mut self, now: Mono) {
-        self.leased = self.leased.max(now);
+        self.last_contact = self.last_contact.max(now);
         self.asking = true;
         self.next_heartbeat = now;
     }
@@ -131,7 +131,7 @@ impl OrderedReplica {
             answered_alone: Index::ZERO,
             withheld: None,
             next_heartbeat: now.mono + self.options.heartbeat,
-            leased: now.mono + self.options.silent_after,
+            last_contact: now.mono + self.options.silent_after,
             released: None,
             asking: true,
             round: 0,
@@ -358,11 +358,11 @@ impl OrderedReplica {
             return self.give_up_epoch(now, effects);
         }
         self.report_configuration(now, effects);
-        let (healthy, leased) = (self.is_healthy(now.mono), self.lease_until(now.mono).is_some());
+        let (healthy, has_contact) = (self.is_healthy(now.mono), self.has_contact(now.mono));
         let asks = self.asks_for_promises(now.mono);
         let Some(primary) = &mut self.primary else { return };
-        if leased {
-            primary.leased = primary.leased.max(now.mono);
+        if has_contact {
+            primary.last_contact = primary.last_contact.max(now.mono);
         }
         if asks && !primary.asking && primary.hand_over.is_none() {
             primary.ask_again(now.mono);
@@ -374,7 +374,7 @@ impl OrderedReplica {
         if now.mono >= primary.next_heartbeat {
             primary.next_heartbeat = now.mono + self.options.heartbeat;
             self.send_heartbeats(now, effects);
-            if self.lease_until(now.mono).is_none() {
+            if !self.has_contact(now.mono) {
                 self.read_configuration(now, effects);
             }
         }
@@ -382,11 +382,11 @@ impl OrderedReplica {
         self.advance(now, effects);
     }
 
-    /// Whether heartbeats ask the backups to promise not to take over. This is true while the primary has a lease or
-    /// can still get one.
+    /// Whether heartbeats ask the backups to promise not to take over. This is true while the primary has contact or
+    /// can still regain it.
     ///
-    /// A primary without a lease serves nothing, so it must allow the other members to take over if they can reach each
-    /// other. After it loses the lease, the primary has `retry_after` to regain it by removing a silent member. It then
+    /// A primary without contact serves nothing, so it must allow the other members to take over if they can reach each
+    /// other. After it loses contact, the primary has `retry_after` to regain it by removing a silent member. It then
     /// releases the backups from their promises. It asks for promises again once every member that the lease needs is
     /// responding.
     ///
@@ -394,12 +394,12 @@ impl OrderedReplica {
     /// that member. This primary therefore keeps the promises until it has had time to find and remove a slow member.
     pub(super) fn asks_for_promises(&self, now: Mono) -> bool {
         let Some(primary) = &self.primary else { return false };
-        let may_return = now <= primary.leased + self.options.retry_after;
-        if may_return || self.lease_until(now).is_some() {
+        let may_return = now <= primary.last_contact + self.options.retry_after;
+        if may_return || self.has_contact(now) {
             return true;
         }
         let (silent_after, heartbeat) = (self.options.silent_after, self.options.heartbeat);
-        let may_be_late = now <= primary.leased + self.options.slow.remove_after + silent_after * 4;
+        let may_be_late = now <= primary.last_contact + self.options.slow.remove_after + silent_after * 4;
         let is_prompt = |p: &PeerProgress| now.since(p.newest_heartbeat_ack) <= heartbeat * 4;
         let is_late = |p: &PeerProgress| may_be_late && now.since(p.heard) <= silent_after;
         self.reached(true, false, |p| is_prompt(p) || is_late(p))

@@ -1,10 +1,12 @@
 //! The primary's view of one peer in the current epoch.
 
 use super::pace::Pace;
+use super::round_trip::RoundTrip;
 use super::snapshot::Outgoing;
 use crate::contract::Options;
 use fulcrum_types::{BootId, ConfigVersion, DataId, Index, Member, Mono, NodeId};
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// How the primary sends entries to a peer.
 #[derive(Clone, Debug)]
@@ -39,11 +41,18 @@ pub(super) struct PeerProgress {
     /// Next entry to send.
     pub(super) next: Index,
     pub(super) flow: Flow,
+    /// When the last [`super::Body::Append`] was sent, and the commit index that it carried.
+    pub(super) last_append: (Mono, Index),
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
     /// Send time, on this node's clock, of the newest heartbeat that the peer acknowledged with a promise not to take
     /// over.
     pub(super) heartbeat_ack: Option<Mono>,
+    /// End of the lease that the peer's promises give, on this node's clock.
+    pub(super) lease_until: Option<Mono>,
+    pub(super) round_trip: RoundTrip,
+    /// When the runner last reported that the connection to the peer cannot be opened.
+    pub(super) disconnected: Option<Mono>,
     /// The newest heartbeat that the peer acknowledged, with or without a promise. Only a recent one proves that the
     /// link works in both directions.
     pub(super) newest_heartbeat_ack: Mono,
@@ -84,9 +93,13 @@ impl PeerProgress {
             applied: Index::ZERO,
             next,
             flow: Flow::Probe { asked: None },
+            last_append: (now, Index::ZERO),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             heartbeat_ack: None,
+            lease_until: None,
+            round_trip: RoundTrip::default(),
+            disconnected: None,
             newest_heartbeat_ack: Mono::default(),
             round: 0,
             own_clock: None,
@@ -127,13 +140,34 @@ impl PeerProgress {
     /// Whether the peer has acknowledged a heartbeat that was sent at most `silent_after` ago. Other messages from the
     /// peer do not prove reachability, because a node that receives nothing can still send.
     pub(super) fn is_reachable(&self, now: Mono, options: &Options) -> bool {
-        self.boot.is_some() && now.since(self.newest_heartbeat_ack) <= options.silent_after
+        self.boot.is_some() && now.since(self.newest_heartbeat_ack) <= options.silent_after && !self.is_disconnected()
     }
 
-    /// Whether commits wait for this learner to catch up. Commits wait for at most two heartbeat intervals, and at most
-    /// once per `lag_after`.
+    /// Whether the connection has closed, and the peer has acknowledged no heartbeat that was sent later.
+    pub(super) fn is_disconnected(&self) -> bool {
+        self.disconnected >= Some(self.newest_heartbeat_ack)
+    }
+
+    /// Whether the peer is connected and was heard at most `within` ago.
+    pub(super) fn answers(&self, now: Mono, within: Duration) -> bool {
+        now.since(self.heard) <= within && !self.is_disconnected()
+    }
+
+    /// Records a promise for the heartbeat that was `sent` at that time. The promise gives a lease of this length.
+    pub(super) fn note_promise(&mut self, sent: Mono, lease: Duration) {
+        self.heartbeat_ack = self.heartbeat_ack.max(Some(sent));
+        self.lease_until = self.lease_until.max(Some(sent + lease));
+    }
+
+    pub(super) fn forget_promise(&mut self) {
+        (self.heartbeat_ack, self.lease_until) = (None, None);
+    }
+
+    /// Whether commits wait for this learner to catch up. Commits wait for two heartbeat intervals and one round trip,
+    /// but for at most four intervals. They wait at most once per `lag_after`.
     pub(super) fn is_awaited(&self, now: Mono, options: &Options) -> bool {
-        self.awaited.is_some_and(|since| now.since(since) < options.heartbeat * 2)
+        let longest = || options.heartbeat * 2 + self.round_trip.estimate().min(options.heartbeat * 2);
+        self.awaited.is_some_and(|since| now.since(since) < longest())
     }
 
     /// Resets the state for a new incarnation of the peer. Durable entries still count if the data id is the same.
@@ -145,7 +179,7 @@ impl PeerProgress {
         }
         self.boot = Some(boot);
         self.data = Some(data);
-        self.heartbeat_ack = None;
+        self.forget_promise();
         self.round = 0;
         self.own_clock = None;
         self.pace = Pace::default();

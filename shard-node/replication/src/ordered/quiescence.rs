@@ -12,20 +12,26 @@ use std::time::Duration;
 
 /// A primary is idle only if replicated time is this close to the agreed time. Corrections need ticks.
 const TIME_TOLERANCE: Duration = Duration::from_millis(250);
+/// An idle replica resumes if a peer is silent for this many heartbeat intervals. A primary adds two round trips.
+const SILENT_HEARTBEATS: u32 = 3;
 
 impl OrderedReplica {
     pub(super) fn as_idle(&self, now: Now) -> Option<Idle> {
         if !self.is_at_rest(now.mono) {
             return None;
         }
-        let (primary, peers, heard) = match &self.primary {
+        let options = &self.options;
+        let silence = options.heartbeat * SILENT_HEARTBEATS + self.longest_round_trip(now.mono) * 2;
+        let silent_after = silence.min(options.lease);
+        let (primary, peers, silent_at, promise) = match &self.primary {
             Some(primary) => {
-                let heard = self.idle_as_primary(now, primary)?;
-                (self.me.node, primary.peers.keys().copied().collect(), heard)
+                let silent_at = self.idle_as_primary(now, primary, silent_after)?;
+                (self.me.node, primary.peers.keys().copied().collect(), silent_at, Duration::ZERO)
             }
             None => {
                 let leader = self.idle_as_backup()?;
-                (leader, vec![leader], self.backup.promise_until - self.options.grace)
+                let heard = self.backup.trusts_until - options.grace;
+                (leader, vec![leader], heard + silent_after, self.promise_length(self.backup.round_trip))
             }
         };
         let state = IdleState { epoch: self.hard.epoch, version: self.hard.configuration.version, index: self.commit };
@@ -33,8 +39,11 @@ impl OrderedReplica {
             state,
             primary,
             peers,
-            heartbeat: self.options.heartbeat,
-            heard,
+            heartbeat: options.heartbeat,
+            promise,
+            silent_at,
+            silent_after,
+            drift_ppm: options.drift_ppm,
             needs_ticks: !self.changes.is_settled(),
         })
     }
@@ -46,7 +55,7 @@ impl OrderedReplica {
         let is_settled = self.hard.epoch == self.hard.configuration.epoch && self.disk.after_appends().is_none();
         // The runner may notice a silent peer one heartbeat interval and one tick late. The replica must still resume
         // before any timeout.
-        let noticed_within = self.options.heartbeat * (Idle::SILENT_HEARTBEATS + 2);
+        let noticed_within = self.options.heartbeat * (SILENT_HEARTBEATS + 2);
         let resumes_in_time = noticed_within <= self.options.lease.min(self.options.silent_after);
         is_complete && is_settled && resumes_in_time && self.is_member() && self.is_healthy(now) && !self.leaving
     }
@@ -58,8 +67,8 @@ impl OrderedReplica {
         backup.leader.filter(|_| follows && backup.supplied.is_none())
     }
 
-    /// Returns when the oldest acknowledged heartbeat was sent, if this primary is idle.
-    fn idle_as_primary(&self, now: Now, primary: &Primary) -> Option<Mono> {
+    /// Returns [`Idle::silent_at`] if this primary is idle.
+    fn idle_as_primary(&self, now: Now, primary: &Primary, silent_after: Duration) -> Option<Mono> {
         let c = &self.hard.configuration;
         let has_work = primary.acknowledged < self.commit
             || !primary.reads.is_empty()
@@ -76,9 +85,10 @@ impl OrderedReplica {
         if has_work || !is_placed || !is_on_time || self.serving_lease(now.mono).is_none() {
             return None;
         }
-        let acknowledged = |peer: &PeerProgress| peer.heartbeat_ack.filter(|_| self.has_caught_up(peer));
-        let mut peers = primary.peers.values();
-        peers.try_fold(now.mono, |oldest, peer| Some(oldest.min(acknowledged(peer)?)))
+        primary.peers.values().try_fold(now.mono + silent_after, |first, peer| {
+            let acknowledged = peer.heartbeat_ack.filter(|_| self.has_caught_up(peer))?;
+            Some(first.min(acknowledged + silent_after).min(peer.lease_until?))
+        })
     }
 
     fn has_caught_up(&self, peer: &PeerProgress) -> bool {
@@ -87,6 +97,7 @@ impl OrderedReplica {
             && (peer.persisted, peer.applied, peer.version) == (self.commit, self.commit, c.version)
             && matches!(peer.flow, Flow::Stream)
             && !peer.leaving
+            && !peer.is_disconnected()
             && !peer.pace.is_delaying()
     }
 
@@ -94,7 +105,7 @@ impl OrderedReplica {
         for contact in contacts {
             self.wall_clocks.insert(contact.from, (contact.wall_ms, contact.received));
             match &mut self.primary {
-                Some(primary) => primary.note_contact(contact),
+                Some(primary) => primary.note_contact(contact, self.options.lease_for(contact.promise)),
                 None => self.promise_for(contact),
             }
         }
@@ -107,7 +118,7 @@ impl OrderedReplica {
     }
 
     fn promise_for(&mut self, contact: Contact) {
-        self.backup.promise(contact.received, &self.options, contact.clock);
+        self.backup.promise(contact.received, &self.options, contact.clock, contact.promise);
         if let Some(t0) = contact.returned {
             self.backup.staleness.prove(t0, self.commit, self.applied);
         }
@@ -115,16 +126,16 @@ impl OrderedReplica {
 }
 
 impl Primary {
-    fn note_contact(&mut self, contact: Contact) {
+    fn note_contact(&mut self, contact: Contact, lease: Duration) {
         let (Some(peer), Some(sent)) = (self.peers.get_mut(&contact.from), contact.returned) else {
             return;
         };
         peer.heard = peer.heard.max(contact.received);
         peer.moved = peer.moved.max(contact.received);
         if Some(sent) > self.released {
-            peer.heartbeat_ack = peer.heartbeat_ack.max(Some(sent));
+            peer.note_promise(sent, lease);
             // The runner lists a group in a heartbeat only while the group has a lease.
-            self.leased = self.leased.max(sent);
+            self.last_contact = self.last_contact.max(sent);
         }
         // Update these fields only for the peer's known incarnation (rule "stale acknowledgements").
         if peer.boot == Some(contact.boot) {

@@ -5,6 +5,13 @@ use super::core::OrderedReplica;
 use super::progress::{Flow, PeerProgress};
 use crate::contract::{Effect, Header};
 use fulcrum_types::{Index, LogPosition, Mono, NodeId, Now};
+use std::time::Duration;
+
+/// A peer with at least this round-trip time learns of a commit without waiting for the next heartbeat. Its clients
+/// would otherwise have to send their `session` reads to the far primary.
+const FAR: Duration = Duration::from_millis(10);
+/// Minimum time between a message to a peer and such a notice. Under load, the next entries carry the commit index.
+const COMMIT_NOTICE_AFTER: Duration = Duration::from_millis(5);
 
 impl OrderedReplica {
     /// Whether the primary may send heartbeats. A primary must not ask for promises if it is unhealthy or has given up
@@ -49,6 +56,7 @@ impl OrderedReplica {
         let lease = self.serving_lease(now.mono).is_some();
         let unleased = !self.asks_for_promises(now.mono);
         let held = self.held_by_all(now.mono);
+        let round_trip = self.longest_round_trip(now.mono);
         let Some(mut primary) = self.primary.take() else { return };
         if unleased {
             primary.release_promises(now.mono);
@@ -61,6 +69,7 @@ impl OrderedReplica {
             lease,
             unleased,
             held,
+            round_trip,
         };
         for peer in primary.peers.values_mut() {
             act(&sender, peer, effects);
@@ -94,6 +103,7 @@ impl OrderedReplica {
                 peer.pace.interrupt();
             }
             peer.heard = now.mono;
+            peer.round_trip.record(now.mono, heartbeat_ack, &self.options);
             peer.newest_heartbeat_ack = heartbeat_ack;
         }
         peer.version = peer.version.max(header.version);
@@ -108,8 +118,17 @@ impl OrderedReplica {
         body: &Body,
         effects: &mut Vec<Effect>,
     ) {
-        let Body::Acknowledge { persisted, matched, applied, heartbeat_ack, promises, round, own_clock, leaving } =
-            *body
+        let Body::Acknowledge {
+            persisted,
+            matched,
+            applied,
+            heartbeat_ack,
+            promise,
+            disk_time,
+            round,
+            own_clock,
+            leaving,
+        } = *body
         else {
             return;
         };
@@ -118,7 +137,7 @@ impl OrderedReplica {
         if persisted > matched || matched > last || heartbeat_ack > now.mono || round > newest_round {
             return;
         }
-        let heartbeat = self.options.heartbeat;
+        let (heartbeat, lease) = (self.options.heartbeat, self.options.lease_for(promise));
         let Some(peer) = self.note_response(now, from, header, heartbeat_ack, effects) else {
             return;
         };
@@ -135,12 +154,12 @@ impl OrderedReplica {
         if persisted > peer.persisted {
             peer.persisted = persisted;
             peer.moved = now.mono;
-            peer.pace.persisted(persisted, now.mono);
+            peer.pace.persisted(persisted, now.mono, Some(disk_time));
         }
         peer.applied = peer.applied.max(applied);
         peer.leaving = leaving;
-        if promises && Some(heartbeat_ack) > released {
-            peer.heartbeat_ack = peer.heartbeat_ack.max(Some(heartbeat_ack));
+        if !promise.is_zero() && Some(heartbeat_ack) > released {
+            peer.note_promise(heartbeat_ack, lease);
         }
         peer.round = peer.round.max(round);
         peer.own_clock = peer.own_clock.max(Some(own_clock));
@@ -199,6 +218,7 @@ struct Sender<'a> {
     lease: bool,
     unleased: bool,
     held: Index,
+    round_trip: Duration,
 }
 
 impl Sender<'_> {
@@ -207,7 +227,18 @@ impl Sender<'_> {
             Flow::Snapshot(_) => {}
             Flow::Probe { asked: Some(_) } => {}
             Flow::Probe { asked: None } => self.probe(peer, effects),
-            Flow::Stream => self.stream(peer, effects),
+            Flow::Stream => {
+                self.stream(peer, effects);
+                self.announce_commit(peer, effects);
+            }
+        }
+    }
+
+    fn announce_commit(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
+        let (sent, commit) = peer.last_append;
+        let is_due = commit < self.core.commit && self.now.since(sent) >= COMMIT_NOTICE_AFTER;
+        if is_due && peer.round_trip.estimate() >= FAR && matches!(peer.flow, Flow::Stream) {
+            self.send_heartbeat(peer, effects);
         }
     }
 
@@ -271,6 +302,7 @@ impl Sender<'_> {
             returned_backup_clock: peer.own_clock.filter(|_| self.lease),
             returned_boot: peer.boot.unwrap_or_default(),
             time: self.core.current_time(self.now),
+            round_trip: self.round_trip,
             unleased: self.unleased,
             acknowledged: peer.persisted,
             acknowledged_data: peer.data.unwrap_or_default(),
@@ -284,6 +316,7 @@ impl Sender<'_> {
             held: self.held,
             heartbeat,
         };
+        peer.last_append = (self.now, self.core.commit);
         self.envelope.send(peer.node, body, effects);
     }
 }

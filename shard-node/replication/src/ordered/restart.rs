@@ -143,7 +143,7 @@ impl OrderedReplica {
 
     /// See [`crate::Status::waits_for`]. Empty in the first seconds after a start, when such a wait is normal.
     pub(super) fn waits_for(&self, now: Mono) -> Vec<NodeId> {
-        let (last, has_primary) = (self.log.last(), now < self.backup.promise_until);
+        let (last, has_primary) = (self.log.last(), now < self.backup.trusts_until);
         if !has_primary && !self.is_cautious(now) && self.must_wait(last) {
             self.objectors(last).collect()
         } else {

@@ -20,6 +20,7 @@
 //! | `persist A [N]` | the disk completes all writes, or the next N |
 //! | `holdapply A`, `apply A` | the state machine stops; it continues |
 //! | `crash A`, `start A`, `wipe A`, `reboot A` | loses unsynced data; starts; loses its disk; restarts with clock 0 |
+//! | `kill A`, `disconnect A B` | crash, after which no node can connect to A; B cannot connect to A |
 //! | `copy A`, `revert A [known]` | copies the disk; restores the copy (`known`: the runner notices) |
 //! | `metadata up/down/answers-lost/late`, `blind A` | state of the metadata store; A cannot reach it |
 //! | `land [A]`, `notify` | executes delayed compare-and-swaps; reports the configuration to all nodes |
@@ -269,6 +270,15 @@ fn disturb(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String>
             world.settle();
         }
         "crash" => world.crash(id),
+        "kill" => {
+            world.crash(id);
+            world.disconnect_all(id);
+            world.settle();
+        }
+        "disconnect" => {
+            world.step(node(rest.get(1))?, Input::Disconnected { node: id });
+            world.settle();
+        }
         "start" => world.restart(id),
         "wipe" => world.wipe(id),
         "copy" => world.copy_disk(id),

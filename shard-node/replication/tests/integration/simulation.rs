@@ -148,10 +148,13 @@ impl Simulation {
         let id = self.node();
         let other = self.node();
         match self.rng.below(22) {
-            0..=2 => self.world.crash(id),
+            0..=2 => self.crash(id),
             3..=5 if self.world.nodes[&id].core.is_none() => self.world.restart(id),
             6 if id != other => {
                 self.world.partitioned.insert((id, other));
+                if self.closes_connections() {
+                    self.world.step(id, Input::Disconnected { node: other });
+                }
             }
             7 => self.isolate(id),
             8..=10 => {
@@ -282,6 +285,21 @@ impl Simulation {
         for other in self.ids.iter().copied().filter(|other| *other != id) {
             self.world.partitioned.extend([(id, other), (other, id)]);
         }
+        if self.closes_connections() {
+            self.world.disconnect_all(id);
+        }
+    }
+
+    fn crash(&mut self, id: NodeId) {
+        self.world.crash(id);
+        if self.closes_connections() {
+            self.world.disconnect_all(id);
+        }
+    }
+
+    /// Half of the crashes and partitions close connections. The others are silent.
+    fn closes_connections(&self) -> bool {
+        self.world.time.is_multiple_of(2)
     }
 
     fn persist_some(&mut self) {
@@ -450,9 +468,14 @@ impl Simulation {
 /// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
 /// the protocol core. The simulation of whole nodes or a golden script finds them.
 #[cfg(planted)]
-const TOO_RARE: [&str; 15] = [
+const TOO_RARE: [&str; 19] = [
     // The simulation misses this bug, because a restarted replica still waits longer than `grace` before it campaigns.
     "ForgetGrace",
+    "RestartWithShortPromise",
+    "ShortPromiseReplacesLong",
+    "LeaseIgnoresDrift",
+    // This bug causes needless failovers, which break no guarantee.
+    "SuspectAfterPromise",
     "LeaseIgnoresProposal",
     "AdmitUnreachable",
     "HoldWithoutLease",

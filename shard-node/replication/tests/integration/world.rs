@@ -420,6 +420,14 @@ impl World {
         }
     }
 
+    /// Tells all other nodes that they cannot connect to `node`.
+    pub fn disconnect_all(&mut self, node: NodeId) {
+        let others: Vec<_> = self.nodes.keys().copied().filter(|other| *other != node).collect();
+        for other in others {
+            self.step(other, Input::Disconnected { node });
+        }
+    }
+
     /// Empties a disk. The replica starts with a new data id.
     pub fn wipe(&mut self, id: NodeId) {
         self.say(id, "loses its disk");

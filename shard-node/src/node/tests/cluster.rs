@@ -109,6 +109,13 @@ impl World {
         self.disks[&id].crash(0);
     }
 
+    /// A crash that the other nodes notice by their closed connections.
+    fn kill(&mut self, node: NodeId) {
+        self.crash(node);
+        self.inbox.extend(self.nodes.keys().map(|other| (*other, Event::Disconnected { node })));
+        self.settle();
+    }
+
     /// Delivers all events and completes all disk writes until nothing is left.
     fn settle(&mut self) {
         loop {

@@ -181,7 +181,7 @@ impl OrderedReplica {
     /// members may be restarting too.
     fn answer_timeout(&self) -> Duration {
         if self.confirmed || self.backup.campaign.deferrals > 0 {
-            self.options.retry_after
+            self.options.retry_after + self.backup.round_trip.min(self.options.retry_after)
         } else {
             self.options.grace * 2
         }

@@ -4,8 +4,8 @@
 //! another failover immediately. After a failover, replicas therefore pause before they try to replace a silent
 //! primary. The pause doubles if the next failover happens within twice the current pause.
 //!
-//! The wait ends early if the primary cannot return, because its node has no lease at the metadata store or because it
-//! has lost its data. Safety does not depend on these pauses. It depends only on promises and compare-and-swap.
+//! The wait ends early if the primary is not merely slow: its connection has closed, its node has no lease at the
+//! metadata store, or it has lost its data. Safety depends only on promises and compare-and-swap, not on these pauses.
 
 use crate::contract::{Effect, Header, Options};
 use crate::ordered::core::OrderedReplica;
@@ -82,7 +82,7 @@ impl OrderedReplica {
         let c = &self.hard.configuration;
         let gone = c.primary.map(|primary| (c.epoch, primary));
         let cannot_return = (gone.is_some() && self.failover_backoff.gone == gone) || self.primary_lost_its_data();
-        if now.mono >= self.failover_backoff.last + pause || cannot_return {
+        if now.mono >= self.failover_backoff.last + pause || cannot_return || self.backup.disconnected.is_some() {
             return true;
         }
         let silent = now.mono >= self.backup.election_timeout_until && now.mono >= self.failover_backoff.next_ask;

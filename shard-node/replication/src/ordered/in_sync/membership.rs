@@ -3,7 +3,7 @@
 //! The primary removes a member for any of these reasons. Commits keep waiting for the member until the
 //! compare-and-swap has succeeded.
 //!
-//! - It is silent or makes no progress.
+//! - It is silent or disconnected, or makes no progress.
 //! - It lags too far (`async`) or is slow (`sync`).
 //! - Its data id differs from the listed one.
 //! - It is no longer a replica of the group.
@@ -32,6 +32,8 @@ struct Tolerance {
     /// Whether the group would fall below `min_in_sync` without its slow or stopping members. If so, these members stay
     /// in the set.
     every_member: bool,
+    /// Whether a member stays although its connection has closed.
+    keeps_disconnected: bool,
 }
 
 impl OrderedReplica {
@@ -91,11 +93,11 @@ impl OrderedReplica {
         } else {
             options.silent_after + options.grace * 2
         };
-        Tolerance { silence, every_member: writes_stop }
+        Tolerance { silence, every_member: writes_stop, keeps_disconnected: true }
     }
 
     fn usual_tolerance(&self) -> Tolerance {
-        Tolerance { silence: self.options.silent_after, every_member: false }
+        Tolerance { silence: self.options.silent_after, every_member: false, keeps_disconnected: false }
     }
 
     pub(in crate::ordered) fn note_lag(&mut self, now: Mono) {
@@ -165,7 +167,8 @@ impl OrderedReplica {
     fn stays(&self, now: Mono, peer: &PeerProgress, member: Member, tolerance: Tolerance) -> bool {
         let options = &self.options;
         let same_data = peer.data.is_none_or(|data| data == member.data);
-        let silent = now.since(peer.heard) > tolerance.silence;
+        let is_gone = peer.is_disconnected() && !tolerance.keeps_disconnected;
+        let silent = is_gone || now.since(peer.heard) > tolerance.silence;
         let stuck = now.since(peer.moved) > options.lag_after.max(tolerance.silence);
         let lags = self.is_async() && peer.lagging.is_some_and(|since| now.since(since) > options.lag_after);
         let slow = peer.pace.is_slow(now, &options.slow);
@@ -198,7 +201,7 @@ impl OrderedReplica {
     /// being slow.
     fn needs_slow_replicas(&self, now: Mono) -> bool {
         let peers = self.primary.iter().flat_map(|p| p.peers.values());
-        let answers = |p: &&PeerProgress| now.since(p.heard) <= self.options.silent_after;
+        let answers = |p: &&PeerProgress| p.answers(now, self.options.silent_after);
         let members = peers.filter(|p| self.listed(p).is_some_and(|member| p.is(member)));
         1 + members.filter(answers).count() < self.options.min_in_sync
     }

@@ -7,7 +7,7 @@
 //! 3. *Election.* With the votes of a majority, the candidate writes a new configuration with itself as primary. It
 //!    leads once that configuration is durable.
 //!
-//! A voter that acknowledged a heartbeat has promised not to vote for `grace`. Each majority that could elect a new
+//! A voter that acknowledged a heartbeat has promised not to vote for some time. Each majority that could elect a new
 //! primary therefore includes a voter whose promise protects the old primary's lease.
 
 use crate::contract::{Effect, Header, Message};
@@ -289,8 +289,8 @@ impl OrderedReplica {
         let released = header.epoch == self.hard.epoch.next()
             && given_up_at.is_some_and(|at| acknowledged.is_some_and(|ack| ack <= at))
             && now.mono >= self.backup.start_grace_until;
-        let leads = self.lease_until(now.mono).is_some();
-        let is_free = !leads && (self.promise_is_over(now.mono) || released);
+        let leads = self.has_contact(now.mono);
+        let is_free = !leads && (self.may_replace_primary(now.mono) || released);
         let behind = log_order(last) < log_order(self.log.last()) && !self.can_supply(now.mono, last);
         self.is_member()
             && self.is_healthy(now.mono)

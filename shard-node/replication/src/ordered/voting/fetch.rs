@@ -22,14 +22,14 @@ use crate::ordered::snapshot::{FROM_VOTER, Outgoing};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
 
 /// Number of `grace` periods that a voter waits before it votes for a candidate that needs a snapshot. The wait starts
-/// when the voter's last promise to a primary ends.
+/// when the voter begins to suspect the primary.
 const GRACES_BEFORE_SNAPSHOT: u32 = 2;
 
 impl OrderedReplica {
     /// Whether this replica can send a candidate the entries that its log lacks. Always false in `raft`.
     pub(super) fn can_supply(&self, now: Mono, candidate: LogPosition) -> bool {
         let common = self.log.last_within(candidate.index, candidate.epoch).index;
-        let free_since = self.backup.promise_until.max(self.backup.start_grace_until);
+        let free_since = self.backup.trusts_until.max(self.backup.start_grace_until);
         let is_last_resort = now > free_since + self.options.grace * GRACES_BEFORE_SNAPSHOT;
         self.mode() == Mode::Paxos && (common >= self.log.compacted().index || is_last_resort)
     }

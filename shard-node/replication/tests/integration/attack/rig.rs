@@ -19,6 +19,8 @@ pub struct Rig {
     pub ms: u64,
     /// Whether the disk delays the completion of writes.
     pub disk_is_busy: bool,
+    /// The time that the backups report for their own disks. By default, it explains any late acknowledgement.
+    pub reported_disk_time: Duration,
     written: WriteId,
 }
 
@@ -44,6 +46,7 @@ impl Rig {
             core: OrderedReplica::new(options, restored, moment(ms)),
             ms,
             disk_is_busy: false,
+            reported_disk_time: Duration::MAX,
             written: WriteId::ZERO,
         }
     }
@@ -146,7 +149,8 @@ impl Rig {
             matched: Index(persisted),
             applied: Index::ZERO,
             heartbeat_ack: moment(self.ms - age).mono,
-            promises: true,
+            promise: SECOND * 2,
+            disk_time: self.reported_disk_time,
             round: 0,
             own_clock: self.mono(),
             leaving: false,

@@ -5,6 +5,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Effect, Input, Proposal, ProposalId};
 use fulcrum_types::{Mode, Mono, NodeId};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// A primary under load. Each backup has its own delay for acknowledging entries.
 struct Load {
@@ -209,4 +210,16 @@ fn a_primary_with_a_slow_backup_does_not_release_its_promises() {
             rig.acknowledge_late(3, version, last, 650);
         }
     }
+}
+
+#[test]
+fn a_far_backup_with_a_fast_disk_stays() {
+    let mut load = Load::new();
+    load.rig.reported_disk_time = Duration::from_millis(5);
+    load.disks = [5, 5, 175];
+    load.run(20_000);
+    assert_eq!(load.in_sync(), 3);
+    load.rig.reported_disk_time = Duration::from_millis(175);
+    load.run(7_000);
+    assert_eq!(load.in_sync(), 2, "the same delay from a disk must remove the backup");
 }

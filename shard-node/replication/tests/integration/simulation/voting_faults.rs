@@ -87,7 +87,7 @@ impl Simulation {
         }
         match self.rng.below(10) {
             0..=2 => self.isolate(primary),
-            3..=4 => self.world.crash(primary),
+            3..=4 => self.crash(primary),
             5..=6 if other != primary => self.world.partitioned.extend([(primary, other), (other, primary)]),
             7 => {
                 self.world.partitioned.insert((primary, other));

@@ -92,15 +92,54 @@ fn a_successor_waits_for_the_lease_of_a_quiescent_primary_and_then_takes_over() 
         let (mut world, old) = World::quiescent(mode);
         let lease_end = world.ms + world.current_status(old).lease_left.unwrap().as_millis() as u64;
         let cut = world.ms;
-        assert!(lease_end >= cut + 900, "{mode}");
+        assert!(lease_end >= cut + 120, "{mode}");
         world.isolated = Some(old);
         while world.configuration.primary == Some(old) {
             world.pass(20);
             assert!(world.ms < cut + 2_000, "{mode}: no failover");
         }
-        assert!(world.ms > lease_end, "{mode}: two leases overlap");
+        assert!(world.ms > cut + 1_000, "{mode}: silence alone caused an early failover");
         assert_eq!(world.current_status(old).lease_left, None, "{mode}");
     }
+}
+
+#[test]
+fn closed_connections_to_a_quiescent_primary_cause_a_failover_when_its_lease_has_ended() {
+    for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
+        let (mut world, old) = World::quiescent(mode);
+        let lease_end = world.ms + world.current_status(old).lease_left.unwrap().as_millis() as u64;
+        let cut = world.ms;
+        world.isolated = Some(old);
+        world.inbox.extend(world.nodes.keys().map(|other| (*other, Event::Disconnected { node: old })));
+        while world.configuration.primary == Some(old) {
+            world.pass(20);
+            assert!(world.ms <= cut + 300, "{mode}: no failover");
+        }
+        assert!(world.ms > lease_end, "{mode}: two leases overlap");
+    }
+}
+
+#[test]
+fn a_quiescent_primary_removes_a_killed_backup_at_once() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    let before = world.ms;
+    world.kill(backup_of(primary));
+    world.ask(primary, write(vec![put("k", "2")])).unwrap();
+    assert_eq!((world.in_sync().len(), world.ms), (2, before));
+}
+
+#[test]
+fn a_quiescent_primary_without_a_lease_proves_no_staleness_bound() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    world.crash(backup_of(primary));
+    while world.current_status(primary).lease_left.is_some() {
+        world.pass(20);
+    }
+    let lease_end = world.ms;
+    world.pass(300);
+    let staleness = world.current_status(backup_of(backup_of(primary))).staleness.unwrap();
+    // The last proof was sent under the lease, and returned a clock reading that was one heartbeat interval old.
+    assert!(staleness >= Duration::from_millis(world.ms - lease_end + 100), "{staleness:?}");
 }
 
 #[test]
