@@ -17,6 +17,7 @@
 //!
 //! **Out of scope:** sockets, the wire format, threads and real disks. The end-to-end tests cover them.
 
+pub mod connections;
 pub mod distance;
 pub mod network;
 pub mod queue;

@@ -87,6 +87,9 @@ impl World {
         }
         self.struck(Fault::Crash, || format!("{node}"));
         self.power_off(node, lasts);
+        if self.fault_closes_connections() {
+            self.close_connections_to(node);
+        }
     }
 
     /// Asks a node to drain and stop, like `SIGTERM`. The node stops after a random delay, even if it has not left the
@@ -180,8 +183,12 @@ impl World {
     /// Cuts the given directed links and restores them later. In a quarter of the cases, the links are restored one by
     /// one ("swizzle", as in FoundationDB).
     pub(super) fn partition(&mut self, links: Vec<(Endpoint, Endpoint)>, lasts: Time) {
+        let closes = self.fault_closes_connections();
         for (from, to) in &links {
             self.network.partition(*from, *to);
+            if closes {
+                self.close_connection(*from, *to);
+            }
         }
         if !self.nemesis.percent(25) {
             return self.queue.at(self.now + lasts, SimulationEvent::Relief(FaultEnd::Mend(links)));

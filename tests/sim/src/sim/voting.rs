@@ -37,9 +37,9 @@ impl World {
         on_disks.any(|hard| hard.configuration.unverified > Epoch::ZERO)
     }
 
-    /// Checks that no other replica of a voting group has a lease when a new primary begins to serve.
+    /// Checks that no other replica has a lease when a new primary begins to serve.
     pub(super) fn check_old_lease(&mut self, group: GroupId, new: NodeId, epoch: Epoch) {
-        if !self.plan.mode_of(group).is_voting() || self.plan.profile == Profile::BeyondBound {
+        if self.plan.profile == Profile::BeyondBound {
             return;
         }
         let mut others = self.plan.nodes.iter().copied().filter(|node| *node != new);
@@ -50,7 +50,7 @@ impl World {
         };
         if let Some(old) = others.find(|node| self.has_lease(group, *node) && !is_successor(*node)) {
             let reason = format!("{new} leads {group}, but {old} still has a lease");
-            self.fail("voting", reason);
+            self.fail("leases", reason);
         }
     }
 

@@ -6,6 +6,7 @@
 
 use super::applications::Applications;
 use super::client::{Lane, Process};
+use super::connections::Reconnect;
 use super::faults::Fault;
 use super::host::{Caller, Host, LaneAttempt};
 use super::leaderless::{Leaderless, LeaderlessEvent};
@@ -126,6 +127,8 @@ pub enum SimulationEvent {
     Strike,
     /// A node is partitioned for this duration.
     Isolate(NodeId, Time),
+    /// A node tries to open a closed connection again.
+    Reconnect(Reconnect),
     /// A fault ends.
     Relief(FaultEnd),
     /// An event of the transaction simulation.
@@ -338,6 +341,7 @@ impl World {
             SimulationEvent::Stop(node, boot) => self.stop(node, boot),
             SimulationEvent::Isolate(node, lasts) if self.hostile => self.isolate(node, lasts),
             SimulationEvent::Isolate(..) => {}
+            SimulationEvent::Reconnect(attempt) => self.reconnect(attempt),
             SimulationEvent::Relief(relief) => self.relieve(relief),
             SimulationEvent::Transactions(step) => self.transaction_step(step),
             SimulationEvent::Moves(event) => self.move_event(event),

@@ -1,5 +1,6 @@
 //! Simulated scenarios with one fault each, on three nodes with one group. All checkers examine the result.
 
+use fulcrum_sim::sim::distance::with_default_timers;
 use fulcrum_sim::sim::network::Endpoint;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
 use fulcrum_sim::sim::run::finish;
@@ -87,6 +88,68 @@ fn a_failover_keeps_acknowledged_writes() {
     world.run_until(world.now + 2 * SEC);
     assert!(answered(&world) > before + 20, "the new primary completed too few operations");
     assert_eq!(end_and_check(world), 0);
+}
+
+/// Like [`world`], with the product's timers and the same delay on every link.
+fn world_with_delay(mode: Mode, one_way: (Time, Time), quiescence: bool) -> World {
+    world(mode, |plan| {
+        plan.options = with_default_timers(&plan.options);
+        (plan.tick, plan.quiescence, plan.load.timeout) = (25 * MS, quiescence, 3 * SEC);
+        (plan.load.processes, plan.load.lanes, plan.load.think_max, plan.load.value_max) = (2, 1, 120 * MS, 16);
+        (plan.quality.delay_min, plan.quality.delay_max) = one_way;
+        (plan.manners.delay_max, plan.disk.sync_min, plan.disk.sync_max) = (5 * MS, MS, 3 * MS);
+    })
+}
+
+/// Kills the primary, and returns the time until its successor is ready.
+fn failover_time(world: &mut World) -> Time {
+    let (old, killed) = (primary(world), world.now);
+    world.power_off(old, SEC);
+    world.close_connections_to(old);
+    let serves = |world: &World, node: &NodeId| *node != old && world.status(GROUP, *node).is_some_and(|s| s.ready);
+    while !world.plan.nodes.iter().any(|node| serves(world, node)) {
+        assert!(world.now < killed + 5 * SEC && world.failure.is_none(), "no failover: {:?}", world.failure);
+        world.run_until(world.now + 5 * MS);
+    }
+    world.now - killed
+}
+
+#[test]
+fn every_failover_after_a_killed_process_takes_less_than_350_ms() {
+    for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
+        for quiescence in [false, true] {
+            let mut world = world_with_delay(mode, (MS / 10, MS), quiescence);
+            for _ in 0..3 {
+                world.run_until(world.now + 3_170 * MS);
+                let took = failover_time(&mut world);
+                assert!(took < 350 * MS, "{mode}, quiescence {quiescence}: {} ms", took / MS);
+            }
+            assert_eq!(end_and_check(world), 0);
+        }
+    }
+}
+
+#[test]
+fn far_replicas_keep_their_lease_become_quiescent_and_elect_a_successor() {
+    for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
+        let mut world = world_with_delay(mode, (70 * MS, 95 * MS), true);
+        world.run_until(world.now + 2 * SEC);
+        let (old, mut quiescent) = (primary(&world), 0);
+        world.load = false;
+        for _ in 0..600 {
+            world.run_until(world.now + 10 * MS);
+            let host = world.hosts.get_mut(&old).unwrap();
+            let (now, node) = (host.now(world.now), host.node.as_mut().unwrap());
+            node.update_quiescent(now);
+            quiescent += node.status().quiescent;
+            assert!(node.group_status(GROUP, now).unwrap().lease_left.is_some(), "{mode}: no lease");
+        }
+        assert!(quiescent > 400, "{mode}: quiescent at only {quiescent} of 600 checks");
+        let epoch = world.newest_configuration(GROUP).epoch;
+        let took = failover_time(&mut world);
+        assert!(took < 1_800 * MS, "{mode}: {} ms", took / MS);
+        assert_eq!(world.newest_configuration(GROUP).epoch, epoch.next(), "{mode}: an election failed");
+    }
 }
 
 #[test]
