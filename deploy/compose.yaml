@@ -76,12 +76,12 @@ services:
 
   router-1:
     <<: *fulcrum
-    command: &router [fulcrum-router, "--listen=0.0.0.0:7400", "--nodes=shard-node-1:7401,shard-node-2:7401,shard-node-3:7401", "--metrics-listen=0.0.0.0:9400", --insecure-listen]
+    command: [fulcrum-router, --zone=a, "--listen=0.0.0.0:7400", "--nodes=shard-node-1:7401,shard-node-2:7401,shard-node-3:7401", "--metrics-listen=0.0.0.0:9400", --insecure-listen]
     ports: ["127.0.0.1:7400:7400"]
 
   router-2:
     <<: *fulcrum
-    command: *router
+    command: [fulcrum-router, --zone=b, "--listen=0.0.0.0:7400", "--nodes=shard-node-1:7401,shard-node-2:7401,shard-node-3:7401", "--metrics-listen=0.0.0.0:9400", --insecure-listen]
     ports: ["127.0.0.1:7410:7400"]
 
   coordinator:

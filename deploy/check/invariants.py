@@ -200,6 +200,16 @@ def variables_are_defined(objects):
                     yield f"{name(thing)}: $({used}) is not defined"
 
 
+def zones_agree(objects):
+    """A router finds the replicas of its zone only if it names its zone as the shard-nodes do."""
+    fields = {}
+    for _, _, container in containers(objects):
+        zones = [variable for variable in container.get("env", []) if variable["name"] in ("ZONE", "FULCRUM__ROUTER__ZONE")]
+        fields[container["name"]] = [variable.get("valueFrom") for variable in zones]
+    if fields.get("router") != fields.get("shard-node"):
+        yield "routers and shard-nodes take their zones from different fields"
+
+
 def volumes_are_there(objects):
     for thing, pod, container in containers(objects):
         volumes = {volume["name"] for volume in pod.get("volumes", [])}
@@ -251,7 +261,7 @@ RULES = [
     names_are_single, images_have_versions, protocols_are_written, selectors_hold, labels_that_change_are_not_fixed,
     services_reach_pods, stateful_sets_are_found, probes_ask_open_ports, liveness_needs_no_other_process, flags_fit_ports,
     there_is_time_to_stop, budgets_fit, scaling_is_not_undone, pods_are_confined, memory_is_bounded, variables_are_defined,
-    volumes_are_there, policies_hold, addresses_are_there,
+    zones_agree, volumes_are_there, policies_hold, addresses_are_there,
 ] + encryption.RULES
 
 

@@ -97,6 +97,10 @@ def liveness_by_readiness(objects):
     _container(objects, "shard-node")["livenessProbe"]["httpGet"]["path"] = "/readyz"
 
 
+def router_without_zone(objects):
+    del _container(objects, "router")["env"][0]
+
+
 def listens_elsewhere(objects):
     args = _container(objects, "router")["args"]
     args[args.index("--listen=0.0.0.0:7400")] = "--listen=0.0.0.0:7500"
@@ -176,6 +180,7 @@ def object_twice(objects):
 
 # Mistakes that invariants.py must find, each with a substring of the expected finding.
 OF_INVARIANTS = [
+    (router_without_zone, "take their zones from different fields"),
     (image_without_version, "has no version"), (image_latest, "has no version"),
     (port_without_protocol, "lacks protocol TCP"), (service_port_without_protocol, "lacks protocol TCP"),
     (policy_port_without_protocol, "lacks protocol TCP"), (selector_not_of_pods, "does not select its pods"),

@@ -163,6 +163,10 @@ spec:
         - --log-format=json
         - --nodes=fulcrum-shard-node-0.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node-1.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node-2.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401
         env:
+        - name: FULCRUM__ROUTER__ZONE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
         - name: POD_NAMESPACE
           valueFrom:
             fieldRef:

@@ -100,7 +100,7 @@ shardNode:
     drainSeconds: 3600
     # -- Number of shard-nodes before this upgrade, for tools that render the chart without access to the cluster. Ignored if Helm can read the StatefulSet
     from: 0
-  # -- Failure zone of a node: `nodeName` (its machine), `podLabel` (see `shardNode.zoneLabel`) or `none`
+  # -- Zone of shard-nodes and routers: `nodeName` (its machine), `podLabel` (see `shardNode.zoneLabel`) or `none`
   zoneFrom: nodeName
   # -- Pod label with the zone, for `podLabel`. Since Kubernetes 1.35, pods inherit the default label from their machine
   zoneLabel: topology.kubernetes.io/zone

@@ -19,6 +19,11 @@ patches:
         value: {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
       - {op: replace, path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage, value: 200Gi}
       - {op: add, path: /spec/volumeClaimTemplates/0/spec/storageClassName, value: fast}
+  - target: {kind: Deployment, name: fulcrum-router}
+    patch: |-
+      - op: replace
+        path: /spec/template/spec/containers/0/env/0
+        value: {name: FULCRUM__ROUTER__ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
   - target: {kind: StatefulSet, name: fulcrum-etcd}
     patch: |-
       - {op: replace, path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage, value: 8Gi}

@@ -311,3 +311,12 @@ readinessProbe:
 {{- define "fulcrum.pdbVersion" -}}
 {{- ternary "policy/v1" "policy/v1beta1" (semverCompare ">=1.21-0" (include "fulcrum.kubeVersion" .)) -}}
 {{- end -}}
+
+{{/* The field of a pod that names its zone. Empty without zones. Routers and shard-nodes must use the same one. */}}
+{{- define "fulcrum.zoneField" -}}
+{{- if eq .Values.shardNode.zoneFrom "nodeName" -}}
+spec.nodeName
+{{- else if eq .Values.shardNode.zoneFrom "podLabel" -}}
+metadata.labels['{{ .Values.shardNode.zoneLabel }}']
+{{- end -}}
+{{- end -}}

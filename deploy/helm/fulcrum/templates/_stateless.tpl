@@ -61,6 +61,10 @@ spec:
             {{- $domain := include "fulcrum.podDomain" (dict "root" .root "component" "shard-node") }}
             - --nodes={{ range until 3 }}{{ include "fulcrum.fullname" $.root }}-shard-node-{{ . }}.{{ $domain }}:7401,{{ end }}{{ $domain }}:7401
           env:
+            {{- with and (eq .component "router") (include "fulcrum.zoneField" .root) }}
+            - name: FULCRUM__ROUTER__ZONE
+              valueFrom: {fieldRef: {fieldPath: {{ . | quote }}}}
+            {{- end }}
             {{- with .values.memory }}
             - {name: FULCRUM__{{ upper $.component }}__MEMORY, value: {{ . }}}
             {{- end }}

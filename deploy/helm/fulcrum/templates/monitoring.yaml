@@ -29,6 +29,8 @@ spec:
         - {targetLabel: cluster, replacement: {{ $.Values.clusterId | quote }}}
         - {sourceLabels: [__meta_kubernetes_service_label_app_kubernetes_io_component], targetLabel: service}
         - {sourceLabels: [service], regex: etcd, targetLabel: service, replacement: metadata}
+        # Panels and alerts then name pods, not their changing addresses.
+        - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
         {{- if and $.Values.tls.enabled $.Values.tls.metrics }}
         # etcd's metrics are not encrypted.
         - {sourceLabels: [service], regex: metadata, targetLabel: __scheme__, replacement: http}

@@ -64,12 +64,9 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            {{- if eq .Values.shardNode.zoneFrom "nodeName" }}
+            {{- with include "fulcrum.zoneField" . }}
             - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            {{- else if eq .Values.shardNode.zoneFrom "podLabel" }}
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ .Values.shardNode.zoneLabel }}']"}}
+              valueFrom: {fieldRef: {fieldPath: {{ . | quote }}}}
             {{- end }}
             - {name: FULCRUM__SHARD_NODE__TIMES__HAND_OVER, value: {{ .Values.shardNode.handOverSeconds }}s}
             {{- with .Values.shardNode.memory }}
