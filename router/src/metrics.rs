@@ -38,7 +38,7 @@ fulcrum_server::declare_metrics! {
             "Longest wait for a group in the last 30 to 60 s. Consecutive failed requests count as one wait.",
         cross_zone_requests_total: IntCounterVec[keyspace, mode, level, operation] =
             "Requests whose last attempt went to a node outside the router's zone. 0 if the router has no zone.",
-        round_trip_seconds: GaugeVec[node] = "Round-trip time to each shard-node: the shortest of the last 8 calls.",
+        round_trip_seconds: GaugeVec[peer] = "Round-trip time to each shard-node: the shortest of the last 8 calls.",
         errors_total: IntCounterVec[keyspace, mode, cause] = "Requests that failed after all retries, by cause.",
         retries_total: IntCounterVec[keyspace, mode] = "Retries of requests to groups.",
         served_staleness_seconds: HistogramVec[keyspace, mode, level](STALENESS_BUCKETS) =

@@ -107,6 +107,7 @@ fulcrum_server::declare_metrics! {
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
         watch_steps_waiting: IntGauge = "Polls of watches that wait for a change.",
         backup_snapshots: IntGauge = "Snapshots pinned for backups, over all replicas on this node.",
+        pub(crate) info: IntGaugeVec[shard_node] = "Always 1. Dashboards take the name of the node from its label.",
         map_version: IntGauge = "Version of the cluster map that this node uses.",
     }
     with(registry) {

@@ -214,6 +214,7 @@ pub(crate) async fn start(
     let port = ReservedPort::at(config.listen).map_err(bind)?;
     let address = port.address().map_err(bind)?;
     let metrics = Arc::new(NodeMetrics::new(&Metrics::new()));
+    metrics.info.with_label_values(&[config.node().to_string()]).set(1);
     let registry = metrics.served().registry().clone();
     let guard = Guard::open(&config.auth, clock.clone(), metrics.served())?;
     guard.warn_if_open(config.listen);
