@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(json["staleness_us"], 0);
         assert_eq!(json["elapsed_us"], 120);
         assert_eq!(json["achieved"], "linearizable");
-        assert_eq!(json.as_object().map(Map::len), Some(13));
+        assert_eq!(json.as_object().map(Map::len), Some(14));
     }
 
     #[test]

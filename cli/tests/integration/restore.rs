@@ -106,6 +106,24 @@ async fn a_fast_clock_of_the_command_drops_no_value_and_raises_no_version() {
     assert!(restored["version"].as_u64().unwrap() < Version::bound_at(Behind.now().wall_ms + 60_000).0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_keeps_the_primary_zone_unless_the_cluster_lacks_it() {
+    let start = |zones| LocalCluster::start(LocalClusterOptions { nodes: 1, zones, ..LocalClusterOptions::default() });
+    let (with_zone, without_zone) = (start(1).await.unwrap(), start(0).await.unwrap());
+    let run = |cluster: &LocalCluster, line: &str| {
+        let output = fulcrum(&cluster.router_address().to_string(), &words(line), b"");
+        assert!(output.status.success(), "{line}: {output:?}");
+        text(&output.stdout) + &text(&output.stderr)
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup").display().to_string();
+    run(&with_zone, "keyspace create a --groups 1 --replication-factor 1 --primary-zone z1");
+    run(&with_zone, &format!("backup create {backup}"));
+    run(&with_zone, &format!("backup restore {backup} --as a=b"));
+    assert!(run(&with_zone, "keyspace show b").contains("z1"));
+    assert!(run(&without_zone, &format!("backup restore {backup}")).contains("without a primary_zone"));
+}
+
 #[test]
 fn export_and_import_lead_to_and_from_leaderless() {
     let folder = tempfile::tempdir().unwrap();

@@ -144,9 +144,9 @@ impl Admin {
         }
     }
 
-    /// Starts to change the mode, replication factor, default level, `min_in_sync` or `wait_after_restart` of a
-    /// keyspace. The cluster completes the change in the background. [`KeyspaceInfo::becoming`] is `None` once the
-    /// change is complete.
+    /// Starts to change the mode, replication factor, default level, `min_in_sync`, `wait_after_restart` or
+    /// `primary_zone` of a keyspace. The cluster completes the change in the background.
+    /// [`KeyspaceInfo::becoming`] is `None` once the change is complete.
     ///
     /// # Errors
     /// The options contradict each other or cannot be changed, or there are too few nodes.

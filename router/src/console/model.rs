@@ -69,6 +69,7 @@ pub(crate) struct Keyspace {
     pub(crate) replication_factor: u32,
     pub(crate) min_in_sync: u32,
     pub(crate) default_level: String,
+    pub(crate) primary_zone: Option<String>,
     /// The read levels that the mode allows.
     pub(crate) levels: &'static [&'static str],
     pub(crate) keys: u64,

@@ -27,3 +27,4 @@ pub mod support;
 mod transactions;
 mod transactions_crash;
 mod watch;
+mod zones;

@@ -176,12 +176,26 @@ async fn make_ready(
             }
         },
         Err(error) if matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })) => {
-            let spec = entry.spec(args.groups, args.replication_factor);
+            let mut spec = entry.spec(args.groups, args.replication_factor);
+            if let Some(zone) = spec.primary_zone.take() {
+                spec.primary_zone = known_zone(admin, name, zone).await?;
+            }
             spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?;
             Ok(admin.create_keyspace(name, spec).await.or_fail(format!("cannot create keyspace '{name}'"))?.options)
         }
         Err(error) => Err(CliError::client(format!("cannot read the options of keyspace '{name}'"), &error)),
     }
+}
+
+/// Returns the primary zone of a saved keyspace, unless no node is in it. The backup may be needed because that zone
+/// was lost.
+async fn known_zone(admin: &Admin, name: &str, zone: String) -> Result<Option<String>, CliError> {
+    let status = admin.status(None).await.or_fail("cannot list the zones of the cluster")?;
+    if status.nodes.iter().any(|node| node.zone == zone) {
+        return Ok(Some(zone));
+    }
+    note(format!("warning: no node is in zone '{zone}', so keyspace '{name}' is restored without a primary_zone"));
+    Ok(None)
 }
 
 /// Returns why the backup cannot be restored into an existing keyspace, and a remedy. The keyspace must have the

@@ -2,6 +2,7 @@
 
 mod balancing;
 mod leaderless;
+mod primary_zone;
 mod world;
 
 use crate::placement::{Effect, Reason, RebuildBlocked, assess};

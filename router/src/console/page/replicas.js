@@ -116,6 +116,7 @@ function table(state, columns, fullLength, chosen, locked) {
       { role: "columnheader", "aria-colspan": groups.length },
       keyspaceLabel(keyspace),
       writesWaitFor(keyspace.mode) && el("small", null, `writes wait for ${writesWaitFor(keyspace.mode)}`),
+      keyspace.primary_zone && el("small", null, `primary zone ${keyspace.primary_zone}`),
     );
   const name = (group) =>
     el(

@@ -126,6 +126,7 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
                 replication_factor: options.replication_factor,
                 min_in_sync: options.min_in_sync,
                 default_level: options.default_level.to_string(),
+                primary_zone: options.primary_zone.clone(),
                 levels: match options.mode {
                     Mode::Leaderless => LEADERLESS_LEVELS,
                     mode => &LEVELS[usize::from(!mode.is_strict())..],

@@ -126,8 +126,9 @@ impl World {
         self.count_even();
         let mut effects = Vec::new();
         self.placement.step(self.now(), &self.cluster_state.clone(), &mut effects);
-        let one_hand_over = effects.iter().filter(|e| matches!(e, Effect::HandOver { .. })).count() <= 1;
-        assert!(one_hand_over, "{effects:?}");
+        let has_zones = self.cluster_state.groups.values().any(|group| group.primary_zone.is_some());
+        let hand_overs = effects.iter().filter(|e| matches!(e, Effect::HandOver { .. })).count();
+        assert!(hand_overs <= if has_zones { 8 } else { 1 }, "{effects:?}");
         self.rebuilt += self.placement.rebuilt().len();
         self.check_rebuilds(&effects);
         for effect in &effects {
