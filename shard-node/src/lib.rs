@@ -12,6 +12,8 @@
 //! - [`server`] starts and stops everything.
 //! - `placement` assigns replicas for the whole cluster. It is active on one node at a time.
 
+#![allow(clippy::disallowed_macros, reason = "the profile `dev` enables debug assertions in this crate")]
+
 pub mod event;
 pub mod node;
 pub mod storage;

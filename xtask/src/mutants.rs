@@ -15,8 +15,10 @@ const FOLDER: &str = "tests/mutants";
 /// The files of [`FOLDER`] that the copy compiles, and their paths in the copy.
 const ADDED: [(&str, &str); 2] =
     [("switch.rs", "common/types/src/planted.rs"), ("program.rs", "tests/sim/src/bin/mutants.rs")];
-/// The copy inherits all other settings, because it lies inside the workspace.
-const CARGO_CONFIG: &str = "[build]\ntarget-dir = \"..\"\nrustc-workspace-wrapper = \"tests/mutants/rustc\"\n";
+/// The copy inherits all other settings, because it lies inside the workspace. Incremental compilation would make its
+/// first build slower and several gigabytes larger. `CARGO_INCREMENTAL=1` enables it.
+const CARGO_CONFIG: &str =
+    "[build]\ntarget-dir = \"..\"\nincremental = false\nrustc-workspace-wrapper = \"tests/mutants/rustc\"\n";
 
 /// A planted bug. The copy has a struct with the same fields, and compiles the `Debug` output of this one.
 #[derive(Debug, Default)]

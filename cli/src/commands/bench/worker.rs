@@ -51,7 +51,7 @@ impl Latency {
     fn record(&mut self, time: Duration) {
         // Use `record`, because `saturating_record` does not grow the histogram and would clamp all latencies to 2 us.
         let recorded = self.0.record(time.min(LONGEST).as_micros() as u64);
-        debug_assert!(recorded.is_ok(), "a resizable histogram accepts every time");
+        assert!(recorded.is_ok(), "a resizable histogram accepts every time");
     }
 
     fn merge(&mut self, other: &Latency) {
