@@ -4,10 +4,10 @@
 //! scenario checks its own effect, so its text cannot become wrong unnoticed.
 //!
 //! - `report` defines what a run reports.
-//! - `stage` runs a script between two recoveries of the cluster, and records its steps.
+//! - `stage` runs a script between two recoveries of the cluster, and records its steps and its diagrams.
 //! - `target` selects the groups that a script uses, and sends requests to their replicas.
 //! - `peers` does the same for a leaderless group.
-//! - `bank` has the accounts and transfers of the scenarios with transactions.
+//! - `bank` has the two accounts of the scenarios with two-phase commit.
 //! - `words` formats durations and receipts.
 
 mod bank;
@@ -15,15 +15,23 @@ mod peers;
 mod report;
 mod stage;
 mod target;
+#[cfg(test)]
+mod tests;
 mod words;
 
+mod add_a_group;
+mod blocked_commit;
 mod both_sides_write;
 mod coordinator_dies;
+mod even_replicas;
 mod eventually;
 mod failover_without_etcd;
 mod fast_clock;
+mod lamport_time;
 mod lose_a_write;
 mod minority_side;
+mod not_linearizable;
+mod old_epoch;
 mod own_write;
 mod raft_stalls;
 mod siblings;
@@ -31,6 +39,7 @@ mod slow_replica;
 mod split_vote;
 mod stale_read;
 mod wait_die;
+mod write_skew;
 
 pub use report::{Outcome, Report, StepReport, Verdict};
 
@@ -38,21 +47,28 @@ use futures::future::BoxFuture;
 use serde::{Serialize, Serializer};
 use stage::{Failure, Stage};
 
-static ALL: [Scenario; 14] = [
+static ALL: [Scenario; 21] = [
     lose_a_write::SCENARIO,
+    failover_without_etcd::SCENARIO,
+    old_epoch::SCENARIO,
+    slow_replica::SCENARIO,
+    even_replicas::SCENARIO,
+    not_linearizable::SCENARIO,
     minority_side::SCENARIO,
     both_sides_write::SCENARIO,
     siblings::SCENARIO,
-    slow_replica::SCENARIO,
-    coordinator_dies::SCENARIO,
-    own_write::SCENARIO,
-    stale_read::SCENARIO,
+    lamport_time::SCENARIO,
     fast_clock::SCENARIO,
     eventually::SCENARIO,
-    failover_without_etcd::SCENARIO,
+    own_write::SCENARIO,
+    stale_read::SCENARIO,
+    write_skew::SCENARIO,
+    coordinator_dies::SCENARIO,
+    blocked_commit::SCENARIO,
+    wait_die::SCENARIO,
+    add_a_group::SCENARIO,
     raft_stalls::SCENARIO,
     split_vote::SCENARIO,
-    wait_die::SCENARIO,
 ];
 
 /// Returns all scenarios, in a good order for a first visit.
@@ -78,7 +94,7 @@ pub struct Scenario {
     pub chapter: Chapter,
     /// The concept, in one or two words.
     pub concept: &'static str,
-    /// Two or three sentences that tie the scenario to the concept.
+    /// A few sentences that tie the scenario to the concept.
     pub text: &'static str,
     /// What the scenario does, in order.
     pub steps: &'static [&'static str],
@@ -94,6 +110,8 @@ pub struct Scenario {
 /// A topic of *Distributed systems for fun and profit* by Mikito Takada.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chapter {
+    /// Partitioning and replication.
+    Basics,
     /// Assumptions about nodes, links and time.
     SystemModels,
     /// Consistency or availability during a partition.
@@ -110,13 +128,21 @@ pub enum Chapter {
 
 impl Chapter {
     /// All topics.
-    pub const ALL: [Self; 6] =
-        [Self::SystemModels, Self::Cap, Self::Flp, Self::TimeAndOrder, Self::Replication, Self::WeakConsistency];
+    pub const ALL: [Self; 7] = [
+        Self::Basics,
+        Self::SystemModels,
+        Self::Cap,
+        Self::Flp,
+        Self::TimeAndOrder,
+        Self::Replication,
+        Self::WeakConsistency,
+    ];
 
     /// The heading of the topic.
     #[must_use]
     pub const fn title(self) -> &'static str {
         match self {
+            Self::Basics => "Basics",
             Self::SystemModels => "System models",
             Self::Cap => "CAP",
             Self::Flp => "FLP",
@@ -130,88 +156,5 @@ impl Chapter {
 impl Serialize for Chapter {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.title())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Lab, LabOptions};
-    use fulcrum_types::Role;
-    use std::time::Duration;
-    use tokio::time::Instant;
-
-    /// Plays a scenario that must fail with `reason`, and checks that the cluster is healthy afterwards. An overloaded
-    /// machine can fail an earlier step, so the function repeats the run.
-    async fn fails_with(scenario: &Scenario, reason: &str, interfere: fn(&Lab)) {
-        let options = LabOptions { nodes: 3, groups: 1, ..LabOptions::default() };
-        let lab = Lab::start(options).await.unwrap();
-        let until = Instant::now() + Duration::from_secs(120);
-        loop {
-            let outcome = scenario.play(&lab, |_| interfere(&lab)).await.outcome.unwrap();
-            assert_eq!(outcome.verdict, Verdict::NotShown, "{outcome:?}");
-            if outcome.text.contains(reason) {
-                break;
-            }
-            assert!(Instant::now() < until, "{outcome:?}");
-        }
-        let status = lab.settle().await.unwrap();
-        assert!(status.nodes.iter().all(|node| node.reachable));
-        lab.stop().await;
-    }
-
-    #[tokio::test]
-    async fn a_scenario_fails_if_its_fault_ends_early_and_still_heals_the_cluster() {
-        let reason = "elected a primary despite the delays";
-        fails_with(&split_vote::SCENARIO, reason, |lab| lab.delay_votes(false)).await;
-    }
-
-    #[tokio::test]
-    async fn a_dead_backup_does_not_show_that_its_group_has_no_primary() {
-        async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
-            let (_, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
-            stage.lab.kill(ledger.backups[0]).await;
-            ledger.stays_without_primary(Duration::from_secs(1)).await?;
-            Ok(String::new())
-        }
-        let scenario = Scenario { script: |stage| Box::pin(script(stage)), ..split_vote::SCENARIO };
-        fails_with(&scenario, "is down", |_| {}).await;
-    }
-
-    /// An overloaded machine can fail a step, so the test repeats a scenario that has broken no guarantee.
-    #[tokio::test]
-    async fn the_leaderless_scenarios_show_their_effects() {
-        let lab = crate::tradeoff::start_lab().await.unwrap();
-        let until = Instant::now() + Duration::from_secs(240);
-        for id in ["both-sides-write", "siblings", "fast-clock", "eventually"] {
-            loop {
-                let outcome = find(id).unwrap().play(&lab, |_| {}).await.outcome.unwrap();
-                if outcome.verdict == Verdict::Shown {
-                    break;
-                }
-                let may_repeat = outcome.verdict == Verdict::NotShown && Instant::now() < until;
-                assert!(may_repeat, "{id}: {outcome:?}");
-            }
-        }
-        lab.stop().await;
-    }
-
-    #[tokio::test]
-    async fn concurrent_writes_are_not_shown_without_a_partition() {
-        fails_with(&siblings::SCENARIO, "despite the partition", |lab| {
-            lab.set_links(lab.all_links(), crate::Link::Open);
-        })
-        .await;
-    }
-
-    #[test]
-    fn the_concepts_page_has_the_command_of_each_scenario_in_its_chapter() {
-        let page = include_str!("../../docs/explanations/concepts.md");
-        for scenario in all() {
-            let heading = format!("{}\n", scenario.chapter.title());
-            let section = page.split("\n## ").find(|section| section.starts_with(&heading));
-            let command = format!("`fulcrum lab run {}`", scenario.id);
-            assert!(section.is_some_and(|text| text.contains(&command)), "{command}");
-        }
     }
 }

@@ -45,7 +45,7 @@ test("one command and one click play the first scenario within 10 s", async (t) 
 test("every other scenario shows its effect, and the page then equals fulcrum status", async (t) => {
   const first = await page.getAttribute("#scenario", "data-scenario");
   const ids = await page.locator("[data-play]").evaluateAll((all) => all.map((button) => button.dataset.play));
-  assert.equal(ids.length, 14);
+  assert.equal(ids.length, 21);
   for (const id of ids.filter((one) => one !== first)) {
     await t.test(id, async (t) => {
       await page.click(`[data-play="${id}"]`);

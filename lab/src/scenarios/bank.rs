@@ -1,78 +1,80 @@
-//! Accounts in different groups, and transfers between them.
+//! Two accounts in different groups. A transfer between them needs two-phase commit.
 
 use super::stage::{Failure, Stage, Wait};
 use super::target::new_key;
-use fulcrum_client::{Error, ListInDoubt, Transaction, TransactionId};
-use futures::future::try_join_all;
-use std::collections::BTreeSet;
+use fulcrum_client::{Client, Error, ListInDoubt, TransactionResult};
+use fulcrum_types::{GroupId, NodeId};
 
-const KEYSPACE: &str = "orders";
 /// The balance of a new account.
 pub(super) const OPENING_BALANCE: i64 = 100;
 
-/// Two accounts in different groups. A transfer between them needs two-phase commit.
-pub(super) type AccountPair = [String; 2];
-
-/// Creates `count` pairs of accounts.
-pub(super) async fn open_accounts(stage: &Stage<'_>, count: usize) -> Result<Vec<AccountPair>, Failure> {
-    let map = stage.lab.map().await?;
-    let keyspace = map.keyspace_by_name(KEYSPACE);
-    let groups: Vec<_> = keyspace.iter().flat_map(|keyspace| map.groups_of(keyspace.id)).collect();
-    if groups.len() < 2 {
-        return Err(Failure::not_shown(format!("{KEYSPACE} needs at least 2 groups")));
-    }
-    let pair = |number: usize| [number, number + 1].map(|at| new_key(&map, groups[at % groups.len()]));
-    let pairs: Vec<AccountPair> = (0..count).map(pair).collect();
-    let keyspace = stage.lab.client().keyspace(KEYSPACE);
-    let mut writes = Vec::new();
-    for account in pairs.iter().flatten() {
-        writes.push(keyspace.put(account, OPENING_BALANCE.to_string()).send());
-    }
-    try_join_all(writes).await?;
-    Ok(pairs)
+/// The accounts A and B.
+pub(super) struct Accounts<'a> {
+    pub(super) keys: [String; 2],
+    /// The primary of each account's group, before the first fault.
+    pub(super) primaries: [NodeId; 2],
+    groups: [GroupId; 2],
+    keyspace: &'static str,
+    stage: &'a Stage<'a>,
 }
 
-/// Moves `amount` within a transaction. The group of `from` becomes the home group, so the commit locks `to` first.
-pub(super) async fn transfer(transaction: &Transaction, from: &str, to: &str, amount: i64) -> Result<(), Error> {
-    for (account, change) in [(from, -amount), (to, amount)] {
-        let old = balance(transaction.get(KEYSPACE, account).await?.as_deref());
-        transaction.put(KEYSPACE, account, (old + change).to_string());
+impl<'a> Accounts<'a> {
+    /// Creates the accounts in the first two groups of `keyspace`, and gives these groups one diagram.
+    pub(super) async fn open(stage: &'a Stage<'a>, keyspace: &'static str) -> Result<Self, Failure> {
+        let (status, map) = (stage.lab.settle().await?, stage.lab.map().await?);
+        let groups = status.groups.iter().filter(|group| group.keyspace == keyspace && !group.retired);
+        let groups: Vec<_> = groups.filter_map(|group| Some((GroupId(group.id), NodeId(group.primary?)))).collect();
+        let [(a, primary_a), (b, primary_b), ..] = groups[..] else {
+            return Err(Failure::not_shown(format!("{keyspace} needs at least 2 groups")));
+        };
+        let keys = [new_key(&map, a, "A"), new_key(&map, b, "B")];
+        for key in &keys {
+            stage.lab.client().keyspace(keyspace).put(key, OPENING_BALANCE.to_string()).send().await?;
+        }
+        stage.note(format!("A is in {keyspace}/{a} and B in {keyspace}/{b}; each has {OPENING_BALANCE}"));
+        stage.draw(&[a, b]);
+        Ok(Self { keys, primaries: [primary_a, primary_b], groups: [a, b], keyspace, stage })
     }
-    Ok(())
+
+    /// Sets the balances in one transaction. The group of A is its home group.
+    pub(super) async fn commit(&self, client: &Client, balances: [i64; 2]) -> Result<TransactionResult<()>, Error> {
+        let ([a, b], [in_a, in_b]) = (&self.keys, balances.map(|balance| balance.to_string()));
+        client.commit().put(self.keyspace, a, in_a).put(self.keyspace, b, in_b).await
+    }
+
+    /// Reads both balances at one moment.
+    pub(super) async fn balances(&self) -> Result<[i64; 2], Failure> {
+        let keys = self.keys.clone().map(|key| (self.keyspace.to_owned(), key));
+        let snapshot = self.stage.lab.client().transactions().snapshot(keys).await?;
+        Ok([0, 1].map(|at| balance(snapshot.values[at].as_ref().map(|found| &*found.value))))
+    }
+
+    /// Returns whether a transaction is in doubt in the group of A (0) or B (1), once that group answers.
+    pub(super) async fn is_in_doubt(&self, account: usize) -> Result<bool, Failure> {
+        let group = self.groups[account];
+        let wait = Wait::new(format!("an answer from {group}"));
+        loop {
+            let which = ListInDoubt { keyspace: Some(self.keyspace.to_owned()), ..ListInDoubt::default() };
+            let listed = self.stage.lab.client().admin().in_doubt(which).await?;
+            if !listed.silent.contains(&group) {
+                return Ok(listed.transactions.iter().any(|(reporter, _)| *reporter == group));
+            }
+            wait.pause().await?;
+        }
+    }
+
+    /// Waits until no transaction holds a lock.
+    pub(super) async fn locks_released(&self) -> Result<(), Failure> {
+        let wait = Wait::new("a decision for every transaction in doubt");
+        while self.is_in_doubt(0).await? || self.is_in_doubt(1).await? {
+            wait.pause().await?;
+        }
+        Ok(())
+    }
 }
 
-/// Reads the balances of all accounts at one moment.
-pub(super) async fn balances(stage: &Stage<'_>, pairs: &[AccountPair]) -> Result<Vec<[i64; 2]>, Failure> {
-    let keys: Vec<(String, String)> = pairs.concat().into_iter().map(|key| (KEYSPACE.to_owned(), key)).collect();
-    let snapshot = stage.lab.client().transactions().snapshot(keys).await?;
-    let pairs = snapshot.values.chunks_exact(2);
-    Ok(pairs.map(|pair| [0, 1].map(|at| balance(pair[at].as_ref().map(|found| &*found.value)))).collect())
-}
-
-/// A missing or malformed balance counts as 0, so that the check of the sum fails.
-fn balance(value: Option<&[u8]>) -> i64 {
+/// A missing or malformed balance counts as 0, so that the check of the balances fails.
+pub(super) fn balance(value: Option<&[u8]>) -> i64 {
     let text = String::from_utf8_lossy(value.unwrap_or_default());
     text.parse().unwrap_or(0)
-}
-
-/// Returns the transactions that are in doubt, once all groups answer.
-pub(super) async fn in_doubt(stage: &Stage<'_>) -> Result<BTreeSet<TransactionId>, Failure> {
-    let wait = Wait::new(format!("an answer from every group of {KEYSPACE}"));
-    loop {
-        let which = ListInDoubt { keyspace: Some(KEYSPACE.to_owned()), ..ListInDoubt::default() };
-        let listed = stage.lab.client().admin().in_doubt(which).await?;
-        if listed.silent.is_empty() {
-            return Ok(listed.transactions.iter().map(|(_, info)| info.id).collect());
-        }
-        wait.pause().await?;
-    }
-}
-
-/// Waits until no transaction holds a lock.
-pub(super) async fn locks_released(stage: &Stage<'_>) -> Result<(), Failure> {
-    let wait = Wait::new("a decision for every transaction in doubt");
-    while !in_doubt(stage).await?.is_empty() {
-        wait.pause().await?;
-    }
-    Ok(())
 }

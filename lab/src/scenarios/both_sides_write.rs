@@ -13,8 +13,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Both sides write",
     chapter: Chapter::Cap,
     concept: "Availability",
-    text: "A leaderless group has no primary. With a write quorum of 1, any replica acknowledges a write alone, even \
-           during a partition. In return, each side misses the writes of the other side until the partition ends.",
+    text: "With a write quorum of 1, any leaderless replica acknowledges a write alone. In terms of CAP, it chooses \
+           availability, and each side of a partition misses the writes of the other. raft chooses consistency, and \
+           refuses the write on the smaller side.",
     steps: &[
         "Select a node with replicas of carts (leaderless) and ledger (raft)",
         "Cut the node off, and write to carts on both sides",
@@ -29,16 +30,18 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    let (node, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
-    let carts = Peers::select(stage, "carts", Some(node)).await?;
+    let carts = Peers::select(stage, "carts").await?;
+    let (node, [ledger]) = stage.arrange_among(&carts.replicas, [("ledger", Role::Primary)]).await?;
+    let other = if node == carts.chosen { carts.other } else { carts.chosen };
 
     stage.next_step();
+    stage.moment();
     stage.lab.isolate(node);
     let cut = Instant::now();
     carts.write(node, "milk", &Bytes::new()).await?;
-    carts.write(carts.other, "eggs", &Bytes::new()).await?;
+    carts.write(other, "eggs", &Bytes::new()).await?;
     let took = span(cut.elapsed());
-    tokio::try_join!(carts.keeps_only(node, "milk"), carts.keeps_only(carts.other, "eggs"))?;
+    tokio::try_join!(carts.keeps_only(node, "milk"), carts.keeps_only(other, "eggs"))?;
 
     stage.next_step();
     let Err(error) = ledger.write_at(node, &ledger.key, "2").await else {

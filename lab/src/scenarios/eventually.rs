@@ -16,29 +16,29 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "How long is eventually",
     chapter: Chapter::WeakConsistency,
     concept: "Convergence",
-    text: "Eventual consistency promises that replicas become equal, but not when. The time is usually one message, \
-           and has no limit during a partition. A bounded read sets a limit: a replica that cannot prove it returns \
-           an error instead of an old value.",
+    text: "Eventual consistency promises that replicas become equal, but not when. It usually takes one message, and \
+           has no limit during a partition. A bounded read sets a limit, and fails if the replica cannot prove it.",
     steps: &[
         "Write a key of carts (leaderless), and poll another replica for it",
         "Delay the links to that replica by 300 ms, and repeat this",
-        "Cut the replica off, write, and read there: eventual and bounded:1s",
+        "Cut the replica off, write, and read there: eventual and bounded:500ms",
         "Heal the network, and wait until repair delivers the write",
     ],
-    expected: "The write arrives after milliseconds, after the delay, and after the end of the partition. The \
-               isolated replica rejects the bounded read.",
+    expected: "The write arrives after one message, after the delay, and after the end of the partition. The isolated \
+               replica rejects the bounded read.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
 const DELAY: Duration = Duration::from_millis(300);
 /// The bound is shorter than the time for which [`Peers::keeps_only`] waits.
-const BOUND: Level = Level::Bounded(Duration::from_secs(1));
+const BOUND: Level = Level::Bounded(Duration::from_millis(500));
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    let carts = Peers::select(stage, "carts", None).await?;
+    let carts = Peers::select(stage, "carts").await?;
     let reader = carts.chosen;
+    stage.moment();
     let (healthy, context) = spread(stage, &carts, "1", &Bytes::new()).await?;
 
     stage.next_step();

@@ -9,33 +9,35 @@ use tokio::time::Instant;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     id: "failover-without-etcd",
-    title: "Failover without etcd",
+    title: "An election without etcd",
     chapter: Chapter::Replication,
     concept: "Consensus",
-    text: "In a failover, the replicas must agree on the next primary. raft and paxos replicas elect it themselves, \
-           by a majority of votes. sync and async replicas need the metadata store (etcd in production) to decide.",
+    text: "An election is consensus on the primary of an epoch, and consensus has four properties. Agreement: no two \
+           replicas accept different winners. Integrity: no replica changes its decision. Validity: the winner was a \
+           candidate. Termination: every running replica learns a winner. raft and paxos replicas vote themselves. \
+           sync and async leave the decision to the metadata store (etcd).",
     steps: &[
         "Select a node that is a primary in each mode",
         "Stop the metadata store, and kill the node",
         "Keep trying to write to orders (sync) and feed (async)",
         "Start the metadata store again",
-        "Restart the node",
     ],
     expected: "raft and paxos accept writes again while the store is down. sync and async wait until it is back.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
-/// How long the store stays down after the voting groups have recovered. It is longer than a failover.
-const OUTAGE_CONTINUES: Duration = Duration::from_secs(2);
+/// How long the store stays down after the voting groups have recovered. It is longer than any failover.
+const OUTAGE_CONTINUES: Duration = Duration::from_millis(1500);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    let roles = ["orders", "feed", "ledger", "stock"].map(|keyspace| (keyspace, Role::Primary));
-    let (node, [orders, feed, ledger, stock]) = stage.arrange(roles).await?;
+    let roles = ["ledger", "stock", "orders", "feed"].map(|keyspace| (keyspace, Role::Primary));
+    let (node, [ledger, stock, orders, feed]) = stage.arrange(roles).await?;
 
     stage.next_step();
     stage.lab.set_metadata(false);
+    stage.moment();
     let killed = Instant::now();
     stage.lab.kill(node).await;
     let (raft, paxos) =
@@ -51,10 +53,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let (sync, (receipt, took)) =
         tokio::try_join!(orders.lossless_failover(stage, killed, "1"), feed.failover(killed))?;
     feed.note_failover(stage, &receipt, took);
-    stage.linger().await;
-
-    stage.next_step();
-    stage.recover().await?;
     let [raft, paxos, sync, took] = [raft, paxos, sync, took].map(span);
     Ok(format!(
         "The store was down for {outage}. raft accepted writes after {raft} and paxos after {paxos}. sync needed \

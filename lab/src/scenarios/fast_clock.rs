@@ -16,23 +16,20 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "A fast clock wins",
     chapter: Chapter::TimeAndOrder,
     concept: "Wall clocks",
-    text: "With last_writer_wins, replicas order concurrent writes by their wall clocks and keep only the last one. A \
-           clock that is ahead makes an earlier write look later. The replicas then drop the write that really was \
-           the last, although they had acknowledged it. This keyspace has 2 replicas, because a majority of 3 would \
-           correct the clock.",
+    text: "With last_writer_wins, wall clocks order concurrent writes, and only the last one stays. A clock that is \
+           ahead makes an earlier write look later, so the replicas drop the write that really was the last. This \
+           keyspace has 2 replicas, because a majority of 3 would correct the clock.",
     steps: &[
         "Create the keyspace prices (leaderless, last_writer_wins, 2 replicas)",
-        "Cut a replica off. Write there, and 2 s later on the other side. Heal",
+        "Cut a replica off. Write there, and 1 s later on the other side. Heal",
         "Set the clock of that replica 1 h ahead, and repeat this",
-        "Correct the clock, and drop the keyspace",
     ],
     expected: "With correct clocks, the later write wins. With the fast clock, the earlier write wins.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
-/// The keyspace that the script creates. [`Stage::recover`] drops it.
-pub(super) const KEYSPACE: &str = "prices";
+const KEYSPACE: &str = "prices";
 const CLOCK_JUMP_S: i64 = 3600;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
@@ -42,8 +39,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         replication_factor: Some(2),
         ..spec(Mode::Leaderless, 1)
     };
-    stage.lab.create_keyspace(KEYSPACE, options).await?;
-    let prices = Peers::select(stage, KEYSPACE, None).await?;
+    stage.create(KEYSPACE, options).await?;
+    let prices = Peers::select(stage, KEYSPACE).await?;
 
     stage.next_step();
     write_on_both_sides(stage, &prices, ["10", "11"], &Bytes::new()).await?;
@@ -51,13 +48,11 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let context = prices.until_everywhere(&["11"]).await?;
 
     stage.next_step();
+    stage.moment();
     stage.lab.set_clock(prices.chosen, CLOCK_JUMP_S);
     let later_by = write_on_both_sides(stage, &prices, ["20", "21"], &context).await?;
     stage.lab.heal().await?;
     prices.until_everywhere(&["20"]).await?;
-
-    stage.next_step();
-    stage.recover().await?;
     Ok(format!(
         "With correct clocks, the later write won. With the clock of {} 1 h ahead, every replica dropped an \
          acknowledged write that was {} later.",

@@ -18,17 +18,17 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Lose a write",
     chapter: Chapter::Replication,
     concept: "Replication",
-    text: "An async primary acknowledges a write before any backup has it, while a sync primary waits for its \
-           backups. If the primary dies in that short time, async loses the write. A plain kill rarely hits that \
-           time, so this scenario first cuts the primary's links.",
+    text: "An async primary acknowledges a write before any backup has it, and a sync primary only afterwards. If the \
+           primary dies in between, async loses the write. A plain kill rarely hits that short time, so the scenario \
+           first cuts the primary's links.",
     steps: &[
-        "Select a node that is a primary of orders (sync) and feed (async)",
+        "Select a node that is a primary of feed (async) and orders (sync)",
         "Cut its outgoing links, write to both, and kill it 60 ms later",
         "Wait for new primaries",
         "Restart the node, and read back every acknowledged write",
     ],
-    expected: "orders loses no acknowledged write. feed loses at least 1. Its loss certificates, the cluster's record \
-               of lost writes, list exactly the writes that are missing.",
+    expected: "orders loses no acknowledged write. feed loses at least 1, and its loss certificates list exactly the \
+               missing writes.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
@@ -36,15 +36,16 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// Minimum time between cutting the links and killing the node.
 const KILL_AFTER: Duration = Duration::from_millis(60);
 /// Number of writes that the script sends to `feed` after it has cut the links.
-const LAST_WRITES: usize = 3;
+const LAST_WRITES: usize = 2;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    let roles = [("orders", Role::Primary), ("feed", Role::Primary)];
-    let (node, [orders, feed]) = stage.arrange(roles).await?;
+    let roles = [("feed", Role::Primary), ("orders", Role::Primary)];
+    let (node, [feed, orders]) = stage.arrange(roles).await?;
     let before = stage.lab.status().await?.groups;
 
     stage.next_step();
+    stage.moment();
     let cut = Instant::now();
     let last_writes = write_and_kill(stage, node, &orders, &feed).await?;
     let fault = cut..Instant::now();
@@ -84,8 +85,8 @@ async fn write_and_kill(
     orders: &Target,
     feed: &Target,
 ) -> Result<Vec<String>, Failure> {
-    let keys: Vec<String> = (0..LAST_WRITES).map(|_| feed.new_key()).collect();
-    let order = orders.new_key();
+    let keys: Vec<String> = (0..LAST_WRITES).map(|_| feed.new_key("post")).collect();
+    let order = orders.new_key("order");
     stage.lab.set_links(stage.lab.links_from(node), Link::Cut);
     let write_feed_and_kill = async {
         let writes = try_join_all(keys.iter().map(|key| feed.write_at(node, key, "1")));

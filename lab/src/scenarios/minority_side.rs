@@ -13,9 +13,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "The minority side",
     chapter: Chapter::Cap,
     concept: "CAP",
-    text: "A partition cuts one node off, and the other nodes choose new primaries. The isolated node refuses writes \
-           and linearizable reads, because it may no longer have the newest data. It still answers eventual reads, \
-           but its values get older for as long as the partition lasts.",
+    text: "CAP names three properties. C, consistency: every read is linearizable, so it returns the newest \
+           acknowledged write. A, availability: every running node answers. P, partition tolerance: both hold although \
+           the network loses messages. No system has all three. An isolated node keeps C by refusing a linearizable \
+           read, and keeps A by answering an eventual read with an old value.",
     steps: &[
         "Select a node that is a primary of orders (sync) and feed (async)",
         "Cut all its links and its metadata store, and write on both sides",
@@ -23,24 +24,23 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "Read twice from a group in which the isolated node is a backup",
         "Heal the network, and read back what the isolated node acknowledged",
     ],
-    expected: "The isolated node acknowledges no write after its lease (its right to act as primary) expires within 1 \
-               s. It then answers only eventual reads. The other side accepts writes after about 1.3 s.",
+    expected: "The isolated node acknowledges no write after its lease expires, within 1 s. It then answers only \
+               eventual reads. The other side accepts writes after about 1.3 s.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
-/// The default lease of a primary.
+/// The lease of an `async` primary.
 const LEASE: Duration = Duration::from_secs(1);
 /// Deadline of a write at the isolated node. It is longer than the lease and than a failover.
 const WRITE_WITHIN: Duration = Duration::from_secs(2);
 /// Pause between two writes at the isolated node.
-const WRITE_EVERY: Duration = Duration::from_millis(50);
+const WRITE_EVERY: Duration = Duration::from_millis(200);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let roles = [("orders", Role::Primary), ("feed", Role::Primary), ("ledger", Role::Backup)];
     let (node, [orders, feed, ledger]) = stage.arrange(roles).await?;
-    ledger.replicated_to(node).await?;
 
     stage.next_step();
     stage.lab.isolate(node);
@@ -58,6 +58,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     )?;
 
     stage.next_step();
+    stage.moment();
     let receipt = orders.write_at(new_primary, &orders.key, "2").await?;
     let (key, receipt) = (&orders.key, words::written(&receipt));
     stage.note(format!("{new_primary} changes {key} from 1 to 2 ({receipt})"));
@@ -75,7 +76,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     let first = staleness(stage, &ledger, node).await?;
-    sleep(Duration::from_secs(1)).await;
+    stage.linger().await;
     let second = staleness(stage, &ledger, node).await?;
     if second <= first {
         return Err(Failure::broken(format!("the staleness bound of the isolated {node} did not grow")));
@@ -109,7 +110,7 @@ async fn write_while_isolated(
     let (node, mut keys) = (target.primary, Vec::new());
     let mut last = None;
     let error = loop {
-        let (key, sent) = (target.new_key(), cut.elapsed());
+        let (key, sent) = (target.new_key("y"), cut.elapsed());
         match stage.lab.write_at(node, &target.keyspace, &key, "1", WRITE_WITHIN).await {
             Ok(_) if sent >= allowed => {
                 let sent = span(sent);

@@ -20,7 +20,6 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "Delay the link to a backup of feed (async) by 300 ms",
         "Write a key, and read it from that backup at the level eventual",
         "Read it from the same backup with the session token",
-        "Heal the network",
     ],
     expected: "The eventual read returns the old value. The session read returns the new one.",
     nodes: 3,
@@ -32,10 +31,10 @@ const DELAY: Duration = Duration::from_millis(300);
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
-    feed.replicated_to(backup).await?;
     stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
+    stage.moment();
     let stale = feed.stale_read(backup, Level::Eventual, 1, Duration::ZERO).await?;
     let (new, receipt) = &stale.written;
     stage.note(format!("the client sets {} to {new} ({})", feed.key, words::written(receipt)));
@@ -60,10 +59,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::broken(format!("after the client wrote {new}, its {}", words::read(&got))));
     }
     stage.note(format!("{took} later, a {}", words::read(&got)));
-    stage.linger().await;
-
-    stage.next_step();
-    stage.recover().await?;
     let old = words::value(&stale.got);
     Ok(format!(
         "The client wrote {new}. The eventual read returned the old value {old}. The session read at the same backup \

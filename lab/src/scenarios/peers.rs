@@ -19,30 +19,23 @@ pub(super) struct Peers<'a> {
     /// Another replica.
     pub(super) other: NodeId,
     pub(super) key: String,
-    replicas: Vec<NodeId>,
-    keyspace: &'static str,
+    pub(super) replicas: Vec<NodeId>,
+    pub(super) keyspace: &'static str,
     stage: &'a Stage<'a>,
 }
 
 impl<'a> Peers<'a> {
-    /// Selects a group of `keyspace`. If `chosen` is given, the group has a replica on that node.
-    pub(super) async fn select(
-        stage: &'a Stage<'a>,
-        keyspace: &'static str,
-        chosen: Option<NodeId>,
-    ) -> Result<Self, Failure> {
+    /// Selects the first group of `keyspace`, and gives it a diagram.
+    pub(super) async fn select(stage: &'a Stage<'a>, keyspace: &'static str) -> Result<Self, Failure> {
         let (status, map) = (stage.lab.settle().await?, stage.lab.map().await?);
-        let mut groups = status.groups.iter().filter(|group| group.keyspace == keyspace);
-        let found = groups.find_map(|group| {
-            let replicas: Vec<NodeId> = group.in_sync.iter().copied().map(NodeId).collect();
-            let chosen = *replicas.iter().find(|node| chosen.is_none_or(|chosen| chosen == **node))?;
-            let other = *replicas.iter().find(|node| **node != chosen)?;
-            Some((GroupId(group.id), replicas, chosen, other))
-        });
-        let (id, replicas, chosen, other) = found
-            .ok_or_else(|| Failure::not_shown(format!("no group of {keyspace} fits; start the lab with 5 nodes")))?;
-        stage.note(format!("{keyspace}/{id} (leaderless, W = R = 1) has replicas on {}", list(&replicas)));
-        Ok(Self { chosen, other, key: new_key(&map, id), replicas, keyspace, stage })
+        let found = status.groups.iter().find(|group| group.keyspace == keyspace && group.in_sync.len() >= 2);
+        let found = found.ok_or_else(|| Failure::not_shown(format!("{keyspace} has no group with 2 replicas")))?;
+        let (group, quorum) = (GroupId(found.id), found.write_quorum);
+        let replicas: Vec<NodeId> = found.in_sync.iter().copied().map(NodeId).collect();
+        let (chosen, other) = (replicas[0], replicas[1]);
+        stage.note(format!("{keyspace}/{group} (leaderless, W = {quorum}) has replicas on {}", list(&replicas)));
+        stage.draw(&[group]);
+        Ok(Self { chosen, other, key: new_key(&map, group, "x"), replicas, keyspace, stage })
     }
 
     /// Writes the key at one replica, and adds a note. The write replaces the values that `context` covers.

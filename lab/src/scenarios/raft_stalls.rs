@@ -6,6 +6,7 @@ use super::stage::{Failure, Stage};
 use super::words::{self, list, span};
 use super::{Chapter, Scenario};
 use crate::Link;
+use crate::lab::spec;
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_types::{Mode, Role};
 use std::time::Duration;
@@ -17,38 +18,30 @@ pub(super) const SCENARIO: Scenario = Scenario {
     chapter: Chapter::SystemModels,
     concept: "Partial connectivity",
     text: "Single links can fail, so a network does not always split into two sides. Here only one node reaches all \
-           others, and it lacks the last write. raft never elects a replica that is behind, but paxos elects it and \
-           lets it fetch the write.",
+           others, and it lacks the last write. raft never elects such a replica. paxos elects it and lets it fetch \
+           the write.",
     steps: &[
-        "Create a raft and a paxos group with 5 replicas each",
+        "Create a paxos and a raft group with 5 replicas each",
         "Cut one backup off from the primary, and write to both groups",
         "Kill the primary, and cut all links except those of that backup",
         "Open the links again",
-        "Restart the node, and drop both groups",
     ],
     expected: "paxos accepts writes during the fault, and raft only after it. Both keep the last write.",
     nodes: 5,
     script: |stage| Box::pin(script(stage)),
 };
 
-/// The keyspaces that the script creates. [`Stage::recover`] drops them.
-pub(super) const KEYSPACES: [(&str, Mode); 2] = [("raft-5", Mode::Raft), ("paxos-5", Mode::Paxos)];
-/// How long the fault lasts after `paxos` has recovered. Every `raft` replica gets several turns to campaign.
-const FAULT_CONTINUES: Duration = Duration::from_secs(3);
+const KEYSPACES: [(&str, Mode); 2] = [("paxos-5", Mode::Paxos), ("raft-5", Mode::Raft)];
+/// How long the fault lasts after `paxos` has recovered. Every `raft` replica gets a turn to campaign.
+const FAULT_CONTINUES: Duration = Duration::from_secs(2);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
     for (name, mode) in KEYSPACES {
-        let spec = KeyspaceSpec {
-            mode: Some(mode.to_string()),
-            replication_factor: Some(5),
-            groups: Some(1),
-            ..KeyspaceSpec::default()
-        };
-        lab.create_keyspace(name, spec).await?;
+        stage.create(name, KeyspaceSpec { replication_factor: Some(5), ..spec(mode, 1) }).await?;
     }
-    let (old, [raft, paxos]) = stage.arrange(KEYSPACES.map(|(name, _)| (name, Role::Primary))).await?;
+    let (old, [paxos, raft]) = stage.arrange(KEYSPACES.map(|(name, _)| (name, Role::Primary))).await?;
     let hub = raft.backups.iter().copied().find(|node| paxos.backups.contains(node));
     let hub = hub.ok_or_else(|| Failure::not_shown("the groups share no backup; start the lab with 5 nodes"))?;
 
@@ -63,6 +56,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let mut links = lab.all_links();
     links.retain(|(from, to)| *from != hub && *to != hub);
     lab.set_links(links, Link::Cut);
+    stage.moment();
     let killed = Instant::now();
     lab.kill(old).await;
     let others = lab.nodes().into_iter().filter(|node| ![old, hub].contains(node));
@@ -75,10 +69,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     lab.set_links(lab.all_links(), Link::Open);
     let raft_took = raft.lossless_failover(stage, killed, "2").await?;
-    stage.linger().await;
-
-    stage.next_step();
-    stage.recover().await?;
     Ok(format!(
         "paxos elected {hub} and accepted writes after {}. raft had no primary during the fault of {fault}, and \
          accepted writes after {}. Both kept the last write.",

@@ -10,9 +10,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Siblings and their merge",
     chapter: Chapter::WeakConsistency,
     concept: "Vector clocks",
-    text: "Each read returns a context, which is a vector clock of the writes that it has seen. A write replaces only \
-           the values that its context covers. Two writes that have not seen each other both stay, as siblings, until \
-           a client merges them.",
+    text: "A read returns a context: the vector clock of the writes that it has seen. A write replaces only the values \
+           that its context covers. Two writes that have not seen each other both stay, as siblings, until a client \
+           merges them.",
     steps: &[
         "Write a key of carts (leaderless), and read its context",
         "Cut one replica off, and change the key on both sides with that context",
@@ -26,12 +26,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    let carts = Peers::select(stage, "carts", None).await?;
+    let carts = Peers::select(stage, "carts").await?;
     let (one, other) = (carts.chosen, carts.other);
     carts.write(one, "tea", &Bytes::new()).await?;
     let before = carts.until_everywhere(&["tea"]).await?;
 
     stage.next_step();
+    stage.moment();
     stage.lab.isolate(one);
     carts.write(one, "tea+milk", &before).await?;
     carts.write(other, "tea+eggs", &before).await?;

@@ -19,18 +19,18 @@ pub(super) const SCENARIO: Scenario = Scenario {
            only sync.",
     steps: &[
         "Measure writes to orders (sync), ledger (raft) and feed (async)",
-        "Delay all links to one backup by 40 ms, and measure again",
-        "Heal the network",
+        "Delay all links to one backup by 100 ms, and measure again",
     ],
-    expected: "Every sync write waits at least 40 ms. Most raft writes and all async writes do not wait for the slow \
+    expected: "Every sync write waits at least 100 ms. Most raft writes and all async writes do not wait for the slow \
                backup.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
-const DELAY: Duration = Duration::from_millis(40);
+/// The delay exceeds every round trip between zones, so the delayed backup is the slowest one in each topology.
+const DELAY: Duration = Duration::from_millis(100);
 /// Number of writes per keyspace in one measurement.
-const WRITES: usize = 25;
+const WRITES: usize = 7;
 const WRITE_EVERY: Duration = Duration::from_millis(40);
 
 /// The latencies and receipts of the writes to one group, the fastest first.
@@ -44,6 +44,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.lab.set_links(stage.lab.links_to(node), Link::Slow(DELAY));
+    stage.moment();
     let during = measure_all(stage, &targets).await?;
     // Other load on the machine can add any time to a write. The receipts show exactly which replicas it waited for.
     let [sync, raft, feed] = during.each_ref().map(|writes| writes.waited_for(node));
@@ -53,8 +54,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(waits));
     }
 
-    stage.next_step();
-    stage.recover().await?;
     let change = |at: usize| format!("{} to {}", span(before[at].median().0), span(during[at].median().0));
     let [sync, raft, feed] = [0, 1, 2].map(change);
     Ok(format!(
@@ -77,9 +76,9 @@ async fn measure_all(stage: &Stage<'_>, targets: &[Target; 3]) -> Result<[Measur
 impl Measurement {
     async fn of(target: &Target) -> Result<Self, Failure> {
         let mut writes = Vec::new();
-        for _ in 0..WRITES {
+        for value in 0..WRITES {
             let sent = Instant::now();
-            let receipt = target.write("1").await?;
+            let receipt = target.write(&value.to_string()).await?;
             writes.push((sent.elapsed(), receipt));
             sleep(WRITE_EVERY).await;
         }

@@ -12,14 +12,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "A split vote",
     chapter: Chapter::Flp,
     concept: "FLP",
-    text: "The FLP theorem says that no consensus protocol can guarantee progress if messages may take arbitrarily \
-           long. Here each request for a vote arrives after its election is over. No candidate gets a majority, so \
-           the group loses no data but accepts no writes.",
+    text: "FLP says that no consensus protocol can guarantee termination if messages may take arbitrarily long. Here \
+           each request for a vote arrives after its election is over, so no candidate wins. Agreement, integrity and \
+           validity still hold: the group accepts no writes, and loses none.",
     steps: &[
         "Select the primary of a group of ledger (raft)",
         "Delay every request for a vote, and kill the primary",
         "Deliver the requests in time again",
-        "Restart the node",
     ],
     expected: "Elections fail for as long as the delays last. Then the group elects a primary, and has lost nothing.",
     nodes: 3,
@@ -27,7 +26,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 /// Number of elections that must fail before the delays stop.
-const FAILED_ELECTIONS: u64 = 4;
+const FAILED_ELECTIONS: u64 = 3;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
@@ -35,6 +34,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.lab.delay_votes(true);
+    stage.moment();
     let killed = Instant::now();
     stage.lab.kill(node).await;
     let failed = watch_elections(stage, &ledger, killed).await?;
@@ -43,10 +43,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     stage.lab.delay_votes(false);
     let took = ledger.lossless_failover(stage, killed, "1").await?;
-    stage.linger().await;
-
-    stage.next_step();
-    stage.recover().await?;
     Ok(format!(
         "{failed} elections failed in {}, although a majority was alive and connected. The group \
          accepted writes {} after the delays stopped.",

@@ -1,7 +1,10 @@
-//! Runs the script of a scenario on a healthy cluster, records its steps, and heals the cluster afterwards.
+//! Runs the script of a scenario on a healthy cluster, records its steps and messages, and then heals the cluster.
 
-use super::{Outcome, Report, Scenario, StepReport, Verdict, fast_clock, raft_stalls};
+use super::{Outcome, Report, Scenario, StepReport, Verdict};
+use crate::recorder::Message;
 use crate::{Lab, LabError, lock};
+use fulcrum_client::KeyspaceSpec;
+use fulcrum_types::{GroupId, NodeId};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -12,9 +15,7 @@ const SCRIPT_WITHIN: Duration = Duration::from_secs(120);
 const WAIT_WITHIN: Duration = Duration::from_secs(30);
 const POLL_EVERY: Duration = Duration::from_millis(25);
 /// How long a script keeps a state, so that the page shows it in at least two updates.
-const LINGER: Duration = Duration::from_secs(2);
-/// How long the healthy cluster runs before the first step. It covers the lab's pause between two failovers of a group.
-const LEAD_IN: Duration = Duration::from_secs(1);
+const LINGER: Duration = Duration::from_secs(1);
 
 /// Why a script ended without its effect.
 #[derive(Debug)]
@@ -76,6 +77,8 @@ pub(super) struct Stage<'a> {
     pub(super) began: Instant,
     scenario: &'a Scenario,
     report: Mutex<Report>,
+    /// The keyspaces that the script has created.
+    created: Mutex<Vec<&'static str>>,
     observer: &'a (dyn Fn(&Report) + Send + Sync),
 }
 
@@ -83,18 +86,20 @@ impl Scenario {
     /// Heals the lab, plays the scenario, and heals the lab again, whatever the outcome. `observer` receives the report
     /// after each change.
     ///
-    /// If the caller drops the future, the faults stay until [`Lab::heal`].
+    /// If the caller drops the future, the script's keyspaces stay, and its faults stay until [`Lab::heal`].
     pub async fn play(&self, lab: &Lab, observer: impl Fn(&Report) + Send + Sync) -> Report {
         let stage = Stage {
             lab,
             began: Instant::now(),
             scenario: self,
             report: Mutex::new(Report { id: self.id, steps: Vec::new(), outcome: None, took_ms: 0 }),
+            created: Mutex::default(),
             observer: &observer,
         };
         stage.change(|_| {});
         let played = stage.run_script().await;
-        let recovered = stage.recover().await;
+        lab.recorder().finish();
+        let recovered = stage.clean_up().await;
         let outcome = match played.and_then(|text| recovered.map(|()| text)) {
             Ok(text) => Outcome { verdict: Verdict::Shown, text },
             Err(Failure(outcome)) => outcome,
@@ -108,11 +113,9 @@ impl Stage<'_> {
     /// Begins the next step of the scenario.
     pub(super) fn next_step(&self) {
         self.change(|report| {
-            report.steps.push(StepReport {
-                text: self.scenario.steps[report.steps.len()],
-                at_ms: report.took_ms,
-                notes: Vec::new(),
-            });
+            let text = self.scenario.steps[report.steps.len()];
+            self.lab.recorder().step(text);
+            report.steps.push(StepReport { text, at_ms: report.took_ms, notes: Vec::new() });
         });
     }
 
@@ -125,24 +128,61 @@ impl Stage<'_> {
         });
     }
 
+    /// Adds a diagram of these groups. The page opens the first diagram, and hides the keyspaces that have none.
+    pub(super) fn draw(&self, groups: &[GroupId]) {
+        self.lab.recorder().draw(groups);
+    }
+
+    /// Makes the page open the diagram at the present moment.
+    pub(super) fn moment(&self) {
+        self.lab.recorder().moment();
+    }
+
+    /// Puts a few words on the line of a node in the diagram.
+    pub(super) fn mark(&self, node: NodeId, text: impl Into<String>) {
+        self.lab.recorder().mark(node, text);
+    }
+
+    /// Waits until a message that `is_wanted` selects has arrived in a diagram. `what` names the message.
+    pub(super) async fn arrival(&self, what: &str, is_wanted: impl Fn(&Message) -> bool) -> Result<Message, Failure> {
+        let wait = Wait::new(what);
+        loop {
+            let mut messages = self.lab.recorder().messages(self.began).into_iter();
+            if let Some(message) = messages.find(|message| message.arrived.is_some() && is_wanted(message)) {
+                return Ok(message);
+            }
+            wait.pause().await?;
+        }
+    }
+
     /// Keeps the current faults long enough for the page to show their effect.
     pub(super) async fn linger(&self) {
         sleep(LINGER).await;
     }
 
-    /// Ends all faults, drops the keyspaces that scenarios created, and waits until all replicas are in sync.
+    /// Creates a keyspace that exists until the end of the run.
+    pub(super) async fn create(&self, name: &'static str, spec: KeyspaceSpec) -> Result<(), fulcrum_client::Error> {
+        self.lab.client().admin().create_keyspace(name, spec).await?;
+        lock(&self.created).push(name);
+        Ok(())
+    }
+
+    /// Ends all faults, and waits until all replicas are in sync.
     pub(super) async fn recover(&self) -> Result<(), Failure> {
         self.lab.kill_coordinator().await;
         self.lab.heal().await?;
         self.lab.settle().await?;
-        let admin = self.lab.client().admin();
-        for keyspace in admin.list_keyspaces().await? {
-            let of_raft_stalls = raft_stalls::KEYSPACES.iter().any(|(name, _)| *name == keyspace.name);
-            if of_raft_stalls || keyspace.name == fast_clock::KEYSPACE {
-                admin.force_drop_keyspace(&keyspace.name).await?;
-            }
-        }
         Ok(())
+    }
+
+    /// Drops the keyspaces of the script before it waits for the others, so that their recovery takes no time.
+    async fn clean_up(&self) -> Result<(), Failure> {
+        self.lab.heal().await?;
+        let created = std::mem::take(&mut *lock(&self.created));
+        for name in created {
+            self.lab.client().admin().force_drop_keyspace(name).await?;
+        }
+        self.recover().await
     }
 
     async fn run_script(&self) -> Result<String, Failure> {
@@ -153,7 +193,7 @@ impl Stage<'_> {
             )));
         }
         self.recover().await?;
-        sleep(LEAD_IN).await;
+        self.lab.recorder().begin();
         let played = timeout(SCRIPT_WITHIN, (self.scenario.script)(self)).await;
         let seconds = SCRIPT_WITHIN.as_secs();
         played.map_err(|_| Failure::not_shown(format!("the steps did not end within {seconds} s")))?

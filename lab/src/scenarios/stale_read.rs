@@ -13,14 +13,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "A stale read and its receipt",
     chapter: Chapter::TimeAndOrder,
     concept: "Time",
-    text: "A bounded read accepts a value up to a given age, so a backup can answer it alone. The receipt, which \
-           comes with every response, states how old the value can be. The backup measures this age with its own \
-           monotonic clock, so a wrong time of day changes nothing.",
+    text: "A bounded read accepts a value up to a given age, so a backup can answer it alone. Its receipt states how \
+           old the value can be. The backup measures that with its monotonic clock, so a wrong time of day changes \
+           nothing.",
     steps: &[
         "Delay the link to a backup of feed (async) by 150 ms",
         "Write a key, and read it from that backup at the level bounded:500ms",
         "Set the wall clock of the backup 1 h ahead, and repeat both",
-        "Correct the clock, and heal the network",
     ],
     expected: "Both reads return an old value. Both receipts state an age of at most 500 ms, and the measured age is \
                within it.",
@@ -37,10 +36,10 @@ const CLOCK_JUMP_S: i64 = 3600;
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
-    feed.replicated_to(backup).await?;
     stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
+    stage.moment();
     let (value, before) = read_old_value(stage, &feed, backup, 1).await?;
 
     stage.next_step();
@@ -48,9 +47,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // After this pause, the backup's proof consists only of heartbeats that were sent after the jump.
     stage.linger().await;
     let (_, after) = read_old_value(stage, &feed, backup, value).await?;
-
-    stage.next_step();
-    stage.recover().await?;
     Ok(format!(
         "Both reads returned an old value. The receipt proved at most {} with a correct clock, and at most {} with a \
          clock that was 1 h ahead.",
@@ -71,7 +67,10 @@ async fn read_old_value(
     stage.note(format!("the client sets {} to {new} ({})", feed.key, words::written(receipt)));
     stage.note(format!("{age} later, a {read}"));
     match stale.got.receipt.staleness {
-        Some(bound) if (stale.age..=BOUND).contains(&bound) => Ok((*new, bound)),
+        Some(bound) if (stale.age..=BOUND).contains(&bound) => {
+            stage.mark(backup, format!("receipt: at most {} old", span(bound)));
+            Ok((*new, bound))
+        }
         _ => Err(Failure::broken(format!("{age} after the client wrote {new}, a {read}"))),
     }
 }

@@ -7,6 +7,7 @@ use crate::Lab;
 use fulcrum_client::{ClusterStatus, Error, GetResult, GroupStatus, Session};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{Epoch, GroupId, Level, NodeId, Receipt, RequestError, Role};
+use futures::future::try_join_all;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +16,11 @@ use tokio::time::{Instant, sleep};
 
 /// Deadline of one request. It exceeds the 2 s after which a primary without a quorum answers with an error.
 pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum duration of a failover, from the moment at which the faults allow it. It usually takes 1.3 s.
+/// Maximum duration of a failover, from the moment at which the faults allow it.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
+
+/// The name of the keys that a script writes only to find a primary. Diagrams hide them, like those of the workload.
+const POLL: &str = "item/poll";
 
 /// Makes keys unique, so that a run never sees the values of an earlier run.
 static NEXT_KEY: AtomicU64 = AtomicU64::new(1);
@@ -28,7 +32,7 @@ pub(super) struct Target {
     pub(super) epoch: Epoch,
     pub(super) primary: NodeId,
     pub(super) backups: Vec<NodeId>,
-    /// A key of the group that only this run uses. [`Stage::arrange`] sets it to 1.
+    /// A key of the group that only this run uses. [`Stage::arrange`] sets it to 1 on every replica.
     pub(super) key: String,
     lab: Lab,
     map: Arc<ClusterMap>,
@@ -45,12 +49,22 @@ pub(super) struct StaleRead {
 
 impl Stage<'_> {
     /// Selects a node and one group of each keyspace. Moves primaries until the node has the wanted role in each group.
+    /// Each group gets a diagram.
     pub(super) async fn arrange<const N: usize>(
         &self,
         wanted: [(&str, Role); N],
     ) -> Result<(NodeId, [Target; N]), Failure> {
+        self.arrange_among(&self.lab.nodes(), wanted).await
+    }
+
+    /// Like [`Self::arrange`], but selects one of `nodes`.
+    pub(super) async fn arrange_among<const N: usize>(
+        &self,
+        nodes: &[NodeId],
+        wanted: [(&str, Role); N],
+    ) -> Result<(NodeId, [Target; N]), Failure> {
         let status = self.lab.settle().await?;
-        let (node, groups) = select(&status, &wanted)
+        let (node, groups) = select(&status, nodes, &wanted)
             .ok_or_else(|| Failure::not_shown("no node has a replica of each keyspace; start the lab with 5 nodes"))?;
         for (group, (_, role)) in groups.iter().zip(wanted) {
             let fits = |replica: &&u64| (**replica == node.0) == (role == Role::Primary);
@@ -64,8 +78,10 @@ impl Stage<'_> {
             let group = moved.groups.iter().find(|moved| moved.id == group.id).unwrap_or(group);
             let target = Target::new(self.lab, &map, group)?;
             target.write("1").await?;
+            try_join_all(target.backups.iter().map(|backup| target.replicated_to(*backup))).await?;
             targets.push(target);
         }
+        targets.iter().for_each(|target| self.draw(&[target.group]));
         let roles = targets.iter().zip(wanted);
         let roles = roles.map(|(target, (_, role))| format!("{role} of {target}"));
         self.note(format!("{node} is {}", list(roles)));
@@ -75,25 +91,29 @@ impl Stage<'_> {
 }
 
 /// Returns the node that needs the fewest changes of primary to get the wanted roles, and its group in each keyspace.
-fn select<'a>(status: &'a ClusterStatus, wanted: &[(&str, Role)]) -> Option<(NodeId, Vec<&'a GroupStatus>)> {
-    let choices = status.nodes.iter().filter_map(|node| {
+fn select<'a>(
+    status: &'a ClusterStatus,
+    nodes: &[NodeId],
+    wanted: &[(&str, Role)],
+) -> Option<(NodeId, Vec<&'a GroupStatus>)> {
+    let choices = nodes.iter().filter_map(|node| {
         let groups = wanted.iter().map(|(keyspace, role)| {
             let groups = status.groups.iter();
-            let hosted = groups.filter(|group| group.keyspace == *keyspace && group.in_sync.contains(&node.id));
-            let must_move = |group: &GroupStatus| (group.primary == Some(node.id)) != (*role == Role::Primary);
+            let hosted = groups.filter(|group| group.keyspace == *keyspace && group.in_sync.contains(&node.0));
+            let must_move = |group: &GroupStatus| (group.primary == Some(node.0)) != (*role == Role::Primary);
             hosted.map(|group| (must_move(group), group)).min_by_key(|(moves, _)| *moves)
         });
-        Some((NodeId(node.id), groups.collect::<Option<Vec<_>>>()?))
+        Some((*node, groups.collect::<Option<Vec<_>>>()?))
     });
     let (node, groups) = choices.min_by_key(|(_, groups)| groups.iter().filter(|(moves, _)| *moves).count())?;
     Some((node, groups.into_iter().map(|(_, group)| group).collect()))
 }
 
-/// Returns an unused key that belongs to `group`. The group must be in `map`.
-pub(super) fn new_key(map: &ClusterMap, group: GroupId) -> String {
+/// Returns an unused key of `group` that begins with `name`. The group must be in `map`.
+pub(super) fn new_key(map: &ClusterMap, group: GroupId, name: &str) -> String {
     let keyspace = map.keyspace_of(group).expect("the group is in the map").id;
     loop {
-        let key = format!("scenario/{}", NEXT_KEY.fetch_add(1, Ordering::Relaxed));
+        let key = format!("{name}/{}", NEXT_KEY.fetch_add(1, Ordering::Relaxed));
         if map.group_of(keyspace, key.as_bytes()) == Some(group) {
             return key;
         }
@@ -111,15 +131,15 @@ impl Target {
             epoch: Epoch(group.epoch),
             primary,
             backups: group.in_sync.iter().copied().map(NodeId).filter(|node| *node != primary).collect(),
-            key: new_key(map, id),
+            key: new_key(map, id, "x"),
             lab: lab.clone(),
             map: Arc::clone(map),
         })
     }
 
-    /// Returns another unused key of the group.
-    pub(super) fn new_key(&self) -> String {
-        new_key(&self.map, self.group)
+    /// Returns another unused key of the group that begins with `name`.
+    pub(super) fn new_key(&self, name: &str) -> String {
+        new_key(&self.map, self.group, name)
     }
 
     /// Sends one write to a replica.
@@ -159,7 +179,7 @@ impl Target {
     /// wait takes more than 10 s.
     pub(super) async fn failover(&self, since: Instant) -> Result<(Receipt, Duration), Failure> {
         let began = Instant::now();
-        let receipt = self.write_at_any(&self.backups, &self.new_key(), "1").await?;
+        let receipt = self.write_at_any(&self.backups, &self.new_key(POLL), "1").await?;
         if began.elapsed() > FAILOVER_WITHIN {
             let (took, limit) = (words::span(began.elapsed()), FAILOVER_WITHIN.as_secs());
             return Err(Failure::not_shown(format!("the failover of {self} took {took}, and the limit is {limit} s")));
@@ -194,7 +214,7 @@ impl Target {
 
     /// Tries to write at the former backups for `time`. Each of them must answer that it is not the primary.
     pub(super) async fn stays_without_primary(&self, time: Duration) -> Result<(), Failure> {
-        let (until, key) = (Instant::now() + time, self.new_key());
+        let (until, key) = (Instant::now() + time, self.new_key(POLL));
         let wait = Wait::new(format!("answers from the backups of {self}"));
         while Instant::now() < until {
             for node in &self.backups {
@@ -241,7 +261,7 @@ impl Target {
     }
 
     /// Waits until `backup` has a value for [`Target::key`].
-    pub(super) async fn replicated_to(&self, backup: NodeId) -> Result<(), Failure> {
+    async fn replicated_to(&self, backup: NodeId) -> Result<(), Failure> {
         let wait = Wait::new(format!("a value of {} at {backup}", self.key));
         while self.read_at(backup, Level::Eventual, None).await?.value.is_none() {
             wait.pause().await?;

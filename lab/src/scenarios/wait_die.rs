@@ -1,11 +1,11 @@
 //! `wait-die`: two transactions lock the same keys in opposite order, and the younger one is aborted.
 
-use super::bank::{self, OPENING_BALANCE};
+use super::bank::{Accounts, OPENING_BALANCE, balance};
 use super::stage::{Failure, Stage};
 use super::words::{list, span};
 use super::{Chapter, Scenario};
 use crate::Link;
-use fulcrum_client::{Transaction, TransactionResult};
+use fulcrum_client::{Error, Transaction, TransactionResult};
 use std::time::Duration;
 use tokio::sync::{Barrier, Notify};
 use tokio::time::sleep;
@@ -15,9 +15,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Wait or die",
     chapter: Chapter::TimeAndOrder,
     concept: "Locks",
-    text: "Two transfers lock the same accounts in opposite order, which could cause a deadlock. The wait-die rule \
-           compares their start times: the older one waits for a lock, and the younger one is aborted and retried. \
-           Waits therefore never form a cycle.",
+    text: "Two transfers lock the same accounts in opposite order, which could cause a deadlock. Under the wait-die \
+           rule, the older transaction waits for a lock, and the younger one is aborted. Waits therefore never form a \
+           cycle.",
     steps: &[
         "Open the accounts A and B in different groups, and delay all links by 100 ms",
         "Commit two transfers at once: the older one locks B first, the younger one A",
@@ -29,6 +29,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     script: |stage| Box::pin(script(stage)),
 };
 
+const KEYSPACE: &str = "orders";
 /// The delay of every link. Both transfers request their first lock long before either of them gets it.
 const DELAY: Duration = Duration::from_millis(100);
 /// The difference in age. Transaction ids count in milliseconds.
@@ -50,14 +51,12 @@ struct Schedule {
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    let pairs = bank::open_accounts(stage, 1).await?;
-    let [a, b] = &pairs[0];
-    stage.note(format!("A is {a} and B is {b}; each has {OPENING_BALANCE}"));
+    let accounts = Accounts::open(stage, KEYSPACE).await?;
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
 
     stage.next_step();
     let schedule = Schedule { older_began: Notify::new(), commit: Barrier::new(2), older_ended: Notify::new() };
-    let (older, younger) = tokio::try_join!(older(stage, &schedule, a, b), younger(stage, &schedule, b, a))?;
+    let (older, younger) = tokio::try_join!(older(stage, &schedule, &accounts), younger(stage, &schedule, &accounts))?;
     let conflicts = younger.retries.get("conflict");
     if (older.attempts, younger.attempts, conflicts) != (1, 2, Some(&1)) {
         let (older, younger) = (describe(&older), describe(&younger));
@@ -68,7 +67,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     let moved = OLDER_AMOUNT - YOUNGER_AMOUNT;
-    let balances = bank::balances(stage, &pairs).await?.concat();
+    let balances = accounts.balances().await?;
     let found = format!("A and B have {} and {}", balances[0], balances[1]);
     if balances != [OPENING_BALANCE - moved, OPENING_BALANCE + moved] {
         return Err(Failure::broken(format!("both transfers committed, but {found}")));
@@ -81,14 +80,19 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     ))
 }
 
-async fn older(stage: &Stage<'_>, schedule: &Schedule, from: &str, to: &str) -> Result<TransactionResult<()>, Failure> {
+async fn older(
+    stage: &Stage<'_>,
+    schedule: &Schedule,
+    accounts: &Accounts<'_>,
+) -> Result<TransactionResult<()>, Failure> {
+    let [from, to] = &accounts.keys;
     let mut attempts = 0;
     let transactions = stage.lab.client().transactions().within(TRANSFER_WITHIN);
     let run = transactions.run(|transaction: Transaction| {
         attempts += 1;
         let is_first = attempts == 1;
         async move {
-            bank::transfer(&transaction, from, to, OLDER_AMOUNT).await?;
+            transfer(&transaction, from, to, OLDER_AMOUNT).await?;
             if is_first {
                 stage.note(format!("older: {OLDER_AMOUNT} from A to B, id {}", transaction.id()));
                 schedule.older_began.notify_one();
@@ -106,9 +110,9 @@ async fn older(stage: &Stage<'_>, schedule: &Schedule, from: &str, to: &str) -> 
 async fn younger(
     stage: &Stage<'_>,
     schedule: &Schedule,
-    from: &str,
-    to: &str,
+    accounts: &Accounts<'_>,
 ) -> Result<TransactionResult<()>, Failure> {
+    let [to, from] = &accounts.keys;
     schedule.older_began.notified().await;
     sleep(YOUNGER_BY).await;
     let mut attempts = 0;
@@ -121,18 +125,28 @@ async fn younger(
                 // An immediate retry would meet the same lock and be aborted again.
                 stage.note("the younger transfer is aborted, which releases its lock on A".to_owned());
                 schedule.older_ended.notified().await;
-                bank::locks_released(stage).await?;
+                accounts.locks_released().await?;
                 stage.next_step();
             }
-            bank::transfer(&transaction, from, to, YOUNGER_AMOUNT).await?;
+            transfer(&transaction, from, to, YOUNGER_AMOUNT).await?;
             if attempt == 1 {
                 stage.note(format!("younger: {YOUNGER_AMOUNT} from B to A, id {}", transaction.id()));
+                stage.moment();
                 schedule.commit.wait().await;
             }
             Ok::<_, Failure>(())
         }
     });
     run.await
+}
+
+/// Moves `amount` within a transaction. The group of `from` becomes the home group, so the commit locks `to` first.
+async fn transfer(transaction: &Transaction, from: &str, to: &str, amount: i64) -> Result<(), Error> {
+    for (account, change) in [(from, -amount), (to, amount)] {
+        let old = balance(transaction.get(KEYSPACE, account).await?.as_deref());
+        transaction.put(KEYSPACE, account, (old + change).to_string());
+    }
+    Ok(())
 }
 
 fn describe(result: &TransactionResult<()>) -> String {

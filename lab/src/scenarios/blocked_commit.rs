@@ -1,0 +1,87 @@
+//! `blocked-commit`: a prepared participant keeps its locks for as long as the decision is out of reach.
+
+use super::bank::{Accounts, OPENING_BALANCE};
+use super::stage::{Failure, Stage};
+use super::words::{self, span};
+use super::{Chapter, Scenario};
+use crate::lab::spec;
+use crate::recorder::{Kind, Message};
+use fulcrum_client::KeyspaceSpec;
+use fulcrum_types::{Level, Mode};
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "blocked-commit",
+    title: "Two-phase commit blocks",
+    chapter: Chapter::Replication,
+    concept: "Blocking",
+    text: "A participant that has voted yes may neither commit nor abort by itself. Classic 2PC keeps the decision on \
+           one machine, as this keyspace with 1 replica does. While that machine is down, the participant blocks, \
+           although its own node is healthy. Replicating the home group makes this rare.",
+    steps: &[
+        "Open the accounts A and B in two groups with 1 replica each",
+        "Kill the node of A, begin a transfer, and kill its coordinator",
+        "Try to read B for 3 s",
+        "Restart the node, and read the balances",
+    ],
+    expected: "B stays locked and unreadable until the node of A returns. Then the transfer is aborted in both \
+               accounts.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+const KEYSPACE: &str = "vault";
+/// Deadline of the read. A participant asks for the decision after 1 s without its coordinator.
+const READ_WITHIN: Duration = Duration::from_secs(3);
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    let lab = stage.lab;
+    stage.next_step();
+    stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(1), ..spec(Mode::Sync, 2) }).await?;
+    let accounts = Accounts::open(stage, KEYSPACE).await?;
+    let [home, participant] = accounts.primaries;
+    if home == participant {
+        return Err(Failure::not_shown(format!("both groups of {KEYSPACE} are on {home}")));
+    }
+    let coordinator = lab.start_coordinator().await?;
+
+    stage.next_step();
+    stage.moment();
+    lab.kill(home).await;
+    let is_vote = |message: &Message| message.kind == Kind::Reply && message.text == "yes";
+    tokio::select! {
+        arrived = stage.arrival("the vote of the participant", is_vote) => drop(arrived?),
+        ended = accounts.commit(&coordinator, [OPENING_BALANCE - 10, OPENING_BALANCE + 10]) => {
+            ended?;
+            return Err(Failure::broken("a transfer committed while its home group was down"));
+        }
+    }
+    let prepared = Instant::now();
+    lab.kill_coordinator().await;
+    stage.mark(participant, "in doubt: B stays locked");
+
+    stage.next_step();
+    match lab.read_at(participant, KEYSPACE, &accounts.keys[1], Level::Linearizable, None, READ_WITHIN).await {
+        Ok(got) => return Err(Failure::broken(format!("without the decision, a {}", words::read(&got)))),
+        Err(error) => stage.note(format!("the read at {participant} fails with {}", words::refused(&error))),
+    }
+    if !accounts.is_in_doubt(1).await? {
+        return Err(Failure::broken(format!("{participant} ended the transfer without its home group")));
+    }
+    let blocked = span(prepared.elapsed());
+
+    stage.next_step();
+    lab.restart(home).await?;
+    let restarted = Instant::now();
+    accounts.locks_released().await?;
+    let took = span(restarted.elapsed());
+    let [a, b] = accounts.balances().await?;
+    if [a, b] != [OPENING_BALANCE; 2] {
+        return Err(Failure::broken(format!("the home group never committed, but A and B have {a} and {b}")));
+    }
+    Ok(format!(
+        "{participant} kept B locked for the {blocked} in which {home} was down. It learned of the abort {took} after \
+         the restart. A and B still have {a} each."
+    ))
+}

@@ -1,0 +1,76 @@
+//! `old-epoch`: a write of a replaced primary arrives after the election, and the replicas reject it.
+
+use super::stage::{Failure, Stage};
+use super::words::{self, span};
+use super::{Chapter, Scenario};
+use crate::Link;
+use crate::recorder::{Kind, Message, Party};
+use fulcrum_types::{Level, Role};
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "old-epoch",
+    title: "A message from an old epoch",
+    chapter: Chapter::Replication,
+    concept: "Epochs",
+    text: "A slow primary looks like a dead one, so the other replicas replace it while its messages are still in \
+           flight. Each election begins a higher epoch, and each message carries the epoch of its sender. Replicas \
+           reject a lower epoch, so a late write cannot replace a newer one.",
+    steps: &[
+        "Select the primary of a group of ledger (raft)",
+        "Delay its messages by 3 s, and write 2 there",
+        "Write 3 at the new primary",
+        "Wait until the old write arrives, and read the key",
+    ],
+    expected: "The late message is rejected for its epoch. The write of 2 is never acknowledged, and the key keeps 3.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// The delay is longer than a failover after silence, in every topology.
+const DELAY: Duration = Duration::from_secs(3);
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    let lab = stage.lab;
+    stage.next_step();
+    let (old, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
+
+    stage.next_step();
+    stage.moment();
+    lab.set_links(lab.links_from(old), Link::Slow(DELAY));
+    let sent = Instant::now();
+    let replace = async {
+        let (receipt, took) = ledger.failover(sent).await?;
+        ledger.note_failover(stage, &receipt, took);
+        stage.next_step();
+        Ok::<_, Failure>(ledger.write_at(receipt.replica, &ledger.key, "3").await?)
+    };
+    let (late_write, new_write) = tokio::join!(ledger.write_at(old, &ledger.key, "2"), replace);
+    let Err(error) = late_write else {
+        return Err(Failure::not_shown(format!("the write of {old} arrived before the election")));
+    };
+    let new = new_write?;
+    stage.note(format!("the write of 2 at {old} fails with {}", error.code()));
+
+    stage.next_step();
+    let is_late_write = |message: &Message| {
+        (message.kind, message.from, message.to) == (Kind::Append, Party::Node(old), Party::Node(new.replica))
+            && message.text.ends_with(" = 2")
+    };
+    let late = stage.arrival("the old write at the new primary", is_late_write).await?;
+    let flight = span(Duration::from_micros(late.arrived.map_or(0, |arrived| arrived.at_us - late.sent.at_us)));
+    if !late.is_rejected {
+        return Err(Failure::not_shown(format!("the write of {old} arrived before the election")));
+    }
+    let got = ledger.read_at(new.replica, Level::Linearizable, None).await?;
+    stage.note(words::read(&got));
+    if words::value(&got) != "3" {
+        return Err(Failure::broken(format!("after the write of 3, a {}", words::read(&got))));
+    }
+    Ok(format!(
+        "The write of {old} arrived after {flight}, with epoch {}. {} was the primary of epoch {} by then and \
+         rejected it. The key still has 3.",
+        late.epoch, new.replica, new.epoch.0
+    ))
+}

@@ -1,0 +1,105 @@
+//! Plays every scenario in three zones. A scenario mostly waits, so a few labs share the work.
+
+use super::*;
+use crate::{Lab, LabOptions, Link, Topology, lock};
+use fulcrum_types::Role;
+use futures::future::join_all;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const LABS: usize = 5;
+
+/// A run of a scenario, and what it must end with.
+struct Case {
+    scenario: &'static Scenario,
+    /// Runs after each change of the report.
+    interfere: fn(&Lab),
+    /// A part of the reason why the run must not show its effect.
+    fails_with: Option<&'static str>,
+}
+
+static DEAD_BACKUP: Scenario = Scenario { script: |stage| Box::pin(kill_backup(stage)), ..split_vote::SCENARIO };
+
+/// A dead backup does not show that its group has no primary.
+async fn kill_backup(stage: &Stage<'_>) -> Result<String, Failure> {
+    let (_, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
+    stage.lab.kill(ledger.backups[0]).await;
+    ledger.stays_without_primary(Duration::from_secs(1)).await?;
+    Ok(String::new())
+}
+
+fn cases() -> Vec<Case> {
+    let failing = |scenario, reason, interfere: fn(&Lab)| Case { scenario, interfere, fails_with: Some(reason) };
+    let open_links = |lab: &Lab| lab.set_links(lab.all_links(), Link::Open);
+    let mut cases = vec![
+        failing(&DEAD_BACKUP, "is down", |_| {}),
+        failing(&split_vote::SCENARIO, "elected a primary despite the delays", |lab| lab.delay_votes(false)),
+        failing(&siblings::SCENARIO, "despite the partition", open_links),
+    ];
+    cases.extend(all().iter().rev().map(|scenario| Case { scenario, interfere: |_| {}, fails_with: None }));
+    cases
+}
+
+/// Counts the moments in the last recording.
+fn moments(lab: &Lab) -> usize {
+    let (mut from, mut moments) = (0, 0);
+    loop {
+        let page = lab.recorder().page(from);
+        let events = page["events"].as_array().unwrap();
+        if events.is_empty() {
+            return moments;
+        }
+        from += events.len();
+        moments += events.iter().filter(|event| event["type"] == "moment").count();
+    }
+}
+
+/// An overloaded machine can fail a step, so the function repeats a run that has broken no guarantee.
+async fn play(lab: &Lab, case: Case) {
+    let (id, until) = (case.scenario.id, Instant::now() + Duration::from_secs(120));
+    let report = loop {
+        let report = case.scenario.play(lab, |_| (case.interfere)(lab)).await;
+        let Outcome { verdict, text } = report.outcome.as_ref().unwrap();
+        println!("{id}, {} ms: {verdict:?}: {text}", report.took_ms);
+        match case.fails_with {
+            None if *verdict == Verdict::Shown => break report,
+            Some(reason) if *verdict == Verdict::NotShown && text.contains(reason) => break report,
+            _ => assert!(*verdict == Verdict::NotShown && Instant::now() < until, "{id}: {report:?}"),
+        }
+    };
+    let status = lab.status().await.unwrap();
+    assert!(status.nodes.iter().all(|node| node.reachable), "{id} left a node down");
+    let is_of_workload = |name: &str| crate::KEYSPACES.iter().any(|(keyspace, _)| *keyspace == name);
+    assert!(status.groups.iter().all(|group| is_of_workload(&group.keyspace)), "{id} left a keyspace");
+    if case.fails_with.is_none() {
+        assert_eq!(report.steps.len(), case.scenario.steps.len(), "{id}");
+        assert_eq!(moments(lab), 1, "{id} must select one moment of its diagram");
+    }
+}
+
+#[tokio::test]
+async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
+    let cases = Mutex::new(cases());
+    let next = || lock(&cases).pop();
+    let labs = (0..LABS).map(|_| async {
+        let options = LabOptions { groups: 2, topology: Topology::ThreeZones, ..LabOptions::default() };
+        let lab = Lab::start(options).await.unwrap();
+        while let Some(case) = next() {
+            play(&lab, case).await;
+        }
+        lab.stop().await;
+    });
+    join_all(labs).await;
+}
+
+#[test]
+fn the_concepts_page_has_the_command_of_each_scenario_in_its_chapter() {
+    let page = include_str!("../../../docs/explanations/concepts.md");
+    for scenario in all() {
+        let heading = format!("{}\n", scenario.chapter.title());
+        let section = page.split("\n## ").find(|section| section.starts_with(&heading));
+        let command = format!("`fulcrum lab run {}`", scenario.id);
+        assert!(section.is_some_and(|text| text.contains(&command)), "{command}");
+    }
+}

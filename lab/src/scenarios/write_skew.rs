@@ -1,0 +1,120 @@
+//! `write-skew`: two linearizable clients break a rule that spans two keys, and two transactions keep it.
+
+use super::stage::{Failure, Stage};
+use super::words::{self, list};
+use super::{Chapter, Scenario};
+use fulcrum_client::{Error, Keyspace, Transaction, TransactionResult};
+use fulcrum_types::Role;
+use futures::future::try_join_all;
+use tokio::sync::Barrier;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "write-skew",
+    title: "Write skew",
+    chapter: Chapter::TimeAndOrder,
+    concept: "Serializability",
+    text: "One of two doctors must stay on call. Each sees that the other is on call, and signs off. They write \
+           different keys, so even linearizable requests find no conflict. A transaction also checks at its commit \
+           that its reads are still true.",
+    steps: &[
+        "Put Ann and Bob on call, in a group of ledger (raft)",
+        "Both read the other's key at the same time, and sign off",
+        "Put both on call again, and repeat this in two transactions",
+    ],
+    expected: "Plain requests leave no doctor on call. With transactions, one is aborted, reads again, and stays.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+const KEYSPACE: &str = "ledger";
+const ON: &str = "on";
+const OFF: &str = "off";
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let (primary, [ledger]) = stage.arrange([(KEYSPACE, Role::Primary)]).await?;
+    let keyspace = stage.lab.client().keyspace(KEYSPACE);
+    let doctors = ["ann", "bob"].map(|name| ledger.new_key(name));
+    let [ann, bob] = &doctors;
+    put_on_call(&keyspace, &doctors).await?;
+
+    stage.next_step();
+    stage.moment();
+    // Neither doctor writes before both have read.
+    let both_read = Barrier::new(2);
+    tokio::try_join!(sign_off(&keyspace, ann, bob, &both_read), sign_off(&keyspace, bob, ann, &both_read))?;
+    let left = on_call(stage, &keyspace, &doctors).await?;
+    if left != 0 {
+        return Err(Failure::broken(format!("both doctors signed off, but {left} are on call")));
+    }
+    stage.mark(primary, "write skew: no doctor is on call");
+
+    stage.next_step();
+    put_on_call(&keyspace, &doctors).await?;
+    let (of_ann, of_bob) = tokio::try_join!(
+        sign_off_in_transaction(stage, ann, bob, &both_read),
+        sign_off_in_transaction(stage, bob, ann, &both_read)
+    )?;
+    let left = on_call(stage, &keyspace, &doctors).await?;
+    let (name, stayed) = match (&of_ann.outcome, &of_bob.outcome, left) {
+        (Ok(false), Ok(true), 1) => ("Ann", &of_ann),
+        (Ok(true), Ok(false), 1) => ("Bob", &of_bob),
+        _ => return Err(Failure::broken(format!("after both transactions, {left} doctors are on call"))),
+    };
+    stage.mark(primary, format!("{name} stays on call"));
+    Ok(format!(
+        "With plain requests, both doctors signed off. With transactions, the commit of {name} was aborted ({}). The \
+         next attempt saw the other doctor's write, and {name} stayed on call.",
+        list(stayed.retries.keys())
+    ))
+}
+
+async fn put_on_call(keyspace: &Keyspace, doctors: &[String; 2]) -> Result<(), Error> {
+    for doctor in doctors {
+        keyspace.put(doctor, ON).send().await?;
+    }
+    Ok(())
+}
+
+/// Returns the number of doctors on call, and adds a note.
+async fn on_call(stage: &Stage<'_>, keyspace: &Keyspace, [ann, bob]: &[String; 2]) -> Result<usize, Error> {
+    let reads = try_join_all([keyspace.get(ann).send(), keyspace.get(bob).send()]).await?;
+    let states: Vec<String> = reads.iter().map(words::value).collect();
+    stage.note(format!("Ann is {} call, and Bob is {} call", states[0], states[1]));
+    Ok(states.iter().filter(|state| *state == ON).count())
+}
+
+async fn sign_off(keyspace: &Keyspace, own: &str, other: &str, both_read: &Barrier) -> Result<(), Error> {
+    let got = keyspace.get(other).send().await?;
+    both_read.wait().await;
+    if words::value(&got) == ON {
+        keyspace.put(own, OFF).send().await?;
+    }
+    Ok(())
+}
+
+/// The outcome says whether the doctor has signed off.
+async fn sign_off_in_transaction(
+    stage: &Stage<'_>,
+    own: &str,
+    other: &str,
+    both_read: &Barrier,
+) -> Result<TransactionResult<bool>, Error> {
+    let mut attempts = 0;
+    let transactions = stage.lab.client().transactions();
+    let run = transactions.run(|transaction: Transaction| {
+        attempts += 1;
+        let is_first = attempts == 1;
+        async move {
+            let may_leave = transaction.get(KEYSPACE, other).await?.as_deref() == Some(ON.as_bytes());
+            if is_first {
+                both_read.wait().await;
+            }
+            if may_leave {
+                transaction.put(KEYSPACE, own, OFF);
+            }
+            Ok::<_, Error>(may_leave)
+        }
+    });
+    run.await
+}
