@@ -199,6 +199,8 @@ impl Controls {
     }
 
     async fn play(&self, scenario: &'static scenarios::Scenario, exclusive: OwnedRwLockWriteGuard<()>) {
+        // A failure only leaves the warning of the last run on the page.
+        let _ = self.dismiss_losses().await;
         let began_ms = SystemClock.now().wall_ms;
         // The page enables its controls when it sees an outcome, so the outcome is published after the lock is free.
         let observer = |report: &Report| {
@@ -211,6 +213,17 @@ impl Controls {
         let mut published = lock(&self.scenario);
         drop(exclusive);
         *published = Some(ScenarioRun { began_ms, report });
+    }
+
+    /// Dismisses the lost writes of earlier runs, so that their warning does not stand above the next scenario.
+    async fn dismiss_losses(&self) -> Result<(), fulcrum_client::Error> {
+        let admin = self.lab.client().admin();
+        for certificate in admin.failover_report(None, false).await?.certificates {
+            if certificate.acknowledged_lost > 0 && !certificate.closed {
+                admin.close_losses(certificate.group, vec![certificate.loss_id]).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Measures the matrix on a second cluster. The workload of the page pauses, so that it does not add latency.

@@ -1,7 +1,7 @@
 // The lab's controls for nodes, links, the metadata store, the coordinator and the workload.
 
 import { card, el, icon, segments, select } from "./dom.js";
-import { limit } from "./format.js";
+import { limit, list } from "./format.js";
 import { change, control } from "./view.js";
 
 const ICONS = {
@@ -66,6 +66,7 @@ export function faults(lab, locked) {
   return card(
     "faults",
     { title: "Faults", tools: heal },
+    zones(lab, locked),
     el("p.note", null, "Click a network link to slow, cut or heal it."),
     links(lab, locked),
     setting(
@@ -84,6 +85,24 @@ export function faults(lab, locked) {
       "Transactions",
       el("button.quiet", { off: locked, onclick: () => control("coordinator") }, "Kill a coordinator"),
     ),
+  );
+}
+
+/** The distance between the zones, and a switch for each zone. */
+function zones(lab, locked) {
+  const options = lab.topologies.map(({ id }) => [id, id.replace("-", " ")]);
+  const roundTrips = Object.entries(lab.topologies.find(({ id }) => id === lab.topology).round_trips_ms);
+  const distances = roundTrips.filter(([, ms]) => ms > 0).map(([pair, ms]) => `${pair} ${ms}\u00a0ms`);
+  const zone = ({ id, lost }) => {
+    const nodes = list(lab.nodes.filter((node) => node.zone === id).map((node) => `n${node.id}`));
+    return toggle(`Zone ${id} is up (${nodes})`, !lost, () => control(`zones/${id}`, { up: lost }), locked);
+  };
+  return el(
+    "div.zones",
+    null,
+    segments("Distance between the zones", options, lab.topology, (id) => control("topology", { id }), locked),
+    el("p.note", { id: "round-trips" }, distances.length ? `Round trips: ${list(distances)}.` : "Messages have no delay."),
+    lab.zones.map(zone),
   );
 }
 

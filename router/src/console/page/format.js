@@ -62,14 +62,14 @@ export function printable({ text, base64, truncated }) {
   return truncated ? `${shown}…` : shown;
 }
 
-const HUES = 6;
-const modes = [];
+const MODES = ["sync", "async", "raft", "paxos", "leaderless"];
+const HUES = MODES.length + 1;
 
-/** The CSS class with the colour of a mode. Modes get their colours in the order in which they first appear. */
-export function hue(mode) {
-  if (!modes.includes(mode)) modes.push(mode);
-  return `hue${modes.indexOf(mode) % HUES}`;
-}
+/** The CSS class with the colour of a mode. It is the same on every page. Unknown modes share the last colour. */
+export const hue = (mode) => `hue${MODES.includes(mode) ? MODES.indexOf(mode) : MODES.length}`;
+
+/** The CSS class with the colour of an epoch. */
+export const epochHue = (epoch) => `hue${(epoch + HUES - 1) % HUES}`;
 
 const WRITES_WAIT_FOR = {
   sync: "all in-sync replicas",

@@ -6,6 +6,9 @@ import { age } from "./format.js";
 import { showLive } from "./timeline.js";
 import { change, view } from "./view.js";
 
+/** The value of the keyspace filter while it follows a scenario. No keyspace can have this name. */
+const OF_SCENARIO = " ";
+
 /** Applies the theme that the user chose earlier. Without a choice, the page follows the system. */
 export function restoreTheme() {
   document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "system";
@@ -32,8 +35,10 @@ function brand(level) {
 export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
   const sections = [
     ["replicas", "Replicas"],
-    ["costs", "Costs"],
-    ["failovers", "Failovers"],
+    lab && ["diagram", "Messages"],
+    lab && ["catalogue", "Scenarios"],
+    !lab && ["costs", "Costs"],
+    !lab && ["failovers", "Failovers"],
     lab && ["faults", "Faults"],
     lab && ["tradeoff", "Trade-off"],
     cluster.values && ["keys", "Keys"],
@@ -41,6 +46,8 @@ export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
   ];
   const names = new Set([...keyspaces.map(({ name }) => name), view.keyspace].filter(Boolean));
   const options = [["", "All keyspaces"], ...[...names].map((name) => [name, name])];
+  if (view.followsScenario) options.push([OF_SCENARIO, "Scenario's keyspaces"]);
+  const choose = (keyspace) => keyspace !== OF_SCENARIO && change({ keyspace, followsScenario: false });
   const theme = {
     id: "theme",
     "aria-label": "Switch between light and dark",
@@ -64,7 +71,7 @@ export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
       "div.tools",
       null,
       el("button.quiet.back", { id: "back-to-live", hidden: view.moment === null, onclick: showLive }, "Back to live"),
-      select("filter", "Keyspace filter", options, view.keyspace, (keyspace) => change({ keyspace })),
+      select("filter", "Keyspace filter", options, view.followsScenario ? OF_SCENARIO : view.keyspace, choose),
       el(
         "span.live",
         { id: "live", class: lost ? "lost" : view.moment !== null && "past" },

@@ -2,8 +2,6 @@
 //
 // States are never modified, so they share what has not changed. All times are on the router's clock.
 
-import { hue } from "./format.js";
-
 export const HISTORY_MS = 600_000;
 /** The history holds about this many groups over all its states. Larger clusters keep fewer states. */
 const GROUP_BUDGET = 60_000;
@@ -68,18 +66,18 @@ function merged(elements, changed) {
 /** Sorts the keyspaces by the ids of their groups. In the lab, this is the order of their creation. */
 function ordered(state) {
   const keyspaces = state.keyspaces.toSorted((a, b) => a.groups[0] - b.groups[0]);
-  for (const { mode } of keyspaces) hue(mode);
   return { ...state, keyspaces };
 }
 
-/** The part of a state that concerns one keyspace. An empty name selects everything. */
-export function filtered(state, name) {
-  if (!name) return state;
+/** The part of a state that concerns the keyspaces with these names. An empty list selects everything. */
+export function filtered(state, names) {
+  if (!names.length) return state;
   const lists = ["groups", "costs", "failovers", "certificates", "in_doubt"];
+  const isChosen = (name) => names.includes(name);
   return {
     ...state,
-    ...Object.fromEntries(lists.map((list) => [list, state[list].filter((one) => one.keyspace === name)])),
-    keyspaces: state.keyspaces.filter((keyspace) => keyspace.name === name),
-    problems: state.problems.filter(({ keyspaces }) => !keyspaces.length || keyspaces.includes(name)),
+    ...Object.fromEntries(lists.map((list) => [list, state[list].filter((one) => isChosen(one.keyspace))])),
+    keyspaces: state.keyspaces.filter((keyspace) => isChosen(keyspace.name)),
+    problems: state.problems.filter(({ keyspaces }) => !keyspaces.length || keyspaces.some(isChosen)),
   };
 }

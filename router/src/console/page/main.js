@@ -3,6 +3,7 @@
 // `history.js` keeps the states and `view.js` the user's choices. Each card is a function of these two.
 
 import { follow, hasLabKey, takeLabKey } from "./api.js";
+import { diagram } from "./diagram.js";
 import { draw, el } from "./dom.js";
 import { certificates, failovers } from "./failovers.js";
 import { faults } from "./faults.js";
@@ -11,7 +12,7 @@ import { health } from "./health.js";
 import { filtered, History } from "./history.js";
 import { keys } from "./keys.js";
 import { replicas } from "./replicas.js";
-import { catalogue, isPlaying, scenario } from "./scenarios.js";
+import { catalogue, isPlaying, scenario, scenarioKeyspaces, withoutEarlierWarnings } from "./scenarios.js";
 import { costs, inDoubt, sizes, slots } from "./tables.js";
 import { timeline } from "./timeline.js";
 import { tradeoff } from "./tradeoff.js";
@@ -25,8 +26,8 @@ const NO_KEY = "The controls need the key of this lab. Open the whole address th
 
 const history = new History();
 const connection = { lastEvent: 0, error: null };
-/** The room inside the wide cards, in pixels. */
-let width = 900;
+/** The room inside a card of the wide column, and inside a card across the page, in pixels. */
+const widths = { timeline: 900, diagram: 1300 };
 let lastRedraw = 0;
 let redrawTimer = null;
 
@@ -40,7 +41,7 @@ function lostConnection() {
 function page() {
   const { live } = history;
   if (!live) return gate(connection.error);
-  const state = filtered(view.moment === null ? live : history.at(view.moment), view.keyspace);
+  const state = filtered(withoutEarlierWarnings(view.moment === null ? live : history.at(view.moment)), chosenKeyspaces());
   const lost = lostConnection();
   const { id, version, router } = live.cluster;
   return [
@@ -62,11 +63,17 @@ function page() {
   ];
 }
 
+function chosenKeyspaces() {
+  if (view.followsScenario) return scenarioKeyspaces(history.live);
+  return view.keyspace ? [view.keyspace] : [];
+}
+
 function keyBrowser(writable) {
-  return history.live.cluster.values && keys(filtered(history.live, view.keyspace).keyspaces, writable);
+  return history.live.cluster.values && keys(filtered(history.live, chosenKeyspaces()).keyspaces, writable);
 }
 
 function operationsCards(state) {
+  const width = widths.timeline;
   return el(
     "div.columns",
     null,
@@ -84,6 +91,7 @@ function operationsCards(state) {
 
 function labCards(state, lost) {
   const { lab } = history.live;
+  const width = widths.timeline;
   const busy = Boolean(lost || !hasLabKey() || isPlaying(lab) || lab.tradeoff?.running);
   const locked = busy || view.moment !== null;
   const records = el("div.pair", null, failovers(state), certificates(state));
@@ -92,8 +100,15 @@ function labCards(state, lost) {
     el(
       "div.columns.lab",
       null,
-      el("div.wide", null, replicas(state, width, locked), timeline(state, history, width), costs(state), records),
-      el("div.rail", null, scenario(history, busy), catalogue(lab, busy), faults(state.lab, locked), inDoubt(state)),
+      el("div.wide", null, replicas(state, width, locked), timeline(state, history, width)),
+      el("div.rail", null, scenario(history, busy)),
+    ),
+    diagram(history.live, widths.diagram, busy),
+    el(
+      "div.columns.lab",
+      null,
+      el("div.wide", null, catalogue(lab, busy), costs(state), records),
+      el("div.rail", null, faults(state.lab, locked), inDoubt(state)),
     ),
     tradeoff(lab, busy),
     el("div.columns", null, keyBrowser(hasLabKey()), sizes(state)),
@@ -101,12 +116,14 @@ function labCards(state, lost) {
 }
 
 /** Redraws the cards when the room inside them changes. */
-const resizes = new ResizeObserver(([{ contentRect }]) => {
-  if (!contentRect.width || Math.floor(contentRect.width) === width) return;
-  width = Math.floor(contentRect.width);
-  requestAnimationFrame(redraw);
+const resizes = new ResizeObserver((entries) => {
+  for (const { target, contentRect } of entries) {
+    if (!contentRect.width || Math.floor(contentRect.width) === widths[target.id]) continue;
+    widths[target.id] = Math.floor(contentRect.width);
+    requestAnimationFrame(redraw);
+  }
 });
-let measured = null;
+const measured = new WeakSet();
 
 function redraw() {
   clearTimeout(redrawTimer);
@@ -123,8 +140,10 @@ function redraw() {
   const headline = history.live && document.getElementById("headline").textContent;
   const title = headline ? `${headline} · ${history.live.cluster.id} · Fulcrum` : "Fulcrum console";
   if (document.title !== title) document.title = title;
-  const card = document.getElementById("timeline");
-  if (card && card !== measured) resizes.observe((measured = card));
+  for (const card of document.querySelectorAll("#timeline, #diagram")) {
+    if (!measured.has(card)) resizes.observe(card);
+    measured.add(card);
+  }
 }
 
 function redrawSoon() {

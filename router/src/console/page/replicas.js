@@ -50,7 +50,7 @@ export function replicas(state, width, locked) {
   const columns = state.keyspaces.flatMap(({ name }) => groups.filter((group) => group.keyspace === name));
   const chosen = columns.find((group) => group.id === view.group) ?? columns[0];
   const step = (by) => change({ group: columns.at((columns.indexOf(chosen) + by) % columns.length).id });
-  const room = width < 560 ? width : width - (state.lab ? 216 : 120);
+  const room = width < 560 ? width : width - (state.lab ? 248 : 120);
   const dense = columns.length > MAX_LABELLED;
   const look = !chosen ? "nodes-only" : dense ? "dense" : room / columns.length < 56 ? "brief" : "";
   const tables = chunks(columns, dense ? Math.floor(room / 11) : MAX_LABELLED);
@@ -96,6 +96,9 @@ function counts({ keyspaces, groups }) {
   });
 }
 
+/** A set of few columns is still as wide as the name of its keyspace, up to 12 characters. */
+const widthOf = ({ keyspace, groups }) => ({ "--columns": groups.length, "--letters": Math.min(12, keyspace.name.length) });
+
 /** One row per node. Every row has the same sets of columns, one set per keyspace, so that they line up. */
 function table(state, columns, fullLength, chosen, locked) {
   const sets = state.keyspaces
@@ -106,7 +109,7 @@ function table(state, columns, fullLength, chosen, locked) {
       "div.row",
       { role: "row", ...attributes },
       first,
-      sets.map((set) => el("div.set", { class: hue(set.keyspace.mode), "--columns": set.groups.length }, content(set))),
+      sets.map((set) => el("div.set", { class: hue(set.keyspace.mode), ...widthOf(set) }, content(set))),
       columns.length < fullLength && el("div.set", { "--columns": fullLength - columns.length }),
     );
   const corner = (...content) => el("span.corner", { role: "columnheader" }, content);
@@ -146,6 +149,7 @@ function nodeHeader(node, lab, locked, fallback) {
   const faults = lab?.nodes.find(({ id }) => id === node.id);
   const words = [
     { down: "killed", paused: "paused" }[faults?.state],
+    lab && separation(node, lab),
     !node.reachable && "no answer",
     node.disk_healthy === false && "disk failed",
     faults?.clock_s && `${faults.clock_s < 0 ? "−" : "+"}${age(Math.abs(faults.clock_s) * 1000)}`,
@@ -160,6 +164,15 @@ function nodeHeader(node, lab, locked, fallback) {
     el("span.zone", null, words || fallback),
     faults && nodeControls(faults, locked),
   );
+}
+
+/** Names the fault that separates a node from all others, if there is one. */
+function separation({ id, zone }, { nodes, links, faults }) {
+  const inEffect = (label) => faults.some((fault) => fault.to_ms === null && fault.label === label);
+  if (inEffect(`zone ${zone} lost`)) return "zone lost";
+  const isCut = (end) => links.filter((link) => link.cut && link[end] === id).length === nodes.length - 1;
+  if (inEffect(`zone ${zone} cut off`) || (isCut("from") && isCut("to"))) return "cut off";
+  return isCut("from") ? "cannot send" : isCut("to") && "cannot hear";
 }
 
 function cell(group, node, chosen) {

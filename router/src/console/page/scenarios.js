@@ -1,5 +1,6 @@
 // The lab's scenarios: the chosen one with its steps and result, and the list of all.
 
+import { showScenarioStep } from "./diagram.js";
 import { card, el, icon } from "./dom.js";
 import { showMoment } from "./timeline.js";
 import { change, control, view } from "./view.js";
@@ -11,11 +12,25 @@ const VERDICTS = {
   guarantee_broken: "A guarantee was broken",
 };
 
+const ABOUT_LAST_MINUTE = ["request-errors", "latency-budget-burns"];
+
 const COUNTS =
   "The nodes record lost writes in loss certificates. Their count can be higher than this result, because it " +
   "includes writes whose acknowledgement may not have reached the client.";
 
 export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
+
+/** The keyspaces of the groups that the recording draws. */
+export function scenarioKeyspaces({ lab, groups }) {
+  const drawn = lab.recording.diagrams.flat();
+  return groups.filter(({ id }) => drawn.includes(id)).map(({ keyspace }) => keyspace);
+}
+
+/** Omits the warnings about the last minute while that minute began before the scenario. */
+export function withoutEarlierWarnings(state) {
+  if (!state.lab?.run || state.time_ms - state.lab.run.began_ms > 60_000) return state;
+  return { ...state, problems: state.problems.filter(({ id }) => !ABOUT_LAST_MINUTE.includes(id)) };
+}
 
 const showsNotes = () => Boolean(view.expanded.notes);
 const toggleNotes = () => change({ expanded: { ...view.expanded, notes: !showsNotes() } });
@@ -31,7 +46,7 @@ function choose(id) {
 }
 
 function play(id) {
-  change({ moment: null, chartEnd: null, keyspace: "" });
+  change({ moment: null, chartEnd: null, keyspace: "", followsScenario: true });
   choose(id);
   control(`scenarios/${id}`);
 }
@@ -76,6 +91,7 @@ export function scenario(history, busy) {
       null,
       steps.map((step, index) => stepOf(step, index, run, history)),
     ),
+    run && el("a.link.more", { href: "#diagram" }, "See the messages"),
     run &&
       el(
         "button.link.more",
@@ -105,14 +121,18 @@ function stepOf(text, index, run, history) {
   const seconds = `at ${(begun.at_ms / 1000).toFixed(1)} s`;
   // The effect of a step is visible at its end.
   const end = run.began_ms + (run.steps[index + 1]?.at_ms ?? run.took_ms);
-  const label = `Began ${seconds} of the run. Show the page at the end of this step`;
+  const label = `Began ${seconds} of the run. Show its messages, and the page at its end`;
+  const show = () => {
+    showScenarioStep(index);
+    showMoment(end, history);
+  };
   return el(
     "li",
     { class: current ? "current" : "done", "aria-current": current && "step" },
     el("div", null, withCode(text), showsNotes() && begun.notes.map((note) => el("small", null, withCode(note)))),
     el(
       "button.link",
-      { title: label, "aria-label": label, off: current, onclick: () => showMoment(end, history) },
+      { title: label, "aria-label": label, off: current, onclick: show },
       seconds,
     ),
   );

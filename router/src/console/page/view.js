@@ -5,6 +5,8 @@ import { post } from "./api.js";
 export const view = {
   /** The keyspace filter. Empty for all keyspaces. */
   keyspace: "",
+  /** Whether the page shows only the keyspaces of the scenario that it has started. */
+  followsScenario: false,
   /** The past moment that the page shows, or null while it is live. */
   moment: null,
   /** The end of the chart while the page shows a past moment. */

@@ -1,0 +1,184 @@
+// The lab's space-time diagram: the card, and the replay of its steps.
+//
+// `recording.js` loads the events. `messages.js` and `steps.js` select and order them, `captions.js` explains them,
+// and `drawing.js` draws them.
+
+import { hasLabKey } from "./api.js";
+import { card, el, icon, segments } from "./dom.js";
+import { drawing, lastVisible, layOut } from "./drawing.js";
+import { number } from "./format.js";
+import { follow, recording } from "./recording.js";
+import { stepsOf } from "./steps.js";
+import { change, control, view } from "./view.js";
+
+/** How long slow motion shows a step with a sentence in the margin, and any other step. */
+const [MAJOR_MS, MINOR_MS] = [1800, 500];
+const ICONS = { back: "M12 5l-5 5 5 5", forward: "M8 5l5 5-5 5", play: "M6 4l10 6-10 6z", pause: "M7.5 5v10M12.5 5v10" };
+const OPTIONS = { heartbeats: "Heartbeats", workload: "Workload", lamport: "Lamport times" };
+
+/** What the user has chosen for the recording `id`. `current` is null until the user selects a step. */
+let replay = { id: null };
+let cached = { key: null, layout: null };
+let timer = null;
+
+/** The height of the rows, so that the whole card fits into the window. */
+const rowsHeight = () => Math.max(300, Math.min(900, innerHeight - 400));
+
+/** `width` is the room inside the card. `busy` disables the start of a recording. */
+export function diagram(state, width, busy) {
+  const summary = state.lab.recording;
+  if (hasLabKey()) follow(summary);
+  if (replay.id !== summary.id) {
+    pause();
+    replay = { id: summary.id, tab: 0, first: 0, current: null, heartbeats: false, workload: false, lamport: null };
+  }
+  const groups = summary.diagrams[replay.tab];
+  const layout = groups && layoutOf(groups, summary, width);
+  const group = state.groups.find(({ id }) => id === view.group) ?? state.groups[0];
+  const tools = el("div.tools", null, tabs(summary, state), group && recordButton(summary, group, busy));
+  return card(
+    "diagram",
+    { title: "Messages", note: "as recorded. Time runs downwards, and is not to scale.", tools },
+    layout?.rows.length ? figure(layout, summary) : el("p.none", null, placeholder(summary)),
+    layout && el("div.options", null, legend(layout), optionButtons(summary)),
+    el("p.note", { hidden: !remark(summary) }, remark(summary)),
+  );
+}
+
+function placeholder({ id, is_running }) {
+  if (!id) return "Play a scenario, or record a group and break it. The lab then draws the messages of its replicas.";
+  return is_running ? "No message yet. Cause a fault, write a key, or show the heartbeats." : "No message was recorded.";
+}
+
+function remark({ is_full, is_thinned }) {
+  if (is_full) return "The recording has ended at its limit of 16 MiB.";
+  return recording.error ?? (is_thinned && "The recording is long, so its later part lacks heartbeats and the workload.");
+}
+
+function layoutOf(groups, summary, width) {
+  const key = [recording.id, recording.events.length, groups, replay.heartbeats, replay.workload, width].join();
+  if (cached.key === key) return cached.layout;
+  const lengthUs = summary.is_running ? (recording.events.at(-1)?.at_us ?? 0) : summary.length_us;
+  const layout = layOut(stepsOf(recording.events, groups, lengthUs, replay), width);
+  // Other options give the steps other numbers, so the replay keeps its times.
+  const moved = (index) => Math.max(0, layout.rows.findLastIndex((row) => row.at_us <= cached.layout.rows[index]?.at_us));
+  if (replay.current !== null && cached.layout.rows[replay.current]?.at_us !== layout.rows[replay.current]?.at_us) {
+    Object.assign(replay, { first: moved(replay.first), current: moved(replay.current) });
+  }
+  cached = { key, layout };
+  return layout;
+}
+
+/** The first visible step and the marked step. Without a choice, they follow a running recording. */
+function position(layout, isRunning) {
+  const [last, height] = [layout.rows.length - 1, rowsHeight()];
+  const opening = isRunning ? last : lastVisible(layout, layout.moment, height);
+  const current = Math.min(last, replay.current ?? opening);
+  let first = Math.min(current, replay.current === null && !isRunning ? layout.moment : replay.first);
+  while (layout.rows[current].bottom - layout.rows[first].top > height && first < current) first++;
+  replay.first = first;
+  return { first, current, height };
+}
+
+function select(index) {
+  replay.current = Math.max(0, Math.min(index, cached.layout.rows.length - 1));
+  change();
+}
+
+function pause() {
+  clearTimeout(timer);
+  timer = null;
+}
+
+/** Plays the steps from `index` on in slow motion. */
+function play(index) {
+  const row = cached.layout.rows[index];
+  timer = cached.layout.rows[index + 1] ? setTimeout(play, row.major ? MAJOR_MS : MINOR_MS, index + 1) : null;
+  select(index);
+}
+
+/** Moves the diagram to the start of a step of the scenario. */
+export function showScenarioStep(number) {
+  const row = cached.layout?.rows.filter(({ title }) => title)[number];
+  if (!row) return;
+  pause();
+  Object.assign(replay, { first: row.index, current: lastVisible(cached.layout, row.index, rowsHeight()) });
+}
+
+function figure(layout, summary) {
+  const { first, current, height } = position(layout, summary.is_running);
+  const last = layout.rows.length - 1;
+  const go = (index) => (pause(), select(index));
+  // Before the first choice, slow motion begins at the top of the picture.
+  const start = replay.current === null || current === last ? first : current;
+  const toggle = () => (timer ? go(current) : play(start));
+  const page = lastVisible(layout, first, height) - first || 1;
+  const targets = { ArrowLeft: -1, ArrowUp: -1, ArrowRight: 1, ArrowDown: 1, PageUp: -page, PageDown: page, Home: -last, End: last };
+  const onkeydown = (event) => {
+    if (event.altKey || event.ctrlKey || event.metaKey || !(event.key in targets || event.key === " ")) return;
+    event.preventDefault();
+    if (event.key === " ") toggle();
+    else go(current + targets[event.key]);
+  };
+  const button = (name, label, off, onclick) => el("button.icon", { "aria-label": label, title: label, off, onclick }, icon(ICONS[name]));
+  const slider = { id: "step", type: "range", "aria-label": "Step", min: 0, max: last, value: String(current) };
+  const showsLamport = replay.lamport ?? summary.shows_lamport;
+  return [
+    el(
+      "div.figure",
+      { tabindex: 0, role: "group", "aria-label": "Space-time diagram. The arrow keys move by one step.", onkeydown },
+      drawing(layout, { first, current, height, showsLamport, select: go }),
+    ),
+    el("p", { id: "caption", "aria-live": summary.is_running ? "off" : "polite" }, layout.rows[current].text),
+    el(
+      "div.replay",
+      null,
+      button("back", "Previous step", current === 0, () => go(current - 1)),
+      button("forward", "Next step", current === last, () => go(current + 1)),
+      el("button.quiet", { onclick: toggle }, icon(ICONS[timer ? "pause" : "play"]), timer ? "Pause" : "Slow motion"),
+      el("input", { ...slider, oninput: (event) => go(Number(event.target.value)) }),
+      el("span.note", null, `step ${number(current + 1)} of ${number(last + 1)}`),
+    ),
+  ];
+}
+
+function tabs({ diagrams }, { groups }) {
+  const name = (ids) => {
+    const group = groups.find(({ id }) => id === ids[0]);
+    return `${group ? `${group.keyspace} (${group.mode}) ` : ""}${ids.map((id) => `g${id}`).join(" and ")}`;
+  };
+  const choose = (tab) => {
+    pause();
+    Object.assign(replay, { tab, current: null });
+    change();
+  };
+  return diagrams.length > 0 && segments("Diagram", diagrams.map((ids, tab) => [tab, name(ids)]), replay.tab, choose);
+}
+
+function recordButton({ is_running }, { id, keyspace }, busy) {
+  const onclick = () => control("record", { group: is_running ? null : id });
+  const title = "Click a replica above to choose another group";
+  return el("button.quiet", { id: "record", off: busy, title, onclick }, is_running ? "Stop recording" : `Record g${id} of ${keyspace}`);
+}
+
+function optionButtons({ shows_lamport }) {
+  const button = ([name, text]) => {
+    const isOn = replay[name] ?? shows_lamport;
+    const onclick = () => {
+      pause();
+      replay[name] = !isOn;
+      change();
+    };
+    return el("button", { "aria-pressed": String(isOn), onclick }, text);
+  };
+  return el("div.segments", { role: "group", "aria-label": "Also show" }, Object.entries(OPTIONS).map(button));
+}
+
+function legend({ initial }) {
+  const [replica] = initial.values();
+  const items =
+    replica?.mode === "leaderless"
+      ? [`The vector clock counts the writes that a replica has seen from ${replica.in_sync.map((id) => `n${id}`).join(", ")}.`]
+      : ["Thick line: primary.", "Boxes: the log, coloured by epoch, and filled up to the commit index."];
+  return el("p.note", null, ["Arrow: a message.", "Cross: lost.", ...items].join(" "));
+}

@@ -1,0 +1,245 @@
+// Draws the steps of a diagram as SVG. Each party has a vertical line, and time runs downwards.
+//
+// Rows have the height that their words need, so the picture shows the order of events and not their durations.
+
+import { caption, dot, newestValues, vectorClock } from "./captions.js";
+import { el } from "./dom.js";
+import { duration, epochHue } from "./format.js";
+import { epochAt } from "./steps.js";
+
+/** Heights in pixels: the states above and below the lines, a line of the margin, and a pause between two steps. */
+const [STATE, LINE, PAUSE] = [78, 16, 18];
+const ROW = { band: 30, state: 25, text: 22, client: 24, send: 20, arrive: 13 };
+/** Steps that are further apart get a note of the time between them. */
+const PAUSE_US = 150_000;
+/** Widths in pixels: the column of the times, the least room of a line, a log entry, and an average character. */
+const [GUTTER, LANE_MIN, BOX, CHARACTER] = [66, 124, 29, 6.9];
+
+/** Places the lines and the rows of `diagram` in `room` pixels of width. */
+export function layOut(diagram, room) {
+  const { lanes, steps } = diagram;
+  const wanted = Math.min(470, room - GUTTER - lanes.length * (lanes.length > 5 ? LANE_MIN : 180));
+  const margin = wanted < 260 ? 0 : wanted;
+  const gap = Math.max(LANE_MIN, (room - GUTTER - margin) / lanes.length);
+  const right = GUTTER + gap * lanes.length;
+  const xs = new Map(lanes.map(({ id }, index) => [id, Math.round(GUTTER + gap * (index + 0.5))]));
+  let top = 0;
+  const rows = steps.map((step, index) => {
+    const words = caption(step, diagram);
+    const lines = margin && words.major ? wrap(words.text, (margin - 16) / CHARACTER) : [];
+    const waitUs = step.at_us - (steps[index - 1] ?? step).at_us;
+    const pause = waitUs >= PAUSE_US ? PAUSE : 0;
+    const height = Math.max(step.type === "arrive" && words.label ? ROW.send : ROW[step.type], lines.length * LINE + 5);
+    const row = { ...step, ...words, index, lines, waitUs, pause, top, y: top + pause + height / 2 };
+    row.bottom = top += pause + height;
+    return row;
+  });
+  return { ...diagram, rows, xs, gap, right, width: Math.floor(right + margin) };
+}
+
+function wrap(text, limit) {
+  const lines = [];
+  for (const word of text.split(" ")) {
+    if (lines.length && lines.at(-1).length + word.length < limit) lines[lines.length - 1] += ` ${word}`;
+    else lines.push(word);
+  }
+  return lines;
+}
+
+/** The last row that fits into `height` pixels below the row `first`. */
+export function lastVisible({ rows }, first, height) {
+  let last = first;
+  while (rows[last + 1] && rows[last + 1].bottom - rows[first].top <= height) last++;
+  return last;
+}
+
+/** Draws the rows from `first` on that fit into `height` pixels. Rows after `current` are faint. */
+export function drawing(layout, { first, current, height, showsLamport, select }) {
+  const { rows, lanes, width, right } = layout;
+  const visible = rows.slice(first, lastVisible(layout, first, height) + 1);
+  const shift = STATE + 8 - rows[first].top;
+  const bottom = STATE + 16 + Math.min(height, rows.at(-1).bottom);
+  const frame = { ...layout, first, current, shift, bottom, showsLamport };
+  const isVisible = (message) => (message.arrivalStep ?? -1) >= first;
+  const earlier = rows.slice(Math.max(0, first - 200), first).filter((row) => row.messages?.some(isVisible));
+  const before = rows[first - 1]?.world ?? { ...rows[0].world, replicas: new Map() };
+  const heading = (y, text) => el("text.heading", { x: right + 16, y }, text);
+  return el(
+    "svg",
+    { width, height: bottom + STATE, "aria-hidden": "true" },
+    el("g", null, visible.map((row) => background(row, frame, select))),
+    el("g", null, lanes.map((lane) => lifeline(lane, visible, before, frame))),
+    el(
+      "svg",
+      { y: STATE, width, height: bottom - STATE, viewBox: `0 ${STATE} ${width} ${bottom - STATE}` },
+      [...earlier, ...visible].flatMap((row) => row.messages?.map((message) => arrow(row, message, frame)) ?? []),
+    ),
+    el("g", null, visible.map((row) => foreground(row, frame))),
+    el("g.before", null, lanes.map((lane) => state(lane, before, 0, frame))),
+    el("g.after", null, lanes.map((lane) => state(lane, rows[current].world, bottom + 4, frame))),
+    width > right + 1 && [heading(16, "State before these steps"), heading(bottom + 20, "State after the marked step")],
+  );
+}
+
+function background(row, { shift, width, current, first }, select) {
+  const area = { x: 0, y: row.top + row.pause + shift, width, height: row.bottom - row.top - row.pause, rx: 5 };
+  const pause = row.pause > 0 && row.index > first;
+  return el(
+    "g",
+    null,
+    el("rect.step", { ...area, class: row.index === current && "current", onclick: () => select(row.index) }),
+    pause && el("text.pause", { x: 4, y: row.top + shift + 13 }, `${duration(row.waitUs / 1000)} later`),
+  );
+}
+
+/** The role, the epoch and the health of a line in a world. */
+function condition({ id, node }, { replicas, faults, crashed }, { initial, campaigns }) {
+  const replica = replicas.get(id) ?? initial.get(id);
+  const isKilled = faults.killed.includes(node) || crashed.includes(id);
+  const fault = isKilled ? "killed" : faults.paused.includes(node) ? "paused" : null;
+  const campaignsNow = replica?.role === "backup" && campaigns.has(`${id}/${replica.epoch}`);
+  return { replica, fault, role: campaignsNow ? "candidate" : replica?.role };
+}
+
+/** The line of a party. It has the colour of the replica's epoch, and is thick while the replica is the primary. */
+function lifeline(lane, visible, before, frame) {
+  const x = frame.xs.get(lane.id);
+  const lookOf = (world) => {
+    const { replica, fault, role } = condition(lane, world, frame);
+    if (fault) return "stopped";
+    return replica?.epoch ? `${epochHue(replica.epoch)} ${role === "primary" ? "leads" : ""}` : "";
+  };
+  const parts = [{ y: STATE, look: lookOf(before) }];
+  for (const row of visible) {
+    const look = lookOf(row.world);
+    if (look !== parts.at(-1).look) parts.push({ y: row.y + frame.shift, look });
+  }
+  const line = ({ y, look }, index) => el("path.life", { class: look, d: `M${x} ${y}V${parts[index + 1]?.y ?? frame.bottom}` });
+  return el("g", null, parts.map(line));
+}
+
+function arrow(row, message, { rows, xs, shift, current }) {
+  const [x, y, target] = [xs.get(row.lane), row.y + shift, xs.get(message.toLane)];
+  const end = rows[message.arrivalStep];
+  // A message that does not arrive ends before the line of its recipient.
+  const [x2, y2] = end ? [target, end.y + shift] : [target - Math.sign(target - x) * 22, y + 13];
+  const angle = (Math.atan2(y2 - y, x2 - x) * 180) / Math.PI;
+  const isNow = current === row.index || current === end?.index;
+  const look = [message.fate.replace(" ", "-"), message.traffic, row.index > current && "future", isNow && "now"];
+  const tip =
+    message.fate === "lost"
+      ? el("path.cross", { d: "M-4.5-4.5l9 9m0-9l-9 9", transform: `translate(${x2} ${y2})` })
+      : el("path.tip", { d: "M-3 0l-9-3.6v7.2z", transform: `translate(${x2} ${y2}) rotate(${angle.toFixed(1)})` });
+  return el("g.message", { class: look.filter(Boolean).join(" "), "data-kind": message.kind }, el("path", { d: `M${x} ${y}L${x2} ${y2}` }), tip);
+}
+
+function foreground(row, frame) {
+  const { xs, shift, right, current, showsLamport } = frame;
+  const [x, y] = [xs.get(row.lane), row.y + shift];
+  const margin = row.lines.map((line, index) =>
+    el("text.margin", { x: right + 16, y: y + 4.5 + (index - (row.lines.length - 1) / 2) * LINE }, line),
+  );
+  const isTimed = row.major || row.type === "band" || row.index === current;
+  return el(
+    "g.marks",
+    { class: row.index > current && "future", "data-type": row.type },
+    isTimed && el("text.time", { x: 4, y: y + 4 }, `${(row.at_us / 1e6).toFixed(3)} s`),
+    MARKS[row.type](row, x, y, frame),
+    showsLamport && row.lamport > 0 && el("g.lamport", null, el("circle", { cx: x, cy: y, r: 9 }), el("text", { x, y: y + 3.5 }, row.lamport)),
+    margin,
+  );
+}
+
+const point = (x, y) => el("circle.point", { cx: x, cy: y, r: 3 });
+const cut = (text, pixels) => (text.length * 6.4 > pixels ? `${text.slice(0, Math.max(3, pixels / 6.4 - 1))}…` : text);
+
+/** A label beside a line. `side` is 1 for the right side and -1 for the left. */
+function label(text, x, y, side, look) {
+  return el("text.label", { x: x + side * 12, y, "text-anchor": side > 0 ? "start" : "end", class: look }, text);
+}
+
+function pill(text, x, y, look) {
+  const width = text.length * 6.9 + 16;
+  return el("g.pill", { class: look }, el("rect", { x: x - width / 2, y: y - 9.5, width, height: 19, rx: 9.5 }), el("text", { x, y: y + 4 }, text));
+}
+
+const MARKS = {
+  band({ label, title }, _, y, { right }) {
+    const text = cut(label.replaceAll("`", ""), right - GUTTER - 60);
+    return [el("path.rule", { d: `M${GUTTER} ${y}H${right}`, class: !title && "fault" }), pill(text, (GUTTER + right) / 2, y, title ? "title" : "fault")];
+  },
+  state({ label, change, state }, x, y, { gap }) {
+    const look = change === "values" && newestValues(state).length > 1 ? "siblings" : change === "primary" && "leads";
+    return pill(cut(label, gap * 1.3), x, y, `${epochHue(state.epoch)} ${look || ""}`);
+  },
+  text: ({ label }, x, y, { gap }) => pill(cut(label, gap * 1.5), x, y, "plain"),
+  arrive: (row, x, y) => [point(x, y), row.label && label(row.label, x, y + 4, 1, "bad")],
+  send({ messages, label: text }, x, y, { xs, gap }) {
+    const { toLane } = messages.find(({ fate }) => fate !== "lost") ?? messages[0];
+    return [point(x, y), label(cut(text, gap * 1.4), x, y - 3, Math.sign(xs.get(toLane) - x) || 1)];
+  },
+  // A client of a scenario runs beside the node that it uses, so its arrow is short.
+  client({ message, label: text }, x, y, { gap }) {
+    const [from, to] = message.to === "client" ? [x + 4, x + 26] : [x + 26, x + 4];
+    const head = `M${to} ${y}l${Math.sign(from - to) * 8} -3.4v6.8z`;
+    const stub = el("g.message.arrived", null, el("path", { d: `M${from} ${y}H${to}` }), el("path.tip", { d: head }));
+    return [stub, point(x, y), label(cut(text, gap), x + 19, y + 4, 1, message.kind === "error" && "bad")];
+  },
+};
+
+/** The name of a party, with the role and the log or the values of its replica. */
+function state(lane, world, top, frame) {
+  const x = frame.xs.get(lane.id);
+  const { replica, fault, role } = condition(lane, world, frame);
+  const name = frame.groups.length > 1 && lane.group ? `g${lane.group} · ${lane.name}` : lane.name;
+  const isPeer = replica?.mode === "leaderless";
+  const summary = isPeer ? `clock ${vectorClock(replica, frame)}` : replica && `${role}, epoch ${replica.epoch}`;
+  return el(
+    "g.state",
+    { "data-lane": lane.id, class: fault && "stopped" },
+    el("text.name", { x, y: top + (replica ? 16 : 66 - Math.min(top, 50)) }, name),
+    el("text.role", { x, y: top + 33, class: fault && "bad" }, fault ?? summary),
+    replica && (isPeer ? siblings : log)(replica, x, top + 41, world, frame),
+  );
+}
+
+/** The last entries of a log. The replicas of a group show the same indexes, unless one is far behind. */
+function log(replica, x, y, world, { gap, entries }) {
+  const count = Math.min(6, Math.floor((gap - 8) / BOX));
+  const peers = [...world.replicas.values()].filter(({ group }) => group === replica.group);
+  const longest = Math.max(replica.last, ...peers.map(({ last }) => last));
+  const first = Math.max(1, (longest - replica.last < count ? longest : replica.last) - count + 1);
+  return Array.from({ length: count }, (_, offset) => {
+    const [index, left] = [first + offset, x + (offset - count / 2) * BOX + 1];
+    const epoch = epochAt(replica, index);
+    const box = el("rect", { x: left, y, width: BOX - 2, height: 30, rx: 4 });
+    if (epoch === undefined) return el("g.entry.none", null, box);
+    const known = entries.get(`${replica.group}/${index}/${epoch}`);
+    const isCommitted = index <= replica.commit;
+    const title = `entry ${index} of epoch ${epoch}, ${isCommitted ? "" : "not "}committed${known ? `: ${known.text}` : ""}`;
+    return el(
+      "g.entry",
+      { class: `${epochHue(epoch)} ${isCommitted ? "committed" : ""}` },
+      el("title", null, title),
+      box,
+      el("text", { x: left + BOX / 2 - 1, y: y + 14 }, index < 1000 ? index : `…${String(index).slice(-2)}`),
+      el("text.epoch", { x: left + BOX / 2 - 1, y: y + 25.5 }, `e${epoch}`),
+    );
+  });
+}
+
+/** The values of a leaderless replica, each with the name of its write. */
+function siblings(replica, x, y, _, frame) {
+  const values = newestValues(replica).slice(0, 3);
+  const width = Math.min(120, (frame.gap - 12) / values.length);
+  return values.map((value, offset) => {
+    const left = x + (offset - values.length / 2) * width;
+    return el(
+      "g.entry.value",
+      { class: values.length > 1 ? "siblings" : epochHue(0) },
+      el("rect", { x: left + 1, y, width: width - 2, height: 30, rx: 4 }),
+      el("text", { x: left + width / 2, y: y + 14 }, cut(value.text, width - 8)),
+      el("text.epoch", { x: left + width / 2, y: y + 25.5 }, `write ${dot(value, frame)}`),
+    );
+  });
+}

@@ -1,0 +1,82 @@
+// Turns the events of a recording into the messages of one diagram, and decides which of them the diagram shows.
+
+/** A message that has not arrived after this time counts as lost. The slowest link of the lab takes 2 s. */
+const LOST_AFTER_US = 2_500_000;
+/** Messages that timers and polls repeat. The diagram omits one that equals the last one on its route. */
+const REPEATED = new Set("read look_up decide probe probe_reply request_vote vote stale mismatch".split(" "));
+/** Messages that a node sends to another group than its own. */
+const CALLS = new Set("decide look_up resolve forget move".split(" "));
+
+export const isNode = (party) => /^n\d/.test(party);
+
+/** The id of the line of a party. A node has one line for each of its replicas. */
+export const laneId = (party, group) => (isNode(party) ? `${group}/${party}` : party);
+
+/**
+ * The messages of `groups`, by id. Each has its `fate`, its `arrival`, its `response` or the `cause` that it answers,
+ * and the ids of its lines.
+ */
+export function messagesOf(events, groups, lengthUs) {
+  const messages = new Map();
+  const replicas = new Map();
+  let faults = { killed: [], cut: [] };
+  events.forEach((event, id) => {
+    if (event.type === "faults") faults = event;
+    else if (event.type === "replica" && groups.includes(event.group)) {
+      replicas.set(laneId(event.at, event.group), event);
+    } else if (event.type === "sent" && groups.includes(event.group)) {
+      const cause = messages.get(event.request);
+      const isLost = isBlocked(event, faults) || lengthUs - event.at_us > LOST_AFTER_US;
+      const message = { ...event, id, cause, fate: isLost ? "lost" : "in flight", ...lanesOf(event, cause, replicas) };
+      if (cause) cause.response = message;
+      messages.set(id, message);
+    } else if (event.type === "arrived" && messages.has(event.message)) {
+      Object.assign(messages.get(event.message), { arrival: event, fate: event.is_rejected ? "rejected" : "arrived" });
+    }
+  });
+  return messages;
+}
+
+function isBlocked({ from, to }, { killed, cut }) {
+  return killed.some((id) => `n${id}` === to) || cut.some(([a, b]) => `n${a}` === from && `n${b}` === to);
+}
+
+function lanesOf({ from, to, group, kind }, cause, replicas) {
+  if (cause) return { fromLane: cause.toLane, toLane: cause.fromLane };
+  const toLane = laneId(to, group);
+  const isCall = isNode(from) && CALLS.has(kind) && replicas.get(toLane)?.mode !== "leaderless";
+  if (!isCall) return { fromLane: laneId(from, group), toLane };
+  const own = [...replicas.values()].filter((replica) => replica.at === from && replica.group !== group);
+  const caller = own.find((replica) => replica.role === "primary") ?? own[0];
+  return { fromLane: laneId(from, caller?.group ?? "other"), toLane };
+}
+
+/** Decides about each message, in the order of sending. `options` has the flags `heartbeats` and `workload`. */
+export class MessageFilter {
+  #options;
+  #last = new Map();
+
+  constructor(options) {
+    this.#options = options;
+  }
+
+  /** Shows repeated messages once more, because something has changed. */
+  reset() {
+    this.#last.clear();
+  }
+
+  shows(message) {
+    const { traffic, kind, fate, cause, response } = message;
+    if (cause) return cause.isShown;
+    if (traffic === "heartbeat" && this.#options.heartbeats) return true;
+    if (traffic === "workload" && this.#options.workload) return true;
+    if (traffic !== "foreground" && fate !== "rejected") return false;
+    const isRetried = fate === "lost" || fate === "rejected" || response?.kind === "error" || REPEATED.has(kind);
+    if (!isRetried || this.#options.heartbeats) return true;
+    const route = [message.fromLane, message.toLane, kind, message.text].join();
+    const content = [fate, message.epoch, response?.text].join();
+    const isRepeat = this.#last.get(route) === content;
+    this.#last.set(route, content);
+    return !isRepeat;
+  }
+}

@@ -1,0 +1,168 @@
+// Arranges a recording as the steps and the lines of one diagram. Each step is one row of the picture.
+//
+// A step has a `type`: "send", "arrive", "client", "state", "text" or "band". Its `world` holds the states of the
+// replicas after it, and the faults.
+
+import { isNode, laneId, MessageFilter, messagesOf } from "./messages.js";
+
+/** Returns the `steps`, the `lanes` from left to right, and the step at which the diagram opens as `moment`. */
+export function stepsOf(events, groups, lengthUs, options) {
+  const builder = new StepBuilder(messagesOf(events, groups, lengthUs), groups, options);
+  events.forEach((event, id) => builder.add(event, id));
+  return builder.finish();
+}
+
+class StepBuilder {
+  steps = [];
+  moment = 0;
+  world = { replicas: new Map(), faults: { labels: [], killed: [], paused: [] }, crashed: [] };
+  /** The first recorded state of each replica. */
+  initial = new Map();
+  /** The log entries that the diagram has shown, by group, index and epoch. */
+  entries = new Map();
+  /** The pairs of line and epoch for which a replica has asked for votes. */
+  campaigns = new Set();
+
+  constructor(messages, groups, options) {
+    Object.assign(this, { messages, groups, filter: new MessageFilter(options) });
+    for (const { kind, fromLane, epoch, group, entries = [] } of messages.values()) {
+      if (kind === "request_vote") this.campaigns.add(`${fromLane}/${epoch}`);
+      for (const [at, kind, text] of entries) this.entries.set(`${group}/${at.index}/${at.epoch}`, { kind, text });
+    }
+  }
+
+  add(event, id) {
+    switch (event.type) {
+      case "sent":
+        return this.send(this.messages.get(id));
+      case "arrived":
+        return this.arrive(this.messages.get(event.message), event);
+      case "replica":
+        return this.groups.includes(event.group) && this.replica(event);
+      case "faults":
+        return this.faults(event);
+      case "crashed":
+        this.band(event, { began: ["coordinator killed"], ended: [] });
+        return this.update({ crashed: [...this.world.crashed, event.at] });
+      case "step":
+        return this.band(event, { title: event.text });
+      case "mark":
+      case "disconnected":
+        return this.text(event);
+      case "moment":
+        this.moment = this.steps.length;
+    }
+  }
+
+  push(event, step) {
+    this.steps.push({ ...step, at_us: event.at_us, lamport: event.lamport, world: this.world });
+  }
+
+  /** Changes the world. A change that has no step of its own belongs to the step before it. */
+  update(changes) {
+    this.world = { ...this.world, ...changes };
+    if (this.steps.length) this.steps.at(-1).world = this.world;
+  }
+
+  band(event, step) {
+    this.filter.reset();
+    this.push(event, { type: "band", ...step });
+  }
+
+  faults(event) {
+    const before = this.world.faults.labels;
+    const began = event.labels.filter((label) => !before.includes(label));
+    const ended = before.filter((label) => !event.labels.includes(label));
+    if (began.length || ended.length) this.band(event, { began, ended });
+    this.update({ faults: event });
+  }
+
+  text(event) {
+    const lanes = this.groups.map((group) => laneId(event.at, group)).filter((id) => this.world.replicas.has(id));
+    const suspects = (lane) => this.world.replicas.get(laneId(event.peer, lane.split("/")[0]))?.role === "primary";
+    const lane = event.type === "mark" ? lanes[0] : lanes.find(suspects);
+    if (lane) this.push(event, { type: "text", lane, text: event.text, peer: event.peer });
+  }
+
+  send(message) {
+    if (!message) return;
+    message.isShown = this.filter.shows(message);
+    if (!message.isShown) return;
+    const last = this.steps.at(-1);
+    if (message.to === "client" && message.is_read && last?.message === message.cause) last.response = message;
+    else if (message.to === "client") this.push(message, { type: "client", lane: message.fromLane, message });
+    else if (message.from === "client") return;
+    else if (last?.type === "send" && isSameBroadcast(last.messages, message)) {
+      last.messages.push(message);
+      last.lamport = message.lamport;
+    } else this.push(message, { type: "send", lane: message.fromLane, messages: [message] });
+  }
+
+  arrive(message, event) {
+    if (!message?.isShown || message.to === "client") return;
+    message.arrivalStep = this.steps.length;
+    this.push(event, { type: message.from === "client" ? "client" : "arrive", lane: message.toLane, message });
+  }
+
+  replica(state) {
+    const lane = laneId(state.at, state.group);
+    const before = this.world.replicas.get(lane);
+    if (!before) this.initial.set(lane, state);
+    const change = before && this.changeOf(lane, before, state);
+    if (change) this.push(state, { type: "state", lane, change, before, state });
+    if (change === "primary" || change === "candidate") this.filter.reset();
+    this.update({ replicas: new Map(this.world.replicas).set(lane, state) });
+  }
+
+  /** Names the most important difference between two states of a replica, if it deserves a step. */
+  changeOf(lane, before, state) {
+    const leads = state.role === "primary";
+    if (leads && (before.role !== "primary" || before.epoch !== state.epoch)) return "primary";
+    if (state.epoch > before.epoch && this.campaigns.has(`${lane}/${state.epoch}`)) return "candidate";
+    if (before.role === "primary" && !leads) return "demoted";
+    if (epochAt(before, before.last) !== epochAt(state, before.last)) return "truncated";
+    if (state.epoch > before.epoch) return "epoch";
+    if (JSON.stringify(before.values) !== JSON.stringify(state.values)) return "values";
+    if (!leads) return null;
+    if (String(before.in_sync) !== String(state.in_sync)) return "in sync";
+    if (Boolean(before.locked_keys) !== Boolean(state.locked_keys)) return "locks";
+    for (let index = state.commit; index > before.commit; index--) {
+      if (this.entries.has(`${state.group}/${index}/${epochAt(state, index)}`)) return "commit";
+    }
+    return null;
+  }
+
+  finish() {
+    const { steps, initial, entries, campaigns, groups } = this;
+    const shown = [...this.messages.values()].filter((message) => message.isShown);
+    const used = new Set([...initial.keys(), ...shown.flatMap((message) => [message.fromLane, message.toLane])]);
+    used.delete("client");
+    const rank = ({ id, group }) => (id === "store" ? 99 : groups.indexOf(group));
+    const lanes = [...used].map((id) => lane(id, shown));
+    lanes.sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
+    // The id of an actor is random. The diagram names an actor after the replica that used it.
+    const actors = new Map();
+    for (const { world } of steps) for (const { actor, at } of world.replicas.values()) actors.set(actor, at);
+    const moment = Math.max(0, Math.min(this.moment, steps.length - 1));
+    return { steps, lanes, moment, initial, entries, campaigns, actors, groups };
+  }
+}
+
+function isSameBroadcast(sent, message) {
+  const [first] = sent;
+  const isEqual = ["fromLane", "kind", "text", "epoch"].every((field) => first[field] === message[field]);
+  return isEqual && isNode(message.from) && !sent.some((one) => one.toLane === message.toLane);
+}
+
+function lane(id, messages) {
+  if (id === "store") return { id, name: "metadata store" };
+  const [group, node] = id.split("/");
+  if (node) return { id, name: node, group: Number(group), node: Number(node.slice(1)) };
+  const commits = messages.some(({ from, kind }) => from === id && ["prepare", "commit", "resolve"].includes(kind));
+  return { id, name: commits ? "coordinator" : "router" };
+}
+
+/** The epoch of the entry at `index` of a replica's log. Undefined if the log has no such entry. */
+export function epochAt({ last, epoch_starts }, index) {
+  return index > last ? undefined : epoch_starts.findLast(([, start]) => start <= index)?.[0];
+}
