@@ -288,6 +288,7 @@ pub(super) fn replica(at: Party, view: &ReplicaView) -> Replica {
     Replica {
         at,
         group: status.group,
+        keyspace: status.name.clone(),
         mode: status.mode,
         role: core.role,
         epoch: core.epoch,

@@ -200,6 +200,7 @@ pub(super) enum Pairing {
 pub(super) struct Replica {
     pub(super) at: Party,
     pub(super) group: GroupId,
+    pub(super) keyspace: String,
     pub(super) mode: Mode,
     pub(super) role: Role,
     pub(super) epoch: Epoch,
@@ -244,6 +245,10 @@ pub(super) enum Event {
     Faults(Faults),
     Crashed {
         at: Party,
+    },
+    Disconnected {
+        at: Party,
+        peer: Party,
     },
     Step {
         text: String,

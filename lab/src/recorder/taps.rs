@@ -65,6 +65,7 @@ impl Tap for PartyTap {
             Event::Request { id, request } if tracker.recording.records(request.group) => {
                 tracker.request_arrived(own, *id, request.group, &request.operation);
             }
+            Event::Disconnected { node: peer } => tracker.connection_failed(own, *peer),
             Event::CasOutcome { group, .. } => tracker.swap_ended(own, *group),
             _ => {}
         }

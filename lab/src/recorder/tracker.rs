@@ -12,7 +12,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_shard_node::event::RequestId;
 use fulcrum_types::{Answered, Epoch, GroupConfiguration, GroupId, NodeId, Operation, RequestError, codec};
 use serde::Serialize;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// Number of keys whose values the state of a leaderless replica includes.
@@ -46,6 +46,8 @@ pub(super) struct Tracker {
     serving: HashMap<(NodeId, RequestId), MessageId>,
     /// The last compare-and-swap of each replica, and the response of the store.
     swaps: HashMap<(NodeId, GroupId), (MessageId, Option<MessageId>)>,
+    /// The pairs of node and peer whose failed connection is recorded.
+    disconnected: HashSet<(NodeId, NodeId)>,
     replicas: HashMap<(Party, GroupId), Replica>,
     /// The keys that were written last, except by the workload.
     keys: HashMap<GroupId, Vec<Bytes>>,
@@ -60,7 +62,7 @@ fn fingerprint(address: impl Hash, content: &impl Serialize) -> u64 {
 /// The recorded groups that a message concerns. One heartbeat between nodes serves many idle groups.
 pub(super) fn groups_of(recording: &Recording, group: GroupId, message: &Message) -> Vec<GroupId> {
     let mut groups = match &message.body {
-        Body::NodeHeartbeat(heartbeat) => heartbeat.groups.iter().map(|listed| listed.0).collect(),
+        Body::NodeHeartbeat(heartbeat) => heartbeat.groups.iter().map(|listed| listed.group).collect(),
         _ => vec![group],
     };
     groups.retain(|group| recording.records(*group));
@@ -103,7 +105,15 @@ impl Tracker {
             let back = Route { from: route.to, to: route.from, ..route };
             self.awaited.entry(back).or_default().insert(number, traffic);
         }
+        self.disconnected.remove(&(route.from, route.to));
         self.recording.arrive(id, is_rejected);
+    }
+
+    /// Records the first of a node's failed attempts to connect to a peer.
+    pub(super) fn connection_failed(&mut self, node: NodeId, peer: NodeId) {
+        if self.disconnected.insert((node, peer)) {
+            self.recording.push(Event::Disconnected { at: Party::Node(node), peer: Party::Node(peer) });
+        }
     }
 
     fn inherit_traffic(&mut self, route: Route, body: Content) -> Content {

@@ -35,7 +35,7 @@ export function diagram(state, width, busy) {
   const groups = summary.diagrams[replay.tab];
   const layout = groups && layoutOf(groups, summary, width);
   const group = state.groups.find(({ id }) => id === view.group) ?? state.groups[0];
-  const tools = el("div.tools", null, tabs(summary, state), group && recordButton(summary, group, busy));
+  const tools = el("div.tools", null, tabs(summary), group && recordButton(summary, group, busy));
   return card(
     "diagram",
     { title: "Messages", note: "as recorded. Time runs downwards, and is not to scale.", tools },
@@ -142,10 +142,10 @@ function figure(layout, summary) {
   ];
 }
 
-function tabs({ diagrams }, { groups }) {
+function tabs({ diagrams }) {
   const name = (ids) => {
-    const group = groups.find(({ id }) => id === ids[0]);
-    return `${group ? `${group.keyspace} (${group.mode}) ` : ""}${ids.map((id) => `g${id}`).join(" and ")}`;
+    const replica = recording.events.find(({ type, group }) => type === "replica" && group === ids[0]);
+    return `${replica ? `${replica.keyspace} (${replica.mode}) ` : ""}${ids.map((id) => `g${id}`).join(" and ")}`;
   };
   const choose = (tab) => {
     pause();
