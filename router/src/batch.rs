@@ -114,7 +114,7 @@ fn values(
     expected: usize,
 ) -> Result<(Vec<v1::batch_get_response::Item>, v1::Receipt), RequestError> {
     let values = KeyValues::of_answer(answered.answer).map_err(|other| unexpected(&other))?;
-    if values.len() != expected {
+    if values.len() > expected {
         let reason = format!("the shard-node returned {} values for {expected} keys", values.len());
         return Err(RequestError::Unknown { reason });
     }

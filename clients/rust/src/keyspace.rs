@@ -403,7 +403,8 @@ awaited!(GetSiblings -> SiblingsResult);
 
 /// A batch of gets. Await it to send it.
 ///
-/// The response has at most 16 MiB. Keys whose values do not fit fail on their own, so read them in another batch.
+/// The response has at most 16 MiB, and 8 MiB from one group. Keys whose values do not fit fail on their own, so read
+/// them in another batch.
 ///
 /// ```no_run
 /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {

@@ -76,7 +76,8 @@ impl ReadRequest {
 /// What to read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Values of these keys, in this order.
+    /// Values of these keys, in this order. The response ends before the first value that would take it above 8 MiB. A
+    /// coalesced query fails instead.
     Get {
         /// The keys.
         keys: Vec<Bytes>,

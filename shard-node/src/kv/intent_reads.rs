@@ -61,7 +61,9 @@ impl KeyValueService {
             Level::Linearizable | Level::Bounded(_) => u64::MAX,
         };
         let mut found = match (&read.kind, answer) {
-            (ReadKind::Query(Query::Get { keys, .. }), _) => self.intents_on(node, keys)?,
+            (ReadKind::Query(Query::Get { keys, .. }), Answer::Values(values)) => {
+                self.intents_on(node, &keys[..values.len()])?
+            }
             (
                 ReadKind::Transactional(TransactionRead::Observe { keys, ranges, .. }),
                 Answer::Transaction(TransactionAnswer::Observations(found)),

@@ -235,7 +235,7 @@ impl KeyValueService {
                 let state = self.machine.pull(&node.io.store, *id, pull, *budget)?;
                 Ok(move_answer(node, &self.log, &self.machine, read.arrived, state))
             }
-            ReadKind::Query(Query::Get { keys, .. }) => self.get(node, keys)?,
+            ReadKind::Query(Query::Get { keys, coalesced }) => self.get(node, keys, *coalesced)?,
             ReadKind::Query(Query::Changes(query)) => self.changes(node, query)?,
             ReadKind::Query(Query::Scan(scan) | Query::Current(scan)) => {
                 let found = self.machine.scan(&node.io.store, scan, self.scanned_slots(read).as_ref())?;
@@ -269,13 +269,22 @@ impl KeyValueService {
         }
     }
 
-    fn get(&mut self, node: &NodeContext, keys: &[Bytes]) -> Result<Result<Answer, RequestError>, ReplicaFault> {
+    /// Returns the first values that fit into a response. A coalesced get needs all of them.
+    fn get(
+        &mut self,
+        node: &NodeContext,
+        keys: &[Bytes],
+        coalesced: bool,
+    ) -> Result<Result<Answer, RequestError>, ReplicaFault> {
         self.machine.prefetch(keys);
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
             let value = self.machine.get(&node.io.store, key)?;
             bytes += value.as_ref().map_or(0, |v| v.value.len());
+            if bytes > MAX_BATCH_BYTES && !coalesced {
+                break;
+            }
             if bytes > MAX_BATCH_BYTES {
                 let reason =
                     format!("the values exceed the limit of {MAX_BATCH_BYTES} bytes; read fewer keys per request");

@@ -34,11 +34,12 @@ impl BatchGetCollector {
         }
     }
 
-    /// Adds the result of one group, for the keys at `positions`.
+    /// Adds the result of one group, for the keys at `positions`. The group may have left out the last keys.
     pub fn add(&mut self, positions: &[usize], result: Result<(Vec<Item>, Receipt), RequestError>) {
         let items = match result {
-            Ok((items, receipt)) => {
+            Ok((mut items, receipt)) => {
                 self.response.receipts.push(receipt);
+                items.resize_with(positions.len(), does_not_fit);
                 items
             }
             Err(error) => vec![Item::from(&error); positions.len()],
@@ -69,16 +70,18 @@ impl BatchGetCollector {
     }
 }
 
+fn does_not_fit() -> Item {
+    let reason = "the values of the batch do not fit into one response; read this key in another batch".into();
+    Item::from(&RequestError::Invalid { reason })
+}
+
 /// Replaces values by errors until the response has at most [`RESPONSE_BYTES`].
 fn limit_size(response: &mut BatchGetResponse) {
     let mut excess = response.encoded_len().saturating_sub(RESPONSE_BYTES);
     if excess == 0 {
         return;
     }
-    let error = RequestError::Invalid {
-        reason: format!("the response would exceed {MAX_MESSAGE_BYTES} bytes; read this key in another batch"),
-    };
-    let replacement = Item::from(&error);
+    let replacement = does_not_fit();
     for item in response.items.iter_mut().rev() {
         let saved = item.encoded_len().saturating_sub(replacement.encoded_len());
         if saved > 0 && !matches!(item.result, Some(R::Error(_))) {

@@ -347,8 +347,8 @@ impl Core {
 
     /// Reads the response from the local store. Returns `None` if a scan has found no row yet and continues.
     fn draft(&self, step: &mut Step<'_>, read: &mut PendingRead) -> Result<Option<Result<Draft, RequestError>>, Fault> {
-        let answer = match &read.request.query {
-            Query::Get { keys, .. } => match load_all(step, keys)? {
+        let answer = match &mut read.request.query {
+            Query::Get { keys, coalesced } => match load_all(step, keys, *coalesced)? {
                 Some(objects) => self.answer_get(step, read, &objects),
                 None => return Ok(Some(Err(too_large()))),
             },
@@ -461,9 +461,9 @@ impl Core {
         let (now, wants_base) = (step.now.mono, !self.covers_session(read));
         let is_first_attempt = read.asked.replace(now).is_none();
         read.rounds += 1;
-        let body = match &read.request.query {
-            Query::Get { keys, .. } => {
-                let Some(objects) = load_all(step, keys)? else {
+        let body = match &mut read.request.query {
+            Query::Get { keys, coalesced } => {
+                let Some(objects) = load_all(step, keys, *coalesced)? else {
                     return Ok(Err(too_large()));
                 };
                 let answer = self.answer_get(step, read, &objects);
@@ -592,17 +592,26 @@ impl Core {
     }
 }
 
-/// The objects of a get, or `None` if they are too large for one response.
-fn load_all(step: &mut Step<'_>, keys: &[Bytes]) -> Result<Option<Vec<(Bytes, Object)>>, Fault> {
+/// The objects of a get. Removes the keys that do not fit into one response, so that no later round returns a key that
+/// the peers have not compared. Returns `None` if that is necessary for a coalesced get.
+fn load_all(
+    step: &mut Step<'_>,
+    keys: &mut Vec<Bytes>,
+    coalesced: bool,
+) -> Result<Option<Vec<(Bytes, Object)>>, Fault> {
     let (mut objects, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-    for key in keys {
+    for key in &*keys {
         let object = decode_stored(&step.record(key)?)?;
         bytes += object.value_bytes();
         if bytes > GET_BYTES && !objects.is_empty() {
-            return Ok(None);
+            break;
         }
         objects.push((key.clone(), object));
     }
+    if coalesced && objects.len() < keys.len() {
+        return Ok(None);
+    }
+    keys.truncate(objects.len());
     Ok(Some(objects))
 }
 
