@@ -80,7 +80,6 @@ pub use disk::DiskBackend;
 pub use disk_version::{disk_version, dropped_tail, put_disk_version};
 pub use engine::DiskOptions;
 pub use error::StorageError;
-pub use gaps::GAP_WORK;
 pub use group::{GroupStore, Kept, OpenedGroup, RemovalCursor};
 pub use history::Noted;
 pub(crate) use keys::STATE_PREFIX;

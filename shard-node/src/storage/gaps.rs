@@ -3,6 +3,9 @@
 //! A deleted key stays in memory and in the tables until a merge drops it. Without gaps, each scan of a queue would
 //! read all keys that were ever deleted from it. A walk records one gap for each [`GAP_WORK`] that it spends on
 //! consecutive dead records. A put removes the gap that contains its key, so a walk repeats only that much work.
+//!
+//! Short runs between live records are rarely worth a gap. A walk records them only after it has spent
+//! [`SCATTERED_WORK`] on dead records. The next walk over the same range then gets further with the same work.
 
 use super::error::StorageError;
 use super::reader::{Record, RecordIter};
@@ -13,7 +16,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 /// The work that one gap saves. A small record counts 1.
-pub const GAP_WORK: usize = 512;
+const GAP_WORK: usize = 512;
+/// The work on dead records after which a walk also records short runs.
+const SCATTERED_WORK: usize = 4_096;
+/// The work of the shortest run that a walk records.
+const SHORT_GAP_WORK: usize = 4;
 /// Memory limit of one set of gaps. It is enough for about 15 million short keys.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Estimated memory of a gap in addition to its keys.
@@ -91,14 +98,26 @@ pub(super) struct Walk<'a, F> {
     records: RecordIter<'a>,
     /// The boundary since which all records were dead, the work of reading them, and their highest version.
     run: Option<(Bytes, usize, Version)>,
+    /// The work of all dead records so far.
+    dead_work: usize,
 }
 
 impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
     pub(super) fn new(gaps: &'a RefCell<Gaps>, range: KeyRange, direction: Direction, seek: F) -> Self {
-        Self { gaps, records: seek(&range), range, direction, seek, run: None }
+        Self { gaps, records: seek(&range), range, direction, seek, run: None, dead_work: 0 }
+    }
+
+    fn pass_live(&mut self, key: &Bytes) {
+        if let Some((from, work, hidden)) = self.run.take()
+            && work >= SHORT_GAP_WORK
+            && self.dead_work >= SCATTERED_WORK
+        {
+            self.gaps.borrow_mut().insert(from, self.direction.before(key), hidden);
+        }
     }
 
     fn pass_dead(&mut self, record: &mut Record) {
+        self.dead_work += record.work();
         let (key, direction, mut gaps) = (&record.key, self.direction, self.gaps.borrow_mut());
         let (from, work, hidden) = self.run.take().unwrap_or_else(|| (direction.before(key), 0, Version(0)));
         self.run = Some(match gaps.around(key, direction) {
@@ -127,7 +146,8 @@ impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Iterator for Walk<'a, F> {
         let mut record = self.records.next()?;
         match &mut record {
             Ok(record) if record.value.is_none() => self.pass_dead(record),
-            _ => self.run = None,
+            Ok(record) => self.pass_live(&record.key),
+            Err(_) => self.run = None,
         }
         Some(record)
     }

@@ -11,7 +11,7 @@
 
 use crate::kv::state_machine::value::Summary;
 use crate::kv::state_machine::{Command, StateMachine};
-use crate::storage::{GAP_WORK, STATE_PREFIX, StorageError, Store};
+use crate::storage::{STATE_PREFIX, StorageError, Store};
 use bytes::Bytes;
 use fulcrum_cluster::key::LimitError;
 use fulcrum_cluster::limits::{MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES};
@@ -90,35 +90,23 @@ impl Tally {
 }
 
 /// Limits the work that a read spends on removed keys.
+///
+/// The store records the runs of removed keys that a read passes, so each attempt gets further than the last one. The
+/// store leaves out the first 4,096 of work and runs below 4. Both together stay below [`WORK_MAX`] for 1,024 rows.
 #[derive(Default)]
 struct SkipBudget {
     spent: usize,
-    /// The work since the last row.
-    run: usize,
-    /// Whether the store has learned of a run of removed keys, which the next attempt jumps over.
-    has_progressed: bool,
+    is_in_run: bool,
 }
 
 impl SkipBudget {
     fn spend(&mut self, record: &RangeRecord) -> Result<(), TransactionReadError> {
-        if record.stored.is_some() {
-            self.run = 0;
-            return Ok(());
+        let was_in_run = std::mem::replace(&mut self.is_in_run, record.stored.is_none());
+        // The first key of a run is free, because every attempt must read it.
+        if was_in_run && self.is_in_run {
+            self.spent += record.work.min(REMOVED_WORK_MAX);
         }
-        let work = record.work.min(REMOVED_WORK_MAX);
-        (self.spent, self.run) = (self.spent + work, self.run + work);
-        self.has_progressed |= self.run >= GAP_WORK;
-        if self.spent <= WORK_MAX {
-            return Ok(());
-        }
-        if self.has_progressed {
-            return Err(TransactionReadError::Unfinished);
-        }
-        let reason = format!(
-            "too many deleted keys lie between the rows of a range (the limit is {WORK_MAX} small ones); nothing was \
-             applied; narrow the range, set a lower limit, or wait until `tombstone_retention` has passed"
-        );
-        Err(TransactionReadError::Rejected(RequestError::Invalid { reason }))
+        if self.spent > WORK_MAX { Err(TransactionReadError::Unfinished) } else { Ok(()) }
     }
 }
 

@@ -215,10 +215,21 @@ fn a_long_run_of_tombstones_is_passed_in_bounded_steps_and_then_skipped() {
 }
 
 #[test]
-fn too_many_tombstones_between_the_rows_are_an_error() {
+fn tombstones_between_the_rows_are_passed_in_bounded_steps() {
     let mut bench = Bench::new(Limits::default());
-    bench.write_numbered(0..9_000, &Mutation::Delete);
-    bench.write_numbered((0..9_000).step_by(100), &Mutation::put("1"));
-    assert!(bench.rejection(0).contains("too many deleted keys"));
-    assert_eq!(bench.try_range(&query(Direction::Forward, 50)).unwrap().rows.len(), 50);
+    bench.write_numbered(0..16_384, &Mutation::Delete);
+    bench.write_numbered((0..16_384).step_by(16), &Mutation::put("1"));
+    let all = query(Direction::Reverse, 0);
+    assert_eq!(bench.try_range(&all), Err(TransactionReadError::Unfinished));
+    let read = (0..4).find_map(|_| bench.try_range(&all).ok()).expect("each attempt gets further");
+    assert_eq!(read.rows.len(), 1_024);
+
+    // A forward walk passes its first runs key by key, so it can need further attempts.
+    let validates =
+        |bench: &Bench| (0..4).find_map(|_| bench.machine.is_range_untouched(&bench.store, &read.check).ok());
+    assert_eq!(validates(&bench), Some(true));
+    bench.write_numbered(8_007..8_008, &Mutation::put("1"));
+    assert_eq!(validates(&bench), Some(false), "a skipped run must show a new row");
+    bench.write_numbered(8_007..8_008, &Mutation::Delete);
+    assert_eq!([(); 2].map(|()| validates(&bench)), [Some(false); 2], "a skipped run must show its newest tombstone");
 }
