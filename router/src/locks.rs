@@ -31,6 +31,7 @@ use fulcrum_types::{
 };
 use futures::FutureExt;
 use queues::QueueId;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -47,9 +48,6 @@ const POLL_WAIT: Duration = Duration::from_millis(500);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed poll, before the router reads the queue again.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of waiting clients. It is half of the calls that a connection may have, so that the waiting clients
-/// of a process cannot block its renewals.
-const WAITERS_MAX: i64 = 2_048;
 /// Limits of a read of the queue. With more routers than rows, a release can wake several clients.
 const ROWS_MAX: u32 = 256;
 const ROW_BYTES: u32 = 64;
@@ -60,6 +58,7 @@ const WAITER_BYTES: usize = 4 * 1024;
 pub(crate) fn open(
     service: &KvService,
     request: v1::AwaitLockRequest,
+    peer: Option<SocketAddr>,
 ) -> Result<ReceiverStream<Result<v1::AwaitLockResponse, Status>>, RequestError> {
     let keyspace = keyspace_with_locks(service, &request.keyspace)?;
     validate_key(&request.key)?;
@@ -68,7 +67,7 @@ pub(crate) fn open(
     let (responses, stream) = mpsc::channel(1);
     let entry_key = [&prefix[..], &service.locks.router_id.to_be_bytes()].concat().into();
     let queue = (keyspace.id, prefix);
-    let head = service.locks.join(&queue);
+    let head = service.locks.join(&queue, peer);
     service.dispatch.metrics.lock_waiters.inc();
     let waiter = Waiter {
         service: service.clone(),
@@ -76,6 +75,7 @@ pub(crate) fn open(
         // A slice would keep the whole request in memory.
         key: Bytes::copy_from_slice(&request.key),
         queue,
+        peer,
         entry_key,
         entry: None,
         has_written: false,
@@ -103,6 +103,8 @@ struct Waiter {
     keyspace: Arc<Keyspace>,
     key: Bytes,
     queue: QueueId,
+    /// The address of the client's connection.
+    peer: Option<SocketAddr>,
     entry_key: Bytes,
     /// The version of the entry, and when it was last written or renewed.
     entry: Option<(Version, Instant)>,
@@ -113,7 +115,7 @@ struct Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.service.locks.leave(&self.queue);
+        self.service.locks.leave(&self.queue, self.peer);
         self.service.dispatch.metrics.lock_waiters.dec();
     }
 }
@@ -147,7 +149,7 @@ impl Waiter {
     }
 
     fn check_limit(&self) -> Result<(), RequestError> {
-        if self.service.dispatch.metrics.lock_waiters.get() > WAITERS_MAX {
+        if self.service.locks.is_overfull(&self.queue, self.peer) {
             return Err(RequestError::Overloaded);
         }
         Ok(())

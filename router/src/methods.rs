@@ -20,6 +20,7 @@ use fulcrum_server::auth::needs::{Needs, permitted};
 use fulcrum_server::call::{begin_for, end};
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::routing::understood;
+use fulcrum_server::tls::ConnectionInfo;
 use fulcrum_types::{Answer, MapVersion, RecordedOutcome, RequestError};
 use futures::stream::BoxStream;
 use prost::Message;
@@ -174,7 +175,8 @@ impl v1::kv_server::Kv for KvService {
         request: Request<v1::AwaitLockRequest>,
     ) -> Result<Response<Self::AwaitLockStream>, Status> {
         let span = begin_for("fulcrum.v1.Kv/AwaitLock", &request);
-        end(span, locks::open(self, permitted(request)?))
+        let peer = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.peer);
+        end(span, locks::open(self, permitted(request)?, peer))
     }
 
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
