@@ -68,10 +68,15 @@ fn show(context: &Context, done: &DeleteProgress) -> CommandResult {
         done.receipts.values().for_each(|receipt| context.show_write_receipt(receipt));
     }
     let receipts: Vec<_> = done.receipts.values().map(receipt_json).collect();
-    let deleted = number_of(done.deleted, "key");
+    let at_least = if done.is_lower_bound { "at least " } else { "" };
+    let deleted = format!("{at_least}{}", number_of(done.deleted, "key"));
     let text = match done.skipped {
         0 => format!("deleted {deleted}\n"),
         skipped => format!("deleted {deleted}, and kept {} that changed meanwhile\n", number_of(skipped, "key")),
     };
-    context.show(json!({"deleted": done.deleted, "skipped": done.skipped, "receipts": receipts}), text)
+    let DeleteProgress { deleted, skipped, is_lower_bound, .. } = done;
+    context.show(
+        json!({"deleted": deleted, "skipped": skipped, "is_lower_bound": is_lower_bound, "receipts": receipts}),
+        text,
+    )
 }

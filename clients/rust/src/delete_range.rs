@@ -39,10 +39,12 @@ impl Keyspace {
 /// What a range delete has done so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteProgress {
-    /// Number of deleted keys. It lacks the pages whose report was lost with a router or a connection.
+    /// Number of deleted keys. See [`Self::is_lower_bound`].
     pub deleted: u64,
     /// Number of keys that remain, because they were written between the scan and the delete.
     pub skipped: u64,
+    /// Whether the counts can be too low, because a router or a connection failed before it reported a page.
+    pub is_lower_bound: bool,
     /// Token for [`DeleteRange::after`]. `None` at the end of the range.
     pub resume: Option<Bytes>,
     /// The receipt of each group's latest deletes.
@@ -171,6 +173,7 @@ impl ActiveDelete {
             options.observe(&receipt);
             self.total.receipts.insert(receipt.group, receipt);
         }
+        self.total.is_lower_bound |= self.pages.is_in_doubt();
         self.total.deleted += page.deleted;
         self.total.skipped += page.skipped;
         self.total.resume = Some(page.resume_token).filter(|token| !token.is_empty());

@@ -56,6 +56,11 @@ impl<T> Pages<T> {
         self.retries = Retries::new(self.writes);
     }
 
+    /// Whether a page may have been applied and lost since the last [`Self::renew`].
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.retries.is_in_doubt()
+    }
+
     /// Returns the next page. If no stream is open, the closure `open` opens one at the current position. It receives
     /// the router's transport and the deadline.
     pub(crate) async fn next<F>(

@@ -137,7 +137,10 @@ async fn a_range_delete_resumes_after_a_broken_stream_and_never_hides_deleted_ke
     let (fake, client) = connected().await;
     let orders = client.keyspace("orders");
     fake.react([Reaction::Lose, Reaction::Refuse(RequestError::Overloaded)]);
-    assert_eq!(orders.delete_prefix("a").await.unwrap().deleted, 30);
+    let counted = async || orders.delete_prefix("a").await.map(|done| (done.deleted, done.is_lower_bound)).unwrap();
+    assert_eq!(counted().await, (30, true));
+    fake.react([Reaction::Refuse(RequestError::Overloaded)]);
+    assert_eq!(counted().await, (30, false), "a router that rejects a page has reported all its deletes");
     fake.react([Reaction::Refuse(RequestError::NoDataLeft)]);
     let error = orders.delete_prefix("a").await.unwrap_err();
     assert!(error.action() == ErrorAction::CheckOutcome && error.to_string().contains("after 10 keys"), "{error}");

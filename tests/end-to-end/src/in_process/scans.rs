@@ -12,6 +12,7 @@ use fulcrum_types::SlotSet;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 async fn fill(keyspace: &Keyspace, keys: &[String]) {
@@ -111,7 +112,7 @@ async fn every_mode_scans_in_reverse_counts_and_deletes_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_delete_counts_each_key_once_across_a_failover() {
+async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_slot_move() {
     let mut scene = Scene::new(3, Mode::Sync, 1).await;
     let keyspace = scene.client.keyspace(NAME);
     fill(&keyspace, &numbered(4_000)).await;
@@ -127,6 +128,24 @@ async fn a_range_delete_counts_each_key_once_across_a_failover() {
     assert!(scene.cluster.crash_node(primary).await && !delete.is_finished());
     let done = delete.await.unwrap().unwrap();
     assert_eq!((done.deleted, done.skipped), (4_000, 0));
+    assert_eq!(keyspace.scan(Range::prefix("k/")).count().await.unwrap(), 0);
+
+    // The delete runs again and again, from before the first slot moves until after the last one.
+    scene.cluster.restart_node(primary).await.unwrap();
+    scene.cluster.network().heal();
+    let is_scaled = AtomicBool::new(false);
+    let scale = async {
+        scene.scale(2).await;
+        is_scaled.store(true, Ordering::Relaxed);
+    };
+    let deletes = async {
+        while !is_scaled.load(Ordering::Relaxed) {
+            fill(&keyspace, &numbered(1_100)).await;
+            let done = keyspace.delete_prefix("k/").await.unwrap();
+            assert_eq!((done.deleted, done.skipped), (1_100, 0));
+        }
+    };
+    tokio::join!(scale, deletes);
     assert_eq!(keyspace.scan(Range::prefix("k/")).count().await.unwrap(), 0);
 }
 
