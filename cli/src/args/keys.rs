@@ -249,6 +249,9 @@ pub struct LockArgs {
     /// The program to run and its arguments, after `--`
     #[arg(last = true, required = true)]
     pub command: Vec<OsString>,
+    /// Internal: take no lock, and end the command if this parent process dies
+    #[arg(long, hide = true)]
+    pub guard_for: Option<i32>,
 }
 
 /// Arguments of `fulcrum outcome`.

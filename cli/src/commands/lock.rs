@@ -1,6 +1,7 @@
 //! `fulcrum lock`: runs a command while this process holds a lock.
 
 mod child;
+mod guard;
 
 use crate::args::LockArgs;
 use crate::context::{CommandResult, Context, note};
@@ -9,7 +10,6 @@ use crate::stop_signals::StopSignals;
 use child::Child;
 use fulcrum_client::{Keyspace, Lock};
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 /// The environment variable with the fencing token.
@@ -19,6 +19,9 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// Acquires the lock, runs the command, and releases the lock. Returns the command's exit code.
 pub async fn run(context: &Context, args: &LockArgs) -> CommandResult {
+    if let Some(parent) = args.guard_for {
+        return guard::run(parent, &args.command).await;
+    }
     let (keyspace, _) = context.keyspace(&args.key.keyspace).await?;
     let mut signals = StopSignals::listen()?;
     let lock = tokio::select! {
@@ -53,10 +56,9 @@ async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError>
 
 /// Runs the command until it ends, the lock is lost or a signal arrives.
 async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> CommandResult {
-    // Under `nohup`, the command must inherit the ignored signal.
-    let hangup = (!child::ignores_hangups()).then(|| signal(SignalKind::hangup()));
-    let mut hangup = hangup.transpose().or_fail("cannot handle signals")?;
-    let mut child = Child::start(&args.command, TOKEN_VARIABLE, &lock.token().0.to_string())?;
+    let mut hangup = child::hangups()?;
+    let token = (TOKEN_VARIABLE, lock.token().0.to_string());
+    let mut child = Child::start(&guard::guarded(&args.command), Some(token))?;
     // The key expires a tenth of its time to live after the lock counts as lost.
     let about_to_expire = async {
         lock.lost().await;

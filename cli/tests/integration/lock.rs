@@ -51,4 +51,10 @@ fn a_command_runs_only_while_its_lock_is_held() {
     assert_eq!(ended.unwrap().code(), Some(130), "{}", holder.log());
     assert_eq!(orphan.is_running(), cfg!(not(target_os = "linux")));
     assert_eq!(dev.exit(&["get", "k", "job"]), Some(3));
+
+    if cfg!(target_os = "linux") {
+        let (holder, orphan) = hold(&dev, &log);
+        holder.signal(Signal::KILL);
+        until(TIMEOUT, || (!orphan.is_running()).then_some(())).expect("a killed holder leaves no process");
+    }
 }

@@ -26,14 +26,14 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Starts a program with its arguments, and with one more environment variable.
-    pub(super) fn start(words: &[OsString], variable: &str, value: &str) -> Result<Self, CliError> {
+    /// Starts a program with its arguments, and with one more environment variable if there is any.
+    pub(super) fn start(words: &[OsString], variable: Option<(&str, String)>) -> Result<Self, CliError> {
         let (program, arguments) = words.split_first().ok_or_else(|| CliError::usage("cannot run", "no command"))?;
         let child_signals = unix::signal(SignalKind::child()).or_fail("cannot handle signals")?;
         // Orphans then become children of this process, and remain its descendants.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
-        let started = Command::new(program).args(arguments).env(variable, value).spawn().map_err(|error| {
+        let started = Command::new(program).args(arguments).envs(variable).spawn().map_err(|error| {
             let exit = Exit::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
             CliError::new(exit, "COMMAND", format!("cannot run {}", program.display()), error)
         })?;
@@ -112,10 +112,11 @@ fn descendants() -> Vec<Pid> {
     found.split_off(1)
 }
 
-/// Whether this process was started with SIGHUP ignored.
-pub(super) fn ignores_hangups() -> bool {
+/// Listens for SIGHUP, unless this process was started with it ignored. Under `nohup`, the command must inherit that.
+pub(super) fn hangups() -> Result<Option<unix::Signal>, CliError> {
     let ignored = status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
-    ignored.is_some_and(|mask| mask & 1 != 0)
+    let listener = ignored.is_none_or(|mask| mask & 1 == 0).then(|| unix::signal(SignalKind::hangup()));
+    listener.transpose().or_fail("cannot handle signals")
 }
 
 fn status_field(process: &str, name: &str) -> Option<String> {
