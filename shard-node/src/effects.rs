@@ -213,7 +213,7 @@ impl Effects {
                 );
             }
             Observation::CertificateOpened { .. }
-            | Observation::DivergenceRecorded { .. }
+            | Observation::DivergenceRecorded { acknowledged: 1.., .. }
             | Observation::Rebuilding { .. }
             | Observation::NewData { .. } => {
                 tracing::warn!(keyspace, ?observation, "acknowledged writes may be lost; see `fulcrum failover report`")

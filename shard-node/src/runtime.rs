@@ -51,6 +51,8 @@ const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(20);
 pub(crate) struct Orders {
     pub(crate) shutdown: CancellationToken,
     pub(crate) crash: CancellationToken,
+    /// Set before `shutdown` if all nodes stop, so that none of them can take over a role.
+    pub(crate) keep_roles: CancellationToken,
 }
 
 /// Addresses and metrics of a started node.
@@ -84,7 +86,9 @@ async fn work(
     let (inbox, cluster, closing) = (&tasks.inbox, &tasks.cluster, &tasks.closing);
     let leave = async {
         orders.shutdown.cancelled().await;
-        drain(inbox, node, hand_over).await;
+        if !orders.keep_roles.is_cancelled() {
+            drain(inbox, node, hand_over).await;
+        }
         cluster.leave(LEAVE_WITHIN).await;
         closing.cancel();
         answer_all(inbox).await;

@@ -129,6 +129,15 @@ impl RunningShardNode {
         end
     }
 
+    /// Like [`Self::shutdown`], if all nodes of the cluster stop at the same time. The node transfers no roles.
+    ///
+    /// # Errors
+    /// The failure that prevented a clean shutdown.
+    pub async fn shutdown_with_all(self) -> Result<(), String> {
+        self.orders.keep_roles.cancel();
+        self.shutdown().await
+    }
+
     /// Stops the node at once. It sends, answers and writes nothing more.
     pub async fn crash(mut self) {
         self.orders.crash.cancel();

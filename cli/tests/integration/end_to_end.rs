@@ -2,7 +2,8 @@
 //! restart of the cluster.
 
 use crate::support::{DevProcess, FULCRUM, fulcrum, text};
-use fulcrum_test_support::wait::TIMEOUT;
+use fulcrum_test_support::process::Signal;
+use fulcrum_test_support::wait::{TIMEOUT, until};
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -301,6 +302,19 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     assert_eq!(dev.ok(&["scan", "copy", "--prefix", "key/", "--count"]), "300\n");
     dev.ok(&["keyspace", "drop", "copy", "--yes"]);
     exported
+}
+
+#[test]
+fn a_clean_stop_of_the_cluster_logs_no_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut dev = DevProcess::start(&folder.path().join("data"));
+    dev.ok(&["keyspace", "create", "k", "--mode", "async", "--groups", "3"]);
+    dev.ok(&["put", "k", "key", "value"]);
+    dev.process.signal(Signal::INT);
+    assert!(until(TIMEOUT, || dev.process.exit_status()).unwrap().success());
+    let log = dev.process.log();
+    let (_, stopping) = log.split_once("stopping the cluster").unwrap();
+    assert_eq!(stopping.trim(), "");
 }
 
 fn status_and_failovers(dev: &DevProcess) {

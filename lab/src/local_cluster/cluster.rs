@@ -392,7 +392,7 @@ impl LocalCluster {
         join_all(stops).await;
         let stops = nodes.into_iter().filter_map(|(node, slot)| {
             let running = slot.running?;
-            Some(async move { Some((node, running.shutdown().await.err()?)) })
+            Some(async move { Some((node, running.shutdown_with_all().await.err()?)) })
         });
         join_all(stops).await.into_iter().flatten().collect()
     }
