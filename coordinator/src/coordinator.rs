@@ -6,6 +6,7 @@ use crate::event::{ClientRequest, Event, Wanted};
 use crate::event_loop::EventLoop;
 use crate::metrics::Metrics;
 use crate::plan::plan;
+use crate::read_locks::ReadLocks;
 use crate::slot_history::SlotHistory;
 use fulcrum_api::Clock;
 use fulcrum_api::budget::Account;
@@ -15,8 +16,8 @@ use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_server::routing::GroupClient;
 use fulcrum_two_phase::{Options, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    CommitOutcome, CommitRequest, Committed, GroupId, Participant, Receipt, RequestError, SessionToken, TraceContext,
-    TransactionId, TransactionRead, TransactionValues,
+    AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Participant, Receipt, RequestError, SessionToken,
+    TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +36,9 @@ const CALLS_PER_TRANSACTION: usize = 8;
 
 /// Maximum number of concurrent requests to list in-doubt transactions. Each request queries all groups.
 const LISTS: usize = 4;
+
+/// A consistent read takes shared locks after this many failed validations.
+const VALIDATIONS_WITHOUT_LOCKS: u32 = 4;
 
 /// Longest wait for a newer cluster map before a request that met a moved slot is planned again.
 const MAP_WAIT: Duration = Duration::from_millis(10);
@@ -83,7 +87,11 @@ impl Coordinator {
         metrics: Metrics,
     ) -> Self {
         let (events, inbox) = mpsc::channel(INBOX);
-        let options = Options { open_max: transactions_max, ..Options::default() };
+        let options = Options {
+            open_max: transactions_max,
+            failed_validations_max: Some(VALIDATIONS_WITHOUT_LOCKS),
+            ..Options::default()
+        };
         let calls_max = transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
         let effects = Effects::new(groups.clone(), Arc::new(metrics), calls_max);
         let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone());
@@ -103,7 +111,7 @@ impl Coordinator {
     /// traced.
     ///
     /// # Errors
-    /// The values could not be read. A read takes no locks, so nothing needs to be released.
+    /// The values could not be read. The caller needs to release nothing.
     pub async fn read(
         &self,
         read: TransactionRead,
@@ -123,12 +131,21 @@ impl Coordinator {
         self.check_not_of_the_future(read.id)?;
         let mut map = self.map_for(&read.session, until).await?;
         let (id, consistent) = (read.id, read.consistent);
+        let mut starved = None;
         let (reply, positions) = loop {
             let (parts, positions) = split_read(&map, &read)?;
+            let _locks = match starved {
+                Some(_) => ReadLocks::acquire(self.groups(), id, &parts, until).await,
+                None => None,
+            };
             let wanted = Wanted::Read { id, parts, consistent };
-            match self.ask(wanted, until, trace).await {
-                Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
-                reply => break (reply?, positions),
+            match (self.ask(wanted, until, trace).await, starved) {
+                (Err(RequestError::WrongGroup { .. }), _) => map = self.map_after(&map).await,
+                (Err(RequestError::Aborted { cause, .. }), _) => starved = Some(cause),
+                (Err(RequestError::DeadlineExceeded), Some(AbortCause::LockTimeout { by })) => {
+                    return Err(RequestError::Locked { by });
+                }
+                (reply, _) => break (reply?, positions),
             }
         };
         match reply {

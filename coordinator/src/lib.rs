@@ -29,6 +29,7 @@ mod look_up;
 mod lost_home;
 mod metrics;
 mod plan;
+mod read_locks;
 mod server;
 mod service;
 mod slot_history;

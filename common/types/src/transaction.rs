@@ -208,6 +208,13 @@ impl PrepareRequest {
     pub fn decides(&self) -> bool {
         !self.votes.is_empty()
     }
+
+    /// Whether the request only takes shared locks for a consistent read. The recipient is its only participant. It
+    /// checks no reads, and the request always ends as an abort.
+    #[must_use]
+    pub fn only_locks(&self) -> bool {
+        self.participants == [self.home] && self.votes.is_empty() && self.part.writes.is_empty()
+    }
 }
 
 /// Why a transaction was aborted. Nothing of it was applied in any group.

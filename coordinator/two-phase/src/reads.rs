@@ -27,6 +27,8 @@ pub(crate) struct MultiGroupRead {
     pub(crate) parts: Vec<ReadPart>,
     /// How many times the read has restarted.
     times: u32,
+    /// How many validations have found a change or an intent.
+    failed_validations: u32,
     began: Mono,
     /// When the second round began.
     validating: Mono,
@@ -110,7 +112,7 @@ impl MultiGroupRead {
     }
 
     fn new(id: TransactionId, wanted: Wanted, parts: Vec<ReadPart>, now: Mono) -> Self {
-        Self { id, wanted, parts, times: 0, began: now, validating: now, last: None }
+        Self { id, wanted, parts, times: 0, failed_validations: 0, began: now, validating: now, last: None }
     }
 
     /// Returns whether the read needs no second round. This holds if consistency was not requested, or if a single
@@ -219,11 +221,17 @@ impl TwoPhase {
             }
             Ok((TransactionAnswer::Validation(Validation::Invalidated { read }), _)) if asked.second => {
                 let group = asked.participant.group;
-                self.invalidated(request, AbortCause::ReadInvalidated { group, read });
+                let cause = AbortCause::ReadInvalidated { group, read };
+                if !self.end_if_starving(request, cause) {
+                    self.invalidated(request, cause);
+                }
                 return;
             }
             Ok((TransactionAnswer::Validation(Validation::Intents(intents)), _)) if asked.second => {
-                self.clear_intents(request, part, intents);
+                let cause = intents.first().map(|intent| AbortCause::LockTimeout { by: intent.id });
+                if !cause.is_some_and(|cause| self.end_if_starving(request, cause)) {
+                    self.clear_intents(request, part, intents);
+                }
                 return;
             }
             Ok(_) => self.read_again(request, part, unexpected_response()),
@@ -287,6 +295,20 @@ impl TwoPhase {
             Wanted::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0, as_planned: true }),
         };
         self.end_read(request, reply, Ended::Committed);
+    }
+
+    /// Counts a failed validation of a read request. Ends the request at the limit, and returns whether it did.
+    fn end_if_starving(&mut self, request: RequestId, cause: AbortCause) -> bool {
+        let Some(read) = self.reads.get_mut(&request).filter(|read| matches!(read.wanted, Wanted::Values { .. }))
+        else {
+            return false;
+        };
+        read.failed_validations += 1;
+        let (id, is_starving) = (read.id, Some(read.failed_validations) == self.options.failed_validations_max);
+        if is_starving {
+            self.end_read(request, Err(RequestError::Aborted { id, cause }), Ended::Aborted(cause));
+        }
+        is_starving
     }
 
     /// Handles a failed validation: a value has changed, so the reads do not form a consistent snapshot.

@@ -226,7 +226,7 @@ impl KeyValueService {
                 continue;
             };
             let home = promise.home;
-            if node.is_drained(home.group) {
+            if home.group == self.id || node.is_drained(home.group) {
                 self.transactions.in_doubt.check_at(id, now.mono + RETRY_AFTER);
                 self.abort_without_home(id);
                 continue;
@@ -246,6 +246,8 @@ impl KeyValueService {
     /// Aborts an in-doubt transaction whose home group was drained and removed. The transaction cannot have committed,
     /// because a drained group has no unresolved commits. A new primary first applies the entries of earlier epochs,
     /// because one of them may commit the transaction.
+    ///
+    /// Also releases the locks of a consistent read, which name this group as their home and never commit.
     fn abort_without_home(&mut self, id: TransactionId) {
         let is_current = self.log.last_status().ready && !self.log.has_committed();
         if is_current {

@@ -181,7 +181,7 @@ impl KeyValueService {
         let voters = request.votes.iter().map(|vote| vote.participant);
         let others = request.participants.iter().copied().filter(|other| *other != here);
         let fits = if request.home == here {
-            !request.votes.is_empty() && voters.eq(others)
+            request.only_locks() || (request.decides() && voters.eq(others))
         } else {
             request.votes.is_empty()
         };

@@ -26,6 +26,9 @@ pub struct Options {
     pub forget_every: Duration,
     /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub open_max: usize,
+    /// After this many failed validations, a consistent read ends as `Aborted`, so that the caller can lock its keys. With
+    /// `None`, it continues until its deadline.
+    pub failed_validations_max: Option<u32>,
 }
 
 impl Default for Options {
@@ -39,6 +42,7 @@ impl Default for Options {
             forget_batch: 64,
             forget_every: Duration::from_millis(250),
             open_max: 10_000,
+            failed_validations_max: None,
         }
     }
 }

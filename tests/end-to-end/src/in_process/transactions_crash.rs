@@ -3,6 +3,7 @@
 
 mod dropped_keyspace;
 mod range_delete;
+mod starving_read;
 
 use crate::in_process::support::*;
 use async_trait::async_trait;

@@ -158,6 +158,7 @@ impl StateMachine {
             Judged::Dies(with) | Judged::Blocked(with) => Some(AbortCause::Conflict { with }),
             Judged::Free => match give_way {
                 Some(with) => Some(AbortCause::Conflict { with }),
+                None if request.only_locks() => None,
                 None => self.objection(store, moment, &request.part)?,
             },
         };
