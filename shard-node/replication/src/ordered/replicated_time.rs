@@ -13,10 +13,9 @@
 //!   their time to live would end too early. If a majority has not sent wall clock readings after four `grace` periods,
 //!   the primary uses the lowest known wall clock. A time that is too low is corrected as soon as a majority has sent
 //!   readings. A time that is too high is corrected only slowly.
-//! - *Correction.* If replicated time is behind the agreed time, it jumps forward. Exception: in a group of one
-//!   replica, no second clock confirms the agreed time, so replicated time runs 5 % faster instead of jumping
-//!   ([`SLEW`]). If replicated time is ahead, it runs 5 % slower, which exceeds the drift of any clock. It never goes
-//!   back.
+//! - *Correction.* Replicated time runs 5 % faster or slower until it has reached the agreed time ([`SLEW`]), which
+//!   exceeds the drift of any clock. It never goes back. It jumps forward only if it is more than [`JUMP_ABOVE`]
+//!   behind, and if a second clock confirms that.
 
 use super::core::OrderedReplica;
 use fulcrum_types::{Mono, Now, ReplicatedTime};
@@ -24,6 +23,9 @@ use std::time::Duration;
 
 /// Divisor for gradual corrections: replicated time runs faster or slower by 1/20, which is 5 %.
 const SLEW: u32 = 20;
+/// A smaller lag is corrected gradually. A primary lags by the delay of the message from which it took its time. A jump
+/// would shorten every lease by that delay, and clients allow only for 10 % of the time to live.
+const JUMP_ABOVE: Duration = Duration::from_secs(5);
 
 /// The group's time since the Unix epoch, as far as this incarnation knows it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,7 +62,7 @@ impl GroupTime {
         let passed = now.since(since);
         let reading = time.saturating_add(passed);
         let reading = match agreed {
-            Some(agreed) if agreed > reading && at_once => agreed,
+            Some(agreed) if agreed > reading.saturating_add(JUMP_ABOVE) && at_once => agreed,
             Some(agreed) if agreed > reading => agreed.min(reading.saturating_add(passed / SLEW)),
             Some(agreed) if agreed < reading => agreed.max(reading.saturating_sub(passed / SLEW)),
             _ => reading,
@@ -133,6 +135,15 @@ mod tests {
         assert_eq!(time.at(at(25)), Some(ReplicatedTime(1_021_000)), "20 s plus 5 %");
         time.run(at(45), agreed(9_000), true);
         assert_eq!(time.at(at(45)), Some(ReplicatedTime(9_000_000)));
+    }
+
+    #[test]
+    fn the_lag_of_a_late_message_shortens_a_lease_by_at_most_5_percent() {
+        let mut time = line();
+        time.run(at(9), agreed(1_006), true);
+        assert_eq!(time.at(at(9)), Some(ReplicatedTime(1_004_200)), "4 s plus 5 %");
+        time.run(at(49), agreed(1_046), true);
+        assert_eq!(time.at(at(49)), Some(ReplicatedTime(1_046_000)));
     }
 
     #[test]
