@@ -49,7 +49,8 @@ async fn a_crashed_primary_is_replaced_and_can_return() {
     let successor = cluster.write("users", "after", "crash").await;
     let took = crashed.elapsed();
     assert_ne!(successor, primary);
-    assert!(took < Duration::from_secs(3), "failover took {took:?}");
+    // Silence alone would cause a failover only after 1.2 s or more.
+    assert!(took < Duration::from_millis(1_150), "failover took {took:?}");
     for i in 0..50 {
         let (_, answer) = cluster.read("users", &format!("k{i}")).await;
         assert_eq!(value(&answer), Some(format!("v{i}").as_bytes()));
