@@ -121,6 +121,19 @@ test("links, clocks, the metadata store and the workload work by keyboard, and k
   await shows(page, "#detail", /^Group g2 of orders/);
 });
 
+test("the controls change the distance between the zones, and take a zone away", async () => {
+  await button("three regions").click();
+  await shows(page, "#round-trips", /a-b 30.ms, a-c 80.ms and b-c 60.ms/);
+  await button("one room").click();
+  await shows(page, "#round-trips", /no delay/);
+  const zone = page.getByRole("switch", { name: /^Zone c is up/ });
+  await zone.click();
+  await shows(page, '[data-node="3"] .zone', /^zone lost$/);
+  await shows(page, "#problems", /n3 does not answer/);
+  await zone.click();
+  await healthy();
+});
+
 test("the page stays usable while 3 of 5 nodes are paused or killed", async () => {
   for (const name of ["Pause n3", "Kill n4", "Kill n5"]) await button(name).click();
   await eventually(async () => assert.equal(await page.locator(".node.down").count(), 3));

@@ -50,6 +50,10 @@ test("every other scenario shows its effect, and the page then equals fulcrum st
     await t.test(id, async (t) => {
       await page.click(`[data-play="${id}"]`);
       t.diagnostic(await result(id));
+      await page.waitForSelector("#diagram .message");
+      await page.selectOption("#filter", "");
+      const earlierLoss = page.locator('[data-problem="acknowledged-writes-lost"]');
+      await eventually(async () => assert.equal(await earlierLoss.count(), 0, "the first scenario's warning is gone"));
       await matchesStatus(page, lab);
       await page.evaluate(() => scrollTo(0, 0));
       await picture(page, `scenario-${id}`);

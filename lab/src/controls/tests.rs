@@ -197,3 +197,34 @@ async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     });
     lab.stop().await;
 }
+
+#[tokio::test]
+async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
+    use crate::recorder::{Kind, Party};
+    let controls = start().await;
+    let (lab, map) = (&controls.lab, controls.lab.map().await.unwrap());
+    for (keyspace, mode) in crate::KEYSPACES {
+        let began = Instant::now();
+        let group = map.group_of(map.keyspace_by_name(keyspace).unwrap().id, b"k").unwrap();
+        controls.apply("record", &json!({ "group": group }).to_string()).await;
+        lab.client().keyspace(keyspace).put("k", "v").blind().await.unwrap();
+        let copy = if mode.is_ordered() { Kind::Append } else { Kind::Store };
+        eventually!("the write, its copies and all responses have arrived", {
+            let messages = lab.recorder().messages(began);
+            let arrived = |kind| messages.iter().filter(|one| one.kind == kind && one.arrived.is_some()).count();
+            arrived(Kind::Reply) >= 1 && arrived(copy) >= 2 && arrived(Kind::Acknowledge) >= 2
+        });
+        let messages = lab.recorder().messages(began);
+        let write = messages.iter().find(|one| one.kind == Kind::Write).unwrap();
+        assert!(matches!(write.from, Party::Router(_)) && write.text == "k = v", "{write:?}");
+        assert!(messages.iter().all(|one| one.group == group));
+    }
+    eventually!("the page receives the value of a leaderless replica", {
+        let (_, page) = controls.post("events", r#"{"from":0}"#).await;
+        let mut events = page["events"].as_array().unwrap().iter();
+        events.any(|event| event["type"] == "replica" && event["values"][0]["text"] == "v")
+    });
+    controls.apply("record", r#"{"group":null}"#).await;
+    assert_eq!(controls.state()["recording"]["is_running"], false);
+    lab.stop().await;
+}

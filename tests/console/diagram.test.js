@@ -1,0 +1,121 @@
+// The space-time diagram of `fulcrum lab`: an election, two-phase commit, siblings, the replay, and a free recording.
+//
+// The screenshots `election-*`, `two-phase-commit-*` and `siblings-*` are those of `docs/pictures`.
+
+const assert = require("node:assert/strict");
+const { after, afterEach, before, test } = require("node:test");
+const { eventually, openPage, picture, review, shows, startBrowser, startCluster } = require("./support");
+
+let browser, lab, page;
+
+before(async () => {
+  [browser, lab] = await Promise.all([startBrowser(), startCluster("lab")]);
+  page = await openPage(browser, lab.url);
+  await page.setViewportSize({ width: 1440, height: 1100 });
+  // Without the workload, the logs contain only the entries that the pictures explain.
+  await button("off").click();
+});
+afterEach(() => assert.deepEqual(page.faults.splice(0), []));
+after(() => Promise.all([browser?.close(), lab?.stop()]));
+
+const button = (name) => page.getByRole("button", { name, exact: true });
+const count = (selector) => page.locator(`#diagram ${selector}`).count();
+const texts = (selector) => page.locator(`#diagram ${selector}`).allTextContents();
+
+async function play(id) {
+  await page.click(`[data-play="${id}"]`);
+  const result = page.locator(`[data-scenario="${id}"] .result`);
+  await result.waitFor({ timeout: 180_000 });
+  assert.equal(await result.getAttribute("data-verdict"), "shown", await result.textContent());
+}
+
+/** Waits until the sentences in the margin match the patterns, in their order. */
+function explains(...patterns) {
+  const all = new RegExp(patterns.map(({ source }) => source).join(".*"));
+  return eventually(async () => assert.match((await texts(".margin")).join(" "), all));
+}
+
+async function pictures(name) {
+  await page.mouse.move(0, 0);
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    await picture(page.locator("#diagram"), `${name}-${colorScheme}`);
+  }
+}
+
+test("an election shows lost messages, the votes, and logs that end in the new epoch", async () => {
+  await play("failover-without-etcd");
+  await explains(/is killed/, /becomes a candidate/, /only vote of epoch/, /is now the primary/, /is committed/);
+  assert.ok((await count('.message.lost[data-kind="request_vote"] .cross')) > 0);
+  assert.equal(await count(".message.heartbeat"), 0);
+  const [, epoch] = /primary, epoch (\d+)/.exec(await texts(".after .role"));
+  assert.equal(await page.locator("#diagram .after .entry", { hasText: `of epoch ${epoch},` }).count(), 2);
+  assert.equal(await page.locator("#diagram .before .entry", { hasText: `of epoch ${epoch},` }).count(), 0);
+  assert.doesNotMatch(await page.textContent("#replicas"), /carts/, "the scenario hides a keyspace that it does not use");
+  await pictures("election");
+});
+
+test("keys, buttons, the slider and slow motion replay the steps", async () => {
+  await page.focus(".figure");
+  await page.keyboard.press("Home");
+  await shows(page, "#caption", /^Next step of the scenario: Select a node/);
+  await page.keyboard.press("ArrowRight");
+  await button("Next step").click();
+  await button("Previous step").click();
+  await shows(page, ".replay", /step 2 of/);
+  await page.locator("#step").fill("5");
+  await shows(page, ".replay", /step 6 of/);
+  await button("Slow motion").click();
+  await eventually(async () => assert.ok(Number(await page.inputValue("#step")) > 6));
+  await button("Pause").click();
+  assert.ok((await count(".marks.future")) > 0);
+});
+
+test("heartbeats and Lamport times appear on demand", async () => {
+  assert.equal(await count(".lamport"), 0);
+  await button("Lamport times").click();
+  assert.ok((await count(".lamport")) > 0);
+  await button("Heartbeats").click();
+  await page.locator(".figure").press("End");
+  assert.ok((await count(".message.heartbeat")) > 0);
+});
+
+test("two-phase commit shows both phases between the coordinator and two groups", async () => {
+  await play("coordinator-dies");
+  await page.locator(".steps .link").nth(1).click();
+  await explains(/Phase 1/, /locks 1 key/, /votes yes/, /record the commit/, /Phase 2/, /releases its locks/);
+  assert.ok((await texts(".before .name")).includes("coordinator"));
+  await button("Back to live").click();
+  await pictures("two-phase-commit");
+});
+
+test("concurrent writes appear as siblings, with vector clocks", async () => {
+  await play("siblings");
+  await explains(/stores tea\+milk/, /stores tea\+eggs/, /as siblings/);
+  assert.ok((await count('.message.lost[data-kind="store"]')) > 0);
+  assert.ok((await count('.message.arrived[data-kind="repair"]')) > 0);
+  assert.match(String(await texts(".after .role")), /^(clock \[\d+, \d+, \d+\],?){3}$/);
+  await pictures("siblings");
+  await review(page, "diagram");
+});
+
+test("a message of an old epoch is marked as rejected", async () => {
+  await play("old-epoch");
+  await page.locator(".figure").press("Home");
+  await eventually(async () => {
+    await page.keyboard.press("PageDown");
+    assert.ok((await count(".message.rejected")) > 0);
+  });
+});
+
+test("a user records a group, and sees an isolated node", async () => {
+  await page.selectOption("#filter", "");
+  await button("Record g1 of orders").click();
+  await button("Stop recording").waitFor();
+  await button("Cut n3 off").click();
+  await shows(page, '[data-node="3"] .zone', /^cut off$/);
+  await shows(page, "#diagram .pill.fault", /n3 cut off/);
+  await button("Heal everything").click();
+  await button("Stop recording").click();
+  await button("Record g1 of orders").waitFor();
+});
