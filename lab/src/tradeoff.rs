@@ -24,12 +24,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Default time for which latencies are measured.
-pub const DEFAULT_DURATION: Duration = Duration::from_secs(6);
+pub const DEFAULT_DURATION: Duration = Duration::from_secs(8);
 /// Number of steps of a measurement: the latencies, and two faults.
 pub const STEPS: u64 = 3;
 const TOPOLOGY: Topology = Topology::ThreeRegions;
-/// Number of clients in each of the two zones.
-const CLIENTS: u32 = 2;
+/// Each client sends a request every 20 ms. The far one starts this much later, so that no two compete for a core.
+const STAGGER: Duration = Duration::from_millis(10);
 /// The workload runs for this long before each step, so that connections are open and no group is idle.
 const WARM_UP: Duration = Duration::from_millis(700);
 /// Shortest time from a fault until its writes are judged. It is longer than a failover takes.
@@ -95,7 +95,10 @@ impl Measurement<'_> {
             moves.push(self.lab.move_primary(GroupId(group.id), near));
         }
         try_join_all(moves).await?;
-        self.loads.iter().for_each(|load| load.set_clients(CLIENTS));
+        for load in &self.loads {
+            load.set_clients(1);
+            sleep(STAGGER).await;
+        }
         sleep(WARM_UP).await;
         Ok(())
     }

@@ -32,7 +32,7 @@ pub struct LabArgs {
 #[derive(Debug, Args)]
 pub struct TradeoffArgs {
     /// Time for which latencies are measured, from 3s to 60s
-    #[arg(long, default_value = "6s", value_parser = measuring_time, value_name = "TIME")]
+    #[arg(long, default_value = "8s", value_parser = measuring_time, value_name = "TIME")]
     pub duration: Duration,
 }
 

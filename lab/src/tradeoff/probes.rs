@@ -2,11 +2,11 @@
 
 use crate::lab::KEYSPACES;
 use crate::workload::{DEADLINE, latest};
-use fulcrum_client::{Client, Error};
+use fulcrum_client::{Client, Error, Session};
 use fulcrum_types::{ErrorAction, Level, Mode};
 use futures::future::join_all;
 
-/// Number of attempts to provoke a stale read. The first one succeeds, unless the machine stalls for 40 ms.
+/// Number of attempts to provoke a stale read. An attempt fails if the machine stalls for 40 ms.
 const ATTEMPTS: u32 = 4;
 
 /// Whether the keyspace accepts a transaction.
@@ -20,7 +20,7 @@ pub(super) async fn commits_a_transaction(client: &Client, keyspace: &str) -> Re
 /// Whether a read by `far` misses a write that `near` has just completed. The news of the commit needs 40 ms to reach
 /// the replica beside `far`.
 pub(super) async fn misses_a_write(near: &Client, far: &Client, keyspace: &str, level: Level) -> Result<bool, Error> {
-    let (writer, reader) = (near.keyspace(keyspace), far.keyspace(keyspace).at(level));
+    let (writer, reader) = (near.keyspace(keyspace), far.keyspace(keyspace).in_session(&Session::new()).at(level));
     for attempt in 0..ATTEMPTS {
         let key = format!("item/{level}/{attempt}");
         writer.put(&key, "new").blind().await?;

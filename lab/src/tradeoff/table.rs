@@ -10,10 +10,13 @@ use serde_json::{Value, json};
 const MODES: [Mode; 5] = [Mode::Sync, Mode::Raft, Mode::Paxos, Mode::Async, Mode::Leaderless];
 const LEVELS: [&str; 4] = ["linearizable", "bounded", "session", "eventual"];
 const NOTES: [&str; 3] = [
-    "if weak: only reads below linearizable missed a write of the other client.",
+    "if weak: only reads below linearizable can miss the other client's write.",
     "failover: writes pause until another replica is the primary.",
     "bounded is 500 ms, and 10 s in leaderless, whose quorums are 1 here.",
 ];
+/// Above this median of a read within one zone, the table warns that the machine was busy.
+const BUSY_ABOVE_MS: f64 = 10.0;
+const BUSY_NOTE: &str = "This machine was busy, so the times include waits for the CPU.";
 
 #[derive(Serialize)]
 struct Section {
@@ -59,10 +62,9 @@ impl Cell {
     }
 
     fn stale_reads(figures: &ModeFigures) -> Self {
-        match figures.reads.iter().filter(|read| read.stale).count() {
-            stale if stale == 0 || stale == figures.reads.len() => Self::seen(stale > 0),
-            _ => Self::word("if weak", false),
-        }
+        let was_stale = figures.reads.iter().any(|read| read.stale);
+        let has_fresh_level = figures.reads.iter().any(|read| read.level == LEVELS[0] && !read.stale);
+        if was_stale && has_fresh_level { Self::word("if weak", false) } else { Self::seen(was_stale) }
     }
 }
 
@@ -105,7 +107,13 @@ impl Matrix {
         format!("One replica per zone, primary in a. Round trips in ms: {}.", round_trips.join(", "))
     }
 
-    /// Formats the matrix for a terminal, in 80 columns and 23 lines.
+    fn notes(&self) -> Vec<&'static str> {
+        let mut reads = self.modes.iter().flat_map(|figures| &figures.reads);
+        let was_busy = reads.any(|read| read.latency.near_ms > Some(BUSY_ABOVE_MS));
+        NOTES.into_iter().chain(was_busy.then_some(BUSY_NOTE)).collect()
+    }
+
+    /// Formats the matrix for a terminal of 80 columns and 24 lines.
     #[must_use]
     pub fn render(&self, paint: Paint) -> String {
         let mut table = Table::new(&[""]).right(&MODES.map(Mode::name));
@@ -117,11 +125,12 @@ impl Matrix {
                 table.row(std::iter::once(format!("  {label}")).chain(cells));
             }
         }
-        format!("{}\n{}{}\n", self.caption(), table.render(paint), NOTES.map(|note| paint.dim(note)).join("\n"))
+        let notes: Vec<String> = self.notes().into_iter().map(|note| paint.dim(note)).collect();
+        format!("{}\n{}{}\n", self.caption(), table.render(paint), notes.join("\n"))
     }
 
     /// The matrix for the lab's page.
     pub(crate) fn table_json(&self) -> Value {
-        json!({ "caption": self.caption(), "modes": MODES, "sections": self.sections(), "notes": NOTES })
+        json!({ "caption": self.caption(), "modes": MODES, "sections": self.sections(), "notes": self.notes() })
     }
 }
