@@ -7,6 +7,7 @@ import pytest
 from support import Proxy, done
 
 import fulcrum
+from fulcrum import _connection
 
 
 @pytest.fixture(scope="session")
@@ -50,6 +51,13 @@ def proxy(fulcrum_router: str) -> Iterator[Proxy]:
     proxy = Proxy(fulcrum_router)
     yield proxy
     proxy.close()
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """New connections give up on a silent router after 0.6 s."""
+    monkeypatch.setattr(_connection, "PING_EVERY", 0.1)
+    monkeypatch.setattr(_connection, "PING_TIMEOUT", 0.5)
 
 
 @pytest.fixture(scope="session")

@@ -14,7 +14,7 @@ from grpclib.client import Channel
 from support import Proxy, concurrently, done, transact
 
 import fulcrum
-from fulcrum._state import ClientId
+from fulcrum._session import ClientId
 from fulcrum.testing import dev_cluster
 from fulcrum.v1 import kv_pb2, types_pb2
 
@@ -32,16 +32,16 @@ def test_both_clients_have_the_same_calls(name: str) -> None:
     def public(module: object) -> set[str]:
         return {attribute for attribute in dir(getattr(module, name)) if not attribute.startswith("_")}
 
-    assert public(fulcrum) - {"name", "attempt", "receipts"} == public(fulcrum.aio)
+    assert public(fulcrum) == public(fulcrum.aio)
 
 
 def test_the_low_water_mark_is_the_lowest_unfinished_number() -> None:
     client_id, key = ClientId(kv_pb2.OpenSessionResponse(client=7)), types_pb2.IdempotencyKey()
     first, second = client_id.begin_write(key), client_id.begin_write(key)
     assert (key.sequence, key.low_water) == (second, first)
-    client_id.finish_write(first)
+    client_id.unfinished.remove(first)
     client_id.begin_transaction()
-    client_id.finish_write(client_id.begin_write(key))
+    client_id.begin_write(key)
     assert (key.sequence, key.low_water) == (4, second)
 
 
@@ -173,7 +173,7 @@ def test_errors_can_be_pickled(shared: fulcrum.Keyspace, prefix: str) -> None:
     assert (error.code, error.key, error.nothing_applied) == ("CONDITION_FAILED", prefix.encode(), True)
 
 
-async def test_each_call_carries_the_current_token(connect: Any, shared: fulcrum.Keyspace, monkeypatch: Any) -> None:
+async def test_each_stream_carries_the_current_token(connect: Any, shared: fulcrum.Keyspace, monkeypatch: Any) -> None:
     tokens, request = ["first"], Channel.request
     sent: list[dict[str, str]] = []
 
@@ -185,12 +185,13 @@ async def test_each_call_carries_the_current_token(connect: Any, shared: fulcrum
     keyspace = (await connect(token=lambda: tokens[-1])).keyspace(shared.name)
     for token in ("second", "third"):
         tokens.append(token)
-        await done(keyspace.get("key"))
+        await done(keyspace.count("key"))
         assert sent[-1] == {"authorization": f"Bearer {token}"}
     with pytest.raises(fulcrum.InvalidError, match="without encryption"):
         await connect("192.0.2.1:7400", token="secret")
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_tls_checks_both_certificates_and_leaves_a_silent_router(runner: asyncio.Runner, tmp_path: Path) -> None:
     await asyncio.to_thread(subprocess.run, ["fulcrum", "cert", "dev", "--dir", str(tmp_path)], check=True)
     files: Any = [tmp_path / name for name in ("ca.pem", "client.pem", "client.key")]

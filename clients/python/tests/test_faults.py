@@ -8,7 +8,8 @@ import pytest
 from support import Proxy, done, transact
 
 import fulcrum
-from fulcrum import _router, _state
+from fulcrum import _pipeline, _session
+from fulcrum.v1 import kv_pb2, types_pb2
 
 
 async def test_a_write_whose_response_is_lost_is_applied_once(
@@ -35,7 +36,7 @@ async def test_a_write_whose_response_is_lost_is_applied_once(
     assert [row.value for row in shared.scan(prefix + "txn/")] == [b"1"] * 6
 
 
-async def test_an_unknown_outcome_is_reported_and_can_be_looked_up(
+async def test_an_unknown_outcome_is_reported_and_a_transaction_can_be_looked_up(
     connect: Any, proxy: Proxy, shared: fulcrum.Keyspace, prefix: str
 ) -> None:
     db = await connect(proxy.address)
@@ -53,9 +54,31 @@ async def test_an_unknown_outcome_is_reported_and_can_be_looked_up(
         assert not raised.value.nothing_applied
         proxy.is_frozen = False
         proxy.break_connections()
-        # Later writes must not move the low-water mark past the unknown one.
-        await done(keyspace.put_many({f"{prefix}{number}": "" for number in range(20)}))
-        assert await done(db.outcome(raised.value)) is True
+    assert await done(db.outcome(raised.value)) is True
+
+
+async def test_a_batch_repeats_only_the_writes_that_can_still_succeed(
+    connect: Any, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
+) -> None:
+    keyspace, call = (await connect()).keyspace(shared.name), _pipeline.Router.call
+    actions = {"OVERLOADED": types_pb2.ERROR_ACTION_RETRY, "UNKNOWN": types_pb2.ERROR_ACTION_CHECK_OUTCOME}
+
+    async def apply_only_the_first(router: Any, method: Any, request: Any, deadline: float) -> Any:
+        if not isinstance(request, kv_pb2.BatchWriteRequest):
+            return await call(router, method, request, deadline)
+        first = kv_pb2.BatchWriteRequest(keyspace=request.keyspace, writes=request.writes[:1])
+        response = await call(router, method, first, deadline)
+        for code in (write.put.value.decode() for write in request.writes[1:]):
+            response.items.add(error={"code": code, "action": actions[code]})
+        return response
+
+    monkeypatch.setattr(_pipeline.Router, "call", apply_only_the_first)
+    versions = await done(keyspace.put_many({prefix + "a": "", prefix + "b": "OVERLOADED"}))
+    assert versions == [row.version for row in shared.scan(prefix)] and len(versions.receipts) == 2
+    with pytest.raises(fulcrum.BatchError) as raised:
+        await done(keyspace.put_many({prefix + "c": "", prefix + "d": "OVERLOADED", prefix + "e": "UNKNOWN"}))
+    assert list(raised.value.errors) == [f"{prefix}e".encode()] and not raised.value.nothing_applied
+    assert shared.count(prefix) == 4
 
 
 async def test_a_leaderless_increment_is_not_repeated(connect: Any, proxy: Proxy, prefix: str) -> None:
@@ -70,12 +93,11 @@ async def test_a_leaderless_increment_is_not_repeated(connect: Any, proxy: Proxy
 
 
 async def test_a_dead_or_silent_router_is_left(
-    connect: Any, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
+    connect: Any, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str, impatient: None
 ) -> None:
     with pytest.raises(fulcrum.UnavailableError, match="fulcrum dev") as raised:
         await connect("127.0.0.1:1", timeout=0.05)
     assert raised.value.nothing_applied
-    monkeypatch.setattr(_router, "PING_EVERY", 0.1)
     keyspace = (await connect(f"127.0.0.1:1,{proxy.address},{fulcrum_router}")).keyspace(shared.name)
     assert await done(keyspace.increment(prefix)) == 1
     proxy.is_frozen = True
@@ -127,7 +149,8 @@ async def test_a_lock_lives_while_it_is_renewed_and_is_lost_before_it_expires(
     runner: asyncio.Runner, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str
 ) -> None:
     async with fulcrum.aio.connect(fulcrum_router) as db, fulcrum.aio.connect(proxy.address) as isolated:
-        kept = shared.lock(prefix + "sync", ttl=5)
+        kept, lease = shared.lock(prefix + "sync", ttl=5), shared.lease(ttl=5)
+        versions = [lease.put(f"{prefix}lease/{name}", "").version for name in "aab"]
         replaced = await db.keyspace(shared.name).lock(prefix + "replaced", ttl=5)
         shared.delete(replaced.key)
         async with db.keyspace(shared.name).lock(prefix + "asyncio", ttl=5) as renewed:
@@ -140,16 +163,28 @@ async def test_a_lock_lives_while_it_is_renewed_and_is_lost_before_it_expires(
                 kept.token,
                 renewed.token,
             ]
-        with pytest.raises(fulcrum.LockTimeoutError):
+        with lease:
+            assert [row.version for row in shared.scan(prefix + "lease/")] == versions[1:]
+        assert shared.count(prefix + "lease/") == 0
+        with pytest.raises(fulcrum.UnavailableError, match="not acquired"):
             shared.lock(kept.key, timeout=0.05)
         with pytest.raises(fulcrum.LeaseLostError), kept:
             shared.delete(kept.key)
 
 
+async def test_a_cancelled_attempt_releases_the_lock_that_it_takes(
+    runner: asyncio.Runner, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    async with fulcrum.aio.connect(timeout=30) as db, db.keyspace(shared.name).watch(prefix) as watch:
+        attempt = asyncio.create_task(db.keyspace(shared.name).try_lock(prefix, ttl=600))
+        asyncio.get_running_loop().call_soon(attempt.cancel)
+        assert [(await anext(watch)).kind for _ in range(2)] == ["put", "deleted"] and attempt.cancelled()
+
+
 async def test_the_client_id_is_renewed_and_an_expired_one_is_replaced(
     connect: Any, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr(_state, "RENEW_ID_AFTER", 0.0)
+    monkeypatch.setattr(_session, "RENEW_ID_AFTER", 0.0)
     db = await connect()
     keyspace, core, ids = db.keyspace(shared.name), getattr(db, "_inner", db)._core, set()
     for count in (1, 2, 3):

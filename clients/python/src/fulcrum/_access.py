@@ -1,237 +1,222 @@
 """Reads and writes of one keyspace at the level of messages: sessions, idempotency keys and causal contexts."""
 
-import weakref
-from collections.abc import Iterable
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Sequence
+from typing import TypeVar
 
+from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries
-from fulcrum._requests import ReadOptions, WriteOptions, check_names, condition, read_options
-from fulcrum._results import Row
-from fulcrum._router import BATCH_GET, BATCH_WRITE, GET, Method
-from fulcrum.errors import BatchError, FulcrumError, InvalidError, UnknownOutcomeError, condition_failed, from_wire
-from fulcrum.v1 import kv_pb2 as kv
-from fulcrum.v1 import types_pb2 as pb
+from fulcrum._results import Batch, Entry, Row, Written, values_of
+from fulcrum._runtime import now
+from fulcrum._wire import BATCH_MAX, Method, R, ReadOptions, ScanOptions, WriteOptions
+from fulcrum.errors import BatchError, FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
+from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, types_pb2 as pb
 
-BATCH_MAX = 1024
 # The read before a write accepts `eventual`, because the write may need fewer replicas than a `session` read.
 CONTEXT_READ: ReadOptions = {"level": "session", "accept": ["eventual"]}
-
+Page = TypeVar("Page", kv.ScanPage, kv.DeleteRangeProgress)
 OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
 
 
 class Access:
     def __init__(self, core: Core, name: str) -> None:
-        self.core, self.name = core, name
-        self.state = core.state(name)
+        self.core, self.name, self.session = core, name, core.sessions[name]
+
+    async def describe(self, deadline: float) -> admin.Keyspace:
+        found = await self.core.call(wire.GET_KEYSPACE, admin.GetKeyspaceRequest(name=self.name), Retries(deadline))
+        self.session.mode = found.options.mode
+        return found
 
     async def mode(self, deadline: float) -> int:
-        return self.state.mode or (await self.core.describe(self.name, deadline)).options.mode
+        return self.session.mode or (await self.describe(deadline)).options.mode
 
-    def observe(self, receipts: Iterable[pb.Receipt]) -> None:
-        for receipt in receipts:
-            self.state.observe(receipt)
-            self.state.mode = receipt.mode
-
-    async def read_options(self, options: ReadOptions, deadline: float) -> kv.ReadOptions | None:
+    def read_options(
+        self, options: ReadOptions, names: frozenset[str] = ReadOptions.__optional_keys__
+    ) -> kv.ReadOptions | None:
         """Only `session` reads carry the session token, because other levels do not need it."""
-        mode = await self.mode(deadline)
-        is_default_session = self.state.reads_in_session or mode in (pb.MODE_ASYNC, pb.MODE_LEADERLESS)
-        if not options and not is_default_session:
+        if not options and not self.session.is_default_level:
             return None
-        message = read_options(options)
-        in_session = message.consistency.HasField("session") or "session" in options.get("accept", ())
-        in_session |= is_default_session and not message.HasField("consistency")
-        if in_session and (token := self.state.token()):
-            message.session.CopyFrom(token)
-        return message
+        wire.check_names(options, names)
+        if "level" in options and "max_stale" in options:
+            raise InvalidError("a read has either `level` or `max_stale`; it was not sent; omit one")
+        level, accept = options.get("level", options.get("max_stale")), options.get("accept", ())
+        in_session = "session" in (level, *accept) or (level is None and self.session.is_default_level)
+        return kv.ReadOptions(
+            consistency=None if level is None else wire.consistency(level),
+            acceptable=map(wire.consistency, accept),
+            session=self.session.token() if in_session else None,
+        )
 
-    async def get(self, key: bytes, options: ReadOptions, deadline: float) -> kv.GetResponse:
-        request = kv.GetRequest(keyspace=self.name, key=key, options=await self.read_options(options, deadline))
-        response = await self.core.call(GET, request, Retries(self.core, deadline))
-        receipt = response.receipt
-        self.observe((receipt,))
-        if receipt.mode == pb.MODE_LEADERLESS:
-            # A weaker read can be older than this client's last write. A write with its context would add a sibling.
-            self.state.swap_context(key, response.context if receipt.achieved.HasField("session") else None)
-        return response
+    def _observe_read(self, receipts: Sequence[pb.Receipt], options: ReadOptions) -> None:
+        self.session.observe(receipts)
+        if receipts and "level" not in options and "max_stale" not in options:
+            self.session.is_default_level = receipts[0].asked.HasField("session")
 
-    async def get_many(
-        self, keys: list[bytes], options: ReadOptions, deadline: float
-    ) -> tuple[dict[bytes, Row], list[pb.Receipt]]:
-        """Reads failed keys again, in smaller batches if their values are too large. A row can have no values."""
-        found: dict[bytes, Row] = {}
-        receipts: list[pb.Receipt] = []
-        retries, size = Retries(self.core, deadline), BATCH_MAX
-        while keys:
-            asked = keys[:size]
-            message = await self.read_options(options, deadline)
-            request = kv.BatchGetRequest(keyspace=self.name, keys=asked, options=message)
-            response = await self.core.call(BATCH_GET, request, retries)
-            self.observe(response.receipts)
-            receipts += response.receipts
-            keys, failed = keys[size:], []
+    async def get(self, key: bytes, options: ReadOptions, deadline: float) -> Entry:
+        request = kv.GetRequest(keyspace=self.name, key=key, options=self.read_options(options))
+        response = await self.core.call(wire.GET, request, Retries(deadline))
+        entry = Entry(key, values_of(response), response.context)
+        entry._receipt = receipt = response.receipt
+        self._observe_read((receipt,), options)
+        # A weaker read can be older than this client's last write. A write with its context would add a sibling.
+        if receipt.mode == pb.MODE_LEADERLESS and receipt.achieved.HasField("session"):
+            self.session.remember_context(key, entry.context)
+        else:
+            self.session.contexts.pop(key, None)
+        return entry
+
+    async def get_many(self, keys: list[bytes], options: ReadOptions, deadline: float) -> Batch[Row]:
+        """Keys that fail in a batch, for example because its response is full, are read singly."""
+        rows, failed = Batch[Row](), list[int]()
+        for start in range(0, len(keys), BATCH_MAX):
+            asked = keys[start : start + BATCH_MAX]
+            request = kv.BatchGetRequest(keyspace=self.name, keys=asked, options=self.read_options(options))
+            response = await self.core.call(wire.BATCH_GET, request, Retries(deadline))
+            rows._receipts += response.receipts
             for key, item in zip(asked, response.items, strict=True):
-                if item.HasField("value"):
-                    found[key] = Row(key, (item.value,), item.context)
-                elif item.HasField("error"):
-                    failed.append(key)
-                else:
-                    found[key] = Row(key, item.siblings.values, item.context)
-            keys += failed
-            if len(failed) < len(asked):
-                continue
-            if len(asked) > 1 and response.items[0].error.code == "INVALID":
-                size = len(asked) // 2
-            else:
-                await retries.after(from_wire(response.items[0].error), self.core.router())
-        self.forget_contexts(found)
-        return found, receipts
+                if (kind := item.WhichOneof("result")) == "error":
+                    failed.append(len(rows))
+                rows.append(Row(key, (item.value,) if kind == "value" else item.siblings.values, item.context))
+        self._observe_read(rows._receipts, options)
+        self.session.forget_contexts(keys)
+        entries = await asyncio.gather(*(self.get(keys[place], options, deadline) for place in failed))
+        for place, entry in zip(failed, entries, strict=True):
+            rows[place] = entry
+            rows._receipts.append(entry._receipt)
+        return rows
 
-    def forget_contexts(self, keys: Iterable[bytes]) -> None:
-        if self.state.mode == pb.MODE_LEADERLESS:
-            for key in keys:
-                self.state.swap_context(key, None)
-
-    async def replace(
-        self, method: Method[kv.WriteResponse], request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions
-    ) -> kv.WriteResponse:
+    async def replace(self, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions) -> Written:
         """Sends a put or delete. In a `leaderless` keyspace, it replaces the values that this client has last seen."""
-        deadline, key = self.core.deadline(options.get("timeout")), request.key
-        needs_context = True
+        deadline, is_put = self.core.deadline(options.get("timeout")), isinstance(request, kv.PutRequest)
         if options:
-            check_names(options, WriteOptions.__optional_keys__)
-            request.context, request.write_quorum = options.get("context", b""), options.get("quorum", 0)
-            if must := condition(options):
+            wire.check_names(options, WriteOptions.__optional_keys__)
+            request.context = options.get("context", b"")
+            if must := wire.condition(options):
                 request.condition.CopyFrom(must)
-            needs_context = not (must or "context" in options or options.get("blind"))
-        if await self.mode(deadline) != pb.MODE_LEADERLESS:
-            response = await self.write(method, request, deadline)
-            if needs_context:
-                _check_ordered((response.receipt,))
-            return response
-
-        # The write makes the known context obsolete, even if its response is lost.
-        known = self.state.swap_context(key, None)
-        if needs_context:
-            request.context = known or (await self.get(key, CONTEXT_READ, deadline)).context
-            self.state.swap_context(key, None)
+        needs_context = not (request.HasField("condition") or "context" in options or options.get("blind"))
+        is_leaderless = needs_context and await self.mode(deadline) == pb.MODE_LEADERLESS
+        known = self.session.contexts.get(request.key) if is_leaderless else None
+        if is_leaderless:
+            request.context = known or (await self.get(request.key, CONTEXT_READ, deadline)).context
         try:
-            response = await self.write(method, request, deadline)
+            response = await self.write(wire.PUT if is_put else wire.DELETE, request, deadline)
         except InvalidError as error:
-            if not (needs_context and known and error.code in ("TOO_MANY_SIBLINGS", "NOT_IN_MODE")):
+            # The known context is outdated, or the keyspace was created again in another mode.
+            if not known or error.code not in ("TOO_MANY_SIBLINGS", "NOT_IN_MODE"):
                 raise
-            request.context = (await self.get(key, CONTEXT_READ, deadline)).context
-            response = await self.write(method, request, deadline)
+            return await self.replace(request, {"timeout": deadline - now()})
+        if needs_context and not is_leaderless:
+            self._check_still_ordered()
         # If other values remain, the next write reads the key first, so that siblings do not accumulate.
-        stored = response.outcome.stored
-        has_replaced_all = stored.siblings == (1 if isinstance(request, kv.PutRequest) else 0)
-        self.state.swap_context(key, stored.context if has_replaced_all else None)
-        return response
+        if (outcome := response.outcome).HasField("stored") and outcome.stored.siblings == int(is_put):
+            self.session.remember_context(request.key, outcome.stored.context)
+        return Written(outcome.applied.version, outcome.applied.existed, response.receipt)
 
-    async def write(
-        self, method: Method[kv.WriteResponse], request: OneWrite, deadline: float, *, may_renew_id: bool = True
-    ) -> kv.WriteResponse:
-        client_id = await self.core.client_id(deadline)
-        retries = self._prepare(request, deadline)
-        sequence = client_id.begin_write(request.idempotency)
-        is_finished = True
-        try:
-            response = await self.core.call(method, request, retries)
-        except UnknownOutcomeError as error:
-            # The group keeps the outcome for `Client.outcome` while the error exists.
-            error._lookup = kv.GetOutcomeRequest(keyspace=self.name, key=request.key, idempotency=request.idempotency)
-            weakref.finalize(error, client_id.finish_write, sequence)
-            is_finished = False
-            raise
-        except InvalidError as error:
-            # The cluster's time has jumped. No attempt was in doubt, so the write can take a new id.
-            if error.code != "OUTCOME_EXPIRED" or not may_renew_id:
-                raise
-            return await self.write(method, request, deadline, may_renew_id=False)
-        finally:
-            if is_finished:
-                client_id.finish_write(sequence)
-        self.observe((response.receipt,))
+    async def write(self, method: Method[kv.WriteResponse], request: OneWrite, deadline: float) -> kv.WriteResponse:
+        # The write makes the known context obsolete, even if its response is lost.
+        self.session.contexts.pop(request.key, None)
+        response, _ = await self.send(method, request, deadline)
+        self.session.observe((response.receipt,))
         if response.outcome.HasField("condition_failed"):
-            failed = response.outcome.condition_failed
-            raise condition_failed(self.name, request.key, failed.current_version or None)
+            raise wire.condition_failed(self.name, request.key, response.outcome.condition_failed.current_version)
         return response
 
-    def _prepare(self, request: OneWrite | kv.BatchWriteRequest, deadline: float) -> Retries:
-        # In other modes, the replica that accepts a write always has everything that the session has seen.
-        if self.state.mode in (pb.MODE_ASYNC, pb.MODE_LEADERLESS) and (token := self.state.token()):
-            request.session.CopyFrom(token)
+    async def write_many(self, request: kv.BatchWriteRequest, deadline: float) -> Batch[int]:
+        """Sends puts or deletes, and returns their versions. Writes that were certainly not applied are sent singly."""
+        if not request.writes:
+            return Batch()
+        if is_leaderless := await self.mode(deadline) == pb.MODE_LEADERLESS:
+            rows = await self.get_many([write.key for write in request.writes], CONTEXT_READ, deadline)
+            for write, row in zip(request.writes, rows, strict=True):
+                write.context = row.context
+        response, retries = await self.send(wire.BATCH_WRITE, request, deadline)
+        versions = Batch([item.outcome.applied.version for item in response.items], response.receipts)
+        self.session.observe(versions._receipts)
+        if not is_leaderless:
+            self._check_still_ordered()
+        errors: dict[bytes, FulcrumError] = {}
+
+        async def repeat(place: int, write: pb.Write, error: FulcrumError) -> None:
+            if retries.is_in_doubt or not (isinstance(error, UnavailableError) or error.code == "OUTCOME_EXPIRED"):
+                errors[write.key] = retries.final(error) if error.nothing_applied else error
+                return
+            put = kv.PutRequest(keyspace=self.name, key=write.key, value=write.put.value, ttl_ms=write.put.ttl_ms)
+            single = put if write.HasField("put") else kv.DeleteRequest(keyspace=self.name, key=write.key)
+            try:
+                written = await self.replace(single, {"timeout": deadline - now()})
+                versions[place] = written.version
+                versions._receipts.append(written._receipt)
+            except FulcrumError as failure:
+                errors[write.key] = failure
+
+        if not all(versions):
+            failed = [(place, item.error) for place, item in enumerate(response.items) if item.HasField("error")]
+            await asyncio.gather(*(repeat(at, request.writes[at], wire.error_of(error)) for at, error in failed))
+        if errors:
+            reason = f"{len(errors)} of {len(versions)} writes failed ({next(iter(errors.values()))}); see `errors`"
+            nothing_applied = len(errors) == len(versions) and all(one.nothing_applied for one in errors.values())
+            raise BatchError(reason, errors=errors, nothing_applied=nothing_applied)
+        return versions
+
+    async def send(
+        self, method: Method[R], request: OneWrite | kv.BatchWriteRequest, deadline: float, *, is_new_id: bool = False
+    ) -> tuple[R, Retries]:
+        """Sends all attempts of a write under one idempotency key."""
 
         async def may_repeat() -> bool:
-            # The answer is not cached, because a keyspace can be dropped and created again with other options.
-            try:
-                found = await self.core.describe(self.name, deadline)
-            except FulcrumError:
-                return False
-            return found.may_repeat_increments if isinstance(request, kv.IncrementRequest) else found.may_repeat_puts
+            # The response is not cached, because a keyspace can be dropped and created again with other options.
+            with contextlib.suppress(FulcrumError):
+                found = await self.describe(deadline)
+                return found.may_repeat_increments if method is wire.INCREMENT else found.may_repeat_puts
+            return False
 
-        return Retries(self.core, deadline, may_repeat)
-
-    async def write_many(
-        self, request: kv.BatchWriteRequest, keys: list[bytes], deadline: float
-    ) -> tuple[list[int], list[pb.Receipt]]:
-        """Sends puts or deletes of `keys`, and returns their versions."""
-        if not keys:
-            return [], []
-        is_leaderless = await self.mode(deadline) == pb.MODE_LEADERLESS
-        if is_leaderless:
-            found, _ = await self.get_many(keys, CONTEXT_READ, deadline)
-            for write in request.writes:
-                write.context = found[write.key].context
-        try:
-            versions, receipts = await self._send_batch(request, keys, deadline)
-        except InvalidError as error:
-            if error.code != "OUTCOME_EXPIRED":
-                raise
-            versions, receipts = await self._send_batch(request, keys, deadline)
-        if not is_leaderless:
-            _check_ordered(receipts)
-        return versions, receipts
-
-    async def _send_batch(
-        self, request: kv.BatchWriteRequest, keys: list[bytes], deadline: float
-    ) -> tuple[list[int], list[pb.Receipt]]:
-        """Repeats the whole batch while some writes fail. Its idempotency key protects those that were applied."""
-        client_id = await self.core.client_id(deadline)
-        retries = self._prepare(request, deadline)
+        # In other modes, the replica that accepts a write always has everything that the session has seen.
+        if self.session.mode in (pb.MODE_ASYNC, pb.MODE_LEADERLESS) and (token := self.session.token()):
+            request.session.CopyFrom(token)
+        client_id, retries = await self.core.client_id(deadline), Retries(deadline, may_repeat)
         sequence = client_id.begin_write(request.idempotency)
-        applied: dict[int, int] = {}
-        receipts: list[pb.Receipt] = []
         try:
-            while True:
-                response = await self.core.call(BATCH_WRITE, request, retries)
-                self.observe(response.receipts)
-                receipts += response.receipts
-                errors = {}
-                for place, item in enumerate(response.items):
-                    if not item.HasField("error"):
-                        applied[place] = item.outcome.applied.version
-                    elif place not in applied:
-                        errors[keys[place]] = from_wire(item.error)
-                if not errors:
-                    return [applied[place] for place in range(len(keys))], receipts
-                worst = min(errors.values(), key=lambda error: error.nothing_applied)
-                if not await retries.should_repeat(worst, self.core.router(), is_partly_applied=bool(applied)):
-                    break
-                # A later error of the whole request must not claim that nothing was applied.
-                retries.is_in_doubt |= bool(applied)
+            return await self.core.call(method, request, retries), retries
+        except InvalidError as error:
+            # The cluster's time has jumped. No attempt was in doubt, so the write can take a new id.
+            if error.code != "OUTCOME_EXPIRED" or is_new_id:
+                raise
+            return await self.send(method, request, deadline, is_new_id=True)
         finally:
-            client_id.finish_write(sequence)
-        if not applied:
-            raise retries.final(worst)
-        error = BatchError(
-            f"{len(errors)} of {len(keys)} writes failed ({worst}); the others were applied; see `errors`"
-        )
-        error.errors = {key: retries.final(failure) for key, failure in errors.items()}
-        raise error
+            client_id.unfinished.discard(sequence)
 
-
-def _check_ordered(receipts: Iterable[pb.Receipt]) -> None:
-    for receipt in receipts:
-        if receipt.mode == pb.MODE_LEADERLESS:
+    def _check_still_ordered(self) -> None:
+        if self.session.mode == pb.MODE_LEADERLESS:
             reason = "the keyspace was created again as leaderless; the write was stored without a causal context"
-            raise UnknownOutcomeError(f"{reason}, so it may have replaced nothing; repeat the write", "UNFINISHED")
+            raise UnknownOutcomeError(f"{reason}, so it may have replaced nothing; repeat the write", code="UNFINISHED")
+
+    async def scan(self, prefix: bytes, options: ScanOptions, count_only: bool = False) -> AsyncGenerator[kv.ScanPage]:
+        (start, end, reverse), limit = wire.bounds(options), options.get("limit")
+        if limit == 0:
+            return
+        read = self.read_options(options, ScanOptions.__optional_keys__)
+        request = kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, limit=limit, options=read)
+        request.reverse, request.keys_only, request.count_only = reverse, options.get("keys_only", False), count_only
+        async for page in self.pages(wire.SCAN, request, options.get("timeout")):
+            self.session.forget_contexts(row.key for row in page.rows)
+            yield page
+            if limit:
+                # A resumed scan asks only for the remaining rows.
+                request.limit -= page.count
+                if not request.limit:
+                    return
+
+    async def pages(
+        self, method: Method[Page], request: kv.ScanRequest | kv.DeleteRangeRequest, timeout: float | None
+    ) -> AsyncGenerator[Page]:
+        """Yields the pages of a range, and resumes after failures. The timeout applies to each page."""
+        retries = Retries(self.core.deadline(timeout), True if isinstance(request, kv.DeleteRangeRequest) else None)
+        async with contextlib.aclosing(self.core.stream(method, request, retries)) as pages:
+            async for page in pages:
+                self.session.observe(page.receipts)
+                yield page
+                if not page.resume_token:
+                    return
+                request.resume_token = page.resume_token
+                retries.restart(self.core.deadline(timeout))

@@ -3,25 +3,23 @@
 import asyncio
 import contextlib
 import functools
+import os
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from fulcrum._config import Config, ConnectOptions
+from fulcrum._connection import Credentials, Tls
 from fulcrum._core import Core, Retries
 from fulcrum._keyspace import Keyspace
-from fulcrum._router import CREATE_KEYSPACE, DROP_KEYSPACE, TRANSACTION_OUTCOME, WRITE_OUTCOME
-from fulcrum._runtime import Pending
-from fulcrum._transaction import Outcome, Transaction, transact
+from fulcrum._pipeline import Router
+from fulcrum._runtime import Opening, Pending
+from fulcrum._transaction import Transaction, look_up, transact
+from fulcrum._wire import CREATE_KEYSPACE, DROP_KEYSPACE
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
-from fulcrum.v1 import kv_pb2 as kv
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-
-async def _never() -> bool:
-    return False
 
 
 class Client:
@@ -39,25 +37,27 @@ class Client:
 
         With `exist_ok`, an existing keyspace is returned with the options that it has.
         """
-        request = admin.CreateKeyspaceRequest(name=name, spec=admin.KeyspaceSpec(**options))
-        if not (exist_ok and await self._exists(name)):
-            try:
-                await self._core.call(CREATE_KEYSPACE, request, Retries(self._core, self._core.deadline(None), _never))
-            except FulcrumError:
-                if not (exist_ok and await self._exists(name)):
-                    raise
-        self._core.state(name).mode = None
-        return self.keyspace(name)
+        keyspace, request = self.keyspace(name), admin.CreateKeyspaceRequest(name=name, spec=options)
 
-    async def _exists(self, name: str) -> bool:
-        with contextlib.suppress(InvalidError):
-            return not (await self._core.describe(name, self._core.deadline(None))).dropping
-        return False
+        async def may_use_existing() -> bool:
+            with contextlib.suppress(InvalidError):
+                return exist_ok and not (await keyspace._access.describe(self._core.deadline())).dropping
+            return False
+
+        try:
+            if not await may_use_existing():
+                created = await self._core.call(CREATE_KEYSPACE, request, Retries(self._core.deadline(), False))
+                keyspace._access.session.mode = created.options.mode
+        except FulcrumError:
+            if not await may_use_existing():
+                raise
+        return keyspace
 
     async def drop_keyspace(self, name: str) -> None:
         """Drops a keyspace with all its data."""
-        request = admin.DropKeyspaceRequest(name=name)
-        await self._core.call(DROP_KEYSPACE, request, Retries(self._core, self._core.deadline(None), _never))
+        await self._core.call(
+            DROP_KEYSPACE, admin.DropKeyspaceRequest(name=name), Retries(self._core.deadline(), False)
+        )
 
     async def transact(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None) -> T:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
@@ -77,20 +77,11 @@ class Client:
         return call
 
     async def outcome(self, error: UnknownOutcomeError) -> bool | None:
-        """Returns whether the write or transaction of `error` was applied, or `None` if that is still unknown.
+        """Returns whether the transaction of `error` has committed, or `None` if that is still unknown.
 
-        The lookup aborts a transaction that is undecided. Batches and `leaderless` keyspaces have no lookup.
+        The lookup aborts a transaction that is undecided. Other writes have no lookup.
         """
-        lookup, deadline = error._lookup, self._core.deadline(None)
-        if lookup is None:
-            return None
-        if isinstance(lookup, kv.GetOutcomeRequest):
-            write = await self._core.read(WRITE_OUTCOME, lookup, deadline)
-            if write.state != write.STATE_KNOWN:
-                return None
-            return write.outcomes[0].WhichOneof("outcome") in ("applied", "incremented")
-        state = (await self._core.read(TRANSACTION_OUTCOME, lookup, deadline)).state
-        return {Outcome.STATE_COMMITTED: True, Outcome.STATE_ABORTED: False}.get(state)
+        return await look_up(self._core, error._commit, self._core.deadline()) if error._commit else None
 
     async def close(self) -> None:
         """Closes the connections. Leases and locks that were not released expire."""
@@ -104,10 +95,38 @@ class Client:
         await self.close()
 
 
-async def connect(routers: str | Sequence[str] | None, options: ConnectOptions) -> Client:
-    core = Core(Config(routers, options))
-    with contextlib.ExitStack() as on_failure:
-        on_failure.callback(core.close)
-        await core.client_id(core.deadline(None))
-        on_failure.pop_all()
-    return Client(core)
+def connect(
+    routers: str | Sequence[str] | None = None,
+    *,
+    timeout: float = 10,
+    tls: Tls | None = None,
+    token: str | Callable[[], str] = "",
+    token_in_clear: bool = False,
+) -> Opening[Client]:
+    """Connects to routers, such as `"r1:7400,r2:7400"`. Raises `UnavailableError` if none answers in time.
+
+    `timeout` is the default time limit of each call with its retries, in seconds. `token` can be a cheap function that
+    returns the current token. Without `tls`, sending it to other machines needs `token_in_clear`. The defaults are in
+    `FULCRUM_ROUTER` (or else `127.0.0.1:7400`), `FULCRUM_TOKEN`, and `FULCRUM_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`.
+    """
+    ca, cert, key, name = (os.environ.get(f"FULCRUM_TLS_{name}") for name in ("CA", "CERT", "KEY", "SERVER_NAME"))
+    tls = tls or (Tls(ca, cert, key, name) if ca else None)
+    token = token or os.environ.get("FULCRUM_TOKEN", "")
+    routers = routers or os.environ.get("FULCRUM_ROUTER") or "127.0.0.1:7400"
+    addresses = []
+    for address in routers.split(",") if isinstance(routers, str) else routers:
+        if not (parts := re.fullmatch(r"(https?://)?\[?([^/\]]+)]?:(\d{1,5})", address.strip())) or int(parts[3]) >> 16:
+            raise InvalidError(f"the router address '{address}' lacks a host or port; use for example 127.0.0.1:7400")
+        if not tls and parts[1] == "https://":
+            raise InvalidError("an https address needs certificates; pass `tls`")
+        if token and not (tls or token_in_clear or re.fullmatch(r"localhost|127(\.\d+){3}|::1", parts[2])):
+            raise InvalidError("the token would be sent without encryption; pass `tls`, or `token_in_clear=True`")
+        addresses.append((parts[2], int(parts[3])))
+    credentials = Credentials(tls, token)
+
+    async def start() -> Client:
+        core = Core(lambda: [Router(host, port, credentials) for host, port in addresses], timeout)
+        await core.client_id(core.deadline())
+        return Client(core)
+
+    return Opening(start)

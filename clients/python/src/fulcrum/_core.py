@@ -2,29 +2,26 @@
 
 import asyncio
 import contextlib
+import math
 import os
 import random
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from fulcrum._config import Config
-from fulcrum._router import GET_KEYSPACE, OPEN_SESSION, Method, R, Router, Stream
-from fulcrum._runtime import now
-from fulcrum._state import ClientId, KeyspaceState
+from fulcrum._pipeline import Router
+from fulcrum._runtime import now, spawn
+from fulcrum._session import ClientId, Session
+from fulcrum._wire import OPEN_SESSION, SCAN, Method, R
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
-from fulcrum.v1 import admin_pb2 as admin
 from fulcrum.v1 import kv_pb2 as kv
-
-Page = TypeVar("Page", kv.ScanPage, kv.DeleteRangeProgress)
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.2
 # The servers have already waited for the missing replicas, or they complete the change themselves.
 FINAL_CODES = ("NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "NO_QUORUM", "UNFINISHED")
 # These errors state the outcome of all attempts, even if an earlier response was lost.
 OUTCOME_CODES = ("ABORTED", "NOT_INCREMENTED", "UNFINISHED")
-ROUTER_FAILURE_CODES = ("UNKNOWN", "UNREACHABLE", "STOPPED")
 
 # The connections of the parent process. Closing them in a child would unregister the parent's sockets.
 _inherited: list[Router] = []
@@ -35,44 +32,34 @@ def backoff(failures: int) -> float:
     return min(FIRST_PAUSE * 2.0 ** min(failures - 1, 10), LONGEST_PAUSE) * random.uniform(0.5, 1)
 
 
-async def always() -> bool:
-    """The `may_repeat` of a write that is safe to repeat in every mode."""
-    return True
-
-
 class Retries:
     """The state of one request over all its attempts.
 
-    A write has the function `may_repeat`, which decides whether to send it again after a lost response. Its outcome is
-    then unknown until an attempt succeeds, whatever errors follow.
+    A write has `may_repeat`, which decides whether to send it again after a lost response. Its outcome is then unknown
+    until an attempt succeeds, whatever errors follow.
     """
 
-    def __init__(self, core: "Core", deadline: float, may_repeat: Callable[[], Awaitable[bool]] | None = None) -> None:
-        self.deadline = deadline
-        self.is_in_doubt = False
-        self._core, self._may_repeat = core, may_repeat
-        self._failures = 0
+    def __init__(self, deadline: float, may_repeat: Callable[[], Awaitable[bool]] | bool | None = None) -> None:
+        self._may_repeat = may_repeat
+        self.restart(deadline)
 
-    async def after(self, error: FulcrumError, router: Router | None) -> None:
+    def restart(self, deadline: float) -> None:
+        self.deadline, self.is_in_doubt, self._failures = deadline, False, 0
+
+    async def after(self, error: FulcrumError) -> None:
         """Pauses before the next attempt, or raises the final error."""
-        if not await self.should_repeat(error, router):
-            raise self.final(error) from error.__cause__
-
-    async def should_repeat(
-        self, error: FulcrumError, router: Router | None, *, is_partly_applied: bool = False
-    ) -> bool:
         self._failures += 1
-        self._core.observe_error(error, router)
-        is_lost = isinstance(error, UnknownOutcomeError)
+        is_lost, pause = isinstance(error, UnknownOutcomeError), backoff(self._failures)
         self.is_in_doubt |= is_lost and self._may_repeat is not None
-        pause = backoff(self._failures)
         is_transient = (is_lost or isinstance(error, UnavailableError)) and error.code not in FINAL_CODES
-        if not is_transient or now() + pause >= self.deadline:
-            return False
-        await asyncio.sleep(pause)
-        if (is_lost or is_partly_applied) and self._may_repeat and not await self._may_repeat():
-            return False
-        return now() < self.deadline
+        if is_transient and now() + pause < self.deadline:
+            await asyncio.sleep(pause)
+            is_allowed = self._may_repeat is not False or not is_lost
+            if is_lost and callable(self._may_repeat):
+                is_allowed = await self._may_repeat()
+            if is_allowed and now() < self.deadline:
+                return
+        raise self.final(error) from error.__cause__
 
     def final(self, error: FulcrumError) -> FulcrumError:
         if self.is_in_doubt and error.code not in OUTCOME_CODES:
@@ -84,104 +71,85 @@ class Retries:
 
 
 class Core:
-    def __init__(self, config: Config) -> None:
-        self.config = config
-        self.is_closed = False
-        self._pid = os.getpid()
+    def __init__(self, new_routers: Callable[[], list[Router]], timeout: float) -> None:
+        self.sessions: defaultdict[str, Session] = defaultdict(Session)
+        self._new_routers, self._timeout = new_routers, timeout
+        self._is_closed, self._pid = False, os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._client_id: ClientId | None = None
-        self._keyspaces: dict[str, KeyspaceState] = {}
         self._routers: list[Router] = []
-        self._current = 0
 
-    def router(self) -> Router:
+    def deadline(self, timeout: float | None = None) -> float:
+        return now() + (self._timeout if timeout is None else timeout)
+
+    def _router(self) -> Router:
         """The router in use. The client keeps it until it fails."""
-        if self.is_closed:
+        if self._is_closed:
             raise InvalidError("the client is closed; the request was not sent; connect again")
-        self._follow_loop()
-        return self._routers[self._current]
-
-    def _follow_loop(self) -> None:
-        """Connections belong to one event loop. A forked child has another loop, and also needs its own client id."""
+        # Connections belong to one event loop. A forked child has another loop, and also needs its own client id.
         if self._loop is not asyncio.get_running_loop():
             self._close_routers()
+            self._routers = self._new_routers()
             self._loop, self._pid, self._client_id = asyncio.get_running_loop(), os.getpid(), None
-            self._routers = [Router(host, port, self.config) for host, port in self.config.routers]
+        return self._routers[0]
 
-    def observe_error(self, error: FulcrumError, router: Router | None) -> None:
-        if error.code in ROUTER_FAILURE_CODES and router in self._routers[self._current : self._current + 1]:
-            self._current = (self._routers.index(router) + 1) % len(self._routers)
+    def observe_error(self, error: FulcrumError, router: Router | None = None) -> FulcrumError:
+        if error.code in ("UNKNOWN", "UNREACHABLE", "STOPPED") and self._routers[:1] == [router]:
+            self._routers.append(self._routers.pop(0))
         elif error.code == "OUTCOME_EXPIRED":
             self._client_id = None
         elif error.code == "HISTORY_LOST" and error.details:
             # The caller learns of the loss once. Otherwise, all later requests to the group would fail.
-            for state in list(self._keyspaces.values()):
-                state.forget_group(error.details.group)
-
-    def deadline(self, timeout: float | None) -> float:
-        return now() + (self.config.timeout if timeout is None else timeout)
-
-    def state(self, keyspace: str) -> KeyspaceState:
-        return self._keyspaces.get(keyspace) or self._keyspaces.setdefault(keyspace, KeyspaceState())
+            for session in list(self.sessions.values()):
+                session.seen.groups.pop(error.details.group, None)
+        return error
 
     async def call(self, method: Method[R], request: Message, retries: Retries) -> R:
         """Sends a request until it succeeds, fails permanently or runs out of time."""
         if now() >= retries.deadline:
             reason = "the timeout passed before the request was sent; nothing was applied; use a longer timeout"
-            raise retries.final(UnavailableError(reason, "DEADLINE_EXCEEDED"))
+            raise UnavailableError(reason, code="DEADLINE_EXCEEDED")
         while True:
             router = None
             try:
-                router = self.router()
+                router = self._router()
                 return await router.call(method, request, retries.deadline)
             except FulcrumError as error:
-                await retries.after(error, router)
+                await retries.after(self.observe_error(error, router))
 
-    async def read(self, method: Method[R], request: Message, deadline: float) -> R:
-        """Like `call`, for a request that is always safe to repeat."""
-        return await self.call(method, request, Retries(self, deadline))
+    async def stream(self, method: Method[R], request: Message, retries: Retries) -> AsyncGenerator[R]:
+        """Yields responses until the caller stops. After a failure, it sends `request` again.
 
-    async def pages(
-        self, method: Method[Page], request: kv.ScanRequest | kv.DeleteRangeRequest, timeout: float | None
-    ) -> AsyncGenerator[Page, None]:
-        """Yields the pages of a range, and resumes after failures. The timeout applies to each page."""
-        is_write = isinstance(request, kv.DeleteRangeRequest)
-        retries = Retries(self, self.deadline(timeout), always if is_write else None)
+        The caller keeps the position of `request` up to date, and restarts `retries` after each progress.
+        """
         while True:
-            router = self.router()
+            router = None
             try:
-                # A range delete has no deadline as a whole. The router limits each of its pages.
-                stream = Stream(router, method, request, None if is_write else retries.deadline)
-                with contextlib.closing(stream):
+                router = self._router()
+                # Only scans need a deadline at the router. A scan that outlasts it resumes.
+                responses = router.responses(method, request, retries.deadline if method is SCAN else math.inf)
+                async with contextlib.aclosing(responses):
                     while True:
-                        if (page := await stream.poll(retries.deadline)) is None:
-                            raise router.lost("timed out")
-                        yield page
-                        if not page.resume_token:
-                            return
-                        request.resume_token = page.resume_token
-                        retries = Retries(self, self.deadline(timeout), always if is_write else None)
+                        async with asyncio.timeout(retries.deadline - now()):
+                            response = await spawn(anext(responses))
+                        yield response
+            except TimeoutError:
+                await retries.after(UnknownOutcomeError("no response from the router (timed out)"))
             except FulcrumError as error:
-                await retries.after(error, router)
-
-    async def describe(self, keyspace: str, deadline: float) -> admin.Keyspace:
-        found = await self.read(GET_KEYSPACE, admin.GetKeyspaceRequest(name=keyspace), deadline)
-        self.state(keyspace).describe(found.options)
-        return found
+                await retries.after(self.observe_error(error, router))
 
     async def client_id(self, deadline: float) -> ClientId:
-        self._follow_loop()
-        current = self._client_id
-        if current is not None:
+        self._router()
+        if current := self._client_id:
             if now() < current.renew_at:
                 return current
             # Other callers use the old id while this caller waits for a new one.
             current.renew_at = min(deadline, now() + 5)
-        self._client_id = issued = ClientId(await self.read(OPEN_SESSION, kv.OpenSessionRequest(), deadline))
+        self._client_id = issued = ClientId(await self.call(OPEN_SESSION, kv.OpenSessionRequest(), Retries(deadline)))
         return issued
 
     def close(self) -> None:
-        self.is_closed = True
+        self._is_closed = True
         self._close_routers()
 
     def _close_routers(self) -> None:
@@ -192,5 +160,4 @@ class Core:
                 self._loop.call_soon_threadsafe(router.close)
         self._routers = []
 
-    def __del__(self) -> None:
-        self._close_routers()
+    __del__ = close

@@ -5,57 +5,38 @@ import contextlib
 import logging
 import math
 import os
-from dataclasses import dataclass
-from typing import Self, Unpack, cast
+from typing import Any, Self, Unpack, cast
 
-from fulcrum._access import BATCH_MAX, Access
-from fulcrum._core import LONGEST_PAUSE, backoff
-from fulcrum._requests import Condition, Data, WriteOptions, to_bytes, ttl_ms
+from fulcrum._access import Access
+from fulcrum._core import Retries, backoff
 from fulcrum._results import Written
-from fulcrum._router import AWAIT_LOCK, BATCH_WRITE, DELETE, PUT, Stream
 from fulcrum._runtime import now, spawn
-from fulcrum.errors import (
-    ConditionFailedError,
-    FulcrumError,
-    InvalidError,
-    LeaseLostError,
-    LockTimeoutError,
-    UnavailableError,
-    UnknownOutcomeError,
-)
-from fulcrum.v1 import kv_pb2 as kv
-from fulcrum.v1 import types_pb2 as pb
+from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Data, WriteOptions, to_bytes, ttl_ms
+from fulcrum.errors import ConditionFailedError, FulcrumError, InvalidError, LeaseLostError, UnavailableError
+from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 DEFAULT_TTL, TTL_MIN = 10.0, 5.0
+PAUSE_AFTER_FAILURE = 0.1
 # Shares of the time to live.
 RENEW_AFTER, RENEWAL_TIMEOUT, LOST_AFTER = 1 / 3, 1 / 4, 0.9
 
 log = logging.getLogger("fulcrum")
 
 
-@dataclass
-class _LeasedKey:
-    version: int
-    sent: float
-    """The time before the last put or renewal that succeeded. The key lives at least `ttl` from then."""
-
-
-def _check_ttl(ttl: float) -> None:
-    if ttl < TTL_MIN:
-        raise InvalidError(f"a lease of {ttl:g} s would not outlast a failover; use at least {TTL_MIN:g} s")
-
-
 class Lease:
-    """Keys that exist while this client renews them. A `with` block raises `LeaseLostError` at its end after a loss."""
+    """Keys that exist while the client renews them. A `with` block raises `LeaseLostError` at its end after a loss."""
 
     def __init__(self, access: Access, ttl: float) -> None:
-        _check_ttl(ttl)
+        if ttl < TTL_MIN:
+            raise InvalidError(f"a lease of {ttl:g} s would not outlast a failover; use at least {TTL_MIN:g} s")
         self.keyspace = access.name
-        self._access, self._core, self._ttl = access, access.core, ttl
-        self._keys: dict[bytes, _LeasedKey] = {}
-        self._pid = os.getpid()
-        self._ended = asyncio.Event()
-        self._is_lost = self._is_released = self._is_renewing = False
+        self._access, self._ttl, self._pid = access, ttl, os.getpid()
+        self._versions: dict[bytes, int] = {}
+        # Every key lives at least `ttl` from this time.
+        self._renewed_at = math.inf
+        # Puts, renewals and the release take turns, so that each has the current versions.
+        self._turn, self._ended = asyncio.Lock(), asyncio.Event()
+        self._is_lost = self._is_released = False
 
     @property
     def lost(self) -> bool:
@@ -67,82 +48,34 @@ class Lease:
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits for the loss, the release or the timeout, and returns `lost`."""
         if not self.lost:
-            await self._has_ended_within(timeout)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._ended.wait(), timeout)
         return self.lost
 
     async def put(self, key: Data, value: Data, **condition: Unpack[Condition]) -> Written:
         """Puts a key that lives as long as the lease. A lease has at most 1,024 keys."""
-        key = to_bytes(key)
-        if self.lost or self._is_released:
-            raise LeaseLostError("the lease has ended; the put was not sent; take a new lease")
-        if len(self._keys) >= BATCH_MAX and key not in self._keys:
-            raise InvalidError(f"the lease has {BATCH_MAX} keys; the put was not sent; take another lease")
-        if await self._access.mode(self._core.deadline(None)) in (pb.MODE_ASYNC, pb.MODE_LEADERLESS):
-            self._access.state.mode = None
-            reason = f"'{self.keyspace}' has no leases or locks; nothing was applied; use the mode sync, raft or paxos"
-            raise InvalidError(reason, "NOT_IN_MODE")
-        request = kv.PutRequest(keyspace=self.keyspace, key=key, value=to_bytes(value), ttl_ms=ttl_ms(self._ttl))
-        # A renewal of the previous version can fail meanwhile. That is not a loss.
-        previous, sent = self._keys.pop(key, None), now()
-        try:
-            written = Written(await self._access.replace(PUT, request, cast(WriteOptions, condition)))
-        except BaseException:
-            if previous:
-                self._keys[key] = previous
-            raise
-        leased = _LeasedKey(written.version, sent)
-        # After a late response, the key may have expired already.
-        if now() > sent + self._ttl * RENEW_AFTER and await self._renew({key: leased}, math.inf) != {key: True}:
-            error = LeaseLostError(f"the put of {key!r} was applied, but the key may have expired; repeat the put")
-            error.nothing_applied = False
-            raise error
-        self._keys[key] = leased
-        if not self._is_renewing:
-            self._is_renewing = True
-            spawn(self._keep_alive())
+        key, value = to_bytes(key), to_bytes(value)
+        request = kv.PutRequest(keyspace=self.keyspace, key=key, value=value, ttl_ms=ttl_ms(self._ttl))
+        async with self._turn:
+            if self.lost or self._is_released:
+                raise LeaseLostError("the lease has ended; the put was not sent; take a new lease")
+            if len(self._versions) >= BATCH_MAX and key not in self._versions:
+                raise InvalidError(f"the lease has {BATCH_MAX} keys; the put was not sent; take another lease")
+            if await self._access.mode(self._access.core.deadline()) in (pb.MODE_ASYNC, pb.MODE_LEADERLESS):
+                self._access.session.mode = None
+                reason = f"'{self.keyspace}' has no leases or locks; nothing was applied; use sync, raft or paxos"
+                raise InvalidError(reason, code="NOT_IN_MODE")
+            sent, written = now(), await self._access.replace(request, cast(WriteOptions, condition))
+            if not self._versions:
+                spawn(self._keep_alive())
+            self._versions[key] = written.version
+            # After a late response, the key may have expired already. Waiting puts must not delay a renewal either.
+            since = min(self._renewed_at, sent)
+            if now() < since + self._ttl * RENEW_AFTER or not await self._renew():
+                self._renewed_at = since
+        if self.lost:
+            raise LeaseLostError("the lease was lost during the put; take a new lease", nothing_applied=False)
         return written
-
-    async def _has_ended_within(self, timeout: float | None) -> bool:
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._ended.wait(), timeout)
-        return self._ended.is_set()
-
-    def _due(self, share: float) -> float:
-        return min((leased.sent for leased in self._keys.copy().values()), default=now()) + self._ttl * share
-
-    async def _keep_alive(self) -> None:
-        try:
-            # The shortest pause applies after a renewal has failed.
-            while not await self._has_ended_within(max(self._due(RENEW_AFTER) - now(), LONGEST_PAUSE / 2)):
-                if self.lost:
-                    log.warning("lost a lease in '%s': no renewal succeeded in time", self.keyspace)
-                    return
-                keys = self._keys.copy()
-                for key, is_renewed in (await self._renew(keys, self._due(LOST_AFTER))).items():
-                    if not is_renewed and self._keys.get(key) is keys[key] and not self._is_released:
-                        log.warning("lost a lease in '%s': %r was replaced or has expired", self.keyspace, key)
-                        self._is_lost = True
-                        return
-        finally:
-            self._ended.set()
-
-    async def _renew(self, keys: dict[bytes, _LeasedKey], lost_at: float) -> dict[bytes, bool]:
-        """Returns whether each key was renewed. A key whose renewal failed with an error is missing."""
-        request = kv.BatchWriteRequest(keyspace=self.keyspace)
-        for key, leased in keys.items():
-            request.writes.add(key=key, condition={"version": leased.version}, renew={"ttl_ms": ttl_ms(self._ttl)})
-        sent = now()
-        try:
-            response = await self._core.read(BATCH_WRITE, request, min(sent + self._ttl * RENEWAL_TIMEOUT, lost_at))
-        except FulcrumError as error:
-            log.info("cannot renew a lease in '%s': %s", self.keyspace, error)
-            return {}
-        items = zip(keys, response.items, strict=True)
-        renewed = {key: item.outcome.HasField("applied") for key, item in items if item.HasField("outcome")}
-        for key, is_renewed in renewed.items():
-            if is_renewed:
-                keys[key].sent = sent
-        return renewed
 
     async def release(self) -> None:
         """Stops the renewals and deletes the keys. If a delete fails, its key expires. A forked child does nothing."""
@@ -150,15 +83,45 @@ class Lease:
             return
         self._is_lost, self._is_released = self.lost, True
         self._ended.set()
-        deadline = now() + self._ttl
-        for key, leased in self._keys.copy().items():
-            request = kv.DeleteRequest(keyspace=self.keyspace, key=key, condition={"version": leased.version})
-            try:
-                await self._access.write(DELETE, request, deadline)
-            except ConditionFailedError:
-                self._is_lost = True
-            except FulcrumError as error:
-                log.warning("cannot release %r; it expires within %g s: %s", key, self._ttl, error)
+        async with self._turn:
+            if self._versions and not await self._write_all({"delete": {}}, now() + self._ttl):
+                log.warning("cannot release all keys of a lease in '%s'; they expire by themselves", self.keyspace)
+
+    def _due(self, share: float) -> float:
+        return self._renewed_at + self._ttl * share
+
+    async def _keep_alive(self) -> None:
+        while True:
+            pause = min(max(self._due(RENEW_AFTER) - now(), PAUSE_AFTER_FAILURE), self._ttl * RENEW_AFTER)
+            if await self.wait_lost(pause) or self._is_released:
+                break
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._due(LOST_AFTER) - now()), self._turn:
+                    await self._renew()
+        if not self._is_released:
+            log.warning("lost a lease in '%s': a key was replaced, or no renewal succeeded in time", self.keyspace)
+        self._ended.set()
+
+    async def _renew(self) -> bool:
+        sent, renewal = now(), {"renew": {"ttl_ms": ttl_ms(self._ttl)}}
+        # A response after the end of the lease does not revive it.
+        if is_renewed := await self._write_all(renewal, sent + self._ttl * RENEWAL_TIMEOUT) and not self.lost:
+            self._renewed_at = sent
+        return is_renewed
+
+    async def _write_all(self, mutation: dict[str, Any], deadline: float) -> bool:
+        """Returns whether the mutation was applied to all keys. A key with another version ends the lease."""
+        request = kv.BatchWriteRequest(keyspace=self.keyspace)
+        for key, version in self._versions.items():
+            request.writes.add(key=key, condition={"version": version}, **mutation)
+        try:
+            response, _ = await self._access.send(BATCH_WRITE, request, deadline)
+        except FulcrumError as error:
+            log.info("cannot write the keys of a lease in '%s': %s", self.keyspace, error)
+            return False
+        self._access.session.observe(response.receipts)
+        self._is_lost |= any(item.outcome.HasField("condition_failed") for item in response.items)
+        return all(item.HasField("outcome") for item in response.items)
 
     async def __aenter__(self) -> Self:
         return self
@@ -167,9 +130,8 @@ class Lease:
         was_released = self._is_released
         await self.release()
         if self._is_lost and not was_released and failure is None and os.getpid() == self._pid:
-            error = LeaseLostError("the lease was lost during the block, so another client may have held its keys")
-            error.nothing_applied = False
-            raise error
+            reason = "the lease was lost during the block, so another client may have held its keys"
+            raise LeaseLostError(reason, nothing_applied=False)
 
 
 class Lock(Lease):
@@ -178,45 +140,36 @@ class Lock(Lease):
     key: bytes
     token: int
     """The fencing token. Each holder of the key has a higher one than the holder before."""
-    failed_attempts = 0
-    """The number of puts that failed before this client got the lock."""
 
 
-async def try_acquire(access: Access, key: bytes, value: bytes, ttl: float) -> Lock | None:
-    lock = Lock(access, ttl)
-    put = spawn(lock.put(key, value, if_absent=True))
+async def try_acquire(lock: Lock, key: bytes, value: Data) -> Lock | None:
     try:
-        written = await asyncio.shield(put)
-    except asyncio.CancelledError:
-        # The put may still take the lock, which would then stay taken.
-        put.add_done_callback(lambda _: put.cancelled() or put.exception() or spawn(lock.release()))
+        lock.key, lock.token = key, (await asyncio.shield(spawn(lock.put(key, value, if_absent=True)))).version
+    except BaseException as error:
+        # After a cancellation, the put may still take the lock. The release waits for it.
+        spawn(lock.release())
+        if isinstance(error, ConditionFailedError | LeaseLostError):
+            return None
         raise
-    except (ConditionFailedError, LeaseLostError):
-        return None
-    lock.key, lock.token = key, written.version
     return lock
 
 
-async def acquire(access: Access, key: bytes, value: bytes, ttl: float, timeout: float | None) -> Lock:
-    core, request = access.core, kv.AwaitLockRequest(keyspace=access.name, key=key)
-    deadline = math.inf if timeout is None else now() + timeout
-    _check_ttl(ttl)
-    failures = puts = 0
-    cause: FulcrumError | None = None
+async def acquire(access: Access, key: bytes, value: Data, ttl: float, timeout: float | None) -> Lock:
+    request = kv.AwaitLockRequest(keyspace=access.name, key=key)
+    deadline, failures, cause = math.inf if timeout is None else now() + timeout, 0, None
     while now() < deadline:
-        router = core.router()
+        lock = Lock(access, ttl)
         try:
             # The stream stays open during the put. Closing it gives the turn to the next client.
-            with contextlib.closing(Stream(router, AWAIT_LOCK, request)) as turn:
-                if await turn.poll(deadline) is None:
-                    break
-                puts += 1
-                if lock := await try_acquire(access, key, value, ttl):
-                    lock.failed_attempts = puts - 1
+            async with contextlib.aclosing(access.core.stream(AWAIT_LOCK, request, Retries(deadline))) as turns:
+                if await anext(turns) and await try_acquire(lock, key, value):
                     return lock
-        except (UnavailableError, UnknownOutcomeError) as error:
-            core.observe_error(error, router)
+        except FulcrumError as error:
+            # A put with an unknown outcome expires by itself.
+            if error.nothing_applied and not isinstance(error, UnavailableError):
+                raise
             cause = error
         failures += 1
         await asyncio.sleep(backoff(failures))
-    raise LockTimeoutError(f"the lock {key!r} was not acquired within {timeout:g} s; wait longer") from cause
+    reason = f"the lock {key!r} was not acquired within {timeout:g} s; wait longer"
+    raise UnavailableError(reason, code="LOCK_TIMEOUT") from cause

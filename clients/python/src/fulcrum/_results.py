@@ -1,87 +1,68 @@
 """Results of calls. They keep the messages of the response, and decode a field only when it is used."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, TypeVar
 
-from fulcrum.errors import conflict
-from fulcrum.v1 import kv_pb2 as kv
-from fulcrum.v1 import types_pb2 as pb
+from fulcrum.errors import ConflictError
+from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
+__all__ = ["Batch", "Change", "Counter", "Deleted", "Entry", "Receipt", "Row", "Written"]
 T = TypeVar("T")
 
 
-def _level(level: pb.Consistency) -> str | None:
-    name = level.WhichOneof("level")
-    return f"bounded:{level.bounded_ms}ms" if name == "bounded_ms" else name
-
-
+@dataclass(frozen=True)
 class Receipt:
-    """The guarantee that a response had, and its proof. `message` has all fields of the API reference."""
+    """The guarantee that a response had, and its proof."""
 
-    __slots__ = ("message",)
-
-    def __init__(self, message: pb.Receipt) -> None:
-        self.message = message
-
-    @property
-    def mode(self) -> str:
-        """The mode of the keyspace: `sync`, `async`, `raft`, `paxos` or `leaderless`."""
-        return pb.Mode.Name(self.message.mode).removeprefix("MODE_").lower()
-
-    @property
-    def asked(self) -> str | None:
-        """The requested level: `linearizable`, `bounded:500ms`, `session` or `eventual`."""
-        return _level(self.message.asked)
-
-    @property
-    def achieved(self) -> str | None:
-        """The level of the response. It differs from `asked` only if the read accepted a weaker level."""
-        return _level(self.message.achieved)
-
-    @property
-    def staleness(self) -> float | None:
-        """Upper bound of the staleness of a read in seconds, or `None` if the replica could not prove one."""
-        return self.message.staleness_us / 1e6 if self.message.HasField("staleness_us") else None
-
-    @property
-    def basis(self) -> str | None:
-        """The proof of `staleness`, for example `lease`."""
-        name = pb.StalenessBasis.Name(self.message.basis)
-        return name.removeprefix("STALENESS_BASIS_").lower() if self.message.basis else None
-
-    @property
-    def replica(self) -> int:
-        """The shard-node that answered."""
-        return self.message.replica
-
-    @property
-    def acknowledged_by(self) -> list[int]:
-        """The shard-nodes that had stored the write."""
-        return list(self.message.acknowledged_by)
-
-    @property
-    def durable(self) -> bool:
-        """Whether the write was on disk at each of these shard-nodes."""
-        return self.message.durable
-
-    def __repr__(self) -> str:
-        names = ("mode", "achieved", "staleness", "basis", "replica", "acknowledged_by", "durable")
-        fields = ((name, getattr(self, name)) for name in names)
-        shown = (f"{name}={value!r}" for name, value in fields if value or isinstance(value, float))
-        return f"Receipt({', '.join(shown)})"
+    mode: str
+    """The mode of the keyspace: `sync`, `async`, `raft`, `paxos` or `leaderless`."""
+    asked: str | None
+    """The requested level: `linearizable`, `bounded:500ms`, `session` or `eventual`."""
+    achieved: str | None
+    """The level of the response. It differs from `asked` only if the read accepted a weaker level."""
+    staleness: float | None
+    """Upper bound of the staleness of a read in seconds, or `None` if the replica could not prove one."""
+    basis: str | None
+    """The proof of `staleness`, for example `lease`."""
+    replica: int
+    """The shard-node that answered."""
+    zone: str | None
+    """The zone of that shard-node, if it has one."""
+    acknowledged_by: list[int]
+    """The shard-nodes that had stored the write."""
+    durable: bool
+    """Whether the write was on disk at each of these shard-nodes."""
+    message: pb.Receipt = field(repr=False)
+    """All fields of the API reference."""
 
 
+def receipt_of(message: pb.Receipt) -> Receipt:
+    def name(level: pb.Consistency) -> str | None:
+        return f"bounded:{level.bounded_ms}ms" if level.HasField("bounded_ms") else level.WhichOneof("level")
+
+    return Receipt(
+        mode=pb.Mode.Name(message.mode).removeprefix("MODE_").lower(),
+        asked=name(message.asked),
+        achieved=name(message.achieved),
+        staleness=message.staleness_us / 1e6 if message.HasField("staleness_us") else None,
+        basis=pb.StalenessBasis.Name(message.basis).removeprefix("STALENESS_BASIS_").lower() if message.basis else None,
+        replica=message.replica,
+        zone=message.zone or None,
+        acknowledged_by=list(message.acknowledged_by),
+        durable=message.durable,
+        message=message,
+    )
+
+
+@dataclass(slots=True, repr=False)
 class Row:
     """A key with its value. In a `leaderless` keyspace, a key can have several values, called siblings."""
 
-    __slots__ = ("_values", "context", "key")
-
-    def __init__(self, key: bytes, values: Sequence[pb.Value], context: bytes = b"") -> None:
-        self.key = key
-        self._values = values
-        self.context = context
-        """In a `leaderless` keyspace, a write with this causal context replaces exactly these values."""
+    key: bytes
+    _values: Sequence[pb.Value]
+    context: bytes = b""
+    """In a `leaderless` keyspace, a write with this causal context replaces exactly these values."""
 
     @property
     def value(self) -> bytes:
@@ -105,68 +86,62 @@ class Row:
 
     def _only(self) -> pb.Value:
         if len(self._values) != 1:
-            raise conflict(self.key, len(self._values))
+            advice = "read them with `siblings`, or merge them with `update`"
+            raise ConflictError(f"{self.key!r} has {len(self._values)} siblings; {advice}")
         return self._values[0]
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(key={self.key!r}, values={self.values!r})"
 
 
-class Entry(Row):
-    """The result of reading one key."""
-
-    __slots__ = ("receipt",)
-
-    def __init__(self, key: bytes, response: kv.GetResponse) -> None:
-        self.key = key
-        self._values = (response.value,) if response.HasField("value") else tuple(response.siblings)
-        self.context = response.context
-        self.receipt = Receipt(response.receipt)
+def values_of(found: kv.GetResponse | kv.ScanPage.Row) -> Sequence[pb.Value]:
+    return (found.value,) if found.HasField("value") else tuple(found.siblings)
 
 
-class Written:
-    """The result of a put or delete."""
-
-    __slots__ = ("_response",)
-
-    def __init__(self, response: kv.WriteResponse) -> None:
-        self._response = response
-
-    @property
-    def version(self) -> int:
-        """The version of the write. 0 in `leaderless` keyspaces."""
-        return self._response.outcome.applied.version
-
-    @property
-    def existed(self) -> bool:
-        """Whether the key had a value before. Always false in `leaderless` keyspaces."""
-        return self._response.outcome.applied.existed
+class _WithReceipt:
+    _receipt: pb.Receipt
 
     @property
     def receipt(self) -> Receipt:
-        return Receipt(self._response.receipt)
-
-    def __repr__(self) -> str:
-        return f"Written(version={self.version}, existed={self.existed})"
+        """The receipt of the response."""
+        return receipt_of(self._receipt)
 
 
-class Counter(int):
+class Entry(Row, _WithReceipt):
+    """The result of reading one key."""
+
+
+class Counter(int, _WithReceipt):
     """The value of a counter after an increment."""
 
-    receipt: Receipt
+
+@dataclass
+class Written(_WithReceipt):
+    """The result of a put or delete."""
+
+    version: int
+    """The version of the write. 0 in `leaderless` keyspaces."""
+    existed: bool
+    """Whether the key had a value before. Always false in `leaderless` keyspaces."""
+    _receipt: pb.Receipt = field(repr=False)
 
 
 class Batch(list[T]):
-    """A list of results, with the receipts of the groups that answered."""
+    """A list of results."""
 
-    def __init__(self, items: Iterable[T], receipts: Iterable[pb.Receipt]) -> None:
+    def __init__(self, items: Iterable[T] = (), receipts: Iterable[pb.Receipt] = ()) -> None:
         super().__init__(items)
-        self.receipts = [Receipt(receipt) for receipt in receipts]
+        self._receipts = list(receipts)
+
+    @property
+    def receipts(self) -> list[Receipt]:
+        """The receipts of the groups that answered."""
+        return [receipt_of(receipt) for receipt in self._receipts]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Deleted:
-    """The result of a range delete. After a router failure, the counts can lack the keys of some pages."""
+    """The result of a range delete. After a broken stream, the counts are lower bounds."""
 
     deleted: int
     skipped: int

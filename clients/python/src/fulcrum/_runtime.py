@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 import functools
 import os
@@ -9,12 +10,13 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
+from fulcrum.errors import FulcrumError
+
 T = TypeVar("T")
-Resource = TypeVar("Resource", bound=AbstractAsyncContextManager[Any])
+Resource = TypeVar("Resource", bound=contextlib.AbstractAsyncContextManager[Any])
 Pending = Coroutine[Any, Any, T]
 
 # Leases and client ids must also age while the machine is suspended.
@@ -23,38 +25,38 @@ if sys.platform == "linux":
     now = functools.partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
 # An event loop does not keep its tasks alive.
-_tasks: set[asyncio.Task[Any]] = set()
+_tasks: set[asyncio.Future[Any]] = set()
 # The loop of each process. A child keeps that of its parent, whose destructors would unregister the parent's sockets.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
+# The jobs of the thread that waits for the current task. `None` ends the wait.
 _caller: contextvars.ContextVar[queue.SimpleQueue[Callable[[], None] | None]] = contextvars.ContextVar("caller")
 
 
-def spawn(work: Pending[T]) -> asyncio.Task[T]:
-    task = asyncio.create_task(work)
+def spawn(work: Awaitable[T]) -> asyncio.Future[T]:
+    """Starts a task whose caller may stop waiting. The event loop logs only its unexpected errors."""
+    task = asyncio.ensure_future(work)
     _tasks.add(task)
-    task.add_done_callback(_tasks.discard)
+    task.add_done_callback(_forget)
     return task
 
 
-def _background_loop() -> asyncio.AbstractEventLoop:
-    if os.getpid() not in _loops:
-        loop = asyncio.new_event_loop()
-        if _loops.setdefault(os.getpid(), loop) is loop:
-            threading.Thread(target=loop.run_forever, name="fulcrum", daemon=True).start()
-        else:
-            loop.close()
-    return _loops[os.getpid()]
+def _forget(task: asyncio.Future[Any]) -> None:
+    _tasks.discard(task)
+    with contextlib.suppress(FulcrumError, asyncio.CancelledError):
+        task.result()
 
 
 def run(work: Pending[T]) -> T:
     """Completes a coroutine on the background loop. Meanwhile, this thread runs the functions of `in_caller`."""
-    inbox: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+    if (pid := os.getpid()) not in _loops and _loops.setdefault(pid, loop := asyncio.new_event_loop()) is loop:
+        threading.Thread(target=loop.run_forever, name="fulcrum", daemon=True).start()
+    jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
     context = contextvars.Context()
-    context.run(_caller.set, inbox)
-    result = context.run(asyncio.run_coroutine_threadsafe, work, _background_loop())
-    result.add_done_callback(lambda _: inbox.put(None))
+    context.run(_caller.set, jobs)
+    result = context.run(asyncio.run_coroutine_threadsafe, work, _loops[pid])
+    result.add_done_callback(lambda _: jobs.put(None))
     try:
-        while job := inbox.get():
+        while job := jobs.get():
             job()
         return result.result()
     finally:
@@ -63,24 +65,20 @@ def run(work: Pending[T]) -> T:
 
 async def in_caller(function: Callable[..., T], *arguments: object) -> T:
     """Runs a function of the application in the thread that waits in `run`. There it may block and call the client."""
-    result: concurrent.futures.Future[Callable[[], T]] = concurrent.futures.Future()
+    # The outcome travels as a result, because a future of asyncio cannot carry `StopIteration`.
+    outcome: concurrent.futures.Future[tuple[T] | Exception] = concurrent.futures.Future()
 
     def job() -> None:
-        if not result.set_running_or_notify_cancel():
-            return
-        try:
-            value = function(*arguments)
-            result.set_result(lambda: value)
-        except Exception as error:
-            # A future cannot carry every kind of exception, for example `StopIteration`.
-            result.set_result(functools.partial(_raise, error))
+        if outcome.set_running_or_notify_cancel():
+            try:
+                outcome.set_result((function(*arguments),))
+            except Exception as error:
+                outcome.set_result(error)
 
     _caller.get().put(job)
-    return (await asyncio.wrap_future(result))()
-
-
-def _raise(error: Exception) -> Any:
-    raise error
+    if isinstance(result := await asyncio.wrap_future(outcome), Exception):
+        raise result
+    return result[0]
 
 
 class Opening(Generic[Resource]):

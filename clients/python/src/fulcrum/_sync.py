@@ -1,17 +1,18 @@
-"""The synchronous client. Each method runs its asyncio counterpart on the background loop, and shares its docs."""
+"""The synchronous client. Each call runs its asyncio counterpart on the background loop, and shares its docs."""
 
 import functools
 import inspect
 import math
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from collections.abc import Callable, Iterator
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from fulcrum import _client, aio
-from fulcrum._config import ConnectOptions
-from fulcrum._requests import Data
-from fulcrum._results import Batch, Change, Receipt, Row, Written
-from fulcrum._runtime import Pending, in_caller, run
+from fulcrum import aio
+from fulcrum._keyspace import Merge
+from fulcrum._results import Batch, Change, Row, Written
+from fulcrum._runtime import Opening, Pending, in_caller, run
+from fulcrum._wire import Data, Seconds
 
+__all__ = ["Client", "Keyspace", "Lease", "Lock", "Scan", "Transaction", "Watch", "connect"]
 P = ParamSpec("P")
 T = TypeVar("T")
 U = TypeVar("U")
@@ -51,8 +52,7 @@ class Scan(_Wrapper[aio.Scan]):
         async def advance() -> Batch[Row] | None:
             return await anext(pages, None)
 
-        while (page := run(advance())) is not None:
-            yield page
+        return iter(lambda: run(advance()), None)
 
 
 class Watch(_Wrapper[aio.Watch]):
@@ -62,7 +62,7 @@ class Watch(_Wrapper[aio.Watch]):
     close = _plain(aio.Watch.close)
 
     @property
-    def resume_token(self) -> bytes | None:
+    def resume_token(self) -> bytes:
         """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
         return self._inner.resume_token
 
@@ -70,10 +70,9 @@ class Watch(_Wrapper[aio.Watch]):
         return self
 
     def __next__(self) -> Change:
-        change = self.poll(math.inf)
-        if change is None:
-            raise StopIteration
-        return change
+        if change := self.poll(math.inf):
+            return change
+        raise StopIteration
 
     def __enter__(self) -> Self:
         return self
@@ -88,6 +87,7 @@ class Lease(_Wrapper[aio.Lease]):
     put = _blocking(aio.Lease.put)
     wait_lost = _blocking(aio.Lease.wait_lost)
     release = _blocking(aio.Lease.release)
+    __exit__ = _blocking(aio.Lease.__aexit__)
 
     @property
     def lost(self) -> bool:
@@ -97,22 +97,21 @@ class Lease(_Wrapper[aio.Lease]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *failure: object) -> None:
-        run(self._inner.__aexit__(*failure))
-
 
 class Lock(Lease):
     """A lock that this client has acquired. A paused client can lose it unnoticed, so use `Transaction.fence`."""
 
     def __init__(self, inner: aio.Lock) -> None:
-        super().__init__(inner)
-        self.keyspace, self.key, self.failed_attempts = inner.keyspace, inner.key, inner.failed_attempts
+        self._inner, self.keyspace, self.key = inner, inner.keyspace, inner.key
         self.token = inner.token
         """The fencing token. Each holder of the key has a higher one than the holder before."""
 
 
-class Keyspace(_Wrapper[aio.Keyspace]):
+class Keyspace:
     """A handle of a keyspace. Keys and values are bytes, or text that is encoded as UTF-8. Times are in seconds."""
+
+    def __init__(self, inner: aio.Keyspace) -> None:
+        self._inner, self.name = inner, inner.name
 
     get = _blocking(aio.Keyspace.get)
     siblings = _blocking(aio.Keyspace.siblings)
@@ -131,24 +130,21 @@ class Keyspace(_Wrapper[aio.Keyspace]):
     lock = _derive(aio.Keyspace.lock, lambda opening: Lock(run(opening.start())))
     try_lock = _derive(aio.Keyspace.try_lock, lambda attempt: Lock(lock) if (lock := run(attempt)) else None)
 
-    @property
-    def name(self) -> str:
-        return self._inner.name
-
-    def update(
-        self,
-        key: Data,
-        merge: Callable[[list[bytes]], Data | None],
-        *,
-        ttl: float | None = None,
-        timeout: float | None = None,
-    ) -> Written:
+    def update(self, key: Data, merge: Merge, *, ttl: Seconds = None, timeout: Seconds = None) -> Written:
         """Replaces the values of a key with `merge(values)`, without losing a concurrent update. `None` deletes it."""
-        return run(self._inner.update(key, lambda values: in_caller(merge, values), ttl=ttl, timeout=timeout))
+        call: Callable[..., Any] = merge
+        return run(self._inner.update(key, lambda values: in_caller(call, values), ttl=ttl, timeout=timeout))
 
 
-class Transaction(_Wrapper[aio.Transaction]):
+class Transaction:
     """One attempt of a transaction. Its reads include its own writes. A keyspace is a handle or a name."""
+
+    def __init__(self, inner: aio.Transaction) -> None:
+        self._inner = inner
+        self.attempt = inner.attempt
+        """The number of this attempt, from 1."""
+        self.receipts = inner.receipts
+        """The receipts of the commit, after it has succeeded."""
 
     get = _blocking(aio.Transaction.get)
     get_many = _blocking(aio.Transaction.get_many)
@@ -159,16 +155,6 @@ class Transaction(_Wrapper[aio.Transaction]):
     require = _plain(aio.Transaction.require)
     fence = _plain(aio.Transaction.fence)
 
-    @property
-    def attempt(self) -> int:
-        """The number of this attempt, from 1."""
-        return self._inner.attempt
-
-    @property
-    def receipts(self) -> list[Receipt]:
-        """The receipts of the commit, after it has succeeded."""
-        return self._inner.receipts
-
 
 class Client(_Wrapper[aio.Client]):
     """Connections to the routers of one cluster. Threads and forked children can share a client."""
@@ -178,8 +164,9 @@ class Client(_Wrapper[aio.Client]):
     drop_keyspace = _blocking(aio.Client.drop_keyspace)
     outcome = _blocking(aio.Client.outcome)
     close = _blocking(aio.Client.close)
+    __exit__ = _blocking(aio.Client.__aexit__)
 
-    def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def transact(self, function: Callable[[Transaction], T], *, timeout: Seconds = None) -> T:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
 
         After a conflict, the function runs again, so it should have no other effects. If it raises an exception,
@@ -207,13 +194,9 @@ class Client(_Wrapper[aio.Client]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+
+def _connecting(connect: Callable[P, Opening[aio.Client]]) -> Callable[P, Client]:
+    return functools.wraps(connect)(lambda *args, **kwargs: Client(run(connect(*args, **kwargs).start())))
 
 
-def connect(routers: str | Sequence[str] | None = None, **options: Unpack[ConnectOptions]) -> Client:
-    """Connects to routers, such as `"r1:7400,r2:7400"`. Default: `FULCRUM_ROUTER`, or else `127.0.0.1:7400`.
-
-    Raises `UnavailableError` if no router answers before the timeout.
-    """
-    return Client(run(_client.connect(routers, options)))
+connect = _connecting(aio.connect)

@@ -1,129 +1,102 @@
 """Watches that resume after a broken stream, without missing or repeating a change."""
 
+import asyncio
+import contextlib
 import math
-from collections import deque
-from typing import Self
+from collections.abc import AsyncGenerator, Iterator
+from typing import Any, Self
 
 from google.protobuf.message import DecodeError
 
 from fulcrum._core import Core, Retries
 from fulcrum._results import Change
-from fulcrum._router import WATCH, Stream
-from fulcrum._runtime import now
-from fulcrum.errors import FulcrumError, InvalidError
-from fulcrum.v1 import kv_pb2 as kv
-from fulcrum.v1 import types_pb2 as pb
+from fulcrum._runtime import now, spawn
+from fulcrum._wire import WATCH
+from fulcrum.errors import InvalidError
+from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
-# A broken watch retries for this many seconds.
+# A watch fails after this many seconds without the progress of a group. Routers report progress every 0.5 s.
 STALL_TIMEOUT = 60.0
-# Routers report progress every 0.5 s, and end a watch whose group is silent for 30 s.
-SILENCE_MAX = 45.0
-CLOSE_DELAY_MAX = 1.0
 
 
 class Watch:
     """An iterator of changes. `async with` starts the watch at once. Otherwise, the first iteration starts it."""
 
-    def __init__(self, core: Core, request: kv.WatchRequest, resume_token: bytes | None) -> None:
-        self._core, self._request = core, request
-        try:
-            self._token = pb.WatchToken.FromString(resume_token) if resume_token else None
-        except DecodeError:
-            raise InvalidError("the resume token is malformed; use the `resume_token` of a watch") from None
-        self._owes_complete = request.include_current
-        self._stream: Stream[kv.WatchResponse] | None = None
-        self._retries: Retries | None = None
-        self._silent_at = 0.0
-        # Events, each with the position of its group after the event. Either can be absent.
-        self._ready: deque[tuple[Change | None, int, pb.WatchPosition | None]] = deque()
-        self._is_closed = False
+    def __init__(self, core: Core, request: kv.WatchRequest, resume_token: bytes) -> None:
+        self._core, self._request, self._owes_complete = core, request, request.include_current
+        # The token is part of the request, so a new stream continues after the last change that was returned.
+        self._token: pb.WatchToken = getattr(request, "from")
+        if resume_token:
+            try:
+                self._token.MergeFromString(resume_token)
+            except DecodeError:
+                raise InvalidError("the resume token is malformed; use the `resume_token` of a watch") from None
+            request.include_current = False
+        self._changes: Iterator[Change] = iter(())
+        self._responses: AsyncGenerator[kv.WatchResponse] | None = None
+        self._next: asyncio.Future[kv.WatchResponse] | None = None
+        self._is_taken = self._is_closed = False
 
     @property
-    def resume_token(self) -> bytes | None:
+    def resume_token(self) -> bytes:
         """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
-        return self._token.SerializeToString() if self._token else None
+        return self._token.SerializeToString()
 
     async def poll(self, timeout: float) -> Change | None:
         """Returns the next change, or `None` after the timeout or if the watch is closed."""
         deadline = now() + timeout
         while not self._is_closed:
-            while self._ready:
-                change, group, position = self._ready.popleft()
-                if position and self._token:
-                    self._token.groups[group].CopyFrom(position)
-                if change:
-                    return change
-            await self._receive(min(deadline, now() + CLOSE_DELAY_MAX))
-            if now() >= deadline and not self._ready:
-                return None
-        self._close_stream()
+            if (change := next(self._changes, None)) or not await self._receive(deadline):
+                return change
         return None
 
-    async def _receive(self, deadline: float) -> None:
-        router = self._core.router()
-        try:
-            if self._stream is None:
-                if self._token:
-                    self._request.include_current = False
-                    getattr(self._request, "from").CopyFrom(self._token)
-                self._stream = Stream(router, WATCH, self._request)
-                self._silent_at = now() + SILENCE_MAX
-            router = self._stream.router
-            response = await self._stream.poll(deadline)
-            if response is None and now() >= self._silent_at:
-                raise router.lost(f"the watch was silent for {SILENCE_MAX:g} s")
-        except FulcrumError as error:
-            self._close_stream()
-            self._retries = self._retries or Retries(self._core, now() + STALL_TIMEOUT)
-            await self._retries.after(error, router)
-            return
-        if response:
-            self._silent_at = now() + SILENCE_MAX
-            self._take(response)
+    async def _receive(self, deadline: float) -> bool:
+        """Waits for the next message. At the deadline, the read continues in the background."""
+        responses = self._responses
+        # A forked child needs its own stream.
+        if not (responses and self._next and self._next.get_loop() is asyncio.get_running_loop()):
+            responses = self._responses = _responses(self._core, self._request)
+            self._next = None
+        if self._is_taken or not self._next:
+            self._next, self._is_taken = spawn(anext(responses)), False
+        done, _ = await asyncio.wait([self._next], timeout=deadline - now())
+        if not done or self._next.cancelled():
+            return False
+        if not self._is_taken:
+            self._changes, self._is_taken = self._changes_of(self._next.result()), True
+        return True
 
-    def _take(self, response: kv.WatchResponse) -> None:
-        if response.HasField("start"):
-            self._token = response.start
-        elif self._token:
-            # Only progress of a group shows that the watch works again.
-            self._retries = None
+    def _changes_of(self, response: kv.WatchResponse) -> Iterator[Change]:
+        """Yields the changes of a message, and advances the token with them."""
+        if response.HasField("position"):
             self._token.map_version = max(self._token.map_version, response.map_version)
-            group = response.group
+            position = self._token.groups[response.group]
             for row in response.current:
-                self._ready.append((Change("current", row.key, row.value.value, row.value.version), group, None))
+                yield Change("current", row.key, row.value.value, row.value.version)
             for change in response.changes:
                 # With current values, the position advances only after the whole message.
-                position = None if response.current else _position_after(change, response.position)
-                self._ready.append((_change(change), group, position))
-            self._ready.append((None, group, response.position if response.HasField("position") else None))
+                if not response.current:
+                    position.CopyFrom(response.position)
+                    position.position.CopyFrom(change.position)
+                    position.part = change.ordinal + 1
+                kind: Any = change.WhichOneof("kind")
+                yield Change(kind, change.key, change.put.value, change.put.version or change.deleted or change.expired)
+            position.CopyFrom(response.position)
         if response.current_complete and self._owes_complete:
             self._owes_complete = False
-            self._ready.append((Change("current_complete"), 0, None))
-
-    def _close_stream(self) -> None:
-        if stream := self._stream:
-            self._stream = None
-            stream.close()
+            yield Change("current_complete")
 
     def close(self) -> None:
-        """Ends the watch. An iteration in another thread or task ends within 1 s."""
-        self._is_closed = True
-        if stream := self._stream:
-            stream.close()
-
-    def __del__(self) -> None:
-        # A loop that ends with `break` does not close its iterator.
-        if stream := getattr(self, "_stream", None):
-            stream.close()
+        """Ends the watch, and any iteration in another thread or task."""
+        # The event loop closes a generator that has no references.
+        self._is_closed, self._responses = True, None
+        if self._next:
+            with contextlib.suppress(RuntimeError):
+                self._next.get_loop().call_soon_threadsafe(self._next.cancel)
 
     async def __aenter__(self) -> Self:
-        deadline = self._core.deadline(None)
-        self._retries = Retries(self._core, deadline)
-        try:
-            while not self._token:
-                await self._receive(now() + CLOSE_DELAY_MAX)
-        finally:
-            self._retries = None
+        if not self._next:
+            await self._receive(math.inf)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -133,23 +106,23 @@ class Watch:
         return self
 
     async def __anext__(self) -> Change:
-        change = await self.poll(math.inf)
-        if change is None:
-            raise StopAsyncIteration
-        return change
+        if change := await self.poll(math.inf):
+            return change
+        raise StopAsyncIteration
 
 
-def _change(change: pb.Change) -> Change:
-    if change.HasField("put"):
-        return Change("put", change.key, change.put.value, change.put.version)
-    if change.HasField("deleted"):
-        return Change("deleted", change.key, version=change.deleted)
-    return Change("expired", change.key, version=change.expired)
-
-
-def _position_after(change: pb.Change, of_message: pb.WatchPosition) -> pb.WatchPosition:
-    position = pb.WatchPosition()
-    position.CopyFrom(of_message)
-    position.position.CopyFrom(change.position)
-    position.part = change.ordinal + 1
-    return position
+async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.WatchResponse]:
+    retries, is_first = Retries(core.deadline()), True
+    async with contextlib.aclosing(core.stream(WATCH, request, retries)) as responses:
+        async for response in responses:
+            if is_start := response.HasField("start"):
+                getattr(request, "from").CopyFrom(response.start)
+                request.include_current = False
+            paused_at = now()
+            yield response
+            # Only the progress of a group shows that a resumed watch works. A slow reader is no failure.
+            if is_start and not is_first:
+                retries.deadline += now() - paused_at
+            else:
+                retries.restart(now() + STALL_TIMEOUT)
+            is_first = False

@@ -1,13 +1,6 @@
 """Errors. The client has already repeated every attempt that was safe to repeat, until the timeout."""
 
-from typing import TYPE_CHECKING
-
-from fulcrum.v1 import kv_pb2 as kv
-from fulcrum.v1 import transactions_pb2 as txn
-from fulcrum.v1 import types_pb2 as pb
-
-if TYPE_CHECKING:
-    from fulcrum._results import Entry
+from fulcrum.v1 import transactions_pb2 as _txn, types_pb2 as _pb
 
 
 class FulcrumError(Exception):
@@ -17,36 +10,36 @@ class FulcrumError(Exception):
     """Stable name of the error, as in the API reference. For example `UNKNOWN_KEYSPACE`."""
     nothing_applied: bool = True
     """Whether it is certain that the request changed nothing."""
-    details: pb.Error | None = None
+    details: _pb.Error | None = None
     """The server's description, if a server rejected the request."""
 
-    def __init__(self, message: str, code: str | None = None) -> None:
+    def __init__(self, message: str, **fields: object) -> None:
         super().__init__(message)
-        self.code = code or self.code
+        vars(self).update(fields)
 
 
 class InvalidError(FulcrumError):
-    """The request is wrong. A retry fails again."""
+    """The same request would fail again, except after `HISTORY_LOST`. `code` gives the reason."""
 
     code = "INVALID"
 
 
-class AuthError(FulcrumError):
-    """The token is missing or invalid, or lacks a right."""
+class CompactedError(InvalidError):
+    """The changes that a watch needs are no longer stored. Start a new watch with `include_current`."""
 
 
 class UnavailableError(FulcrumError):
-    """The cluster could not serve the request before the timeout. A retry is safe."""
+    """The cluster could not serve the request, or a lock was not free, before the timeout. A retry is safe."""
 
     code = "UNREACHABLE"
 
 
 class UnknownOutcomeError(FulcrumError):
-    """The write or transaction may have been applied. Call `Client.outcome`, or read the key, before a retry."""
+    """The request may have been applied. Before a retry, read the key, or call `Client.outcome` for a transaction."""
 
     code = "UNKNOWN"
     nothing_applied = False
-    _lookup: kv.GetOutcomeRequest | txn.TransactionOutcomeRequest | None = None
+    _commit: _txn.CommitRequest | None = None
 
 
 class TransactionAbortedError(FulcrumError):
@@ -69,15 +62,12 @@ class ConflictError(FulcrumError):
     """A key of a `leaderless` keyspace has siblings: several values that were written concurrently."""
 
     code = "CONFLICT"
-    entry: "Entry | None" = None
-    """The siblings and their context, if `get` raised the error."""
 
 
 class BatchError(FulcrumError):
     """Some writes of a batch failed. All other writes were applied."""
 
     code = "BATCH"
-    nothing_applied = False
     errors: dict[bytes, FulcrumError]
     """The error of each key that failed."""
 
@@ -86,49 +76,3 @@ class LeaseLostError(FulcrumError):
     """The lease or lock has expired or was replaced. Another client may hold its keys."""
 
     code = "LEASE_LOST"
-
-
-class LockTimeoutError(FulcrumError):
-    """The lock was not acquired before the timeout."""
-
-    code = "LOCK_TIMEOUT"
-
-
-class HistoryLostError(FulcrumError):
-    """A failover of an `async` keyspace lost writes that this client has seen. Later calls work again."""
-
-
-class CompactedError(FulcrumError):
-    """The changes that a watch needs are no longer stored. Start a new watch with `include_current`."""
-
-
-_BY_CODE = {
-    "UNAUTHENTICATED": AuthError,
-    "PERMISSION_DENIED": AuthError,
-    "HISTORY_LOST": HistoryLostError,
-    "COMPACTED": CompactedError,
-    "ABORTED": TransactionAbortedError,
-}
-_BY_ACTION = {
-    pb.ERROR_ACTION_REDIRECT: UnavailableError,
-    pb.ERROR_ACTION_RETRY: UnavailableError,
-    pb.ERROR_ACTION_FIX_REQUEST: InvalidError,
-    pb.ERROR_ACTION_OPERATOR: FulcrumError,
-}
-
-
-def from_wire(details: pb.Error) -> FulcrumError:
-    kind = _BY_CODE.get(details.code) or _BY_ACTION.get(details.action, UnknownOutcomeError)
-    error = kind(details.message, details.code)
-    error.details = details
-    return error
-
-
-def condition_failed(keyspace: str, key: bytes, current_version: int | None) -> ConditionFailedError:
-    error = ConditionFailedError(f"the condition on {key!r} in '{keyspace}' does not hold; nothing was applied")
-    error.keyspace, error.key, error.current_version = keyspace, key, current_version
-    return error
-
-
-def conflict(key: bytes, siblings: int) -> ConflictError:
-    return ConflictError(f"{key!r} has {siblings} siblings; read them with `siblings`, or merge them with `update`")
