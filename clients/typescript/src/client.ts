@@ -1,14 +1,11 @@
 // The entry point of the package.
 
-import { transact } from './commit.js';
 import type { TlsOptions } from './connection.js';
-import { type CallOptions, Core } from './core.js';
-import { now } from './deadline.js';
-import { hasCode, invalid } from './errors.js';
+import { type CallOptions, Core, Retries, Router } from './core.js';
 import { Keyspace } from './keyspace.js';
 import { Requests } from './requests.js';
-import type { Transaction } from './transaction.js';
-import { type Mode, rpc, v1 } from './wire.js';
+import { transact, type Transaction } from './transaction.js';
+import { hasCode, invalid, type Mode, rpc, v1 } from './wire.js';
 
 export interface ConnectOptions {
   /** Default time limit of each call in milliseconds, including its retries. Default: 10,000. */
@@ -51,15 +48,9 @@ function urlOf(address: string, { tls, token, tokenInClear }: ConnectOptions): U
  */
 export async function connect(routers?: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
   const addresses = `${routers ?? (process.env['FULCRUM_ROUTER'] || '127.0.0.1:7400')}`.split(',');
-  const urls = addresses.map((address) => urlOf(address.trim(), options));
-  const { timeoutMs = 10_000, tls, token } = options;
-  const core = new Core(urls, timeoutMs, tls, typeof token === 'string' ? () => token : token);
-  try {
-    await core.clientId.get(core.deadline(options));
-  } catch (error) {
-    await core.close();
-    throw error;
-  }
+  const all = addresses.map((address) => new Router(urlOf(address.trim(), options), options));
+  const core = new Core(all, options.timeoutMs ?? 10_000);
+  await core.takeClientId(core.deadline(options)).catch((error) => core.close().then(() => Promise.reject(error)));
   return new Client(core);
 }
 
@@ -81,28 +72,21 @@ export class Client implements AsyncDisposable {
    * @example const shop = await db.createKeyspace('shop', { mode: 'raft', existOk: true });
    */
   async createKeyspace(name: string, options: CreateKeyspaceOptions = {}): Promise<Keyspace> {
-    const keyspace = this.keyspace(name);
-    const deadline = this.core.deadline(options);
-    try {
-      await this.core.unary(
-        rpc.createKeyspace,
-        { name, spec: options },
-        deadline,
-        async () => options.existOk ?? false,
-      );
-    } catch (error) {
+    const [keyspace, retries] = [
+      this.keyspace(name),
+      new Retries(this.core.deadline(options), () => !!options.existOk),
+    ];
+    const found = await this.core.unary(rpc.createKeyspace, { name, spec: options }, retries).catch((error) => {
       if (!options.existOk || !hasCode(error, 'INVALID', 'UNKNOWN', 'PERMISSION_DENIED')) throw error;
-      await keyspace.requests.info.get(deadline, now()).catch(() => Promise.reject(error));
-      return keyspace;
-    }
-    // Replaces what the client knows about an earlier keyspace of this name.
-    keyspace.requests.info.discard();
+      return keyspace.requests.describe(retries.deadline).catch(() => Promise.reject(error));
+    });
+    keyspace.requests.session.mode = found.options.mode;
     return keyspace;
   }
 
   /** Drops a keyspace with all its data. */
   async dropKeyspace(name: string, options?: CallOptions): Promise<void> {
-    await this.core.unary(rpc.dropKeyspace, { name }, this.core.deadline(options), async () => false);
+    await this.core.unary(rpc.dropKeyspace, { name }, new Retries(this.core.deadline(options), () => false));
   }
 
   /**

@@ -3,13 +3,12 @@
 // An attempt fails with `notSent` if the router has certainly not received it. It fails with `UnknownOutcomeError` if
 // its response was lost. A channel keeps the process alive only while it has calls.
 
-import type { EventEmitter } from 'node:events';
 import { isIP } from 'node:net';
 import { checkServerIdentity, createSecureContext, type SecureContextOptions } from 'node:tls';
 import grpc from '@grpc/grpc-js';
 import type { Deadline } from './deadline.js';
-import { errorFromWire, FulcrumError, invalid, notSent, UnknownOutcomeError } from './errors.js';
-import { type Method, v1 } from './wire.js';
+import { FulcrumError, UnknownOutcomeError } from './errors.js';
+import { errorOf, invalid, type Method, notSent, v1 } from './wire.js';
 
 const CONNECT_TIMEOUT_MS = 2000;
 /** Routers reject requests with more than 8 MiB of keys and values. A message above 16 MiB would end a pipeline. */
@@ -44,121 +43,87 @@ export function encode<Request>(method: Method<Request, unknown>, request: Reque
   return bytes;
 }
 
-export function errorOf({ code, details, metadata }: grpc.StatusObject): FulcrumError {
+export function errorOfStatus({ code, details, metadata }: grpc.StatusObject): FulcrumError {
   const [envelope] = metadata.get('grpc-status-details-bin');
   const found = envelope && v1.RpcStatus.decode(envelope as Buffer).details[0];
-  if (found && found.typeUrl.endsWith('/fulcrum.v1.Error')) return errorFromWire(v1.Error.decode(found.value));
+  if (found && found.typeUrl.endsWith('/fulcrum.v1.Error')) return errorOf(v1.Error.decode(found.value));
   const isRejected = [INVALID_ARGUMENT, PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED].includes(code);
   const reason = `gRPC status ${grpc.status[code]}: ${details}`;
   return isRejected ? invalid(reason) : new UnknownOutcomeError(reason);
 }
 
-/** Waits for a response of a call that was sent. Cancels the call after a failure. */
-async function response<T>(call: grpc.Call, promise: Promise<T>, deadline: Deadline): Promise<T> {
-  try {
-    return await deadline.race(promise);
-  } catch (error) {
-    call.cancel();
-    throw error instanceof FulcrumError ? noResponse() : errorOf(error as grpc.ServiceError);
-  }
-}
-
-/** The responses of a call. Every end of the call is an error, because callers know which response is the last. */
-export interface Stream<Response> {
-  next(deadline: Deadline): Promise<Response>;
-  cancel(): void;
-}
-
 const unchanged = (bytes: Buffer) => bytes;
 
 function newClient({ protocol, hostname, port }: URL, tls: TlsOptions | undefined): grpc.Client {
-  if (protocol === 'http:')
-    return new grpc.Client(`${hostname}:${port || 80}`, grpc.credentials.createInsecure(), CHANNEL_OPTIONS);
+  const address = `${hostname}:${port || (protocol === 'http:' ? 80 : 443)}`;
+  if (protocol === 'http:') return new grpc.Client(address, grpc.credentials.createInsecure(), CHANNEL_OPTIONS);
   const name = tls?.servername ?? hostname.replace(/^\[|\]$/g, '');
   const credentials = grpc.credentials.createFromSecureContext(createSecureContext(tls), {
     checkServerIdentity: (_, certificate) => checkServerIdentity(name, certificate),
   });
   // The server name in a TLS handshake must not be an IP address. The check above still uses the address.
   const options = { ...CHANNEL_OPTIONS, 'grpc.ssl_target_name_override': isIP(name) ? 'fulcrum' : name };
-  return new grpc.Client(`${hostname}:${port || 443}`, credentials, options);
+  return new grpc.Client(address, credentials, options);
 }
 
 export class Connection {
   private client?: grpc.Client;
-  private connecting?: Promise<grpc.Client>;
+  private connecting?: Promise<void>;
   private readonly calls = new Set<grpc.Call>();
 
   constructor(
     private readonly url: URL,
-    private readonly tls: TlsOptions | undefined,
-    private readonly token: (() => string) | undefined,
+    private readonly options: { tls?: TlsOptions; token?: string | (() => string) },
   ) {}
 
-  /** Makes one attempt of a call with one response. */
-  async unary<Q, R>(method: Method<Q, R>, request: Q, deadline: Deadline): Promise<R> {
-    const [bytes, client] = [encode(method, request), this.ready() ?? (await deadline.race(this.connect()))];
-    const [metadata, options] = [this.metadata(), { deadline: Date.now() + wireTimeoutMs(deadline.leftMs) }];
-    let call!: grpc.ClientUnaryCall;
-    const promise = new Promise<R>((resolve, reject) => {
-      const done = (error: unknown, result?: R) => (error ? reject(error) : resolve(result!));
-      call = client.makeUnaryRequest(method.path, unchanged, method.decode, bytes, metadata, options, done);
-    });
-    return response(this.track(call), promise, deadline);
+  /**
+   * Yields the responses of a call. Its end is an error, because callers know which response is the last. Each response
+   * must arrive before the current deadline in `limit`.
+   */
+  async *responses<Q, R>(method: Method<Q, R>, request: Q, limit: { deadline: Deadline }) {
+    const bytes = encode(method, request);
+    await limit.deadline.race(this.connect());
+    const deadline = method.isEndless ? undefined : Date.now() + wireTimeoutMs(limit.deadline.leftMs);
+    const call = this.start(method, { deadline });
+    const responses: AsyncIterator<R> = call.end(bytes)[Symbol.asyncIterator]();
+    try {
+      for (let next; !(next = await limit.deadline.race(responses.next())).done;) yield next.value;
+    } catch (error) {
+      throw error instanceof FulcrumError ? noResponse() : errorOfStatus(error as grpc.ServiceError);
+    } finally {
+      call.cancel();
+    }
+    throw new UnknownOutcomeError('the router ended the call');
   }
 
-  /** Starts a call with many responses. With `isTimed`, the router receives the deadline. */
-  async stream<Q, R>(method: Method<Q, R>, request: Q, deadline: Deadline, isTimed: boolean): Promise<Stream<R>> {
-    const [bytes, client] = [encode(method, request), this.ready() ?? (await deadline.race(this.connect()))];
-    const options = isTimed ? { deadline: Date.now() + wireTimeoutMs(deadline.leftMs) } : {};
-    const call = client.makeServerStreamRequest(method.path, unchanged, method.decode, bytes, this.metadata(), options);
-    const responses = this.track(call)[Symbol.asyncIterator]();
-    const next = async (deadline: Deadline) => {
-      const { done, value } = await response(call, responses.next(), deadline);
-      if (done) throw new UnknownOutcomeError('the router ended the call');
-      return value;
-    };
-    return { next, cancel: () => call.cancel() };
+  /** Starts a call after `connect`. The caller encodes the requests. */
+  start<R>({ path, decode }: Method<never, R>, options: grpc.CallOptions): grpc.ClientDuplexStream<Buffer, R> {
+    const token = typeof this.options.token === 'function' ? this.options.token() : this.options.token;
+    const metadata = grpc.Metadata.fromHttp2Headers(token ? { authorization: `Bearer ${token.trim()}` } : {});
+    if (!this.client) throw notSent('the client is closed');
+    const call = this.client.makeBidiStreamRequest(path, unchanged, decode, metadata, options);
+    this.calls.add(call);
+    return call.on('error', () => {}).on('status', () => this.calls.delete(call));
   }
 
-  /** Starts a call with many requests, which the caller encodes. */
-  async duplex<R>(method: Method<never, R>): Promise<grpc.ClientDuplexStream<Buffer, R>> {
-    const client = this.ready() ?? (await this.connect());
-    return this.track(client.makeBidiStreamRequest(method.path, unchanged, method.decode, this.metadata()));
+  /** Connects with a health check. A failed request would not show whether it has left the client. */
+  async connect(): Promise<void> {
+    const isReady = () => this.client?.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
+    if (isReady()) return;
+    await (this.connecting ??= new Promise<void>((resolve, reject) => {
+      // A new channel connects at once. The old one would wait for its backoff, or for a silent router.
+      this.client?.close();
+      this.client = newClient(this.url, this.options.tls);
+      const done = (error: grpc.ServiceError | null) =>
+        isReady() ? resolve() : reject(notSent(`${this.url.host}: ${error?.details}`));
+      const [path, options] = ['/grpc.health.v1.Health/Check', { deadline: Date.now() + CONNECT_TIMEOUT_MS }];
+      this.client.makeUnaryRequest(path, unchanged, unchanged, Buffer.alloc(0), options, done);
+    }).finally(() => (this.connecting = undefined)));
   }
 
   close(): void {
     for (const call of this.calls) call.cancel();
     this.client?.close();
     this.client = undefined;
-  }
-
-  private track<Call extends grpc.Call>(call: Call): Call {
-    this.calls.add(call);
-    const events: EventEmitter = call;
-    events.on('error', () => {}).on('status', () => this.calls.delete(call));
-    return call;
-  }
-
-  private metadata(): grpc.Metadata {
-    return grpc.Metadata.fromHttp2Headers(this.token ? { authorization: `Bearer ${this.token().trim()}` } : {});
-  }
-
-  private ready(): grpc.Client | undefined {
-    const state = this.client?.getChannel().getConnectivityState(false);
-    return state === grpc.connectivityState.READY ? this.client : undefined;
-  }
-
-  /** Connects with a health check. A failed request would not show whether it has left the client. */
-  private connect(): Promise<grpc.Client> {
-    this.connecting ??= new Promise<grpc.Client>((resolve, reject) => {
-      // A new channel connects at once. The old one would wait for its backoff, or for a silent router.
-      this.client?.close();
-      const client = (this.client = newClient(this.url, this.tls));
-      const done = (error: grpc.ServiceError | null) =>
-        this.ready() ? resolve(client) : reject(notSent(`${this.url.host}: ${error?.details}`));
-      const [path, options] = ['/grpc.health.v1.Health/Check', { deadline: Date.now() + CONNECT_TIMEOUT_MS }];
-      this.track(client.makeUnaryRequest(path, unchanged, unchanged, Buffer.alloc(0), options, done));
-    }).finally(() => (this.connecting = undefined));
-    return this.connecting;
   }
 }

@@ -1,6 +1,6 @@
 // The errors of the package. The client has already repeated every attempt that was safe to repeat.
 
-import { bigintOf, toBuffer, v1 } from './wire.js';
+import type { fulcrum } from '../generated/wire.js';
 
 /** Base class of all errors of the package. */
 export class FulcrumError extends Error {
@@ -8,7 +8,7 @@ export class FulcrumError extends Error {
   /** Whether it is certain that the call changed nothing. */
   readonly nothingApplied: boolean = true;
   /** @internal The server's description, if a server reported the error. */
-  declare details?: v1.Error;
+  declare details?: fulcrum.v1.Error;
 
   /** `code` is a short stable name, such as `UNKNOWN_KEYSPACE`. */
   constructor(
@@ -80,36 +80,4 @@ export class BatchError extends FulcrumError {
     super(failed[0]!.code, `${failed.length} of ${errors.length} writes failed; the first: ${failed[0]!.message}`);
     this.nothingApplied = errors.every((error) => error?.nothingApplied);
   }
-}
-
-/** @internal */
-export function errorFromWire(details: v1.Error): FulcrumError {
-  const { code, message } = details;
-  const action = v1.ErrorAction[details.action]?.replace('ERROR_ACTION_', '') ?? 'UNSPECIFIED';
-  if (action === 'CHECK_OUTCOME' || action === 'UNSPECIFIED') {
-    return Object.assign(new UnknownOutcomeError(message), { code, details });
-  }
-  if (code === 'ABORTED') return Object.assign(new TransactionAbortedError(code, message), { details });
-  const type = action === 'FIX_REQUEST' || action === 'OPERATOR' ? InvalidError : UnavailableError;
-  return Object.assign(new type(code, message), { details });
-}
-
-/** @internal */
-export function failedCondition(keyspace: string, key: Uint8Array, failed: v1.WriteOutcome.IConditionFailed) {
-  const version = failed.currentVersion == null ? undefined : bigintOf(failed.currentVersion);
-  return new ConditionFailedError(keyspace, toBuffer(key), version);
-}
-
-/** The error of an attempt that did not leave the client. */
-export function notSent(reason: string): FulcrumError {
-  const advice = 'check the router address, or start a local cluster with `fulcrum dev`';
-  return new UnavailableError('UNREACHABLE', `no router responded (${reason}); nothing was applied; ${advice}`);
-}
-
-export function invalid(reason: string): FulcrumError {
-  return new InvalidError('INVALID', reason);
-}
-
-export function hasCode(error: unknown, ...codes: string[]): error is FulcrumError {
-  return error instanceof FulcrumError && codes.includes(error.code);
 }

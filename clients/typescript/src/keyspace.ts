@@ -2,37 +2,13 @@
 
 import type { CallOptions } from './core.js';
 import { backoffMs } from './deadline.js';
-import {
-  ConditionFailedError,
-  ConflictError,
-  FulcrumError,
-  invalid,
-  InvalidError,
-  LeaseLostError,
-  UnknownOutcomeError,
-} from './errors.js';
-import { Lease, type LeaseOptions, Lock, type LockOptions } from './lease.js';
-import { type ReadOptions, type Requests } from './requests.js';
+import * as errors from './errors.js';
+import { acquire, Lease, type LeaseOptions, Lock, type LockOptions, tryAcquire } from './lease.js';
+import type { ReadOptions, Requests } from './requests.js';
 import { Watch, type WatchOptions } from './watch.js';
-import {
-  bigintOf,
-  bufferOf,
-  type Bytes,
-  type Condition,
-  conditionToWire,
-  type KeyRange,
-  numberOf,
-  rangeToWire,
-  type Receipt,
-  rpc,
-  toBuffer,
-  toBytes,
-  toLong,
-  toUnsigned,
-  v1,
-  type Value,
-  valueOf,
-} from './wire.js';
+import * as wire from './wire.js';
+import type { Bytes, Condition, KeyRange, Receipt, v1, Value, Written } from './wire.js';
+import { bufferOf, numberOf, toBytes, toUnsigned, valueOf } from './wire.js';
 
 /** A value with the receipt of its read. */
 export interface Entry extends Value {
@@ -52,12 +28,6 @@ export interface Siblings {
   receipt: Receipt;
 }
 
-/** The result of a put or delete. `version` is 0 in a leaderless keyspace. */
-export interface Written {
-  version: bigint;
-  receipt: Receipt;
-}
-
 export interface DeleteOptions extends CallOptions {
   /** Throws a `ConditionFailedError` instead of writing, unless this holds. Not in leaderless keyspaces. */
   if?: Condition;
@@ -67,10 +37,12 @@ export interface DeleteOptions extends CallOptions {
   blind?: boolean;
 }
 
-export interface PutOptions extends DeleteOptions {
+export interface WriteOptions extends CallOptions {
   /** Time to live in milliseconds. Default: the value never expires. */
   ttlMs?: number;
 }
+
+export type PutOptions = DeleteOptions & WriteOptions;
 
 export interface IncrementOptions {
   /** Time to live in milliseconds, if the increment creates the key. */
@@ -78,6 +50,9 @@ export interface IncrementOptions {
   /** Throws a `ConditionFailedError` instead of writing if the result would be lower. */
   atLeast?: number | bigint;
 }
+
+/** Returns the new value of a key, or undefined to delete it. */
+export type Merge = (values: Buffer[]) => Bytes | undefined | Promise<Bytes | undefined>;
 
 export interface ScanOptions extends KeyRange, ReadOptions {
   /** Maximum number of keys. */
@@ -101,20 +76,27 @@ export interface DeleteRangeOptions extends KeyRange, CallOptions {
 }
 
 /** Returns the fields that puts and deletes share. */
-function target(key: Bytes, options: DeleteOptions | undefined) {
-  const context = options?.context ?? (options?.blind ? Buffer.alloc(0) : undefined);
-  return { key: toBytes(key), condition: options?.if === undefined ? undefined : conditionToWire(options.if), context };
+function target(key: Bytes, options: DeleteOptions) {
+  const context = options.context ?? (options.blind ? Buffer.alloc(0) : undefined);
+  return {
+    key: toBytes(key),
+    condition: options.if === undefined ? undefined : wire.conditionToWire(options.if),
+    context,
+  };
 }
 
-function putToWire(value: Bytes, options: { ttlMs?: number } | undefined) {
-  return { value: toBytes(value), ttlMs: toUnsigned(options?.ttlMs) };
+function putToWire(value: Bytes, options: WriteOptions) {
+  return { value: toBytes(value), ttlMs: toUnsigned(options.ttlMs) };
 }
 
 /** Returns the only value of a key. */
 function single(key: Bytes, values: v1.Value[]): Value | undefined {
   if (values.length < 2) return values[0] && valueOf(values[0]);
   const advice = 'read them with `siblings`, or merge them with `update`';
-  throw new ConflictError('CONFLICT', `the key '${toBuffer(key)}' has ${values.length} siblings; ${advice}`);
+  throw new errors.ConflictError(
+    'CONFLICT',
+    `the key '${wire.toBuffer(key)}' has ${values.length} siblings; ${advice}`,
+  );
 }
 
 /**
@@ -136,14 +118,14 @@ export class Keyspace {
    * Returns the value of a key, or undefined if it has none. Throws a `ConflictError` if the key has siblings.
    * @example const entry = await shop.get('order/1', { level: { boundedMs: 500 } });
    */
-  async get(key: Bytes, options?: ReadOptions): Promise<Entry | undefined> {
+  async get(key: Bytes, options: ReadOptions = {}): Promise<Entry | undefined> {
     const { values, receipt } = await this.requests.get(key, this.deadline(options), options);
     const found = single(key, values);
     return found && { value: found.value, version: found.version, expiresAtMs: found.expiresAtMs, receipt };
   }
 
   /** Returns all values of a key. */
-  async siblings(key: Bytes, options?: ReadOptions): Promise<Siblings> {
+  async siblings(key: Bytes, options: ReadOptions = {}): Promise<Siblings> {
     const { values, context, receipt } = await this.requests.get(key, this.deadline(options), options);
     return { values: values.map(valueOf), context: bufferOf(context), receipt };
   }
@@ -152,29 +134,25 @@ export class Keyspace {
    * Sets the value of a key.
    * @example await shop.put('order/1', 'tea', { if: 'absent', ttlMs: 60_000 });
    */
-  async put(key: Bytes, value: Bytes, options?: PutOptions): Promise<Written> {
+  async put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<Written> {
     const write = Object.assign(target(key, options), { put: putToWire(value, options) });
-    return written(await this.requests.write(write, this.deadline(options), options));
+    return (await this.requests.write(write, this.deadline(options), options)).written;
   }
 
   /** Deletes a key. A key without a value is no error. */
-  async delete(key: Bytes, options?: DeleteOptions): Promise<Written> {
+  async delete(key: Bytes, options: DeleteOptions = {}): Promise<Written> {
     const write = Object.assign(target(key, options), { delete: {} });
-    return written(await this.requests.write(write, this.deadline(options), options));
+    return (await this.requests.write(write, this.deadline(options), options)).written;
   }
 
   /**
    * Adds to a counter and returns its new value. A counter is a signed 64-bit integer in decimal, and starts at 0.
    * @example const allowed = (await limits.increment(user, 1, { ttlMs: 60_000 })) <= 100;
    */
-  async increment(key: Bytes, by: number | bigint = 1, options?: IncrementOptions & CallOptions): Promise<bigint> {
-    const atLeast = options?.atLeast === undefined ? undefined : toLong(BigInt(options.atLeast));
-    const write = {
-      key: toBytes(key),
-      increment: { by: toLong(BigInt(by)), ttlMs: toUnsigned(options?.ttlMs), atLeast },
-    };
+  async increment(key: Bytes, by: number | bigint = 1, options: IncrementOptions & CallOptions = {}): Promise<bigint> {
+    const write = { key: toBytes(key), increment: wire.incrementToWire(by, options.ttlMs, options.atLeast) };
     const { outcome } = await this.requests.write(write, this.deadline(options), options);
-    return bigintOf(outcome.incremented!.value);
+    return wire.bigintOf(outcome.incremented!.value);
   }
 
   /**
@@ -182,11 +160,7 @@ export class Keyspace {
    * is lost: a leaderless keyspace keeps it as a sibling, and in other keyspaces `merge` runs again.
    * @example await carts.update('alice', (values) => [...values, 'tea'].join(','));
    */
-  async update(
-    key: Bytes,
-    merge: (values: Buffer[]) => Bytes | undefined | Promise<Bytes | undefined>,
-    options?: CallOptions & { ttlMs?: number },
-  ): Promise<Written> {
+  async update(key: Bytes, merge: Merge, options: WriteOptions = {}): Promise<Written> {
     const deadline = this.deadline(options);
     for (let failures = 1; ; failures++) {
       const { values, context, receipt } = await this.siblings(key, { ...options, timeoutMs: deadline.leftMs });
@@ -197,14 +171,14 @@ export class Keyspace {
       try {
         return await (merged === undefined ? this.delete(key, writeOptions) : this.put(key, merged, writeOptions));
       } catch (error) {
-        if (!(error instanceof ConditionFailedError)) throw error;
+        if (!(error instanceof errors.ConditionFailedError)) throw error;
       }
       await deadline.sleep(backoffMs(failures));
     }
   }
 
   /** Reads up to 1,024 keys in one request. The values are in the order of the keys, and are not a snapshot. */
-  async getMany(keys: readonly Bytes[], options?: ReadOptions): Promise<(Value | undefined)[]> {
+  async getMany(keys: readonly Bytes[], options: ReadOptions = {}): Promise<(Value | undefined)[]> {
     const items = await this.requests.getMany(keys, this.deadline(options), options);
     return items.map((values, index) => single(keys[index]!, values));
   }
@@ -213,13 +187,13 @@ export class Keyspace {
    * Sets up to 1,024 keys, with up to 8 MiB, in one request. It is not atomic: a `BatchError` names the failed writes.
    * @example await shop.putMany(Object.entries({ 'stock/tea': '10', 'stock/milk': '4' }));
    */
-  async putMany(entries: Iterable<readonly [Bytes, Bytes]>, options?: CallOptions & { ttlMs?: number }): Promise<void> {
+  async putMany(entries: Iterable<readonly [Bytes, Bytes]>, options: WriteOptions = {}): Promise<void> {
     const writes = [...entries].map(([key, value]) => ({ key: toBytes(key), put: putToWire(value, options) }));
     await this.requests.writeMany(writes, this.deadline(options), options);
   }
 
   /** Deletes up to 1,024 keys in one request. See `putMany`. */
-  async deleteMany(keys: readonly Bytes[], options?: CallOptions): Promise<void> {
+  async deleteMany(keys: readonly Bytes[], options: CallOptions = {}): Promise<void> {
     const writes = keys.map((key) => ({ key: toBytes(key), delete: {} }));
     await this.requests.writeMany(writes, this.deadline(options), options);
   }
@@ -232,7 +206,7 @@ export class Keyspace {
   async *scan(options: ScanOptions = {}): AsyncGenerator<Row, void> {
     for await (const { rows } of this.pages(options, false)) {
       for (const { key, value, siblings } of rows) {
-        this.requests.contexts.take(key);
+        this.requests.session.takeContext(key);
         for (const each of value ? [value] : siblings) yield { key: bufferOf(key), ...valueOf(each) };
       }
     }
@@ -250,30 +224,26 @@ export class Keyspace {
    * whose response was lost. After an `UnknownOutcomeError`, some keys may remain: repeat the call.
    */
   async deleteRange(options: DeleteRangeOptions): Promise<Deleted> {
-    const range = { keyspace: this.name, ...rangeToWire(options), all: options.all };
-    const { core, session } = this.requests;
+    const session = this.requests.session.token();
+    const request = { keyspace: this.name, ...wire.rangeToWire(options), all: options.all, session };
     const total = { deleted: 0, skipped: 0 };
-    let resumeToken: Uint8Array | undefined;
-    const request = () => ({ ...range, resumeToken, session: session.writeToken() });
     try {
-      for await (const page of core.stream(rpc.deleteRange, request, () => this.deadline(options), 'writes')) {
-        resumeToken = page.resumeToken;
+      for await (const page of this.requests.pages(wire.rpc.deleteRange, request, options)) {
         total.deleted += numberOf(page.deleted);
         total.skipped += numberOf(page.skipped);
-        for (const receipt of page.receipts) this.requests.observe(receipt, options);
         options.onProgress?.({ ...total });
-        if (resumeToken.length === 0) break;
       }
       return total;
     } catch (cause) {
-      if (!(cause instanceof FulcrumError) || (!resumeToken && cause instanceof InvalidError)) throw cause;
+      if (!(cause instanceof errors.FulcrumError) || (total.deleted === 0 && cause instanceof errors.InvalidError))
+        throw cause;
       const message = `the range delete stopped after at least ${total.deleted} keys (${cause.code}); repeat it`;
-      throw new UnknownOutcomeError(message, { cause });
+      throw new errors.UnknownOutcomeError(message, { cause });
     }
   }
 
   /** Deletes the keys that have a prefix. See `deleteRange`. */
-  deletePrefix(prefix: Bytes, options?: Omit<DeleteRangeOptions, keyof KeyRange | 'all'>): Promise<Deleted> {
+  deletePrefix(prefix: Bytes, options: Omit<DeleteRangeOptions, keyof KeyRange | 'all'> = {}): Promise<Deleted> {
     return this.deleteRange({ ...options, prefix });
   }
 
@@ -282,14 +252,13 @@ export class Keyspace {
    * @example for await (const event of config.watch({ prefix: 'app/', includeCurrent: true })) apply(event);
    */
   watch(options: WatchOptions = {}): Watch {
-    if (options.key !== undefined && options.prefix !== undefined) throw invalid('watch either a key or a prefix');
+    if (options.key !== undefined && options.prefix !== undefined) throw wire.invalid('watch either a key or a prefix');
     return new Watch(this.requests, options);
   }
 
   /** Starts a lease, whose keys live until the client releases it or stops. Not in `async` and leaderless keyspaces. */
-  async lease(options: LeaseOptions = {}): Promise<Lease> {
-    await Lease.checkMode(this, this.deadline(options));
-    return new Lease(this, options);
+  lease(options: LeaseOptions = {}): Lease {
+    return new Lease(this.requests, options);
   }
 
   /**
@@ -297,51 +266,44 @@ export class Keyspace {
    * limit. With it, the call can throw an `UnavailableError` with the code `LOCK_TIMEOUT`.
    */
   lock(key: Bytes, options: LockOptions = {}): Promise<Lock> {
-    return Lock.acquire(this, key, options);
+    return acquire(this.requests, key, options);
   }
 
   /** Acquires a lock if it is free, ahead of its queue. Returns undefined otherwise. */
-  tryLock(key: Bytes, options: LockOptions = {}): Promise<Lock | undefined> {
-    return Lock.tryAcquire(this, key, options, this.deadline(options));
+  async tryLock(key: Bytes, options: LockOptions = {}): Promise<Lock | undefined> {
+    return tryAcquire(new Lock(this.requests, options), key, options, this.deadline(options));
   }
 
   /**
    * Runs `work` under a lock, and releases the lock. Throws a `LeaseLostError` if the lock was lost before the end.
    * @example await shop.withLock('billing', (lock) => sendInvoices(lock.token, lock.signal));
    */
-  async withLock<T>(key: Bytes, work: (lock: Lock) => T | Promise<T>, options?: LockOptions): Promise<T> {
+  async withLock<T>(key: Bytes, work: (lock: Lock) => T | Promise<T>, options: LockOptions = {}): Promise<T> {
     const lock = await this.lock(key, options);
     const result = await (async () => work(lock))().finally(() => lock.release());
-    if (lock.lost) throw new LeaseLostError(`the lock '${lock.key}' ended before its work`);
+    if (lock.lost) throw new errors.LeaseLostError(`the lock '${lock.key}' ended before its work`);
     return result;
   }
 
   private async *pages(options: ScanOptions, countOnly: boolean): AsyncGenerator<v1.ScanPage> {
-    const { reverse, keysOnly } = options;
-    const scan = { keyspace: this.name, ...rangeToWire(options), reverse, keysOnly, countOnly };
-    let { limit } = options;
-    let resumeToken: Uint8Array | undefined;
-    const request = () => ({
-      ...scan,
+    const { reverse, keysOnly, limit } = options;
+    const fields = {
+      reverse,
+      keysOnly,
+      countOnly,
       limit: toUnsigned(limit),
-      resumeToken,
       options: this.requests.readOptions(options),
-    });
+    };
+    const request = { keyspace: this.name, ...wire.rangeToWire(options), ...fields };
     if (limit === 0) return;
-    for await (const page of this.requests.core.stream(rpc.scan, request, () => this.deadline(options), 'reads')) {
-      resumeToken = page.resumeToken;
-      if (limit) limit -= numberOf(page.count);
-      for (const receipt of page.receipts) this.requests.observeRead(receipt, options);
+    for await (const page of this.requests.pages(wire.rpc.scan, request, options)) {
       yield page;
-      if (resumeToken.length === 0 || limit === 0) return;
+      // A resumed scan asks only for the remaining rows.
+      if (limit && (request.limit -= numberOf(page.count)) === 0) return;
     }
   }
 
-  private deadline(options: CallOptions | undefined) {
+  private deadline(options: CallOptions) {
     return this.requests.core.deadline(options);
   }
-}
-
-function written({ outcome, receipt }: { outcome: v1.WriteOutcome; receipt: Receipt }): Written {
-  return { version: bigintOf(outcome.applied?.version ?? 0), receipt };
 }

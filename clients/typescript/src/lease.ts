@@ -1,34 +1,26 @@
 // Leases and locks. A lease is a set of keys with a time to live that the client renews. A lock is a lease of one key.
 
-import type { CallOptions } from './core.js';
+import { type CallOptions, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
-import { ConditionFailedError, invalid, InvalidError, LeaseLostError } from './errors.js';
-import { UnavailableError, UnknownOutcomeError } from './errors.js';
-import type { Keyspace, Written } from './keyspace.js';
-import { type Bytes, type Condition, conditionToWire, modeOf, rpc, toBinary, toBuffer, toBytes } from './wire.js';
+import { ConditionFailedError, InvalidError, LeaseLostError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import type { Requests } from './requests.js';
+import * as wire from './wire.js';
+import { type Bytes, type Condition, conditionToWire, invalid, toBuffer, type v1, type Written } from './wire.js';
 
-const DEFAULT_TTL_MS = 10_000;
-const MIN_TTL_MS = 5_000;
+const [DEFAULT_TTL_MS, MIN_TTL_MS, PAUSE_AFTER_FAILURE_MS] = [10_000, 5000, 100];
+/** Shares of the time to live. The rest after `LOST_AFTER` allows for clock drift. */
+const [RENEW_AFTER, RENEWAL_TIMEOUT, LOST_AFTER] = [1 / 3, 1 / 4, 0.9];
 /** One batch renews all keys. */
 const MAX_KEYS = 1024;
-/** The share of the time to live after which a lease counts as lost. The rest allows for clock drift. */
-const VALID_SHARE = 0.9;
 
-export interface LeaseOptions extends CallOptions {
+export interface LeaseOptions {
   /** Time to live in milliseconds, at least 5,000. Default: 10,000. The client renews after a third of it. */
   ttlMs?: number;
 }
 
-export interface LockOptions extends LeaseOptions {
+export interface LockOptions extends LeaseOptions, CallOptions {
   /** The value of the lock's key, for example the name of the holder. Default: empty. */
   value?: Bytes;
-}
-
-interface LeasedKey {
-  key: Buffer;
-  version: bigint;
-  /** The time before the client sent the key's last successful write or renewal. */
-  sentAt: number;
 }
 
 /** Keys that expire when this client stops renewing them. A lease keeps the process alive until it ends. */
@@ -36,192 +28,150 @@ export class Lease implements AsyncDisposable {
   private readonly ending = new AbortController();
   /** Aborted when the lease is lost or released. After a loss, its reason is a `LeaseLostError`. */
   readonly signal: AbortSignal = this.ending.signal;
-  private readonly keys = new Map<string, LeasedKey>();
+  /** @internal */
+  readonly requests: Requests;
   private readonly ttlMs: number;
-  private renewing?: Promise<void>;
-  /** Whether the release found that a key had expired or was changed. */
+  private readonly keys = new Map<string, { key: Buffer; condition: v1.ICondition }>();
+  /** Every key lives at least `ttlMs` from this time. */
+  private renewedAt = Infinity;
+  private lastTurn: Promise<unknown> = Promise.resolve();
   private wasChanged = false;
 
   /** @internal */
-  constructor(
-    readonly keyspace: Keyspace,
-    options: LeaseOptions,
-  ) {
-    this.ttlMs = options.ttlMs ?? DEFAULT_TTL_MS;
-    if (!(this.ttlMs >= MIN_TTL_MS)) throw invalid(`ttlMs of a lease is ${this.ttlMs}; use at least ${MIN_TTL_MS}`);
-  }
-
-  /** @internal Rejects the modes without renewals. An `async` keyspace would accept the first put. */
-  static async checkMode({ name, requests }: Keyspace, deadline: Deadline): Promise<void> {
-    const mode = modeOf((await requests.info.get(deadline, now())).options.mode);
-    if (mode !== 'async' && mode !== 'leaderless') return;
-    const message = `'${name}' has the mode ${mode}; nothing was applied; leases and locks need sync, raft or paxos`;
-    throw new InvalidError('NOT_IN_MODE', message);
+  constructor(requests: Requests, { ttlMs = DEFAULT_TTL_MS }: LeaseOptions) {
+    if (!(ttlMs >= MIN_TTL_MS)) throw invalid(`ttlMs of a lease is ${ttlMs}; use at least ${MIN_TTL_MS}`);
+    this.requests = requests;
+    this.ttlMs = wire.toUnsigned(ttlMs);
   }
 
   /** Whether another client may hold the keys. A process can pause after this check, so fence important writes. */
   get lost(): boolean {
-    if (this.ageMs() >= VALID_SHARE * this.ttlMs) this.ending.abort(new LeaseLostError('it was not renewed in time'));
+    if (this.msUntil(LOST_AFTER) <= 0) this.ending.abort(new LeaseLostError('it was not renewed in time'));
     return this.wasChanged || this.signal.reason instanceof LeaseLostError;
   }
 
   /** Sets a key, and renews it from then on. Throws a `LeaseLostError` if the lease has ended. */
-  async put(key: Bytes, value: Bytes, options?: CallOptions & { if?: Condition }): Promise<Written> {
-    this.checkActive();
-    const name = toBinary(key);
-    const previous = this.keys.get(name);
-    if (!previous && this.keys.size >= MAX_KEYS) throw invalid('a lease has at most 1,024 keys; start another lease');
-    // A renewal of the previous version would fail during the put.
-    this.keys.delete(name);
-    let leased = previous;
-    try {
-      const sentAt = now();
-      const written = await this.keyspace.put(key, value, { ...options, ttlMs: this.ttlMs });
-      leased = { key: toBuffer(key), version: written.version, sentAt };
-      // A late response leaves too little of the time to live.
-      if (now() - sentAt > this.ttlMs / 3) await this.renew([leased], this.ttlMs / 4);
-      if (now() - leased.sentAt > this.ttlMs / 3) this.ending.abort(new LeaseLostError('a put took too long'));
+  put(key: Bytes, value: Bytes, options: CallOptions & { if?: Condition } = {}): Promise<Written> {
+    const { requests, keys, ttlMs } = this;
+    return this.inTurn(async () => {
+      const deadline = requests.core.deadline(options);
+      if (this.lost || this.signal.aborted) throw new LeaseLostError('it had ended before the put');
+      if (keys.size >= MAX_KEYS && !keys.has(wire.toBinary(key))) throw invalid('a lease has at most 1,024 keys');
+      await requests.mode(deadline);
+      if (requests.session.isWeak) {
+        requests.session.mode = wire.v1.Mode.MODE_UNSPECIFIED;
+        throw new InvalidError(
+          'NOT_IN_MODE',
+          'leases and locks need the mode sync, raft or paxos; nothing was applied',
+        );
+      }
+      const [sentAt, condition] = [now(), options.if && conditionToWire(options.if)];
+      const write = { key: toBuffer(key), condition, put: { value: wire.toBytes(value), ttlMs } };
+      const { written } = await requests.write(write, deadline, options);
+      const isFirst = keys.size === 0;
+      keys.set(wire.toBinary(key), { key: write.key, condition: conditionToWire(written) });
+      // After a late response, the key may have expired already. Waiting puts must not delay a renewal either.
+      const since = Math.min(this.renewedAt, sentAt);
+      if (now() < since + ttlMs * RENEW_AFTER || !(await this.renew())) this.renewedAt = since;
+      if (isFirst) void this.keepAlive();
+      if (this.lost) throw new LeaseLostError('it ended during the put');
       return written;
-    } finally {
-      if (leased) await this.add(name, leased);
-    }
+    });
   }
 
   /** Stops renewing, and deletes the keys that are unchanged. Keys expire by themselves if the delete fails. */
-  async release(): Promise<void> {
+  release(): Promise<void> {
     if (!this.lost) this.ending.abort();
-    const { requests } = this.keyspace;
-    const writes = [...this.keys.values()].map(({ key, version }) => ({
-      key,
-      condition: conditionToWire({ version }),
-      delete: {},
-    }));
-    this.keys.clear();
-    if (writes.length === 0) return;
-    const response = await requests.batch(writes, requests.core.deadline()).catch(() => {});
-    if (response?.items.some((item) => item.outcome?.conditionFailed)) this.wasChanged = true;
+    return this.inTurn(async () => {
+      await this.writeAll({ delete: {} }, this.requests.core.deadline());
+      this.keys.clear();
+    });
   }
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.release();
   }
 
-  private checkActive(): void {
-    if (!this.lost && !this.signal.aborted) return;
-    throw this.signal.reason instanceof LeaseLostError ? this.signal.reason : new LeaseLostError('it was released');
+  /** Puts, renewals and the release take turns, so that each has the current versions. */
+  private inTurn<T>(work: () => Promise<T>): Promise<T> {
+    const result = this.lastTurn.then(work);
+    this.lastTurn = result.catch(() => {});
+    return result;
   }
 
-  private async add(name: string, leased: LeasedKey): Promise<void> {
-    if (leased.version > (this.keys.get(name)?.version ?? 0n)) this.keys.set(name, leased);
-    if (this.lost || this.signal.aborted) await this.release();
-    this.checkActive();
-    this.renewing ??= this.renewUntilEnd();
+  private msUntil(share: number): number {
+    return this.renewedAt + share * this.ttlMs - now();
   }
 
-  private ageMs(): number {
-    return now() - Math.min(...[...this.keys.values()].map(({ sentAt }) => sentAt), now());
-  }
-
-  private async renewUntilEnd(): Promise<void> {
-    const { leases } = this.keyspace.requests.core;
-    const validMs = () => VALID_SHARE * this.ttlMs - this.ageMs();
-    leases.add(this);
+  private async keepAlive(): Promise<void> {
+    const end = () => new Deadline(this.msUntil(LOST_AFTER), this.signal);
+    this.requests.core.leases.add(this);
     for (;;) {
-      // The pause of 100 ms follows a failed renewal.
-      await new Deadline(validMs(), this.signal).sleep(Math.max(this.ttlMs / 3 - this.ageMs(), 100));
-      if (this.lost || this.signal.aborted) return void leases.delete(this);
-      const changed = await this.renew([...this.keys.values()], Math.min(this.ttlMs / 4, validMs()));
-      const missing = changed.find((leased) => this.keys.get(toBinary(leased.key)) === leased);
-      if (missing) this.ending.abort(new LeaseLostError(`the key '${missing.key}' has expired or was changed`));
+      await end().sleep(Math.max(this.msUntil(RENEW_AFTER), PAUSE_AFTER_FAILURE_MS));
+      if (this.lost || this.signal.aborted) return void this.requests.core.leases.delete(this);
+      const renewal = this.inTurn(() => this.renew());
+      await end()
+        .race(renewal)
+        .catch(() => {});
     }
   }
 
-  /** Tries once to renew keys. Returns the keys that no longer have their version. */
-  private async renew(keys: LeasedKey[], timeoutMs: number): Promise<LeasedKey[]> {
-    if (keys.length === 0) return [];
-    const sentAt = now();
-    const writes = keys.map(({ key, version }) => ({
-      key,
-      condition: conditionToWire({ version }),
-      renew: { ttlMs: this.ttlMs },
-    }));
-    const response = await this.keyspace.requests.batch(writes, new Deadline(timeoutMs, this.signal)).catch(() => {});
+  private async renew(): Promise<boolean> {
+    const [sentAt, deadline] = [now(), new Deadline(this.ttlMs * RENEWAL_TIMEOUT, this.signal)];
     // A response after the end of the lease does not revive it.
-    if (!response || this.lost) return [];
-    keys.forEach((leased, index) => response.items[index]?.outcome?.applied && (leased.sentAt = sentAt));
-    return keys.filter((_, index) => response.items[index]?.outcome?.conditionFailed);
+    const isRenewed = (await this.writeAll({ renew: { ttlMs: this.ttlMs } }, deadline)) && !this.lost;
+    if (isRenewed) this.renewedAt = sentAt;
+    return isRenewed;
+  }
+
+  /** Returns whether the mutation was applied to all keys. A key with another version ends the lease. */
+  private async writeAll(mutation: Pick<v1.IWrite, 'delete' | 'renew'>, deadline: Deadline): Promise<boolean> {
+    const writes = [...this.keys.values()].map((leased) => ({ ...leased, ...mutation }));
+    const response = writes.length > 0 ? await this.requests.batch(writes, deadline).catch(() => {}) : undefined;
+    const changed = writes.find((_, index) => response?.items[index]?.outcome?.conditionFailed);
+    if (changed) this.ending.abort(new LeaseLostError(`the key '${changed.key}' has expired or was changed`));
+    this.wasChanged ||= changed !== undefined;
+    return response?.items.every((item) => item.outcome) ?? false;
   }
 }
 
 /** A lock that this client holds. It renews itself until it is released or lost. */
-export class Lock implements AsyncDisposable {
-  readonly keyspace: Keyspace;
-  /** Aborted when the lock is lost or released. After a loss, its reason is a `LeaseLostError`. */
-  readonly signal: AbortSignal;
+export class Lock extends Lease {
+  key!: Buffer;
+  /** The fencing token, which grows with each holder. */
+  token!: bigint;
+  /** The number of attempts that failed before this client got the lock. */
+  failedAttempts = 0;
+}
 
-  /** `token` is the fencing token, which grows with each holder. `failedAttempts` counts the puts that did not win. */
-  private constructor(
-    private readonly lease: Lease,
-    readonly key: Buffer,
-    readonly token: bigint,
-    readonly failedAttempts: number,
-  ) {
-    this.keyspace = lease.keyspace;
-    this.signal = lease.signal;
+export async function tryAcquire(lock: Lock, key: Bytes, { value = '', onReceipt }: LockOptions, deadline: Deadline) {
+  try {
+    const { version } = await deadline.race(lock.put(key, value, { if: 'absent', onReceipt }));
+    return Object.assign(lock, { key: toBuffer(key), token: version });
+  } catch (error) {
+    // After the deadline, the put may still take the lock. The release waits for it.
+    void lock.release();
+    if (error instanceof ConditionFailedError || error instanceof LeaseLostError) return undefined;
+    throw error;
   }
+}
 
-  /** @internal */
-  static async acquire(keyspace: Keyspace, key: Bytes, options: LockOptions): Promise<Lock> {
-    const deadline = new Deadline(options.timeoutMs ?? Infinity, options.signal);
-    const request = () => ({ keyspace: keyspace.name, key: toBytes(key) });
-    for (let failures = 0; !deadline.isOver; await deadline.sleep(backoffMs(++failures))) {
-      const lease = new Lease(keyspace, options);
-      try {
-        // A message means that it is this client's turn. The stream stays open during the put, which keeps the turn.
-        for await (const _ of keyspace.requests.core.stream(rpc.awaitLock, request, () => deadline, 'events')) {
-          const lock = await Lock.attempt(lease, key, options, deadline, failures);
-          if (lock) return lock;
-          break;
-        }
-      } catch (error) {
-        // A put with an unknown outcome expires by itself.
-        if (!(error instanceof UnavailableError || error instanceof UnknownOutcomeError)) throw error;
-      }
-    }
-    if (options.signal?.aborted) throw deadline.error();
-    throw new UnavailableError('LOCK_TIMEOUT', `the lock '${toBuffer(key)}' was not acquired in time; retry later`);
-  }
-
-  /** @internal */
-  static async tryAcquire(keyspace: Keyspace, key: Bytes, options: LockOptions, deadline: Deadline) {
-    const lease = new Lease(keyspace, options);
-    await Lease.checkMode(keyspace, deadline);
-    return Lock.attempt(lease, key, options, deadline, 0);
-  }
-
-  private static async attempt(lease: Lease, key: Bytes, options: LockOptions, deadline: Deadline, failures: number) {
+export async function acquire(requests: Requests, key: Bytes, options: LockOptions): Promise<Lock> {
+  const deadline = new Deadline(options.timeoutMs ?? Infinity, options.signal);
+  const request = { keyspace: requests.keyspace, key: toBuffer(key) };
+  for (let failedAttempts = 0; !deadline.isOver; await deadline.sleep(backoffMs(++failedAttempts))) {
+    const lock = Object.assign(new Lock(requests, options), { failedAttempts });
     try {
-      const put = lease.put(key, options.value ?? '', { if: 'absent', onReceipt: options.onReceipt });
-      return new Lock(lease, toBuffer(key), (await deadline.race(put)).version, failures);
+      // A message means that it is this client's turn. The stream stays open during the put, which keeps the turn.
+      for await (const _ of requests.core.stream(wire.rpc.awaitLock, request, new Retries(deadline))) {
+        if (await tryAcquire(lock, key, options, deadline)) return lock;
+        break;
+      }
     } catch (error) {
-      // If the put is still in flight, the released lease deletes the key when the put returns.
-      await lease.release();
-      if (error instanceof ConditionFailedError || error instanceof LeaseLostError) return undefined;
-      throw error;
+      // A put with an unknown outcome expires by itself.
+      if (!(error instanceof UnavailableError || error instanceof UnknownOutcomeError)) throw error;
     }
   }
-
-  /** Whether another client may hold the lock. A process can pause after this check, so fence important writes. */
-  get lost(): boolean {
-    return this.lease.lost;
-  }
-
-  /** Releases the lock, unless another client holds it by now. The lock expires by itself if the delete fails. */
-  release(): Promise<void> {
-    return this.lease.release();
-  }
-
-  [Symbol.asyncDispose](): Promise<void> {
-    return this.release();
-  }
+  if (options.signal?.aborted) throw deadline.error();
+  throw new UnavailableError('LOCK_TIMEOUT', `the lock '${request.key}' was not acquired in time; retry later`);
 }

@@ -2,18 +2,20 @@
 
 import type { ClientDuplexStream, StatusObject } from '@grpc/grpc-js';
 import protobuf from 'protobufjs/minimal.js';
-import { type Connection, encode, errorOf, noResponse, wireTimeoutMs } from './connection.js';
+import { type Connection, encode, errorOfStatus, noResponse, wireTimeoutMs } from './connection.js';
 import { type Deadline, now, onAbort } from './deadline.js';
-import { errorFromWire, InvalidError, notSent, UnknownOutcomeError } from './errors.js';
-import { type Method, numberOf, type v1 } from './wire.js';
+import { InvalidError, UnknownOutcomeError } from './errors.js';
+import { errorOf, type Method, notSent, numberOf, type v1 } from './wire.js';
 
 const MESSAGE_CALLS = 1024;
-/** A message takes no further call above this size. */
-const MESSAGE_BYTES = 1 << 20;
+/** A message takes no further call above this size. Its batches then fit the router's limit for decoded lists. */
+const MESSAGE_BYTES = 256 << 10;
 /** Interval between checks of the deadlines. A timer for each call would cost more than the call. */
 const SWEEP_MS = 100;
 /** Tag of the list of calls in a request message. */
 const CALLS_TAG = 10;
+
+type AnyRequest = Pick<v1.IPipelineOp, 'id' | 'deadlineMs'>;
 
 interface PendingCall<Request, Answer> {
   request: Request;
@@ -24,10 +26,7 @@ interface PendingCall<Request, Answer> {
 }
 
 /** `Kv.Pipeline` or `Transactions.Pipeline` at one router. */
-export class Pipeline<
-  Request extends Pick<v1.IPipelineOp, 'id' | 'deadlineMs'>,
-  Answer extends Pick<v1.PipelineAnswer, 'id' | 'error'>,
-> {
+export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.PipelineAnswer, 'id' | 'error'>> {
   /** Calls by id. They stay unencoded until the stream has room. */
   private readonly waiting = new Map<number, PendingCall<Request, Answer>>();
   private readonly inFlight = new Map<number, PendingCall<Request, Answer>>();
@@ -56,7 +55,8 @@ export class Pipeline<
   private async open(): Promise<void> {
     this.isOpening = true;
     try {
-      const stream = (this.stream = await this.connection.duplex(this.method));
+      await this.connection.connect();
+      const stream = (this.stream = this.connection.start(this.method, {}));
       let isAccepted = false;
       stream.on('metadata', () => (isAccepted = true));
       stream.on('drain', () => this.flush());
@@ -73,14 +73,14 @@ export class Pipeline<
   private deliver(answers: Answer[]): void {
     for (const answer of answers) {
       const call = this.take(numberOf(answer.id));
-      if (answer.error) call?.reject(errorFromWire(answer.error));
+      if (answer.error) call?.reject(errorOf(answer.error));
       else call?.resolve(answer);
     }
   }
 
   /** The status of a stream does not show which calls the router executed, unless the router rejected the stream. */
   private broke(status: StatusObject, wasAccepted: boolean): void {
-    const error = errorOf(status);
+    const error = errorOfStatus(status);
     const isRejected = !wasAccepted && error instanceof InvalidError;
     this.stream = undefined;
     this.rejectAll(this.inFlight, isRejected ? error : new UnknownOutcomeError(error.message));
@@ -133,9 +133,7 @@ export class Pipeline<
   /** Fails the calls whose deadline has passed. Closes an idle stream, because it would keep the process alive. */
   private sweep(): void {
     const time = now();
-    for (const calls of [this.inFlight, this.waiting]) {
-      for (const [id, call] of calls) if (call.deadline.at <= time) this.expire(id);
-    }
+    for (const [id, call] of [...this.inFlight, ...this.waiting]) if (call.deadline.at <= time) this.expire(id);
     if (this.inFlight.size + this.waiting.size > 0) return;
     clearInterval(this.sweeper);
     this.stream?.cancel();

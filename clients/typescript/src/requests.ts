@@ -1,12 +1,12 @@
 // Reads and writes of keys in the form of the wire. This layer adds the session token, idempotency keys and causal
 // contexts.
 
-import { Cached, type CallOptions, type Core, type Router } from './core.js';
-import { type Deadline, now } from './deadline.js';
-import { BatchError, errorFromWire, failedCondition, FulcrumError, hasCode } from './errors.js';
-import { UnavailableError, UnknownOutcomeError } from './errors.js';
-import { Contexts, Session } from './session.js';
-import { type Bytes, type Level, levelToWire, modeOf, type Receipt, rpc, toBinary, toBytes, v1 } from './wire.js';
+import { type CallOptions, type Core, Retries } from './core.js';
+import type { Deadline } from './deadline.js';
+import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import { Session } from './session.js';
+import * as wire from './wire.js';
+import { type Bytes, hasCode, type Level, toBytes, v1 } from './wire.js';
 
 /** Options of reads. */
 export interface ReadOptions extends CallOptions {
@@ -17,185 +17,179 @@ export interface ReadOptions extends CallOptions {
 }
 
 export type Write = v1.IWrite & { key: Uint8Array };
-type Attempt<T> = (router: Router, idempotency: v1.IIdempotencyKey) => Promise<T>;
+type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
 const CONTEXT_READ: ReadOptions = { level: 'session', accept: ['eventual'] };
 
-const needsContext = (write: Write) => !write.condition && write.context === undefined && !write.increment;
-
 export class Requests {
   readonly session = new Session();
-  readonly contexts = new Contexts();
-  readonly info = new Cached((deadline) => this.core.unary(rpc.getKeyspace, { name: this.keyspace }, deadline));
+  readonly describe: (deadline: Deadline) => Promise<v1.Keyspace>;
 
   constructor(
     readonly core: Core,
     readonly keyspace: string,
   ) {
     core.sessions.set(keyspace, this.session);
+    this.describe = core.shared((deadline) =>
+      core.unary(wire.rpc.getKeyspace, { name: keyspace }, new Retries(deadline)),
+    );
   }
 
-  readOptions(options: ReadOptions | undefined): v1.IReadOptions | undefined {
-    const acceptsSession = options?.accept?.includes('session');
-    const session = this.session.readToken(acceptsSession ? 'session' : options?.level);
-    const consistency = options?.level && levelToWire(options.level);
-    return session || options ? { consistency, acceptable: options?.accept?.map(levelToWire), session } : undefined;
+  /** Returns the mode in the last receipt. Before the first one, it asks for the mode. */
+  async mode(deadline: Deadline): Promise<v1.Mode> {
+    return (this.session.mode ||= (await this.describe(deadline)).options.mode);
   }
 
-  observe(wire: v1.Receipt, options: CallOptions | undefined): Receipt {
-    const receipt = this.session.observe(wire);
-    options?.onReceipt?.(receipt);
-    return receipt;
+  /** Only `session` reads carry the session token, because other levels do not need it. */
+  readOptions({ level, accept }: ReadOptions): v1.IReadOptions | undefined {
+    const inSession = (level ? level === 'session' : this.session.isDefaultLevel) || accept?.includes('session');
+    if (!level && !accept && !inSession) return undefined;
+    const session = inSession ? this.session.token() : undefined;
+    return { consistency: level && wire.levelToWire(level), acceptable: accept?.map(wire.levelToWire), session };
   }
 
-  observeRead(wire: v1.Receipt, options: ReadOptions | undefined): Receipt {
-    const receipt = this.observe(wire, options);
-    if (options?.level === undefined) this.session.defaultLevel = receipt.asked;
-    return receipt;
-  }
-
-  async get(key: Bytes, deadline: Deadline, options: ReadOptions | undefined) {
-    const request = { get: { keyspace: this.keyspace, key: toBytes(key), options: this.readOptions(options) } };
-    const response = (await this.core.call((router) => router.keys.send(request, deadline), deadline)).get!;
-    const { value, siblings, context } = response;
-    const receipt = this.observeRead(response.receipt, options);
-    this.contexts.observe(key, context, receipt);
+  async get(key: Bytes, deadline: Deadline, options: ReadOptions) {
+    const get = { keyspace: this.keyspace, key: toBytes(key), options: this.readOptions(options) };
+    const response = (await this.core.call((router) => router.keys.send({ get }, deadline), new Retries(deadline)))
+      .get!;
+    const [{ value, siblings, context }, receipt] = [response, this.observeRead(response.receipt, options)];
+    // A weaker read can be older than this client's last write. A write with its context would add a sibling.
+    if (receipt.mode === 'leaderless' && receipt.achieved === 'session') this.session.rememberContext(key, context);
+    else this.session.takeContext(key);
     return { values: value ? [value] : siblings, context, receipt };
   }
 
   /** Reads keys in one request. Keys that fail in it, for example because the response is full, are read singly. */
-  async getMany(keys: readonly Bytes[], deadline: Deadline, options: ReadOptions | undefined) {
+  async getMany(keys: readonly Bytes[], deadline: Deadline, options: ReadOptions) {
     if (keys.length === 0) return [];
-    const request = { keyspace: this.keyspace, keys: keys.map(toBytes), options: this.readOptions(options) };
-    const response = await this.core.unary(rpc.batchGet, request, deadline);
-    const receipts = response.receipts.map((receipt) => this.observeRead(receipt, options));
-    // The items do not name their groups, so the weakest receipt counts for all contexts.
-    const weakest = receipts.find((receipt) => receipt.achieved !== 'session') ?? receipts[0];
-    const values = response.items.map(({ value, siblings, context, error }, index) => {
+    const batchGet = { keyspace: this.keyspace, keys: keys.map(toBytes), options: this.readOptions(options) };
+    const answer = await this.core.call((router) => router.keys.send({ batchGet }, deadline), new Retries(deadline));
+    for (const receipt of answer.batchGet!.receipts) this.observeRead(receipt, options);
+    const values = answer.batchGet!.items.map(({ value, siblings, error }, index) => {
       if (error) return this.get(keys[index]!, deadline, options).then(({ values }) => values);
-      this.contexts.observe(keys[index]!, context, weakest);
+      this.session.takeContext(keys[index]!);
       return value ? [value] : (siblings?.values ?? []);
     });
     return values.every((each) => Array.isArray(each)) ? values : Promise.all(values);
   }
 
   /** Applies one write. A leaderless put or delete without a context gets the last known one, or reads it first. */
-  async write(write: Write, deadline: Deadline, options: CallOptions | undefined) {
-    const known = this.contexts.take(write.key);
-    if (!needsContext(write)) return this.send(write, deadline, options);
-    const info = this.info.peek() ?? (await this.info.get(deadline));
-    if (modeOf(info.options.mode) !== 'leaderless') {
-      const response = await this.send(write, deadline, options);
-      if (response.outcome.stored) throw this.recreated(info);
-      return response;
+  async write(write: Write, deadline: Deadline, options: CallOptions): ReturnType<Requests['writeOne']> {
+    // The write makes the known context obsolete, even if its response is lost.
+    const known = this.session.takeContext(write.key);
+    if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options);
+    if ((this.session.mode || (await this.mode(deadline))) !== v1.Mode.MODE_LEADERLESS) {
+      const result = await this.writeOne(write, deadline, options);
+      if (result.outcome.stored) throw recreated();
+      return result;
     }
-    try {
-      if (known) return await this.send({ ...write, context: known }, deadline, options);
-    } catch (error) {
-      // The context is outdated, or the keyspace was created again in another mode. The write was not applied.
-      if (!hasCode(error, 'TOO_MANY_SIBLINGS', 'NOT_IN_MODE')) throw error;
-    }
-    const { context } = await this.get(write.key, deadline, CONTEXT_READ);
-    this.contexts.take(write.key);
-    return this.send({ ...write, context }, deadline, options);
+    const context = known ?? (await this.get(write.key, deadline, CONTEXT_READ)).context;
+    this.session.takeContext(write.key);
+    return this.writeOne({ ...write, context }, deadline, options).catch((error) => {
+      // The known context is outdated, or the keyspace was created again in another mode.
+      if (!known || !hasCode(error, 'TOO_MANY_SIBLINGS', 'NOT_IN_MODE')) throw error;
+      return this.write(write, deadline, options);
+    });
   }
 
   /** Applies unconditional puts or deletes. Throws a `BatchError` if some of them fail. */
-  async writeMany(writes: Write[], deadline: Deadline, options: CallOptions | undefined): Promise<void> {
-    if (writes.length === 0) return;
-    const info = this.info.peek() ?? (await this.info.get(deadline));
+  async writeMany(all: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
+    if (all.length === 0) return;
     // A key's writes must not become siblings or overtake each other, so only its last write is ever sent singly.
-    let singly: Map<string, { write: Write; result?: Promise<FulcrumError | undefined> }> | undefined;
-    const writeSingly = ({ key }: Write) => {
-      singly ??= new Map(writes.map((write) => [toBinary(write.key), { write }]));
-      const last = singly.get(toBinary(key))!;
-      return (last.result ??= this.write(last.write, deadline, options).then(() => undefined, asFulcrumError));
+    let last: Map<string, { write: Write; result?: Promise<FulcrumError | undefined> }> | undefined;
+    const singly = ({ key }: Write) => {
+      last ??= new Map(all.map((write) => [wire.toBinary(write.key), { write }]));
+      const one = last.get(wire.toBinary(key))!;
+      return (one.result ??= this.write(one.write, deadline, options).then(() => undefined, failure));
     };
-    if (modeOf(info.options.mode) === 'leaderless') return throwIfAny(await Promise.all(writes.map(writeSingly)));
-    const { items, isRepeated } = await this.batch(writes, deadline, options);
-    if (items.some((item) => item.outcome?.stored)) throw this.recreated(info);
+    if ((await this.mode(deadline)) === v1.Mode.MODE_LEADERLESS) return throwIfAny(await Promise.all(all.map(singly)));
+    const { items, retries } = await this.batch(all, deadline, options);
+    if (items.some((item) => item.outcome?.stored)) throw recreated();
     if (!items.some((item) => item.error)) return;
     const failures = items.map((item, index) => {
-      if (!item.error) return undefined;
-      if (isRepeated) return new UnknownOutcomeError(`an earlier attempt may have been applied; ${item.error.message}`);
-      const error = errorFromWire(item.error);
-      return error instanceof UnavailableError || error.code === 'OUTCOME_EXPIRED'
-        ? writeSingly(writes[index]!)
-        : error;
+      const error = item.error ? wire.errorOf(item.error) : undefined;
+      if (error?.nothingApplied && retries.isInDoubt) return retries.final(error) as FulcrumError;
+      return error instanceof UnavailableError || error?.code === 'OUTCOME_EXPIRED' ? singly(all[index]!) : error;
     });
     throwIfAny(await Promise.all(failures));
   }
 
-  /** Sends writes in one request. `isRepeated` means that an earlier attempt may have been applied. */
   async batch(writes: Write[], deadline: Deadline, options?: CallOptions) {
-    let isRepeated = false;
-    const request = { keyspace: this.keyspace, writes, session: this.session.writeToken() };
-    const attempt: Attempt<v1.BatchWriteResponse> = (router, idempotency) =>
-      router.unary(rpc.batchWrite, { ...request, idempotency }, deadline).catch((error) => {
-        isRepeated ||= error instanceof UnknownOutcomeError;
-        throw error;
-      });
-    const { items, receipts } = await this.applyOnce(attempt, deadline);
-    for (const receipt of receipts) this.observe(receipt, options);
-    return { items, isRepeated };
+    const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline);
+    for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
+    return { items: answer.batchWrite!.items, retries };
   }
 
-  private async send(write: Write, deadline: Deadline, options: CallOptions | undefined) {
-    const attempt: Attempt<v1.PipelineAnswer> = (router, idempotency) =>
-      router.keys.send(this.operation(write, idempotency), deadline);
-    const { outcome, receipt } = (await this.applyOnce(attempt, deadline, write)).write!;
-    const { conditionFailed, stored } = outcome;
-    // After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise.
-    if (stored?.siblings === (write.put ? 1 : 0)) this.contexts.set(write.key, stored.context);
-    const result = { outcome, receipt: this.observe(receipt, options) };
-    if (!conditionFailed) return result;
-    throw failedCondition(this.keyspace, write.key, conditionFailed);
-  }
-
-  private operation(write: Write, idempotency: v1.IIdempotencyKey): v1.IPipelineOp {
-    const { key, condition, context, put, increment } = write;
-    const { keyspace } = this;
-    const session = this.session.writeToken();
-    if (put)
-      return { put: { keyspace, key, value: put.value, ttlMs: put.ttlMs, condition, context, idempotency, session } };
-    if (increment) return { increment: { keyspace, key, idempotency, session, ...increment } };
-    return { delete: { keyspace, key, condition, context, idempotency, session } };
-  }
-
-  /** Sends all attempts of a request under one idempotency key. `single` is its write, unless it is a batch. */
-  private async applyOnce<T>(attempt: Attempt<T>, deadline: Deadline, single?: Write, isRenewed = false): Promise<T> {
-    const { core } = this;
-    const id = core.clientId.peek() ?? (await core.clientId.get(deadline));
-    const idempotency = id.begin();
-    const sentAt = now();
-    // The keyspace can have been created again in another mode, so an older response does not count.
-    const mayRepeat = async () => {
-      const info = await this.info.get(deadline, sentAt);
-      return single?.increment ? info.mayRepeatIncrements : info.mayRepeatPuts;
-    };
-    try {
-      return await core.call((router) => attempt(router, idempotency), deadline, mayRepeat);
-    } catch (error) {
-      if (isRenewed || !hasCode(error, 'OUTCOME_EXPIRED')) throw error;
-      // The cluster's time has jumped. No attempt is in doubt, so the request can start again under a new id.
-      core.clientId.discard(id);
-      return this.applyOnce(attempt, deadline, single, true);
-    } finally {
-      id.finish(idempotency.sequence);
+  /** Yields the pages of a range, and resumes after failures. The time limit applies to each page. */
+  async *pages<Q extends Partial<v1.IScanRequest>, R extends Page>(
+    method: wire.Method<Q, R>,
+    request: Q,
+    options: CallOptions,
+  ) {
+    const retries = new Retries(
+      this.core.deadline(options),
+      method.path === wire.rpc.scan.path ? undefined : () => true,
+    );
+    for await (const page of this.core.stream(method, request, retries)) {
+      for (const receipt of page.receipts) this.session.observe(receipt, options);
+      yield page;
+      if (page.resumeToken.length === 0) return;
+      request.resumeToken = page.resumeToken;
+      retries.restart(this.core.deadline(options));
     }
   }
 
-  private recreated(info: v1.Keyspace): FulcrumError {
-    this.info.discard(info);
-    const effect = 'the write was stored without a causal context, so it may have replaced nothing';
-    return new UnknownOutcomeError(`the keyspace was created again as leaderless; ${effect}; repeat the write`);
+  private observeRead(message: v1.Receipt, options: ReadOptions): wire.Receipt {
+    if (!options.level) this.session.isDefaultLevel = Boolean(message.asked?.session);
+    return this.session.observe(message, options);
+  }
+
+  private async writeOne({ key, condition, context, put, increment }: Write, deadline: Deadline, options: CallOptions) {
+    const operation: Operation = ({ keyspace, idempotency, session }) => {
+      if (increment) return { increment: { keyspace, key, idempotency, session, ...increment } };
+      if (!put) return { delete: { keyspace, key, condition, context, idempotency, session } };
+      return { put: { keyspace, key, value: put.value, ttlMs: put.ttlMs, condition, context, idempotency, session } };
+    };
+    const { outcome, receipt: message } = (await this.send(operation, deadline)).answer.write!;
+    const receipt = this.session.observe(message, options);
+    if (outcome.conditionFailed) throw wire.failedCondition(this.keyspace, key, outcome.conditionFailed);
+    // After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise.
+    if (outcome.stored?.siblings === (put ? 1 : 0)) this.session.rememberContext(key, outcome.stored.context);
+    return { outcome, written: { version: wire.bigintOf(outcome.applied?.version ?? 0), receipt } };
+  }
+
+  /** Sends all attempts of a write under one idempotency key. */
+  private async send(operation: Operation, deadline: Deadline) {
+    for (let isNewId = false; ; isNewId = true) {
+      const id = await this.core.clientId(deadline);
+      const [idempotency, session] = [id.beginWrite(), this.session.isWeak ? this.session.token() : undefined];
+      const request = operation({ keyspace: this.keyspace, idempotency, session });
+      // The response is not cached, because a keyspace can be dropped and created again with other options.
+      const retries = new Retries(deadline, async () => {
+        const found = await this.describe(deadline).catch(() => undefined);
+        return Boolean(request.increment ? found?.mayRepeatIncrements : found?.mayRepeatPuts);
+      });
+      try {
+        return { answer: await this.core.call((router) => router.keys.send(request, deadline), retries), retries };
+      } catch (error) {
+        // The cluster's time has jumped. No attempt is in doubt, so the request can start again under a new id.
+        if (isNewId || !hasCode(error, 'OUTCOME_EXPIRED')) throw error;
+      } finally {
+        id.unfinished.delete(idempotency.sequence);
+      }
+    }
   }
 }
 
-function asFulcrumError(error: unknown): FulcrumError {
-  if (error instanceof FulcrumError) return error;
-  throw error;
+/** Builds an operation from the fields that all writes share. */
+type Operation = (fields: Pick<v1.IPutRequest, 'keyspace' | 'idempotency' | 'session'>) => v1.IPipelineOp;
+
+const failure = (error: FulcrumError) => error;
+
+function recreated(): FulcrumError {
+  const effect = 'the write was stored without a causal context, so it may have replaced nothing';
+  return new UnknownOutcomeError(`the keyspace was created again as leaderless; ${effect}; repeat the write`);
 }
 
 function throwIfAny(errors: (FulcrumError | undefined)[]): void {

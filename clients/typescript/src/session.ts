@@ -1,107 +1,103 @@
-// What a client remembers about one keyspace: its session token, and causal contexts if it is leaderless.
+// What a client remembers between calls: its client id, and the session and causal contexts of each keyspace.
 
-import {
-  bigintOf,
-  bufferOf,
-  type Bytes,
-  type Level,
-  type Mode,
-  numberOf,
-  type Receipt,
-  receiptOf,
-  toBinary,
-  v1,
-} from './wire.js';
+import { now } from './deadline.js';
+import { bigintOf, type Bytes, numberOf, type Receipt, receiptOf, toBinary, v1 } from './wire.js';
 
-/** Approximate memory for the contexts of one keyspace. */
-const CONTEXTS_MAX_BYTES = 16 << 20;
-/** Approximate memory of a context, in addition to its bytes and those of its key. */
-const CONTEXT_OVERHEAD_BYTES = 96;
+/** Groups accept a client id for at least 30 minutes. */
+const RENEW_ID_AFTER_MS = 60_000;
+/** Approximate memory for the contexts of one keyspace, and for one context in addition to its bytes. */
+const [CONTEXTS_MAX_BYTES, CONTEXT_OVERHEAD_BYTES] = [16 << 20, 200];
+
+/** A client id and its sequence numbers. Groups keep the outcomes of all writes from the lowest unfinished one. */
+export class ClientId {
+  readonly unfinished = new Set<number>();
+  private readonly receivedAt = now();
+  private last = 0;
+  private lowWater = 0;
+
+  constructor(private readonly issued: Pick<v1.OpenSessionResponse, 'client' | 'issuedAtMs'>) {}
+
+  get isFresh(): boolean {
+    return now() - this.receivedAt < RENEW_ID_AFTER_MS;
+  }
+
+  /** Returns the idempotency key of a new write. Its number holds back the low-water mark while it is `unfinished`. */
+  beginWrite() {
+    this.unfinished.add(++this.last);
+    while (!this.unfinished.has(this.lowWater)) this.lowWater++;
+    const { client, issuedAtMs } = this.issued;
+    return { client, sequence: this.last, issuedAtMs, lowWater: this.lowWater, tracked: true };
+  }
+
+  beginTransaction(): v1.ITransactionId {
+    const begunAtMs = numberOf(this.issued.issuedAtMs) + Math.floor(now() - this.receivedAt);
+    return { begunAtMs, client: this.issued.client, sequence: ++this.last };
+  }
+}
 
 export class Session {
   /** The mode in the last receipt. */
-  mode: Mode = 'unspecified';
-  /** The level that the last read without a level has used. */
-  defaultLevel?: Level;
-  /** Groups that have committed a write of this client at an unknown position. Only primaries can serve the session. */
+  mode = v1.Mode.MODE_UNSPECIFIED;
+  /** Whether `session` may be the default level of the keyspace. */
+  isDefaultLevel = true;
+  /** Groups that have committed a write of this client at an unknown position. */
   readonly unknownGroups = new Set<number>();
-  private readonly seen = {
-    mapVersion: 0,
-    groups: {} as Record<number, { epoch: number; index: number }>,
-    clocks: {} as Record<number, { dots: v1.Dot[] }>,
-  };
+  private mapVersion = 0;
+  private readonly groups: Record<number, { epoch: number; index: number }> = {};
+  private readonly clocks: Record<number, { dots: v1.Dot[] }> = {};
+  /** The last causal contexts of leaderless keys. Forgetting one only costs a read. */
+  private readonly contexts = new Map<string, Buffer>();
+  private contextBytes = 0;
+
+  /** Whether a replica can lack acknowledged writes. Writes then carry the token, and leases are not available. */
+  get isWeak(): boolean {
+    return this.mode === v1.Mode.MODE_ASYNC || this.mode === v1.Mode.MODE_LEADERLESS;
+  }
+
+  /** Without a token, the primaries serve the session. */
+  token(): v1.ISessionToken | undefined {
+    const { mapVersion, groups, clocks } = this;
+    return mapVersion > 0 && this.unknownGroups.size === 0 ? { mapVersion, groups, clocks } : undefined;
+  }
 
   /** Adds a receipt to the token, and returns it in the package's form. */
-  observe(wire: v1.Receipt): Receipt {
+  observe(wire: v1.Receipt, options?: { onReceipt?: (receipt: Receipt) => void }): Receipt {
     const receipt = receiptOf(wire);
-    const { mode, group, epoch, index, role } = receipt;
-    const known = this.seen.groups[group] ?? { epoch: 0, index: 0 };
-    this.mode = mode;
-    this.seen.mapVersion = Math.max(this.seen.mapVersion, numberOf(wire.mapVersion));
+    const { group, epoch, index, role } = receipt;
+    const known = this.groups[group] ?? { epoch: 0, index: 0 };
+    this.mode = wire.mode;
+    this.mapVersion = Math.max(this.mapVersion, numberOf(wire.mapVersion));
     if (role === 'primary') this.unknownGroups.delete(group);
-    if (wire.quorum) this.observeClock(group, wire.quorum.clock);
-    else if ((epoch - known.epoch || index - known.index) > 0) this.seen.groups[group] = { epoch, index };
+    if ((epoch - known.epoch || index - known.index) > 0) this.groups[group] = { epoch, index };
+    for (const dot of wire.quorum?.clock ?? []) {
+      const { dots } = (this.clocks[group] ??= { dots: [] });
+      const own = dots.find(({ actor }) => bigintOf(actor) === bigintOf(dot.actor));
+      if (!own) dots.push(dot);
+      else if (bigintOf(dot.counter) > bigintOf(own.counter)) own.counter = dot.counter;
+    }
+    options?.onReceipt?.(receipt);
     return receipt;
   }
 
   /** Forgets a position that an `async` failover has lost. Requests would otherwise fail for ever. */
   forget(group: number): void {
-    delete this.seen.groups[group];
+    delete this.groups[group];
   }
 
-  /** The token of a read. Other levels than `session` do not depend on it, and encoding it takes time. */
-  readToken(level = this.defaultLevel ?? 'session'): v1.ISessionToken | undefined {
-    return level === 'session' ? this.token() : undefined;
+  /** Removes and returns the context of a key. */
+  takeContext(key: Bytes): Buffer | undefined {
+    const context = this.contexts.size > 0 ? this.contexts.get(toBinary(key)) : undefined;
+    if (context) this.contexts.delete(toBinary(key));
+    return context;
   }
 
-  /** The token of a write. It reveals lost history, so modes that lose no acknowledged write do not need it. */
-  writeToken(): v1.ISessionToken | undefined {
-    return this.mode === 'async' || this.mode === 'leaderless' ? this.token() : undefined;
-  }
-
-  private token(): v1.ISessionToken | undefined {
-    return this.seen.mapVersion > 0 && this.unknownGroups.size === 0 ? this.seen : undefined;
-  }
-
-  private observeClock(group: number, clock: v1.Dot[]): void {
-    const { dots } = (this.seen.clocks[group] ??= { dots: [] });
-    for (const dot of clock) {
-      const known = dots.find(({ actor }) => bigintOf(actor) === bigintOf(dot.actor));
-      if (!known) dots.push(dot);
-      else if (bigintOf(dot.counter) > bigintOf(known.counter)) known.counter = dot.counter;
+  rememberContext(key: Bytes, context: Uint8Array): void {
+    this.contextBytes += key.length + context.length + CONTEXT_OVERHEAD_BYTES;
+    if (this.contextBytes > CONTEXTS_MAX_BYTES) {
+      this.contexts.clear();
+      this.contextBytes = 0;
     }
-  }
-}
-
-/** The last causal context of recently used keys. Forgetting a context only costs a read. */
-export class Contexts {
-  private readonly known = new Map<string, string>();
-  private addedBytes = 0;
-
-  /** Removes and returns a context. The write that follows makes it obsolete, even if its response is lost. */
-  take(key: Bytes): Buffer | undefined {
-    if (this.known.size === 0) return undefined;
-    const name = toBinary(key);
-    const context = this.known.get(name);
-    this.known.delete(name);
-    return context === undefined ? undefined : Buffer.from(context, 'latin1');
-  }
-
-  set(key: Bytes, context: Uint8Array): void {
-    this.addedBytes += key.length + context.length + CONTEXT_OVERHEAD_BYTES;
-    if (this.addedBytes > CONTEXTS_MAX_BYTES) {
-      this.known.clear();
-      this.addedBytes = 0;
-    }
-    this.known.set(toBinary(key), toBinary(bufferOf(context)));
-  }
-
-  /**
-   * Records the context of a read. A read below `session` can be older than the client's last write, and a write with
-   * its context would become a sibling of that write. The next write therefore reads the key again.
-   */
-  observe(key: Bytes, context: Uint8Array, receipt: Receipt | undefined): void {
-    if (receipt?.mode === 'leaderless' && receipt.achieved === 'session') this.set(key, context);
-    else this.take(key);
+    // A slice would keep the whole response, or Node's shared pool, in memory.
+    this.contexts.set(toBinary(key), Buffer.from(new Uint8Array(context).buffer));
   }
 }

@@ -1,29 +1,21 @@
-// One attempt of a transaction: its reads, and the writes that it buffers until the commit.
+// Transactions. Reads take no locks, the client buffers the writes, and the commit checks that no read has changed.
 
-import type { Core } from './core.js';
-import type { Deadline } from './deadline.js';
-import { ConditionFailedError, invalid, InvalidError } from './errors.js';
+import { type CallOptions, type Core, Retries } from './core.js';
+import { backoffMs, Deadline, now } from './deadline.js';
+import { ConditionFailedError, InvalidError, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
 import type { IncrementOptions, Keyspace, Row } from './keyspace.js';
 import type { Lock } from './lease.js';
-import {
-  bufferOf,
-  type Bytes,
-  type Condition,
-  conditionToWire,
-  type KeyRange,
-  rangeToWire,
-  toBinary,
-  toBuffer,
-  toLong,
-  toUnsigned,
-  v1,
-  type Value,
-  valueOf,
-} from './wire.js';
+import type { Requests } from './requests.js';
+import * as wire from './wire.js';
+import { type Bytes, hasCode, toBinary, toBuffer, toUnsigned, v1, type Value } from './wire.js';
 
 const RANGE_MAX_ROWS = 1024;
+/** Groups reject attempts above this age. */
+const ATTEMPT_MAX_MS = 30_000;
+/** The end of the time limit is reserved for looking up an unknown outcome: a quarter of it, and at most this much. */
+const LOOK_UP_MAX_MS = 1000;
 
-export interface RangeOptions extends KeyRange {
+export interface RangeOptions extends wire.KeyRange {
   /** It must contain a whole partition key, such as `order/{1001}/`. */
   prefix: Bytes;
   /** Maximum number of rows, at most 1,024. Without it, a range with more rows is an error. */
@@ -31,83 +23,77 @@ export interface RangeOptions extends KeyRange {
   reverse?: boolean;
 }
 
-interface Increment {
-  by: bigint;
-  ttlMs: number;
-  atLeast: bigint | undefined;
-}
-
+/** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
+type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number };
 /** What a transaction knows about one key. */
-interface KeyState {
-  keyspace: string;
-  key: Buffer;
-  observed?: v1.Observed;
-  /** The increments before the first put or delete. They apply to the stored value. */
-  increments: Increment[];
-  /** The key's new state, after a put or delete. A delete has no value. */
-  replacement?: { value?: Buffer; ttlMs?: number };
-}
+type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: Step[] };
 
-/** Adds increments to a value, like a group does. With `checksBounds`, a result below a bound is an error. */
-function incremented(
-  { keyspace, key }: KeyState,
-  value: Uint8Array | undefined,
-  all: Increment[],
-  checksBounds: boolean,
-) {
-  const text = value ? `${bufferOf(value)}` : '0';
-  const fail = (why: string) => new InvalidError('NOT_INCREMENTED', `'${key}' ${why}; the transaction was not applied`);
-  if (!/^-?\d{1,19}$/.test(text)) throw fail('is not a counter');
-  let counter = BigInt(text);
-  for (const { by, atLeast } of all) {
-    counter += by;
-    if (BigInt.asIntN(64, counter) !== counter) throw fail('would overflow');
-    if (checksBounds && counter < (atLeast ?? counter)) throw new ConditionFailedError(keyspace, key);
-  }
-  return Buffer.from(`${counter}`);
-}
+const isIncrement = (step: Step) => step.by !== undefined;
+const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[0]);
 
-/** Combines two increments. The bound holds exactly if both of theirs hold. */
-function combined(first: Increment, second: Increment): Increment {
-  const carried = first.atLeast === undefined ? undefined : first.atLeast + second.by;
-  const atLeast = carried === undefined || carried < (second.atLeast ?? carried) ? second.atLeast : carried;
-  return { by: first.by + second.by, ttlMs: first.ttlMs, atLeast };
+/** Applies the writes of a key to its stored value, like a group does. */
+function applied({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
+  const apply = (before: Step, step: Step) => {
+    if (step.by === undefined) return step;
+    const text = `${before.value ?? 0}`;
+    const sum = /^-?\d{1,19}$/.test(text) ? BigInt(text) + step.by : undefined;
+    if (sum === undefined || BigInt.asIntN(64, sum) !== sum) {
+      throw new InvalidError('NOT_INCREMENTED', `'${key}' is not a counter, or would overflow; nothing was applied`);
+    }
+    if (sum < (step.atLeast ?? sum)) throw new ConditionFailedError(keyspace, key);
+    return { value: Buffer.from(`${sum}`), ttlMs: before.value ? before.ttlMs : step.ttlMs };
+  };
+  return steps.reduce(apply, stored ? wire.valueOf(stored) : {});
 }
 
 /** The value that the transaction sees. A value that it has written has no version and no expiry yet. */
-function overlay(state: KeyState, found: v1.Value | undefined): Value | undefined {
-  const stored = found ? valueOf(found) : undefined;
-  if (!state.replacement && state.increments.length === 0) return stored;
-  const value = state.replacement
-    ? state.replacement.value
-    : incremented(state, stored?.value, state.increments, false);
+function overlay(state: KeyState, stored: v1.Value | undefined): Value | undefined {
+  if (state.steps.length === 0) return stored ? wire.valueOf(stored) : undefined;
+  const { value } = applied(state, stored);
   return value && { value, version: 0n, expiresAtMs: 0 };
 }
 
-function contains({ prefix, start = '', end = '' }: RangeOptions, key: Buffer): boolean {
-  const name = toBinary(key);
-  return name.startsWith(toBinary(prefix)) && name >= toBinary(start) && (end.length === 0 || name < toBinary(end));
+/** Combines the writes of a key, because a commit has one write per key. */
+function combined(state: KeyState): v1.IWrite {
+  const { key, steps, observed } = state;
+  if (!steps.every(isIncrement)) {
+    const put = applied(state, observed?.value);
+    return put.value ? { key, put: { value: put.value, ttlMs: put.ttlMs } } : { key, delete: {} };
+  }
+  let [sum, bound] = [0n, undefined as bigint | undefined];
+  for (const { by = 0n, atLeast } of steps) {
+    sum += by;
+    if (bound !== undefined) bound += by;
+    if (atLeast !== undefined && atLeast >= (bound ?? atLeast)) bound = atLeast;
+  }
+  return { key, increment: wire.incrementToWire(sum, steps[0]!.ttlMs, bound) };
+}
+
+/** Whether a new attempt can commit after this error. The abort of an operator is final. */
+function canRestart(error: unknown): boolean {
+  return (
+    hasCode(error, 'ABORTED', 'OUTCOME_EXPIRED') && error.details?.abort?.kind !== v1.AbortCause.Kind.KIND_OPERATOR
+  );
 }
 
 /** The handle that the function of a transaction receives. Reads see the transaction's own writes. */
 export class Transaction {
-  /** @internal */
-  readonly keyspaces = new Set<Keyspace>();
-  /** @internal The first error of a call. The function may have ignored it, but the attempt must not commit. */
-  failure?: unknown;
-  /** @internal */
-  isFinished = false;
+  private readonly begunAt = now();
+  private readonly keyspaces = new Set<Requests>();
   private readonly keys = new Map<string, KeyState>();
   /** The written keys, in the order of their first writes. */
   private readonly written = new Set<KeyState>();
   private readonly ranges: v1.CommitRequest.ICheckedRange[] = [];
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
+  /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
+  private failure?: unknown;
+  private hasEnded = false;
 
   /** @internal */
   constructor(
     private readonly core: Core,
-    private readonly id: v1.ITransactionId,
-    private readonly deadline: Deadline,
+    private readonly ids: Pick<v1.ICommitRequest, 'id' | 'firstAttempt'>,
+    private readonly limits: { deadline: Deadline; lookUp: Deadline; options: CallOptions },
   ) {}
 
   /** Returns the value of a key. The commit checks that the key is unchanged. */
@@ -118,7 +104,7 @@ export class Transaction {
   /** Reads several keys in one request. */
   async getMany(keyspace: Keyspace, keys: readonly Bytes[]): Promise<(Value | undefined)[]> {
     const states = keys.map((key) => this.state(keyspace, key));
-    await this.observe(states.filter((state) => !state.replacement));
+    await this.observe(states.filter(dependsOnStored));
     return states.map((state) => overlay(state, state.observed?.value));
   }
 
@@ -127,43 +113,45 @@ export class Transaction {
    * created or deleted. If `limit` ends the read, the check ends at the last row.
    * @example const open = await t.scan(shop, { prefix: `open/{${customer}}/`, limit: 3 });
    */
-  async scan(keyspace: Keyspace, options: RangeOptions): Promise<Row[]> {
-    const { limit = Infinity, reverse } = options;
-    this.use(keyspace);
+  async scan(keyspace: Keyspace, { limit = Infinity, reverse, ...bounds }: RangeOptions): Promise<Row[]> {
+    const [name, { prefix, start, end }] = [this.use(keyspace.requests), wire.rangeToWire(bounds)];
     if (limit === 0) return [];
-    const inRange = [...this.written].filter(
-      (state) => state.keyspace === keyspace.name && contains(options, state.key),
-    );
+    const contains = (key: Buffer) =>
+      key.indexOf(prefix) === 0 && key.compare(start) >= 0 && (!end.length || key.compare(end) < 0);
     // Copies, because a write during the read would invalidate the number of rows to request.
-    const own = inRange.map((state) => ({ ...state }));
-    const needed = limit + own.filter(({ replacement }) => replacement && !replacement.value).length;
+    const own = [...this.written].flatMap((state) =>
+      state.keyspace === name && contains(state.key) ? { ...state } : [],
+    );
+    const needed = limit + own.filter(({ steps }) => steps.some((step) => !step.value && !isIncrement(step))).length;
     const range = {
-      keyspace: keyspace.name,
-      ...rangeToWire(options),
+      keyspace: name,
+      prefix,
+      start,
+      end,
       reverse,
       limit: needed > RANGE_MAX_ROWS ? 0 : toUnsigned(needed),
     };
-    const stored = (await this.read({ ranges: [range] })).ranges[0]!;
-    this.ranges.push({ keyspace: keyspace.name, check: stored.check });
-    const found = new Map(stored.rows.map(({ key, value }) => [toBinary(key), value]));
-    const rows = new Map<string, Value | undefined>([...found].map(([name, value]) => [name, valueOf(value)]));
-    for (const state of own) rows.set(toBinary(state.key), overlay(state, found.get(toBinary(state.key))));
+    const { rows, check } = (await this.read({ ranges: [range] })).ranges[0]!;
+    this.ranges.push({ keyspace: name, check });
+    const stored = new Map(rows.map(({ key, value }) => [toBinary(key), value]));
+    const unwritten = rows.map(({ key }) => ({ keyspace: name, key: wire.bufferOf(key), steps: [] }));
+    const states = new Map([...unwritten, ...own].map((state) => [toBinary(state.key), state]));
     // If the limit ended the read, at least `limit` rows lie before any buffered write beyond the checked range.
-    const visible = [...rows].flatMap(([name, value]) =>
-      value ? [{ key: Buffer.from(name, 'latin1'), ...value }] : [],
-    );
+    const visible = [...states].flatMap(([binary, state]) => {
+      const value = overlay(state, stored.get(binary));
+      return value ? { key: state.key, ...value } : [];
+    });
     return visible.sort((a, b) => (reverse ? -1 : 1) * a.key.compare(b.key)).slice(0, limit);
   }
 
   /** Sets the value of a key at the commit. `ttlMs` is its time to live in milliseconds. */
   put(keyspace: Keyspace, key: Bytes, value: Bytes, options?: { ttlMs?: number }): void {
-    const replacement = { value: toBuffer(value), ttlMs: toUnsigned(options?.ttlMs) };
-    this.write(keyspace, key).replacement = replacement;
+    this.write(keyspace, key, { value: toBuffer(value), ttlMs: toUnsigned(options?.ttlMs) });
   }
 
   /** Deletes a key at the commit. */
   delete(keyspace: Keyspace, key: Bytes): void {
-    this.write(keyspace, key).replacement = {};
+    this.write(keyspace, key, {});
   }
 
   /**
@@ -172,64 +160,56 @@ export class Transaction {
    */
   increment(keyspace: Keyspace, key: Bytes, by: number | bigint = 1, options?: IncrementOptions): void {
     const atLeast = options?.atLeast === undefined ? undefined : BigInt(options.atLeast);
-    const increment = { by: BigInt(by), ttlMs: toUnsigned(options?.ttlMs), atLeast };
-    const state = this.write(keyspace, key);
-    if (!state.replacement) return void (state.increments = [...state.increments, increment]);
-    const { value, ttlMs } = state.replacement;
-    state.replacement = { value: incremented(state, value, [increment], true), ttlMs: value ? ttlMs : increment.ttlMs };
+    this.write(keyspace, key, { by: BigInt(by), ttlMs: toUnsigned(options?.ttlMs), atLeast });
   }
 
   /** Commits only if the condition holds before the transaction's writes. Otherwise `transact` throws. */
-  require(keyspace: Keyspace, key: Bytes, condition: Condition): void {
-    this.use(keyspace);
-    this.conditions.push({ keyspace: keyspace.name, key: toBuffer(key), condition: conditionToWire(condition) });
+  require(keyspace: Keyspace | Lock, key: Bytes, must: wire.Condition): void {
+    const name = this.use(keyspace.requests);
+    this.conditions.push({ keyspace: name, key: toBuffer(key), condition: wire.conditionToWire(must) });
   }
 
   /** Commits only while the lock is held. The commit then precedes every action of the next holder. */
   fence(lock: Lock): void {
-    this.require(lock.keyspace, lock.key, { version: lock.token });
+    this.require(lock, lock.key, { version: lock.token });
   }
 
-  /** @internal The request that checks the reads and changes nothing. */
-  validation() {
-    const reads = [...this.keys.values()].flatMap(({ keyspace, key, observed }) =>
-      observed ? [{ keyspace, key, version: observed.version, exists: Boolean(observed.value) }] : [],
-    );
-    return { id: this.id, reads, ranges: [...this.ranges] };
+  /** @internal Runs the function and commits. */
+  async run<T>(work: (t: Transaction) => T | Promise<T>): Promise<T> {
+    let [result, writes] = [undefined as T, [] as v1.CommitRequest.IKeyWrite[]];
+    try {
+      result = await (async () => work(this))().finally(() => (this.hasEnded = true));
+      // The client checks the bounds of increments that a put or delete has replaced.
+      await this.observe(
+        [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
+      );
+      writes = [...this.written].map((state) => ({ keyspace: state.keyspace, write: combined(state) }));
+    } catch (error) {
+      // Reads from different moments can have caused the error. It counts only if they were consistent.
+      const failure = await this.commit([], []).catch((failure) => failure);
+      throw canRestart(failure) ? failure : error;
+    }
+    await this.commit(writes, this.conditions);
+    return result;
   }
 
-  /** @internal */
-  async commitRequest() {
-    // A commit has one write per key. The client therefore checks the bounds of increments that a write has replaced.
-    const isBounded = (state: KeyState) => state.increments.some(({ atLeast }) => atLeast !== undefined);
-    const replaced = [...this.written].filter((state) => state.replacement && isBounded(state));
-    await this.observe(replaced);
-    for (const state of replaced) incremented(state, state.observed?.value?.value, state.increments, true);
-    const writes = [...this.written].map(({ keyspace, key, replacement, increments }) => {
-      if (replacement) return { keyspace, write: replacement.value ? { key, put: replacement } : { key, delete: {} } };
-      const { by, ttlMs, atLeast } = increments.reduce(combined);
-      const increment = { by: toLong(by), ttlMs, atLeast: atLeast === undefined ? null : toLong(atLeast) };
-      return { keyspace, write: { key, increment } };
-    });
-    return { ...this.validation(), conditions: this.conditions, writes };
-  }
-
-  private use(keyspace: Keyspace): void {
-    if (this.isFinished) throw invalid('the function of the transaction has returned; await every call inside it');
-    this.keyspaces.add(keyspace);
+  private use(requests: Requests): string {
+    if (this.hasEnded) throw wire.invalid('the function of the transaction has returned; await every call inside it');
+    this.keyspaces.add(requests);
+    return requests.keyspace;
   }
 
   private state(keyspace: Keyspace, key: Bytes): KeyState {
-    this.use(keyspace);
-    const name = `${keyspace.name}\0${toBinary(key)}`;
-    if (!this.keys.has(name)) this.keys.set(name, { keyspace: keyspace.name, key: toBuffer(key), increments: [] });
+    const name = `${this.use(keyspace.requests)}\0${toBinary(key)}`;
+    if (!this.keys.has(name)) this.keys.set(name, { keyspace: keyspace.name, key: toBuffer(key), steps: [] });
     return this.keys.get(name)!;
   }
 
-  private write(keyspace: Keyspace, key: Bytes): KeyState {
+  private write(keyspace: Keyspace, key: Bytes, step: Step): void {
     const state = this.state(keyspace, key);
+    const needsEarlier = isIncrement(step) || state.steps.some(({ atLeast }) => atLeast !== undefined);
+    state.steps = needsEarlier ? [...state.steps, step] : [step];
     this.written.add(state);
-    return state;
   }
 
   /** Reads the keys that were not read yet. Of two concurrent reads of a key, the first response counts. */
@@ -241,19 +221,78 @@ export class Transaction {
   }
 
   private async read(request: v1.ITransactionReadRequest): Promise<v1.TransactionReadResponse> {
-    const [call, { deadline }] = [{ read: { id: this.id, ...request } }, this];
     try {
-      const response = (await this.core.call((router) => router.transactions.send(call, deadline), deadline)).read!;
-      this.observeReceipts(response.receipts);
-      return response;
+      return (await this.send({ read: { id: this.ids.id, ...request } })).read!;
     } catch (error) {
       this.failure ??= error;
       throw error;
     }
   }
 
-  /** @internal A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups. */
-  observeReceipts(receipts: v1.Receipt[]): void {
-    for (const { requests } of this.keyspaces) for (const receipt of receipts) requests.session.observe(receipt);
+  private async send(call: v1.ITransactionCall): Promise<v1.TransactionAnswer> {
+    const retries = new Retries(this.limits.deadline, call.commit?.writes?.length ? () => true : undefined);
+    const answer = await this.core.call((router) => router.transactions.send(call, retries.deadline), retries);
+    // A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups.
+    for (const receipt of (answer.read ?? answer.commit)!.receipts) {
+      for (const { session } of this.keyspaces) session.observe(receipt);
+      if (answer.commit) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
+    }
+    return answer;
+  }
+
+  private async commit(writes: v1.CommitRequest.IKeyWrite[], conditions: v1.CommitRequest.IKeyCondition[]) {
+    if (this.failure) throw this.failure;
+    const reads = [...this.keys.values()].flatMap(({ keyspace, key, observed }) =>
+      observed ? { keyspace, key, version: observed.version, exists: Boolean(observed.value) } : [],
+    );
+    // A single read is consistent by itself.
+    if (writes.length + conditions.length + this.ranges.length === 0 && reads.length <= 1) return;
+    if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
+    const commit = { ...this.ids, reads, ranges: this.ranges, conditions, writes };
+    const answer = await this.send({ commit }).catch((error) => {
+      // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
+      if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;
+      return this.settle({ keyspace: writes[0].keyspace, key: writes[0].write?.key }, error);
+    });
+    const failed = answer?.commit?.conditionFailed;
+    if (failed) throw wire.failedCondition(failed.key.keyspace, failed.key.key, failed);
+  }
+
+  /** Returns if the transaction has committed although its commit has no response. */
+  private async settle(home: v1.IKeyRef, cause: Error): Promise<undefined> {
+    // The home group aborts the transaction if it is still undecided.
+    const lookUp = async (deadline = this.core.deadline()) => {
+      const request = { id: this.ids.id, firstWritten: home, firstWrittenVerified: true, settle: true };
+      const { state, parts } = await this.core.unary(wire.rpc.transactionOutcome, request, new Retries(deadline));
+      for (const { session } of this.keyspaces)
+        for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));
+      const { STATE_COMMITTED, STATE_ABORTED } = v1.TransactionOutcomeResponse.State;
+      return state === STATE_COMMITTED || state === STATE_ABORTED ? state === STATE_COMMITTED : undefined;
+    };
+    const isCommitted = await lookUp(this.limits.lookUp).catch(() => undefined);
+    if (isCommitted) return;
+    if (isCommitted === false) throw new TransactionAbortedError('ABORTED', 'the commit had no response', { cause });
+    const message = 'the transaction may have committed; call `lookUp` of this error before you run it again';
+    throw Object.assign(new UnknownOutcomeError(message, { cause }), { lookUp });
+  }
+}
+
+export async function transact<T>(core: Core, work: (t: Transaction) => T | Promise<T>, options: CallOptions = {}) {
+  const lookUp = core.deadline(options);
+  const deadline = new Deadline(lookUp.leftMs - Math.min(lookUp.leftMs / 4, LOOK_UP_MAX_MS), options.signal);
+  let firstAttempt: v1.ITransactionId | undefined;
+  for (let count = 1; ; count++) {
+    const id = (await core.clientId(deadline)).beginTransaction();
+    try {
+      return await new Transaction(core, { id, firstAttempt }, { deadline, lookUp, options }).run(work);
+    } catch (cause) {
+      if (!canRestart(cause)) throw cause;
+      // Older transactions win conflicts, so every attempt keeps the age of the first one.
+      firstAttempt ??= id;
+      await deadline.sleep(backoffMs(count));
+      if (deadline.signal?.aborted) throw deadline.error();
+      const message = `gave up after ${count} attempts; the transaction was not applied; retry with a longer timeout`;
+      if (deadline.isOver) throw new TransactionAbortedError('ABORTED', message, { cause });
+    }
   }
 }

@@ -1,7 +1,8 @@
 // Watches. A broken stream resumes from its token, so each change arrives once.
 
 import protobuf from 'protobufjs/minimal.js';
-import { Deadline, onAbort } from './deadline.js';
+import { type Core, Retries } from './core.js';
+import { Deadline } from './deadline.js';
 import { AbortError } from './errors.js';
 import type { Requests } from './requests.js';
 import { bigintOf, bufferOf, type Bytes, numberOf, rpc, toBuffer, v1, type Value, valueOf } from './wire.js';
@@ -37,42 +38,41 @@ function eventOf({ key, put, deleted, expired }: v1.Change): WatchEvent {
  * `HISTORY_LOST`, start a new watch with `includeCurrent`.
  */
 export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
-  private token?: v1.IWatchToken;
   private readonly closing = new AbortController();
-  private readonly responses: AsyncGenerator<v1.WatchResponse>;
-  private readonly events = this.run();
-  private first?: Promise<IteratorResult<v1.WatchResponse>>;
-  private readonly stopListening?: () => void;
+  private readonly signal: AbortSignal;
+  /** The token is part of the request, so a new stream continues after the last event. */
+  private readonly request: v1.IWatchRequest;
+  private readonly responses: AsyncGenerator<v1.WatchResponse, void>;
+  private readonly events: AsyncGenerator<WatchEvent, void>;
+  private first?: Promise<IteratorResult<v1.WatchResponse, void>>;
 
   /** @internal */
-  constructor(
-    { core, keyspace }: Requests,
-    private readonly options: WatchOptions,
-  ) {
+  constructor({ core, keyspace }: Requests, options: WatchOptions) {
     const [key, prefix] = [options.key, options.prefix].map((bytes) => (bytes === undefined ? bytes : toBuffer(bytes)));
     const { includeCurrent, resumeToken, timeoutMs = 60_000, signal } = options;
-    if (resumeToken) this.token = v1.WatchToken.decode(Buffer.from(resumeToken, 'base64url'));
-    const request = () => ({ keyspace, key, prefix, from: this.token, includeCurrent: includeCurrent && !this.token });
-    this.responses = core.stream(rpc.watch, request, () => new Deadline(timeoutMs, this.closing.signal), 'events');
-    this.stopListening = signal && onAbort(signal, () => void this.end(signal.reason));
-    if (signal?.aborted) this.closing.abort(signal.reason);
+    const from = resumeToken ? v1.WatchToken.decode(Buffer.from(resumeToken, 'base64url')) : undefined;
+    this.request = { keyspace, key, prefix, from, includeCurrent: includeCurrent && !from };
+    this.signal = AbortSignal.any(signal ? [signal, this.closing.signal] : [this.closing.signal]);
+    this.signal.addEventListener('abort', () => void this.responses.return());
+    this.responses = this.receive(core, timeoutMs);
+    this.events = this.run(includeCurrent);
   }
 
   /** The position after the events so far. A watch that resumes during the current values can repeat some of them. */
   get resumeToken(): string | undefined {
-    return this.token && toBuffer(v1.WatchToken.encode(this.token).finish()).toString('base64url');
+    const { from } = this.request;
+    return from ? toBuffer(v1.WatchToken.encode(from).finish()).toString('base64url') : undefined;
   }
 
   /** Starts the watch now, instead of in the loop. It reports every write that begins after this call has returned. */
   async start(): Promise<this> {
-    const { value } = await (this.first ??= this.responses.next());
-    this.token ??= value?.start;
+    await (this.first ??= this.responses.next());
     return this;
   }
 
   /** Closes the watch, which ends its loop without an error. */
-  close(): Promise<void> {
-    return this.end(this);
+  async close(): Promise<void> {
+    this.closing.abort(this);
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -83,47 +83,49 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
     return this.events;
   }
 
-  private async end(reason: unknown): Promise<void> {
-    this.stopListening?.();
-    this.closing.abort(reason);
-    await this.responses.return(undefined);
+  private async *receive(core: Core, timeoutMs: number): AsyncGenerator<v1.WatchResponse, void> {
+    const retries = new Retries(new Deadline(timeoutMs, this.signal));
+    for await (const response of core.stream(rpc.watch, this.request, retries)) {
+      if (response.start) Object.assign(this.request, { from: response.start, includeCurrent: false });
+      const { leftMs } = retries.deadline;
+      yield response;
+      // Only the progress of a group shows that a resumed watch works. A slow reader is no failure.
+      if (response.start) retries.deadline = new Deadline(leftMs, this.signal);
+      else retries.restart(new Deadline(timeoutMs, this.signal));
+    }
   }
 
-  private async *run(): AsyncGenerator<WatchEvent, void> {
-    let awaitsCurrent = this.options.includeCurrent;
-    const { signal } = this.closing;
+  private async *run(awaitsCurrent: boolean | undefined): AsyncGenerator<WatchEvent, void> {
     try {
       for (let next = await (this.first ??= this.responses.next()); !next.done; next = await this.responses.next()) {
-        yield* this.eventsOf(next.value);
-        if (!awaitsCurrent || !next.value.currentComplete || signal.aborted) continue;
+        if (next.value.position) yield* this.eventsOf(next.value);
+        if (!awaitsCurrent || !next.value.currentComplete || this.signal.aborted) continue;
         awaitsCurrent = false;
         yield { kind: 'current_complete' };
       }
-      throw new AbortError(signal.reason);
+      throw new AbortError(this.signal.reason);
     } catch (error) {
-      if (signal.reason !== this) throw error;
+      if (this.signal.reason !== this) throw error;
     } finally {
       await this.close();
     }
   }
 
   /** Yields the events of a message, and advances the token with them. */
-  private *eventsOf({ start, group, current, changes, position, mapVersion }: v1.WatchResponse) {
-    if (start) this.token = start;
-    if (!this.token || !position) return;
+  private *eventsOf({ group, current, changes, position, mapVersion }: v1.WatchResponse): Generator<WatchEvent> {
     // The decoder names the entries of a map by the hash of their 64-bit keys.
-    const [groups, id] = [this.token.groups!, protobuf.util.longToHash(group)];
-    this.token.mapVersion = Math.max(numberOf(this.token.mapVersion!), numberOf(mapVersion));
+    const [token, id] = [this.request.from!, protobuf.util.longToHash(group)];
+    token.mapVersion = Math.max(numberOf(token.mapVersion!), numberOf(mapVersion));
     for (const { key, value } of current) {
-      if (this.closing.signal.aborted) return;
-      yield { kind: 'current', key: bufferOf(key), ...valueOf(value) } satisfies WatchEvent;
+      if (this.signal.aborted) return;
+      yield { kind: 'current', key: bufferOf(key), ...valueOf(value) };
     }
     for (const change of changes) {
-      if (this.closing.signal.aborted) return;
+      if (this.signal.aborted) return;
       // A message with current values advances the token only as a whole.
-      if (current.length === 0) groups[id] = { ...position, position: change.position, part: change.ordinal + 1 };
+      if (!current.length) token.groups![id] = { ...position, position: change.position, part: change.ordinal + 1 };
       yield eventOf(change);
     }
-    groups[id] = position;
+    token.groups![id] = position;
   }
 }

@@ -1,10 +1,11 @@
-// The package's data types, and their conversion to and from the generated messages.
+// The package's data types, and the conversion of these types and of errors to and from the generated messages.
 //
 // An absent message field is null at run time, although the generated types do not say so.
 
 import Long from 'long';
 import type { Writer } from 'protobufjs/minimal.js';
 import { fulcrum } from '../generated/wire.js';
+import * as errors from './errors.js';
 
 export import v1 = fulcrum.v1;
 
@@ -32,6 +33,12 @@ export interface Value {
   expiresAtMs: number;
 }
 
+/** The result of a put or delete. `version` is 0 in a leaderless keyspace. */
+export interface Written {
+  version: bigint;
+  receipt: Receipt;
+}
+
 /** States which consistency level a response achieved, and how. See `Receipt` in the API reference. */
 export type Receipt = ReturnType<typeof receiptOf>;
 
@@ -42,8 +49,6 @@ export const bigintOf = (value: number | Long): bigint =>
 
 /** Empty bytes are decoded as an array, and all others as a `Buffer`. */
 export const bufferOf = (bytes: Uint8Array): Buffer => (bytes.length > 0 ? (bytes as Buffer) : Buffer.alloc(0));
-
-export const modeOf = (mode: v1.Mode): Mode => MODES[mode] ?? 'unspecified';
 
 export function valueOf({ value, version, expiresAtMs }: v1.Value): Value {
   return { value: bufferOf(value), version: bigintOf(version), expiresAtMs: numberOf(expiresAtMs) };
@@ -57,13 +62,14 @@ function levelOf(level: v1.Consistency | null): Level {
 
 export function receiptOf(receipt: v1.Receipt) {
   return {
-    mode: modeOf(receipt.mode),
+    mode: MODES[receipt.mode] ?? 'unspecified',
     asked: levelOf(receipt.asked),
     achieved: levelOf(receipt.achieved),
     stalenessUs: receipt.stalenessUs === null ? undefined : numberOf(receipt.stalenessUs),
     basis: BASES[receipt.basis],
     group: numberOf(receipt.group),
     replica: numberOf(receipt.replica),
+    zone: receipt.zone || undefined,
     role: ROLES[receipt.role],
     epoch: numberOf(receipt.epoch),
     index: numberOf(receipt.index),
@@ -92,9 +98,9 @@ export function toUnsigned(value = 0): number {
   throw new RangeError(`${value} is not a non-negative integer`);
 }
 
-export function toLong(value: bigint): Long {
-  if (BigInt.asIntN(64, value) !== value) throw new RangeError(`${value} does not fit into 64 bits`);
-  return Long.fromBigInt(value);
+export function toLong(value: bigint | number): Long {
+  if (BigInt.asIntN(64, BigInt(value)) === BigInt(value)) return Long.fromBigInt(BigInt(value));
+  throw new RangeError(`${value} does not fit into 64 bits`);
 }
 
 export function levelToWire(level: Level): v1.IConsistency {
@@ -119,9 +125,42 @@ export function rangeToWire({ prefix = '', start = '', end = '' }: KeyRange) {
   return { prefix: toBuffer(prefix), start: toBuffer(start), end: toBuffer(end) };
 }
 
+export function incrementToWire(by: number | bigint, ttlMs: number | undefined, atLeast: number | bigint | undefined) {
+  return { by: toLong(by), ttlMs: toUnsigned(ttlMs), atLeast: atLeast === undefined ? null : toLong(atLeast) };
+}
+
+export function errorOf(details: v1.Error): errors.FulcrumError {
+  const { code, message } = details;
+  const action = v1.ErrorAction[details.action]?.replace('ERROR_ACTION_', '');
+  let error: errors.FulcrumError = new errors.UnknownOutcomeError(message);
+  if (code === 'ABORTED') error = new errors.TransactionAbortedError(code, message);
+  else if (action === 'FIX_REQUEST' || action === 'OPERATOR') error = new errors.InvalidError(code, message);
+  else if (action === 'RETRY' || action === 'REDIRECT') error = new errors.UnavailableError(code, message);
+  return Object.assign(error, { code, details });
+}
+
+export function failedCondition(keyspace: string, key: Bytes, { currentVersion }: v1.WriteOutcome.IConditionFailed) {
+  const version = currentVersion == null ? undefined : bigintOf(currentVersion);
+  return new errors.ConditionFailedError(keyspace, toBuffer(key), version);
+}
+
+/** The error of an attempt that did not leave the client. */
+export function notSent(reason: string): errors.FulcrumError {
+  const advice = 'check the router address, or start a local cluster with `fulcrum dev`';
+  return new errors.UnavailableError('UNREACHABLE', `no router responded (${reason}); nothing was applied; ${advice}`);
+}
+
+export const invalid = (reason: string) => new errors.InvalidError('INVALID', reason);
+
+export function hasCode(error: unknown, ...codes: string[]): error is errors.FulcrumError {
+  return error instanceof errors.FulcrumError && codes.includes(error.code);
+}
+
 /** A gRPC method. The requests of a pipeline are its single calls. */
 export interface Method<Request, Response> {
   path: string;
+  /** The router receives no deadline. Other streams resume when their deadline ends them. */
+  isEndless?: boolean;
   encode(request: Request): Buffer;
   decode(bytes: Buffer): Response;
 }
@@ -139,12 +178,10 @@ function method<Request, Response>(
 export const rpc = {
   openSession: method('Kv/OpenSession', v1.OpenSessionRequest, v1.OpenSessionResponse),
   keyPipeline: method('Kv/Pipeline', v1.PipelineOp, v1.PipelineResponse),
-  batchGet: method('Kv/BatchGet', v1.BatchGetRequest, v1.BatchGetResponse),
-  batchWrite: method('Kv/BatchWrite', v1.BatchWriteRequest, v1.BatchWriteResponse),
   scan: method('Kv/Scan', v1.ScanRequest, v1.ScanPage),
-  deleteRange: method('Kv/DeleteRange', v1.DeleteRangeRequest, v1.DeleteRangeProgress),
-  awaitLock: method('Kv/AwaitLock', v1.AwaitLockRequest, v1.AwaitLockResponse),
-  watch: method('Kv/Watch', v1.WatchRequest, v1.WatchResponse),
+  deleteRange: { ...method('Kv/DeleteRange', v1.DeleteRangeRequest, v1.DeleteRangeProgress), isEndless: true },
+  awaitLock: { ...method('Kv/AwaitLock', v1.AwaitLockRequest, v1.AwaitLockResponse), isEndless: true },
+  watch: { ...method('Kv/Watch', v1.WatchRequest, v1.WatchResponse), isEndless: true },
   transactionPipeline: method('Transactions/Pipeline', v1.TransactionCall, v1.TransactionPipelineResponse),
   transactionOutcome: method('Transactions/GetOutcome', v1.TransactionOutcomeRequest, v1.TransactionOutcomeResponse),
   createKeyspace: method('Admin/CreateKeyspace', v1.CreateKeyspaceRequest, v1.Keyspace),

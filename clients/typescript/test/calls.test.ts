@@ -147,7 +147,7 @@ describe('watches', () => {
 
 describe('leases and locks', { concurrency: true }, () => {
   it('renews all keys of a lease, and ends when one has changed', async () => {
-    const lease = await plain.lease({ ttlMs: 5000 });
+    const lease = plain.lease({ ttlMs: 5000 });
     await Promise.all(['lease/a', 'lease/b', 'lease/b'].map((key) => lease.put(key, '')));
     const first = (await plain.get('lease/b'))!;
     await until(async () => (await plain.get('lease/b'))!.expiresAtMs > first.expiresAtMs);

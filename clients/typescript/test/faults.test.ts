@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { AbortError, connect, LeaseLostError, UnknownOutcomeError } from 'fulcrum-client';
-import { ClientId } from '#dist/core.js';
+import { ClientId } from '#dist/session.js';
 import { cluster, db, PATIENT, plain, proxied, Proxy, range, skipTime, until } from './support.js';
 
 const read = async (key: string) => (await plain.get(key))?.value.toString();
@@ -109,11 +109,11 @@ describe('a broken connection', { concurrency: true }, () => {
 describe('the passing of time', () => {
   it('advances the low-water mark only past finished writes', () => {
     const id = new ClientId({ client: 1, issuedAtMs: 1 });
-    range(3).forEach(() => id.begin());
-    [2, 3].forEach((sequence) => id.finish(sequence));
-    assert.equal(id.begin().lowWater, 1);
-    id.finish(1);
-    assert.equal(id.begin().lowWater, 4);
+    range(3).forEach(() => id.beginWrite());
+    [2, 3].forEach((sequence) => id.unfinished.delete(sequence));
+    assert.equal(id.beginWrite().lowWater, 1);
+    id.unfinished.delete(1);
+    assert.equal(id.beginWrite().lowWater, 4);
   });
 
   it('takes one new client id after 60 s', async (t) => {
