@@ -222,7 +222,10 @@ fn tests(args: &ClientsArgs) -> Vec<Script> {
     });
     let scripts = [
         script(has(Part::Python), "python: lints and types", PYTHON, &lints),
-        script(has(Part::Python), "python: tests", PYTHON, &["pytest"]),
+        // Many of these tests wait for a timer, so three processes share them.
+        script(has(Part::Python), "python: faults", PYTHON, &["pytest tests/test_faults.py"]),
+        script(has(Part::Python), "python: examples", PYTHON, &["pytest tests/test_examples.py"]),
+        script(has(Part::Python), "python: other tests", PYTHON, &["pytest -k 'not (test_faults or test_examples)'"]),
         script(has(Part::Typescript), "typescript: tests", TYPESCRIPT, &["npm run -s lint", "npm test -s"]),
         script(has(Part::Documents), "documents", INTEROP, &["pytest -q -p no:cacheprovider"]),
         script(has(Part::Protos), "protos", ".", &["buf lint common/proto", &breaking]),
