@@ -6,12 +6,15 @@ const assert = require("node:assert/strict");
 const { after, afterEach, before, test } = require("node:test");
 const { eventually, openPage, picture, review, shows, startBrowser, startCluster } = require("./support");
 
+const TALL = { width: 1440, height: 1440 };
+/** The part of the window's height that the rows of the diagram do not get, and one pause between rows. */
+const AROUND_ROWS = 440 + 18;
 let browser, lab, page;
 
 before(async () => {
   [browser, lab] = await Promise.all([startBrowser(), startCluster("lab")]);
   page = await openPage(browser, lab.url);
-  await page.setViewportSize({ width: 1440, height: 1100 });
+  await page.setViewportSize(TALL);
   // Without the workload, the logs contain only the entries that the pictures explain.
   await button("off").click();
 });
@@ -32,15 +35,26 @@ async function play(id) {
 /** Waits until the sentences in the margin match the patterns, in their order. */
 function explains(...patterns) {
   const all = new RegExp(patterns.map(({ source }) => source).join(".*"));
-  return eventually(async () => assert.match((await texts(".margin")).join(" "), all));
+  return eventually(async () => assert.match((await texts(".margin")).join(" ").replaceAll("\u00a0", " "), all));
 }
 
-async function pictures(name) {
+/** Marks the last visible step that has this text, and takes screenshots of the diagram up to that step. */
+async function pictures(name, text) {
+  const index = (await texts(".marks")).findLastIndex((one) => text.test(one));
+  const row = page.locator("#diagram .step").nth(index);
+  await row.dispatchEvent("click");
+  const [first, last] = await Promise.all([page.locator("#diagram .step").first().boundingBox(), row.boundingBox()]);
+  await page.setViewportSize({ ...TALL, height: Math.ceil(last.y + last.height - first.y) + AROUND_ROWS });
+  await eventually(async () =>
+    assert.ok((await page.locator(".figure").boundingBox()).height < page.viewportSize().height - 200),
+  );
   await page.mouse.move(0, 0);
+  await page.locator("#diagram").evaluate((card) => card.scrollIntoView());
   for (const colorScheme of ["dark", "light"]) {
     await page.emulateMedia({ colorScheme });
     await picture(page.locator("#diagram"), `${name}-${colorScheme}`);
   }
+  await page.setViewportSize(TALL);
 }
 
 test("an election shows lost messages, the votes, and logs that end in the new epoch", async () => {
@@ -51,8 +65,12 @@ test("an election shows lost messages, the votes, and logs that end in the new e
   const [, epoch] = /primary, epoch (\d+)/.exec(await texts(".after .role"));
   assert.equal(await page.locator("#diagram .after .entry", { hasText: `of epoch ${epoch},` }).count(), 2);
   assert.equal(await page.locator("#diagram .before .entry", { hasText: `of epoch ${epoch},` }).count(), 0);
-  assert.doesNotMatch(await page.textContent("#replicas"), /carts/, "the scenario hides a keyspace that it does not use");
-  await pictures("election");
+  assert.doesNotMatch(
+    await page.textContent("#replicas"),
+    /carts/,
+    "the scenario hides a keyspace that it does not use",
+  );
+  await pictures("election", /is committed/);
 });
 
 test("keys, buttons, the slider and slow motion replay the steps", async () => {
@@ -86,7 +104,7 @@ test("two-phase commit shows both phases between the coordinator and two groups"
   await explains(/Phase 1/, /locks 1 key/, /votes yes/, /record the commit/, /Phase 2/, /releases its locks/);
   assert.ok((await texts(".before .name")).includes("coordinator"));
   await button("Back to live").click();
-  await pictures("two-phase-commit");
+  await pictures("two-phase-commit", /unlocked/);
 });
 
 test("concurrent writes appear as siblings, with vector clocks", async () => {
@@ -94,9 +112,11 @@ test("concurrent writes appear as siblings, with vector clocks", async () => {
   await explains(/stores tea\+milk/, /stores tea\+eggs/, /as siblings/);
   assert.ok((await count('.message.lost[data-kind="store"]')) > 0);
   assert.ok((await count('.message.arrived[data-kind="repair"]')) > 0);
-  assert.match(String(await texts(".after .role")), /^(clock \[\d+, \d+, \d+\],?){3}$/);
-  await pictures("siblings");
+  await pictures("siblings", /as.?siblings/);
+  assert.equal(await count(".after .siblings"), 6);
+  assert.match(String(await texts(".after .role")), /(clock \[\d+, \d+, \d+\]),\1,\1/);
   await review(page, "diagram");
+  await page.setViewportSize(TALL);
 });
 
 test("a message of an old epoch is marked as rejected", async () => {

@@ -56,7 +56,10 @@ async function startCluster(command, consoleAddress = "127.0.0.1:0") {
 }
 
 function startBrowser() {
-  return chromium.launch({ executablePath: FULCRUM_CHROMIUM, args: ["--disable-gpu", "--disable-quic"] });
+  return chromium.launch({
+    executablePath: FULCRUM_CHROMIUM,
+    args: ["--disable-gpu", "--disable-lcd-text", "--disable-quic"],
+  });
 }
 
 /** Opens a page. `page.faults` collects script errors, policy violations, dialogs and requests to other hosts. */

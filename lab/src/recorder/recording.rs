@@ -24,6 +24,8 @@ pub(super) struct Recording {
     events: Vec<Stamped>,
     bytes: usize,
     clocks: HashMap<Party, u64>,
+    /// The last counted event of each party, if it was a sending.
+    last_sent: HashMap<Party, MessageId>,
 }
 
 impl Default for Recording {
@@ -43,6 +45,7 @@ impl Recording {
             events: Vec::new(),
             bytes: 0,
             clocks: HashMap::new(),
+            last_sent: HashMap::new(),
         }
     }
 
@@ -74,8 +77,22 @@ impl Recording {
         if content.traffic != Traffic::Foreground && self.is_thinned() {
             return None;
         }
-        let lamport = if is_counted(&content) { self.tick(from, 0) } else { 0 };
-        self.append(lamport, Event::Sent { from, to, group, content })
+        if !is_counted(&content) {
+            return self.append(0, Event::Sent { from, to, group, content });
+        }
+        let lamport = self.time_of_broadcast(from, to, &content).unwrap_or_else(|| self.tick(from, 0));
+        let id = self.append(lamport, Event::Sent { from, to, group, content })?;
+        self.last_sent.insert(from, id);
+        Some(id)
+    }
+
+    /// The Lamport time of the party's last event, if it sent the same content to another recipient. All copies of a
+    /// broadcast are one event.
+    fn time_of_broadcast(&self, from: Party, to: Party, content: &Content) -> Option<u64> {
+        let Stamped { stamp, event } = self.events.get(*self.last_sent.get(&from)?)?;
+        let Event::Sent { to: other, content: last, .. } = event else { return None };
+        let is_copy = (last.kind, last.epoch, &last.text) == (content.kind, content.epoch, &content.text);
+        (is_copy && *other != to).then_some(stamp.lamport)
     }
 
     pub(super) fn arrive(&mut self, message: MessageId, is_rejected: bool) {
@@ -159,6 +176,7 @@ impl Recording {
         if party == Party::Client {
             return 0;
         }
+        self.last_sent.remove(&party);
         let clock = self.clocks.entry(party).or_default();
         *clock = seen.max(*clock) + 1;
         *clock

@@ -54,6 +54,10 @@ impl RequestTap for PartyTap {
 impl Tap for PartyTap {
     fn event(&self, node: &Node, now: Now, event: &Event) {
         let Party::Node(own) = self.party else { return };
+        // The diagram needs the state of a replica before its first message.
+        if lock(&self.tracker).lacks_state(self.party) {
+            self.iteration(node, now);
+        }
         let mut tracker = lock(&self.tracker);
         match event {
             Event::Peer { from, group, message, .. } => {

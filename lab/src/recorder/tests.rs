@@ -43,15 +43,15 @@ fn a_retransmission_is_not_the_arrival_of_a_dropped_message() {
 }
 
 #[test]
-fn an_arrival_follows_its_sending_in_lamport_time_and_an_old_epoch_is_rejected() {
+fn a_broadcast_has_one_lamport_time_its_arrivals_follow_and_an_old_epoch_is_rejected() {
     let (recorder, began) = recorder();
-    for (from, to, epoch) in [(1, 2, 3), (2, 3, 3), (1, 3, 2)] {
+    for (from, to, epoch) in [(1, 2, 3), (1, 4, 3), (2, 3, 3), (1, 3, 2)] {
         lock(&recorder.0).message_sent(route(from, to), &vote(epoch));
         lock(&recorder.0).message_arrived(route(from, to), &vote(epoch), Epoch(3));
     }
     let fate = |message: &Message| (message.sent.lamport, message.arrived.unwrap().lamport, message.is_rejected);
     let fates: Vec<_> = recorder.messages(began).iter().map(fate).collect();
-    assert_eq!(fates, [(1, 2, false), (3, 4, false), (2, 5, true)]);
+    assert_eq!(fates, [(1, 2, false), (1, 2, false), (3, 4, false), (2, 5, true)]);
 }
 
 #[test]

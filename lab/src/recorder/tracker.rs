@@ -219,6 +219,11 @@ impl Tracker {
         self.recording.groups().map(|group| (group, self.keys.get(&group).cloned().unwrap_or_default())).collect()
     }
 
+    /// Whether a node has not reported a replica of every recorded group.
+    pub(super) fn lacks_state(&self, node: Party) -> bool {
+        self.recording.groups().any(|group| !self.replicas.contains_key(&(node, group)))
+    }
+
     /// Records the state of a replica if it has changed.
     pub(super) fn set_replica(&mut self, replica: Replica) {
         let key = (replica.at, replica.group);

@@ -82,6 +82,8 @@ impl Stage<'_> {
             targets.push(target);
         }
         targets.iter().for_each(|target| self.draw(&[target.group]));
+        // The request wakes every node, so that the recording has its replicas before the script kills one.
+        self.lab.status().await?;
         let roles = targets.iter().zip(wanted);
         let roles = roles.map(|(target, (_, role))| format!("{role} of {target}"));
         self.note(format!("{node} is {}", list(roles)));

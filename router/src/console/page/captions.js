@@ -3,20 +3,23 @@
 // A caption that is `major` also appears in the margin of the picture.
 
 import { list, nodeNames, plural, sentence } from "./format.js";
-import { laneId } from "./messages.js";
 import { epochAt } from "./steps.js";
 
 const isVoting = ({ mode }) => mode === "raft" || mode === "paxos";
 const majority = ({ in_sync }) => `${Math.floor(in_sync.length / 2) + 1} of ${in_sync.length}`;
 const withText = (word, text) => (text ? `${word} ${text}` : word);
-const inWords = (text) => text.toLowerCase().replaceAll("_", " ");
+const inWords = (text) =>
+  text
+    .replace(/^UNKNOWN$/, "outcome unknown")
+    .toLowerCase()
+    .replaceAll("_", " ");
 const minor = (label, text) => ({ label, text, major: false });
 const major = (label, text) => ({ label, text, major: true });
 
 /** Returns the `label`, the `text` and the flag `major` of a step of `diagram`. */
 export function caption(step, diagram) {
   const name = (id) => nameOf(id, diagram);
-  const own = step.world.replicas.get(step.lane) ?? diagram.initial.get(step.lane);
+  const own = step.world.replicas.get(step.lane) ?? diagram.initial.get(step.lane) ?? {};
   const words = BY_TYPE[step.type](step, { diagram, name, own, who: step.lane && name(step.lane) });
   return { ...words, text: /^n\d/.test(words.text) ? words.text : sentence(words.text) };
 }
@@ -42,7 +45,7 @@ export const newestValues = ({ values }) => values.filter(({ key }) => key === v
 const BY_TYPE = {
   band({ title, began, ended, world }) {
     if (title) return minor(title, `Next step of the scenario: ${title.replaceAll("`", "")}.`);
-    const label = [...began, ...ended.map((one) => `no longer: ${one}`)].join(", ");
+    const label = [...began, ...ended.map((one) => `end of: ${one}`)].join(", ");
     const victim = /^(n\d+) (killed|paused|cut off)$/.exec(began[0] ?? "");
     const led = [...world.replicas.values()].find(({ at, role }) => at === victim?.[1] && role === "primary");
     if (led) return major(label, `${led.at}, the primary of epoch ${led.epoch}, is ${victim[2]}. Its heartbeats stop.`);
@@ -60,7 +63,10 @@ const BY_TYPE = {
     const label = withText(message.kind, message.text);
     if (!response) return major(label, `A client sends a ${message.kind} to ${who}: ${message.text}.`);
     const result = response.kind === "error" ? `fails: ${inWords(response.text)}` : `returns ${response.text}`;
-    return major(`read → ${response.kind === "error" ? "error" : response.text}`, `A read of ${message.text} at ${who} ${result}.`);
+    return major(
+      `read → ${response.kind === "error" ? "error" : response.text}`,
+      `A read of ${message.text} at ${who} ${result}.`,
+    );
   },
 
   send({ messages }, context) {
@@ -79,7 +85,7 @@ const BY_TYPE = {
       const text = `${who} is in epoch ${own.epoch}, and rejects this message of the old epoch ${message.epoch}.`;
       return major("rejected: old epoch", text);
     }
-    const { label } = (SENT[message.kind] ?? SENT.other)(message, { ...context, who: from, to: who, own: own ?? {} });
+    const { label } = (SENT[message.kind] ?? SENT.other)(message, { ...context, who: from, to: who });
     return minor("", `${who} receives “${label}” from ${from}.`);
   },
 
@@ -89,26 +95,29 @@ const BY_TYPE = {
 const SENT = {
   heartbeat: (_, { who, to }) => minor("heartbeat", `${who} sends a heartbeat to ${to}.`),
 
-  append({ position, entries = [], epoch }, { who, to, diagram }) {
-    const [[at, kind, text] = [position]] = entries;
-    const label = `append ${entries.length > 1 ? `${at.index} to ${position.index}` : at.index}`;
+  append({ position, entries = [], epoch, text }, { who, to, diagram }) {
+    const [[at, kind] = [position]] = entries;
+    const range = entries.length > 1 ? `${at.index} to ${entries.at(-1)[0].index}` : at.index;
+    const label = `append ${range}`;
     if (text === "no-op" && at.epoch === epoch) {
-      return major(label, `${who} announces itself with an empty entry ${at.index} of its epoch ${epoch}.`);
+      return major(label, `${who} announces itself with entry ${range}, an empty entry of epoch ${epoch}.`);
     }
-    const content = kind && ` (${kind === "write" || kind === "other" ? text : withText(kind, text)})`;
-    const words = minor(label, `${who} sends entry ${at.index}${content ?? ""} of its log to ${to}.`);
-    return { ...words, major: diagram.groups.length === 1 };
+    const isStep = entries.length === 1 && kind !== "write" && kind !== "other";
+    const content = isStep ? withText(kind, text) : text;
+    const what = `${entries.length > 1 ? "entries" : "entry"} ${range}${content && ` (${content})`}`;
+    return { label, text: `${who} sends ${what} to ${to}.`, major: diagram.groups.length === 1 };
   },
 
-  acknowledge({ position, traffic }, { who, to }) {
+  acknowledge({ position, traffic }, { who, to, diagram }) {
     if (traffic === "heartbeat") return minor("ack", `${who} acknowledges a heartbeat of ${to}.`);
     if (!position) return minor("ack", `${who} confirms to ${to} that the write is on its disk.`);
-    return minor(`ack ${position.index}`, `${who} confirms that its disk has the log up to entry ${position.index}.`);
+    const text = `${who} confirms that entry ${position.index} is on its disk.`;
+    return { label: `ack ${position.index}`, text, major: diagram.groups.length === 1 };
   },
 
   probe(_, { who, own }) {
     if (!isVoting(own)) return major("probe", `${who} hears no primary, and asks the others how long their logs are.`);
-    return major("pre-vote?", `${who} hears no primary, and first asks whether the others would vote for it.`);
+    return major("pre-vote?", `${who} hears no primary, and asks whether it could win an election.`);
   },
 
   probe_reply({ text, position }, { who, to, own }) {
@@ -117,15 +126,18 @@ const SENT = {
     return minor("not yet", `${who} would not vote for ${to}: it still waits for the primary, or has a newer log.`);
   },
 
-  request_vote: ({ epoch, position }, { who, own }) =>
+  request_vote: ({ epoch, position }, { who }) =>
     major(
       `vote for me in epoch ${epoch}?`,
-      `${who} needs a majority${own.in_sync ? `, ${majority(own)} votes` : ""}. It states that its log ends at entry ${position.index}.`,
+      `${who} asks for votes, and states that its log ends at entry ${position.index}.`,
     ),
 
   vote({ epoch, position }, { who, to, own }) {
-    const reason = own.mode === "paxos" ? `. Its log ends at ${position.index}` : ", whose log is not behind its own";
-    return major("vote", `${who} gives its only vote of epoch ${epoch} to ${to}${reason}.`);
+    const reason =
+      own.mode === "paxos"
+        ? `Its own log ends at entry ${position.index}`
+        : `It has checked that the log of ${to} is not behind its own`;
+    return major("vote", `${who} gives its only vote of epoch ${epoch} to ${to}. ${reason}.`);
   },
 
   compare_and_swap({ epoch, text }, { who, own }) {
@@ -145,17 +157,22 @@ const SENT = {
     major(`repair ${carried(message)}`, `${to} has missed a write, so ${who} sends its values of the key.`),
   read: ({ text }, { who, to }) => minor("read", `${who} reads ${text} at ${to}.`),
   write: ({ text }, { who, to }) => major(`write ${text}`, `${who} sends a write to ${to}: ${text}.`),
-  transact: ({ text, group }, { who }) => major("transaction", `${who} sends a transaction to g${group} alone: ${text}.`),
+  transact: ({ text, group }, { who }) =>
+    major("transaction", `${who} sends a transaction to g${group} alone: ${text}.`),
   prepare: ({ text, group }, { who }) =>
     major("prepare", `Phase 1: ${who} asks g${group} to promise that it can commit${text && ` ${text}`}.`),
   commit: ({ text, group }, { who }) =>
-    major("commit", `All votes are yes. ${sentence(who)} asks the home group g${group} to record the commit${text && `, with its own write ${text}`}.`),
+    major(
+      "commit",
+      `All votes are yes. ${sentence(who)} asks the home group g${group} to record the commit${text && `, with its own write ${text}`}.`,
+    ),
   decide: ({ group }, { who }) =>
     major("abort unless decided", `${who} asks the home group g${group} to abort, unless it has decided already.`),
   look_up: ({ group }, { who }) => major("decision?", `${who} asks the home group g${group} for the decision.`),
-  resolve: ({ text, group }, { who }) => major(`decision: ${text}`, `Phase 2: ${who} tells g${group} the decision.`),
+  resolve: ({ text, group }, { who }) => major("resolve", `Phase 2: ${who} tells g${group} the decision: ${text}.`),
   forget: ({ group }, { who }) => minor("forget", `${who} tells g${group} that every group knows the decision.`),
-  move: ({ text, group }, { who }) => major(`move: ${text}`, `${who} asks g${group} for the step “${text}” of a slot move.`),
+  move: ({ text, group }, { who }) =>
+    major(`move: ${text}`, `${who} asks g${group} for the step “${text}” of a slot move.`),
   reply: answer,
   error: answer,
   other: (_, { who, to }) => minor("message", `${who} sends a message to ${to}.`),
@@ -166,7 +183,8 @@ const carried = ({ values = [] }) => values.map(({ text }) => text).join(", ");
 function answer({ kind, text, cause, group }, { who, to }) {
   if (kind === "error") return major(inWords(text), `${who} answers ${to} with an error: ${inWords(text)}.`);
   const [label, asked] = [text.split(":")[0] || "reply", cause?.kind];
-  if (asked === "prepare" && text === "yes") return major(label, `Group g${group} votes yes. It may no longer abort on its own.`);
+  if (asked === "prepare" && text === "yes")
+    return major(label, `Group g${group} votes yes. From now on, it must follow the decision.`);
   if (asked === "prepare") return major(label, `Group g${group} votes ${inWords(text)}.`);
   if (asked === "commit" && text === "committed") {
     return major(label, "The decision is in the home group's replicated log, so the transaction is committed.");
@@ -178,23 +196,26 @@ function answer({ kind, text, cause, group }, { who, to }) {
     const isWon = text === "won";
     return minor(isWon ? "stored" : "too late", `${who} ${isWon ? "accepts" : "rejects"} the proposal of ${to}.`);
   }
-  if (asked === "write") return major(label, `${who} answers the write: ${text === "ok" ? "it is acknowledged" : text}.`);
+  if (asked === "write")
+    return major(label, `${who} answers the write: ${text === "ok" ? "it is acknowledged" : text}.`);
   return minor(label, `${who} answers ${to}: ${text || "its values"}.`);
 }
 
 const COMMITTED_WHEN = { sync: "is on all in-sync replicas", async: "is on the primary's disk" };
 
 const CHANGED = {
+  restart: (_, __, { who }) => major("restarts", `${who} restarts with the data on its disk.`),
+
   candidate: (_, { epoch }, { who }) =>
     major(`candidate, epoch ${epoch}`, `${who} becomes a candidate: it begins epoch ${epoch} and votes for itself.`),
 
   primary(_, state, { who }) {
-    const reason = isVoting(state) ? `has a majority, ${majority(state)} votes,` : "has won the compare-and-swap,";
-    return major(`primary, epoch ${state.epoch}`, `${who} ${reason} and is now the primary of epoch ${state.epoch}.`);
+    const reason = isVoting(state) ? `has ${majority(state)} votes, a majority,` : "has won the compare-and-swap,";
+    return major(`primary, epoch ${state.epoch}`, `${who} ${reason} and is now the primary.`);
   },
 
   epoch: (_, { epoch }, { who }) =>
-    major(`epoch ${epoch}`, `${who} moves to epoch ${epoch}, and rejects messages of older epochs from now on.`),
+    major(`epoch ${epoch}`, `${who} moves to epoch ${epoch}. It now rejects messages of older epochs.`),
 
   demoted(before, { epoch }, { who }) {
     const reason = epoch > before.epoch ? `learns of epoch ${epoch}` : "cannot prove that it still leads";
@@ -203,17 +224,19 @@ const CHANGED = {
 
   truncated: (_, __, { who }) => major("log replaced", `${who} drops the entries that the new primary does not have.`),
 
-  "in sync": (_, { in_sync }) => major(`in sync: ${nodeNames(in_sync)}`, `The in-sync set is now ${nodeNames(in_sync)}.`),
+  "in sync": (_, { in_sync }) =>
+    major(`in sync: ${nodeNames(in_sync)}`, `The in-sync set is now ${nodeNames(in_sync)}.`),
 
   locks(_, { locked_keys, group }) {
-    if (!locked_keys) return major("unlocked", `Group g${group} has replicated the decision, applies it and releases its locks.`);
+    if (!locked_keys)
+      return major("unlocked", `Group g${group} has replicated the decision, applies it and releases its locks.`);
     return major("locked", `Group g${group} has replicated the prepare, and locks ${plural(locked_keys, "key")}.`);
   },
 
   commit(before, state, { diagram }) {
     const isFirst = epochAt(before, before.commit) !== state.epoch;
     const where = COMMITTED_WHEN[state.mode] ?? "is on a majority";
-    const text = `Entry ${state.commit} ${where}, so it is committed.${isFirst ? " The group accepts writes again." : ""}`;
+    const text = `Entry ${state.commit} ${where}, so it is committed.${isFirst ? " Writes can continue." : ""}`;
     return { label: `commit ${state.commit}`, text, major: diagram.groups.length === 1 };
   },
 
@@ -221,13 +244,19 @@ const CHANGED = {
     const values = newestValues(state);
     const texts = values.map(({ text }) => text);
     const label = `${texts.join(" | ") || "no value"} ${vectorClock(state, diagram)}`;
-    const isReplaced = (old) => old.key === values[0]?.key && !values.some((one) => dot(one, diagram) === dot(old, diagram));
+    const isReplaced = (old) =>
+      old.key === values[0]?.key && !values.some((one) => dot(one, diagram) === dot(old, diagram));
     const replaced = before.values.filter(isReplaced).map(({ text }) => text);
-    if (values.length > 1) return major(label, `Neither write has seen the other, so ${who} keeps ${list(texts)} as siblings.`);
+    if (values.length > 1)
+      return major(label, `Neither write has seen the other, so ${who} keeps ${list(texts)} as siblings.`);
     if (!values.length) return minor(label, `${who} has no value of the key any more.`);
     const [value] = values;
-    const isOwn = laneId(diagram.actors.get(value.actor) ?? "", state.group) === laneId(state.at, state.group);
+    const isOwn = diagram.actors.get(value.actor) === state.at;
     const action = isOwn ? `stores ${value.text} as its write ${dot(value, diagram)}` : `stores ${value.text}`;
-    return { label, text: `${who} ${action}.${replaced.length ? ` It replaces ${list(replaced)}.` : ""}`, major: isOwn };
+    return {
+      label,
+      text: `${who} ${action}.${replaced.length ? ` It replaces ${list(replaced)}.` : ""}`,
+      major: isOwn,
+    };
   },
 };

@@ -13,7 +13,12 @@ import { change, control, view } from "./view.js";
 
 /** How long slow motion shows a step with a sentence in the margin, and any other step. */
 const [MAJOR_MS, MINOR_MS] = [1800, 500];
-const ICONS = { back: "M12 5l-5 5 5 5", forward: "M8 5l5 5-5 5", play: "M6 4l10 6-10 6z", pause: "M7.5 5v10M12.5 5v10" };
+const ICONS = {
+  back: "M12 5l-5 5 5 5",
+  forward: "M8 5l5 5-5 5",
+  play: "M6 4l10 6-10 6z",
+  pause: "M7.5 5v10M12.5 5v10",
+};
 const OPTIONS = { heartbeats: "Heartbeats", workload: "Workload", lamport: "Lamport times" };
 
 /** What the user has chosen for the recording `id`. `current` is null until the user selects a step. */
@@ -21,8 +26,8 @@ let replay = { id: null };
 let cached = { key: null, layout: null };
 let timer = null;
 
-/** The height of the rows, so that the whole card fits into the window. */
-const rowsHeight = () => Math.max(300, Math.min(900, innerHeight - 400));
+/** The height of the rows. The card fits into a window of 840 pixels or more. */
+const rowsHeight = () => Math.max(400, Math.min(1000, innerHeight - 440));
 
 /** `width` is the room inside the card. `busy` disables the start of a recording. */
 export function diagram(state, width, busy) {
@@ -47,21 +52,38 @@ export function diagram(state, width, busy) {
 
 function placeholder({ id, is_running }) {
   if (!id) return "Play a scenario, or record a group and break it. The lab then draws the messages of its replicas.";
-  return is_running ? "No message yet. Cause a fault, write a key, or show the heartbeats." : "No message was recorded.";
+  return is_running
+    ? "No message yet. Cause a fault, write a key, or show the heartbeats."
+    : "No message was recorded.";
 }
 
 function remark({ is_full, is_thinned }) {
   if (is_full) return "The recording has ended at its limit of 16 MiB.";
-  return recording.error ?? (is_thinned && "The recording is long, so its later part lacks heartbeats and the workload.");
+  return (
+    recording.error ?? (is_thinned && "The recording is long, so its later part lacks heartbeats and the workload.")
+  );
 }
 
 function layoutOf(groups, summary, width) {
-  const key = [recording.id, recording.events.length, groups, replay.heartbeats, replay.workload, width].join();
+  const showsLamport = replay.lamport ?? summary.shows_lamport;
+  const key = [
+    recording.id,
+    recording.events.length,
+    groups,
+    replay.heartbeats,
+    replay.workload,
+    showsLamport,
+    width,
+  ].join();
   if (cached.key === key) return cached.layout;
   const lengthUs = summary.is_running ? (recording.events.at(-1)?.at_us ?? 0) : summary.length_us;
-  const layout = layOut(stepsOf(recording.events, groups, lengthUs, replay), width);
+  const layout = layOut(stepsOf(recording.events, groups, lengthUs, replay), width, showsLamport);
   // Other options give the steps other numbers, so the replay keeps its times.
-  const moved = (index) => Math.max(0, layout.rows.findLastIndex((row) => row.at_us <= cached.layout.rows[index]?.at_us));
+  const moved = (index) =>
+    Math.max(
+      0,
+      layout.rows.findLastIndex((row) => row.at_us <= cached.layout.rows[index]?.at_us),
+    );
   if (replay.current !== null && cached.layout.rows[replay.current]?.at_us !== layout.rows[replay.current]?.at_us) {
     Object.assign(replay, { first: moved(replay.first), current: moved(replay.current) });
   }
@@ -99,10 +121,11 @@ function play(index) {
 
 /** Moves the diagram to the start of a step of the scenario. */
 export function showScenarioStep(number) {
-  const row = cached.layout?.rows.filter(({ title }) => title)[number];
+  const [row, next] = cached.layout?.rows.filter(({ title }) => title).slice(number) ?? [];
   if (!row) return;
   pause();
-  Object.assign(replay, { first: row.index, current: lastVisible(cached.layout, row.index, rowsHeight()) });
+  const current = Math.min(lastVisible(cached.layout, row.index, rowsHeight()), (next?.index ?? Infinity) - 1);
+  Object.assign(replay, { first: row.index, current });
 }
 
 function figure(layout, summary) {
@@ -113,21 +136,30 @@ function figure(layout, summary) {
   const start = replay.current === null || current === last ? first : current;
   const toggle = () => (timer ? go(current) : play(start));
   const page = lastVisible(layout, first, height) - first || 1;
-  const targets = { ArrowLeft: -1, ArrowUp: -1, ArrowRight: 1, ArrowDown: 1, PageUp: -page, PageDown: page, Home: -last, End: last };
+  const targets = {
+    ArrowLeft: -1,
+    ArrowUp: -1,
+    ArrowRight: 1,
+    ArrowDown: 1,
+    PageUp: -page,
+    PageDown: page,
+    Home: -last,
+    End: last,
+  };
   const onkeydown = (event) => {
     if (event.altKey || event.ctrlKey || event.metaKey || !(event.key in targets || event.key === " ")) return;
     event.preventDefault();
     if (event.key === " ") toggle();
     else go(current + targets[event.key]);
   };
-  const button = (name, label, off, onclick) => el("button.icon", { "aria-label": label, title: label, off, onclick }, icon(ICONS[name]));
+  const button = (name, label, off, onclick) =>
+    el("button.icon", { "aria-label": label, title: label, off, onclick }, icon(ICONS[name]));
   const slider = { id: "step", type: "range", "aria-label": "Step", min: 0, max: last, value: String(current) };
-  const showsLamport = replay.lamport ?? summary.shows_lamport;
   return [
     el(
       "div.figure",
       { tabindex: 0, role: "group", "aria-label": "Space-time diagram. The arrow keys move by one step.", onkeydown },
-      drawing(layout, { first, current, height, showsLamport, select: go }),
+      drawing(layout, { first, current, height, select: go }),
     ),
     el("p", { id: "caption", "aria-live": summary.is_running ? "off" : "polite" }, layout.rows[current].text),
     el(
@@ -152,13 +184,25 @@ function tabs({ diagrams }) {
     Object.assign(replay, { tab, current: null });
     change();
   };
-  return diagrams.length > 0 && segments("Diagram", diagrams.map((ids, tab) => [tab, name(ids)]), replay.tab, choose);
+  return (
+    diagrams.length > 0 &&
+    segments(
+      "Diagram",
+      diagrams.map((ids, tab) => [tab, name(ids)]),
+      replay.tab,
+      choose,
+    )
+  );
 }
 
 function recordButton({ is_running }, { id, keyspace }, busy) {
   const onclick = () => control("record", { group: is_running ? null : id });
   const title = "Click a replica above to choose another group";
-  return el("button.quiet", { id: "record", off: busy, title, onclick }, is_running ? "Stop recording" : `Record g${id} of ${keyspace}`);
+  return el(
+    "button.quiet",
+    { id: "record", off: busy, title, onclick },
+    is_running ? "Stop recording" : `Record g${id} of ${keyspace}`,
+  );
 }
 
 function optionButtons({ shows_lamport }) {
@@ -178,7 +222,9 @@ function legend({ initial }) {
   const [replica] = initial.values();
   const items =
     replica?.mode === "leaderless"
-      ? [`The vector clock counts the writes that a replica has seen from ${replica.in_sync.map((id) => `n${id}`).join(", ")}.`]
-      : ["Thick line: primary.", "Boxes: the log, coloured by epoch, and filled up to the commit index."];
-  return el("p.note", null, ["Arrow: a message.", "Cross: lost.", ...items].join(" "));
+      ? [
+          `The vector clock counts the writes that a replica has seen from ${replica.in_sync.map((id) => `n${id}`).join(", ")}.`,
+        ]
+      : ["Thick line: primary.", "Colour: epoch, the term of one primary.", "Boxes: the log, filled if committed."];
+  return el("p.note", null, ["Cross: lost message.", ...items].join(" "));
 }

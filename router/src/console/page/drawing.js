@@ -4,42 +4,59 @@
 
 import { caption, dot, newestValues, vectorClock } from "./captions.js";
 import { el } from "./dom.js";
-import { duration, epochHue } from "./format.js";
+import { duration, epochHue, sum } from "./format.js";
+import { STORE_DOWN } from "./messages.js";
 import { epochAt } from "./steps.js";
 
 /** Heights in pixels: the states above and below the lines, a line of the margin, and a pause between two steps. */
 const [STATE, LINE, PAUSE] = [78, 16, 18];
-const ROW = { band: 30, state: 25, text: 22, client: 24, send: 20, arrive: 13 };
+const ROW = { band: 28, state: 26, text: 22, client: 22, send: 21, arrive: 11 };
 /** Steps that are further apart get a note of the time between them. */
 const PAUSE_US = 150_000;
-/** Widths in pixels: the column of the times, the least room of a line, a log entry, and an average character. */
-const [GUTTER, LANE_MIN, BOX, CHARACTER] = [66, 124, 29, 6.9];
+/** Widths in pixels: the column of the times, the least room of a replica, a log entry, and an average character. */
+const [GUTTER, LANE_MIN, BOX, CHARACTER] = [66, 112, 29, 7];
+/** The room of a line, relative to that of a replica. */
+const share = ({ id, group }) => (id === "store" ? 1.15 : group ? 1 : 0.85);
 
 /** Places the lines and the rows of `diagram` in `room` pixels of width. */
-export function layOut(diagram, room) {
+export function layOut(diagram, room, showsLamport) {
   const { lanes, steps } = diagram;
-  const wanted = Math.min(470, room - GUTTER - lanes.length * (lanes.length > 5 ? LANE_MIN : 180));
+  const shares = sum(lanes, share);
+  const wanted = Math.min(lanes.length > 5 ? 320 : 490, room - GUTTER - shares * (lanes.length > 5 ? LANE_MIN : 160));
   const margin = wanted < 260 ? 0 : wanted;
-  const gap = Math.max(LANE_MIN, (room - GUTTER - margin) / lanes.length);
-  const right = GUTTER + gap * lanes.length;
-  const xs = new Map(lanes.map(({ id }, index) => [id, Math.round(GUTTER + gap * (index + 0.5))]));
+  const gap = Math.max(LANE_MIN, (room - GUTTER - margin) / shares);
+  const right = GUTTER + gap * shares;
+  const middle = (lane, index) => GUTTER + gap * (sum(lanes.slice(0, index), share) + share(lane) / 2);
+  const xs = new Map(lanes.map((lane, index) => [lane.id, Math.round(middle(lane, index))]));
   let top = 0;
   const rows = steps.map((step, index) => {
     const words = caption(step, diagram);
     const lines = margin && words.major ? wrap(words.text, (margin - 16) / CHARACTER) : [];
     const waitUs = step.at_us - (steps[index - 1] ?? step).at_us;
     const pause = waitUs >= PAUSE_US ? PAUSE : 0;
-    const height = Math.max(step.type === "arrive" && words.label ? ROW.send : ROW[step.type], lines.length * LINE + 5);
-    const row = { ...step, ...words, index, lines, waitUs, pause, top, y: top + pause + height / 2 };
+    const height = Math.max(words.label || showsLamport ? ROW.send : 0, ROW[step.type], lines.length * LINE + 5);
+    const row = {
+      ...step,
+      ...words,
+      index,
+      lines,
+      waitUs,
+      pause,
+      top,
+      y: top + pause + height / 2 + (step.type === "send" ? 2 : 0),
+    };
     row.bottom = top += pause + height;
     return row;
   });
-  return { ...diagram, rows, xs, gap, right, width: Math.floor(right + margin) };
+  return { ...diagram, rows, xs, gap, right, showsLamport, width: Math.floor(right + margin) };
 }
 
 function wrap(text, limit) {
   const lines = [];
-  for (const word of text.split(" ")) {
+  for (const word of text
+    .replace(/(epoch|entry) (?=\d)/gi, "$1\u00a0")
+    .replaceAll(" = ", "\u00a0=\u00a0")
+    .split(" ")) {
     if (lines.length && lines.at(-1).length + word.length < limit) lines[lines.length - 1] += ` ${word}`;
     else lines.push(word);
   }
@@ -54,12 +71,12 @@ export function lastVisible({ rows }, first, height) {
 }
 
 /** Draws the rows from `first` on that fit into `height` pixels. Rows after `current` are faint. */
-export function drawing(layout, { first, current, height, showsLamport, select }) {
+export function drawing(layout, { first, current, height, select }) {
   const { rows, lanes, width, right } = layout;
   const visible = rows.slice(first, lastVisible(layout, first, height) + 1);
   const shift = STATE + 8 - rows[first].top;
   const bottom = STATE + 16 + Math.min(height, rows.at(-1).bottom);
-  const frame = { ...layout, first, current, shift, bottom, showsLamport };
+  const frame = { ...layout, first, current, shift, bottom };
   const isVisible = (message) => (message.arrivalStep ?? -1) >= first;
   const earlier = rows.slice(Math.max(0, first - 200), first).filter((row) => row.messages?.some(isVisible));
   const before = rows[first - 1]?.world ?? { ...rows[0].world, replicas: new Map() };
@@ -67,16 +84,36 @@ export function drawing(layout, { first, current, height, showsLamport, select }
   return el(
     "svg",
     { width, height: bottom + STATE, "aria-hidden": "true" },
-    el("g", null, visible.map((row) => background(row, frame, select))),
-    el("g", null, lanes.map((lane) => lifeline(lane, visible, before, frame))),
+    el(
+      "g",
+      null,
+      visible.map((row) => background(row, frame, select)),
+    ),
+    el(
+      "g",
+      null,
+      lanes.map((lane) => lifeline(lane, visible, before, frame)),
+    ),
     el(
       "svg",
       { y: STATE, width, height: bottom - STATE, viewBox: `0 ${STATE} ${width} ${bottom - STATE}` },
       [...earlier, ...visible].flatMap((row) => row.messages?.map((message) => arrow(row, message, frame)) ?? []),
     ),
-    el("g", null, visible.map((row) => foreground(row, frame))),
-    el("g.before", null, lanes.map((lane) => state(lane, before, 0, frame))),
-    el("g.after", null, lanes.map((lane) => state(lane, rows[current].world, bottom + 4, frame))),
+    el(
+      "g",
+      null,
+      visible.map((row) => foreground(row, frame)),
+    ),
+    el(
+      "g.before",
+      null,
+      lanes.map((lane) => state(lane, before, 0, frame)),
+    ),
+    el(
+      "g.after",
+      null,
+      lanes.map((lane) => state(lane, rows[current].world, bottom + 4, frame)),
+    ),
     width > right + 1 && [heading(16, "State before these steps"), heading(bottom + 20, "State after the marked step")],
   );
 }
@@ -96,7 +133,8 @@ function background(row, { shift, width, current, first }, select) {
 function condition({ id, node }, { replicas, faults, crashed }, { initial, campaigns }) {
   const replica = replicas.get(id) ?? initial.get(id);
   const isKilled = faults.killed.includes(node) || crashed.includes(id);
-  const fault = isKilled ? "killed" : faults.paused.includes(node) ? "paused" : null;
+  const isDown = id === "store" && faults.labels.includes(STORE_DOWN);
+  const fault = (isKilled && "killed") || (isDown && "down") || (faults.paused.includes(node) && "paused") || null;
   const campaignsNow = replica?.role === "backup" && campaigns.has(`${id}/${replica.epoch}`);
   return { replica, fault, role: campaignsNow ? "candidate" : replica?.role };
 }
@@ -114,11 +152,12 @@ function lifeline(lane, visible, before, frame) {
     const look = lookOf(row.world);
     if (look !== parts.at(-1).look) parts.push({ y: row.y + frame.shift, look });
   }
-  const line = ({ y, look }, index) => el("path.life", { class: look, d: `M${x} ${y}V${parts[index + 1]?.y ?? frame.bottom}` });
+  const line = ({ y, look }, index) =>
+    el("path.life", { class: look, d: `M${x} ${y}V${parts[index + 1]?.y ?? frame.bottom}` });
   return el("g", null, parts.map(line));
 }
 
-function arrow(row, message, { rows, xs, shift, current }) {
+function arrow(row, message, { rows, xs, shift, current, showsLamport }) {
   const [x, y, target] = [xs.get(row.lane), row.y + shift, xs.get(message.toLane)];
   const end = rows[message.arrivalStep];
   // A message that does not arrive ends before the line of its recipient.
@@ -129,8 +168,16 @@ function arrow(row, message, { rows, xs, shift, current }) {
   const tip =
     message.fate === "lost"
       ? el("path.cross", { d: "M-4.5-4.5l9 9m0-9l-9 9", transform: `translate(${x2} ${y2})` })
-      : el("path.tip", { d: "M-3 0l-9-3.6v7.2z", transform: `translate(${x2} ${y2}) rotate(${angle.toFixed(1)})` });
-  return el("g.message", { class: look.filter(Boolean).join(" "), "data-kind": message.kind }, el("path", { d: `M${x} ${y}L${x2} ${y2}` }), tip);
+      : el("path.tip", {
+          d: `M${showsLamport ? -9 : -3} 0l-9-3.6v7.2z`,
+          transform: `translate(${x2} ${y2}) rotate(${angle.toFixed(1)})`,
+        });
+  return el(
+    "g.message",
+    { class: look.filter(Boolean).join(" "), "data-kind": message.kind },
+    el("path", { d: `M${x} ${y}L${x2} ${y2}` }),
+    tip,
+  );
 }
 
 function foreground(row, frame) {
@@ -145,7 +192,9 @@ function foreground(row, frame) {
     { class: row.index > current && "future", "data-type": row.type },
     isTimed && el("text.time", { x: 4, y: y + 4 }, `${(row.at_us / 1e6).toFixed(3)} s`),
     MARKS[row.type](row, x, y, frame),
-    showsLamport && row.lamport > 0 && el("g.lamport", null, el("circle", { cx: x, cy: y, r: 9 }), el("text", { x, y: y + 3.5 }, row.lamport)),
+    showsLamport &&
+      row.lamport > 0 &&
+      el("g.lamport", null, el("circle", { cx: x, cy: y, r: 9 }), el("text", { x, y: y + 3.5 }, row.lamport)),
     margin,
   );
 }
@@ -158,29 +207,40 @@ function label(text, x, y, side, look) {
   return el("text.label", { x: x + side * 12, y, "text-anchor": side > 0 ? "start" : "end", class: look }, text);
 }
 
-function pill(text, x, y, look) {
-  const width = text.length * 6.9 + 16;
-  return el("g.pill", { class: look }, el("rect", { x: x - width / 2, y: y - 9.5, width, height: 19, rx: 9.5 }), el("text", { x, y: y + 4 }, text));
+/** A text in a rounded box around `center`. The box ends before `right`. */
+function pill(text, center, y, look, right) {
+  const width = text.length * 6.6 + 18;
+  const x = Math.min(center, right - width / 2);
+  return el(
+    "g.pill",
+    { class: look },
+    el("rect", { x: x - width / 2, y: y - 9.5, width, height: 19, rx: 9.5 }),
+    el("text", { x, y: y + 4 }, text),
+  );
 }
 
 const MARKS = {
-  band({ label, title }, _, y, { right }) {
+  band({ label, title, began }, _, y, { right, lanes, xs }) {
     const text = cut(label.replaceAll("`", ""), right - GUTTER - 60);
-    return [el("path.rule", { d: `M${GUTTER} ${y}H${right}`, class: !title && "fault" }), pill(text, (GUTTER + right) / 2, y, title ? "title" : "fault")];
+    const look = title ? "title" : began.length ? "fault" : "plain";
+    const victim = began?.length === 1 && lanes.find(({ name }) => label.startsWith(`${name} `));
+    const x = victim && label === began[0] ? xs.get(victim.id) : (GUTTER + right) / 2;
+    return [el("path.rule", { d: `M${GUTTER} ${y}H${right}`, class: look }), pill(text, x, y, look, right)];
   },
-  state({ label, change, state }, x, y, { gap }) {
+  state({ label, change, state }, x, y, { gap, right }) {
     const look = change === "values" && newestValues(state).length > 1 ? "siblings" : change === "primary" && "leads";
-    return pill(cut(label, gap * 1.3), x, y, `${epochHue(state.epoch)} ${look || ""}`);
+    return pill(cut(label, gap * 1.7), x, y, `${epochHue(state.epoch)} ${look || ""}`, right);
   },
-  text: ({ label }, x, y, { gap }) => pill(cut(label, gap * 1.5), x, y, "plain"),
+  text: ({ label }, x, y, { gap, right }) => pill(cut(label, gap * 2.5), x, y, "plain", right),
   arrive: (row, x, y) => [point(x, y), row.label && label(row.label, x, y + 4, 1, "bad")],
   send({ messages, label: text }, x, y, { xs, gap }) {
     const { toLane } = messages.find(({ fate }) => fate !== "lost") ?? messages[0];
     return [point(x, y), label(cut(text, gap * 1.4), x, y - 3, Math.sign(xs.get(toLane) - x) || 1)];
   },
   // A client of a scenario runs beside the node that it uses, so its arrow is short.
-  client({ message, label: text }, x, y, { gap }) {
-    const [from, to] = message.to === "client" ? [x + 4, x + 26] : [x + 26, x + 4];
+  client({ message, label: text }, x, y, { gap, showsLamport }) {
+    const near = x + (showsLamport ? 9 : 4);
+    const [from, to] = message.to === "client" ? [near, x + 26] : [x + 26, near];
     const head = `M${to} ${y}l${Math.sign(from - to) * 8} -3.4v6.8z`;
     const stub = el("g.message.arrived", null, el("path", { d: `M${from} ${y}H${to}` }), el("path.tip", { d: head }));
     return [stub, point(x, y), label(cut(text, gap), x + 19, y + 4, 1, message.kind === "error" && "bad")];
@@ -192,12 +252,14 @@ function state(lane, world, top, frame) {
   const x = frame.xs.get(lane.id);
   const { replica, fault, role } = condition(lane, world, frame);
   const name = frame.groups.length > 1 && lane.group ? `g${lane.group} · ${lane.name}` : lane.name;
+  // Above the lines, a name without a log moves down to its line.
+  if (!replica && top === 0) top = fault ? 36 : 52;
   const isPeer = replica?.mode === "leaderless";
   const summary = isPeer ? `clock ${vectorClock(replica, frame)}` : replica && `${role}, epoch ${replica.epoch}`;
   return el(
     "g.state",
     { "data-lane": lane.id, class: fault && "stopped" },
-    el("text.name", { x, y: top + (replica ? 16 : 66 - Math.min(top, 50)) }, name),
+    el("text.name", { x, y: top + 16 }, name),
     el("text.role", { x, y: top + 33, class: fault && "bad" }, fault ?? summary),
     replica && (isPeer ? siblings : log)(replica, x, top + 41, world, frame),
   );

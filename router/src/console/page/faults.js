@@ -101,7 +101,11 @@ function zones(lab, locked) {
     "div.zones",
     null,
     segments("Distance between the zones", options, lab.topology, (id) => control("topology", { id }), locked),
-    el("p.note", { id: "round-trips" }, distances.length ? `Round trips: ${list(distances)}.` : "Messages have no delay."),
+    el(
+      "p.note",
+      { id: "round-trips" },
+      distances.length ? `Round trips: ${list(distances)}.` : "Messages have no delay.",
+    ),
     lab.zones.map(zone),
   );
 }

@@ -41,7 +41,10 @@ function lostConnection() {
 function page() {
   const { live } = history;
   if (!live) return gate(connection.error);
-  const state = filtered(withoutEarlierWarnings(view.moment === null ? live : history.at(view.moment)), chosenKeyspaces());
+  const state = filtered(
+    withoutEarlierWarnings(view.moment === null ? live : history.at(view.moment)),
+    shownKeyspaces(),
+  );
   const lost = lostConnection();
   const { id, version, router } = live.cluster;
   return [
@@ -63,11 +66,10 @@ function page() {
   ];
 }
 
-function chosenKeyspaces() {
-  if (view.followsScenario) return scenarioKeyspaces(history.live);
-  return view.keyspace ? [view.keyspace] : [];
-}
+const chosenKeyspaces = () => (view.keyspace ? [view.keyspace] : []);
+const shownKeyspaces = () => (view.followsScenario ? scenarioKeyspaces(history.live) : chosenKeyspaces());
 
+/** The key browser ignores the keyspaces of a scenario, because its reads would appear in the diagram. */
 function keyBrowser(writable) {
   return history.live.cluster.values && keys(filtered(history.live, chosenKeyspaces()).keyspaces, writable);
 }
@@ -171,6 +173,7 @@ addEventListener("hashchange", () => {
   takeLabKey();
   redraw();
 });
+addEventListener("resize", redrawSoon);
 document.addEventListener("visibilitychange", redrawSoon);
 setInterval(() => history.live && lostConnection() && redrawSoon(), 1000);
 follow(onEvent, onError);

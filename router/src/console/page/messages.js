@@ -1,11 +1,14 @@
 // Turns the events of a recording into the messages of one diagram, and decides which of them the diagram shows.
 
-/** A message that has not arrived after this time counts as lost. The slowest link of the lab takes 2 s. */
-const LOST_AFTER_US = 2_500_000;
+/** A message that has not arrived after this time counts as lost. The slowest link of a scenario takes 3 s. */
+const LOST_AFTER_US = 3_500_000;
 /** Messages that timers and polls repeat. The diagram omits one that equals the last one on its route. */
 const REPEATED = new Set("read look_up decide probe probe_reply request_vote vote stale mismatch".split(" "));
 /** Messages that a node sends to another group than its own. */
 const CALLS = new Set("decide look_up resolve forget move".split(" "));
+
+/** The label of the fault that stops the metadata store. */
+export const STORE_DOWN = "metadata store down";
 
 export const isNode = (party) => /^n\d/.test(party);
 
@@ -19,7 +22,7 @@ export const laneId = (party, group) => (isNode(party) ? `${group}/${party}` : p
 export function messagesOf(events, groups, lengthUs) {
   const messages = new Map();
   const replicas = new Map();
-  let faults = { killed: [], cut: [] };
+  let faults = { labels: [], killed: [], cut: [] };
   events.forEach((event, id) => {
     if (event.type === "faults") faults = event;
     else if (event.type === "replica" && groups.includes(event.group)) {
@@ -29,6 +32,9 @@ export function messagesOf(events, groups, lengthUs) {
       const isLost = isBlocked(event, faults) || lengthUs - event.at_us > LOST_AFTER_US;
       const message = { ...event, id, cause, fate: isLost ? "lost" : "in flight", ...lanesOf(event, cause, replicas) };
       if (cause) cause.response = message;
+      // Replicas also use this message to pass on configurations within one epoch.
+      const isRoutine = event.kind === "stale" && replicas.get(message.toLane)?.epoch >= event.epoch;
+      if (isRoutine) message.traffic = "heartbeat";
       messages.set(id, message);
     } else if (event.type === "arrived" && messages.has(event.message)) {
       Object.assign(messages.get(event.message), { arrival: event, fate: event.is_rejected ? "rejected" : "arrived" });
@@ -37,7 +43,8 @@ export function messagesOf(events, groups, lengthUs) {
   return messages;
 }
 
-function isBlocked({ from, to }, { killed, cut }) {
+function isBlocked({ from, to }, { labels, killed, cut }) {
+  if (to === "store") return labels.includes(STORE_DOWN) || labels.includes(`${from} cut off`);
   return killed.some((id) => `n${id}` === to) || cut.some(([a, b]) => `n${a}` === from && `n${b}` === to);
 }
 
@@ -60,9 +67,9 @@ export class MessageFilter {
     this.#options = options;
   }
 
-  /** Shows repeated messages once more, because something has changed. */
-  reset() {
-    this.#last.clear();
+  /** Shows the next message of these kinds on each route, even if it is a repetition. */
+  reset(...kinds) {
+    for (const [route, { kind }] of this.#last) if (kinds.includes(kind)) this.#last.delete(route);
   }
 
   shows(message) {
@@ -71,12 +78,13 @@ export class MessageFilter {
     if (traffic === "heartbeat" && this.#options.heartbeats) return true;
     if (traffic === "workload" && this.#options.workload) return true;
     if (traffic !== "foreground" && fate !== "rejected") return false;
-    const isRetried = fate === "lost" || fate === "rejected" || response?.kind === "error" || REPEATED.has(kind);
-    if (!isRetried || this.#options.heartbeats) return true;
+    const index = message.entries?.at(-1)[0].index ?? (kind === "acknowledge" ? message.position?.index : undefined);
+    const hasFailed = fate === "lost" || fate === "rejected" || response?.kind === "error";
+    if (this.#options.heartbeats || !(hasFailed || REPEATED.has(kind) || index)) return true;
     const route = [message.fromLane, message.toLane, kind, message.text].join();
-    const content = [fate, message.epoch, response?.text].join();
-    const isRepeat = this.#last.get(route) === content;
-    this.#last.set(route, content);
+    const content = [fate, message.epoch, index, response?.text].join();
+    const isRepeat = this.#last.get(route)?.content === content;
+    this.#last.set(route, { kind, content });
     return !isRepeat;
   }
 }

@@ -97,7 +97,10 @@ function counts({ keyspaces, groups }) {
 }
 
 /** A set of few columns is still as wide as the name of its keyspace, up to 12 characters. */
-const widthOf = ({ keyspace, groups }) => ({ "--columns": groups.length, "--letters": Math.min(12, keyspace.name.length) });
+const widthOf = ({ keyspace, groups }) => ({
+  "--columns": groups.length,
+  "--letters": Math.min(12, keyspace.name.length),
+});
 
 /** One row per node. Every row has the same sets of columns, one set per keyspace, so that they line up. */
 function table(state, columns, fullLength, chosen, locked) {

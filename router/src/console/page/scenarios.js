@@ -130,11 +130,7 @@ function stepOf(text, index, run, history) {
     "li",
     { class: current ? "current" : "done", "aria-current": current && "step" },
     el("div", null, withCode(text), showsNotes() && begun.notes.map((note) => el("small", null, withCode(note)))),
-    el(
-      "button.link",
-      { title: label, "aria-label": label, off: current, onclick: show },
-      seconds,
-    ),
+    el("button.link", { title: label, "aria-label": label, off: current, onclick: show }, seconds),
   );
 }
 

@@ -65,7 +65,7 @@ class StepBuilder {
   }
 
   band(event, step) {
-    this.filter.reset();
+    this.filter.reset("read", "write");
     this.push(event, { type: "band", ...step });
   }
 
@@ -92,10 +92,8 @@ class StepBuilder {
     if (message.to === "client" && message.is_read && last?.message === message.cause) last.response = message;
     else if (message.to === "client") this.push(message, { type: "client", lane: message.fromLane, message });
     else if (message.from === "client") return;
-    else if (last?.type === "send" && isSameBroadcast(last.messages, message)) {
-      last.messages.push(message);
-      last.lamport = message.lamport;
-    } else this.push(message, { type: "send", lane: message.fromLane, messages: [message] });
+    else if (last?.type === "send" && isSameBroadcast(last.messages, message)) last.messages.push(message);
+    else this.push(message, { type: "send", lane: message.fromLane, messages: [message] });
   }
 
   arrive(message, event) {
@@ -108,9 +106,13 @@ class StepBuilder {
     const lane = laneId(state.at, state.group);
     const before = this.world.replicas.get(lane);
     if (!before) this.initial.set(lane, state);
-    const change = before && this.changeOf(lane, before, state);
+    // A restarted node works before the lab ends its fault.
+    const killed = this.world.faults.killed.filter((id) => `n${id}` !== state.at);
+    const isRestart = killed.length < this.world.faults.killed.length;
+    const change = isRestart ? "restart" : before && this.changeOf(lane, before, state);
     if (change) this.push(state, { type: "state", lane, change, before, state });
-    if (change === "primary" || change === "candidate") this.filter.reset();
+    if (isRestart) this.update({ faults: { ...this.world.faults, killed } });
+    if (change === "primary") this.filter.reset("probe", "probe_reply");
     this.update({ replicas: new Map(this.world.replicas).set(lane, state) });
   }
 
@@ -137,8 +139,8 @@ class StepBuilder {
     const shown = [...this.messages.values()].filter((message) => message.isShown);
     const used = new Set([...initial.keys(), ...shown.flatMap((message) => [message.fromLane, message.toLane])]);
     used.delete("client");
-    const rank = ({ id, group }) => (id === "store" ? 99 : groups.indexOf(group));
     const lanes = [...used].map((id) => lane(id, shown));
+    const rank = (one) => rankOf(one, groups, initial.get(one.id)?.role === "primary");
     lanes.sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
     // The id of an actor is random. The diagram names an actor after the replica that used it.
     const actors = new Map();
@@ -152,6 +154,15 @@ function isSameBroadcast(sent, message) {
   const [first] = sent;
   const isEqual = ["fromLane", "kind", "text", "epoch"].every((field) => first[field] === message[field]);
   return isEqual && isNode(message.from) && !sent.some((one) => one.toLane === message.toLane);
+}
+
+/** Orders the lines. A coordinator stands between the primaries of the first two groups, so that few arrows cross. */
+function rankOf({ id, name, group }, groups, isPrimary) {
+  if (id === "store") return groups.length;
+  if (name === "coordinator" && groups.length > 1) return 0.5;
+  const place = groups.indexOf(group);
+  if (!isPrimary || groups.length === 1) return place;
+  return place === 0 ? 0.25 : place - 0.25;
 }
 
 function lane(id, messages) {
