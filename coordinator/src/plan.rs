@@ -354,7 +354,7 @@ mod tests {
         let twice = refused(writes(vec![put("orders", "a"), put("orders", "a")]));
         assert!(twice.to_string().contains("written twice"), "{twice}");
         let mut reserved = put("orders", "a");
-        reserved.what.key = lock_queue::prefix_of(b"a", fulcrum_cluster::key::Partitioning::HashTag);
+        reserved.what.key = lock_queue::prefix_of(b"a", fulcrum_cluster::Partitioning::HashTag);
         assert_eq!(refused(writes(vec![reserved])), RequestError::from(LimitError::ReservedKey));
         assert_eq!(refused(CommitRequest::default()).action(), ErrorAction::FixRequest);
         let many = (0..=MAX_TRANSACTION_KEYS).map(|n| put("orders", &format!("{{a}}{n}")));

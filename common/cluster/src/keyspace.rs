@@ -7,9 +7,9 @@ mod scale;
 pub use alter::Alteration;
 pub use scale::{PlannedMove, Scale, Scaling};
 
-use crate::key::{Partitioning, slot_of, slot_of_range};
 use crate::limits::MAX_TXN_OPS;
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
+use crate::partitioning::{Partitioning, slot_of, slot_of_range};
 use crate::slot_table::SlotTable;
 use fulcrum_types::codec::millis;
 use fulcrum_types::{Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, Mode, Slot};

@@ -1,6 +1,6 @@
 //! The layout of a cluster: keys, slots, keyspaces, the cluster map and placement. The crate is pure.
 //!
-//! - [`limits`] and [`key`]: the limits of keys and values, and the slot of a key.
+//! - [`limits`] and [`key`]: the limits of keys and values. [`partitioning`]: the slot of a key.
 //! - [`ring`] proposes a group for each slot. [`placement`] proposes the nodes of each group.
 //! - [`keyspace`] and [`map`]: the keyspaces and the cluster map.
 //! - [`lock_queue`]: the keys with which routers wait for locks.
@@ -13,12 +13,13 @@ pub mod keyspace;
 pub mod limits;
 pub mod lock_queue;
 pub mod map;
+pub mod partitioning;
 pub mod placement;
 pub mod rights;
 pub mod ring;
 mod slot_table;
 
-pub use key::{Partitioning, slot_of};
 pub use keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, Timing};
 pub use map::{ClusterId, ClusterMap, MapError, NodeInfo, ShardGroup};
+pub use partitioning::{Partitioning, slot_of};
 pub use slot_table::SlotTable;

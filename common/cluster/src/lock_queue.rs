@@ -3,7 +3,7 @@
 //! A queue lies in the slot of its lock, so that both are available together. Its keys begin with a reserved prefix.
 //! Scans, watches and backups skip them, so they must hold no data and must expire soon.
 
-use crate::key::{Partitioning, slot_of};
+use crate::partitioning::{Partitioning, slot_of};
 use bytes::Bytes;
 use fulcrum_types::{KeyRange, Mutation};
 use std::time::Duration;

@@ -54,7 +54,7 @@ pub use versions::VersionBases;
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};
 use annotation::EntryAnnotation;
 use bytes::Bytes;
-use fulcrum_cluster::key::Partitioning;
+use fulcrum_cluster::Partitioning;
 use fulcrum_cluster::limits::{MAX_GROUP_TIME_SPREAD, MAX_TRANSACTION_AGE};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{

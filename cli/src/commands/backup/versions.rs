@@ -6,7 +6,7 @@
 use crate::backup::manifest::KeyspaceEntry;
 use bytes::Bytes;
 use fulcrum_client::{Error, Keyspace};
-use fulcrum_cluster::key::{Partitioning, slot_of};
+use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{Condition, Mutation, SLOTS, Version, WriteOp};
 use std::collections::BTreeMap;
 

@@ -21,8 +21,7 @@ use crate::storage::{
     Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
 use bytes::Bytes;
-use fulcrum_cluster::key::{Partitioning, slot_of};
-use fulcrum_cluster::lock_queue;
+use fulcrum_cluster::{Partitioning, lock_queue, slot_of};
 use fulcrum_types::codec;
 use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, ReplicatedTime};
 use serde::{Deserialize, Serialize};

@@ -27,7 +27,7 @@ pub(super) use ownership::Ownership;
 use super::{StateMachine, VersionBases, read_decoded};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
-use fulcrum_cluster::key::slot_of;
+use fulcrum_cluster::slot_of;
 use fulcrum_types::{MoveId, ReplicatedTime, Slot, SlotSet, Version, codec};
 use ownership::Task;
 

@@ -5,7 +5,7 @@ use super::value::{Content, Summary, ValueRecord};
 use super::{ApplyOutcome, ApplyRejection, Moment, StateMachine};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
-use fulcrum_cluster::key::slot_of;
+use fulcrum_cluster::slot_of;
 use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, WriteOp, WriteOutcome};
 use std::collections::{BTreeMap, VecDeque};
 

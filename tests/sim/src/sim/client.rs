@@ -10,7 +10,7 @@ use super::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use bytes::Bytes;
 use fulcrum_checker::history::Ticket;
 use fulcrum_checker::{Call, ClientLog, Condition as Required, Facts, Outcome, Seen, ValueId};
-use fulcrum_cluster::key::{Partitioning, slot_of};
+use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{
     Answer, Answered, ClientId, Condition, ErrorAction, GroupId, GroupRequest, IdempotencyKey, Index, KeyspaceId,
     Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query, ReadRequest, RecordedOutcome,

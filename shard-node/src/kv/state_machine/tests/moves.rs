@@ -1,7 +1,7 @@
 //! Slot moves between two state machines.
 
 use super::*;
-use fulcrum_cluster::key::slot_of;
+use fulcrum_cluster::slot_of;
 use fulcrum_types::{
     AbortCause, Decide, Decision, Fingerprint, KeyRange, KeyWrite, MoveId, MoveOperation, MovePage, MoveRequest,
     MoveStep, Part, PrepareRequest, Priority, Pull, RangeQuery, Resolution, ScanQuery, Seal, SlotSet, Transact,

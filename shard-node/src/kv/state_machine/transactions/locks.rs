@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_cluster::key::{Partitioning, slot_of};
+use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{KeyRange, Slot, TransactionId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, btree_set};
 use std::ops::Bound;

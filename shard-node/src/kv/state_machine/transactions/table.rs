@@ -8,7 +8,7 @@ use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::first_due;
 use crate::kv::state_machine::place::Place;
 use crate::storage::{Reader, Space, StateKind, StorageError, state_range};
-use fulcrum_cluster::key::Partitioning;
+use fulcrum_cluster::Partitioning;
 use fulcrum_types::{AbortCause, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
