@@ -39,7 +39,7 @@ fn contains_any(range: &KeyRange, sorted: &[Bytes]) -> bool {
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     rank: Rank,
-    keys: LockKeys,
+    pub(super) keys: LockKeys,
 }
 
 impl Claim {
@@ -48,13 +48,13 @@ impl Claim {
     }
 }
 
-/// Records that a plain write or one-group transaction waits for a key. This request holds no locks while it waits.
-/// Instead, a new prepare that conflicts with it on the key must give way, if the prepare is younger than `oldest`.
+/// Records that a request has waited long for a key. A new prepare that conflicts with it on the key must give way, if
+/// the prepare is younger than `oldest`.
 #[derive(Clone, Copy, Debug)]
 struct Precedence {
     /// The request wants to lock the key exclusively.
     exclusive: bool,
-    /// The oldest transaction that blocks the request.
+    /// The oldest transaction that blocks the request. For a waiting prepare, its own transaction.
     oldest: Rank,
 }
 
@@ -84,10 +84,9 @@ pub(super) struct LockQueue {
     deadlines: BTreeSet<(Mono, RequestId)>,
     /// Keys that waiting prepares want to lock exclusively.
     claimed: BTreeMap<Bytes, BTreeSet<Rank>>,
-    /// Keys on which a waiting plain write or one-group transaction has precedence over new prepares.
+    /// Keys on which a waiting request has precedence over new prepares.
     precedences: BTreeMap<Bytes, BTreeMap<RequestId, Precedence>>,
-    /// Ranges in which a waiting one-group transaction has precedence over new prepares that write. The rank is that of
-    /// the oldest transaction that blocks it.
+    /// Ranges in which a waiting request has precedence over new prepares that write. See [`Precedence::oldest`].
     range_precedences: BTreeMap<RequestId, (Vec<KeyRange>, Rank)>,
     /// Prepares that have left this queue to be proposed again and are not applied yet.
     woken: BTreeMap<TransactionId, RequestId>,
@@ -138,6 +137,12 @@ impl LockQueue {
         oldest: Rank,
     ) {
         waiter.by = oldest.1;
+        self.add_precedence(id, &keys, oldest);
+        waiter.precedence = keys;
+        self.insert(id, waiter);
+    }
+
+    fn add_precedence(&mut self, id: RequestId, keys: &LockKeys, oldest: Rank) {
         for (keys, exclusive) in [(&keys.exclusive, true), (&keys.shared, false)] {
             for key in keys {
                 let precedences = self.precedences.entry(key.clone()).or_default();
@@ -147,14 +152,13 @@ impl LockQueue {
         if !keys.ranges.is_empty() {
             self.range_precedences.insert(id, (keys.ranges.clone(), oldest));
         }
-        waiter.precedence = keys;
-        self.insert(id, waiter);
     }
 
     pub(super) fn insert(&mut self, id: RequestId, waiter: LockWaiter) {
         self.by_holder.entry(waiter.by).or_default().insert(id);
         self.deadlines.insert((waiter.until, id));
         if let Some(claim) = &waiter.claim {
+            self.add_precedence(id, &waiter.precedence, claim.rank);
             for key in &claim.keys.exclusive {
                 self.claimed.entry(key.clone()).or_default().insert(claim.rank);
             }

@@ -17,7 +17,9 @@
 //! - to an older prepare that waits for an exclusive lock on a key that the new one would lock as shared,
 //! - to a plain write or one-group transaction that has waited for [`PRECEDENCE_AFTER`] and is blocked by a transaction
 //!   older than the new prepare. Wait-die would also abort the new prepare if that prepare wanted an exclusive lock on
-//!   the key.
+//!   the key,
+//! - to an older prepare that was still blocked [`PREPARE_PRECEDENCE_AFTER`] after its arrival. A woken prepare enters
+//!   the log behind all prepares in flight. If a commit takes long, one of those would always get the lock first.
 //!
 //! A range counts like a shared lock on each key in it. A prepare that yields aborts instead of waiting for the
 //! writer, so these rules cause no deadlock.
@@ -26,13 +28,15 @@ use super::KeyValueService;
 use super::lock_queue::{Claim, LockWaiter, keys_of_writer};
 use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
-use crate::kv::state_machine::{ApplyOutcome, Command, LockKeys};
+use crate::kv::state_machine::{ApplyOutcome, Command};
 use bytes::Bytes;
 use fulcrum_types::{Mono, Now, RequestError, TransactionAnswer, TransactionId, Vote};
 use std::time::Duration;
 
 /// How long a plain write or one-group transaction waits before it gets precedence over new prepares.
 const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
+/// The same for a prepare. It exceeds the time of a commit within one zone, where waking in order avoids these aborts.
+const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
 
 impl KeyValueService {
     /// Queues a request that ran into a lock when its command was applied.
@@ -57,15 +61,9 @@ impl KeyValueService {
             _ => None,
         };
         let is_prepare = claim.is_some();
-        let waiter = LockWaiter {
-            command: command.clone(),
-            arrived,
-            since: now.mono,
-            until,
-            by,
-            claim,
-            precedence: LockKeys::default(),
-        };
+        let overdue = claim.as_ref().filter(|_| now.mono.since(arrived) >= PREPARE_PRECEDENCE_AFTER);
+        let precedence = overdue.map(|claim| claim.keys.clone()).unwrap_or_default();
+        let waiter = LockWaiter { command: command.clone(), arrived, since: now.mono, until, by, claim, precedence };
         if is_prepare {
             self.transactions.lock_queue.insert(id, waiter);
         } else if let Some(waiter) = self.wait_without_locks(now, id, waiter) {

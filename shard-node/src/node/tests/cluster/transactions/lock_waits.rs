@@ -123,6 +123,21 @@ fn a_new_reader_is_aborted_if_an_older_writer_waits() {
     assert!(is_prepared(world.reply(writer).expect("the writer must get the lock")));
 }
 
+#[test]
+fn an_old_prepare_is_not_starved_by_younger_writers_that_overtake_it() {
+    let (mut world, primary) = World::settled();
+    let [old, first, second, third] = [0, 1, 2, 3].map(|n| world.id(n));
+    assert!(is_prepared(world.ask(primary, prepare(first, part(&[], &[("a", "1")])))));
+    let waiting = world.begin(primary, prepare(old, part(&[], &[("a", "0"), ("b", "0")])));
+    assert!(is_prepared(world.ask(primary, prepare(second, part(&[], &[("b", "2")])))));
+    world.pass(60);
+    world.ask(primary, abort(first)).unwrap();
+    let refused = world.ask(primary, prepare(third, part(&[], &[("a", "3")])));
+    assert_eq!(answer_of(refused), TransactionAnswer::Vote(Vote::Refused(AbortCause::Conflict { with: old })));
+    world.ask(primary, abort(second)).unwrap();
+    assert!(is_prepared(world.reply(waiting).expect("the old prepare must get its locks")));
+}
+
 /// Overlapping readers keep the key locked at all times. A plain write to the key must still complete.
 #[test]
 fn a_plain_write_is_not_starved_by_overlapping_readers() {
