@@ -28,7 +28,9 @@ pub const DEFAULT_DURATION: Duration = Duration::from_secs(8);
 /// Number of steps of a measurement: the latencies, and two faults.
 pub const STEPS: u64 = 3;
 const TOPOLOGY: Topology = Topology::ThreeRegions;
-/// Each client sends a request every 20 ms. The far one starts this much later, so that no two compete for a core.
+/// Size of each of the two workloads: 10 requests per second to each mode.
+const CLIENTS: u32 = 2;
+/// Each workload sends a request every 20 ms. The far one starts this much later, so that no two compete for a core.
 const STAGGER: Duration = Duration::from_millis(10);
 /// The workload runs for this long before each step, so that connections are open and no group is idle.
 const WARM_UP: Duration = Duration::from_millis(700);
@@ -96,7 +98,7 @@ impl Measurement<'_> {
         }
         try_join_all(moves).await?;
         for load in &self.loads {
-            load.set_clients(1);
+            load.set_clients(CLIENTS);
             sleep(STAGGER).await;
         }
         sleep(WARM_UP).await;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Requests per second that one client sends to each keyspace.
-const CLIENT_RATE: u32 = 10;
+const CLIENT_RATE: u32 = 5;
 /// Deadline of a request, including all retries.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(1);
 /// Values expire, so that a lab that runs for days does not fill the disk.
@@ -197,7 +197,7 @@ impl Target {
 }
 
 impl Lab {
-    /// Sets the number of clients. Each sends 10 requests per second to each of the [`KEYSPACES`].
+    /// Sets the number of clients. Each sends 5 requests per second to each of the [`KEYSPACES`].
     pub fn set_load(&self, clients: u32) {
         self.inner.workload.set_clients(clients);
     }

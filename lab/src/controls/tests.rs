@@ -179,7 +179,7 @@ async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
 async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     let controls = start().await;
     let (lab, began) = (&controls.lab, Instant::now());
-    controls.apply("load", r#"{"clients":4}"#).await;
+    controls.apply("load", r#"{"clients":8}"#).await;
     eventually!("5 kinds of writes and 18 kinds of reads succeed", {
         let answered = lab.samples(began).into_iter().filter(|sample| sample.receipt.is_some());
         let kinds: std::collections::BTreeSet<_> = answered.map(|sample| (sample.mode, sample.level)).collect();
