@@ -191,7 +191,8 @@ impl SmartRouting {
             next = match next {
                 Next::Send(_) if now >= until => return Err(ended(attempts.out_of_time())),
                 Next::Send(node) => {
-                    let timeout = if route.is_repeatable() { (until - now).min(ATTEMPT_TIMEOUT) } else { until - now };
+                    let limit = attempts.timeout(ATTEMPT_TIMEOUT);
+                    let timeout = if route.is_repeatable() { (until - now).min(limit) } else { until - now };
                     match self.attempt(node, request, timeout, span.context()).await {
                         Ok(answer) => return Ok(answer),
                         Err(failure) => {

@@ -170,6 +170,8 @@ pub struct Attempts {
     rotation: u64,
     count: u32,
     pauses: u32,
+    /// Number of attempts that ended without a result.
+    losses: u32,
     /// The epoch of the group's primary in the last view.
     epoch: Option<Epoch>,
     /// Whether an earlier attempt may have been applied.
@@ -213,6 +215,7 @@ impl Attempts {
             rotation,
             count: 0,
             pauses: 0,
+            losses: 0,
             epoch: None,
             in_doubt: false,
             hint: None,
@@ -285,6 +288,14 @@ impl Attempts {
         (self.needed_bytes > 0).then_some(self.needed_bytes)
     }
 
+    /// Returns the time limit of the next attempt, if that of the first one was `first`. The limit doubles for the third
+    /// and the fourth attempt without a result, because a slow link would otherwise fail every attempt. The second limit
+    /// stays short, so that it does not outlast a failover.
+    #[must_use]
+    pub fn timeout(&self, first: Duration) -> Duration {
+        first * (1 << self.losses.saturating_sub(1).min(2))
+    }
+
     /// Returns the number of attempts so far.
     #[must_use]
     pub fn count(&self) -> u32 {
@@ -323,6 +334,7 @@ impl Attempts {
         if !self.kind.may_repeat() {
             return Next::Fail(unknown);
         }
+        self.losses += 1;
         self.in_doubt |= matches!(self.kind, RequestKind::Write { .. });
         self.last = Some(Box::new(unknown));
         self.another(view, node)

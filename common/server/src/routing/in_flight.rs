@@ -52,7 +52,7 @@ pub struct InFlightRequest<O> {
 impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
     fn attempt(&self) -> Attempt<'_> {
         let request = self.owner.request();
-        request.attempt(self.map_version, self.is_leaderless, self.started)
+        request.attempt(&self.attempts, self.map_version, self.is_leaderless, self.started)
     }
 
     fn answered(mut self: Box<Self>, outcome: Outcome, now: Instant) {

@@ -14,7 +14,7 @@ use fulcrum_types::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Timeout of one attempt of a request that is safe to retry. It limits the wait for a paused or partitioned node.
+/// First timeout of an attempt of a request that is safe to retry. It limits the wait for a paused or partitioned node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.
 const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -123,14 +123,20 @@ pub struct RoutedRequestRef<'a> {
 impl<'a> RoutedRequestRef<'a> {
     /// Creates the next attempt, which starts at `now` and uses the cluster map of the given version.
     #[must_use]
-    pub(super) fn attempt(&self, map_version: MapVersion, is_leaderless: bool, now: Instant) -> Attempt<'a> {
+    pub(super) fn attempt(
+        &self,
+        attempts: &Attempts,
+        map_version: MapVersion,
+        is_leaderless: bool,
+        now: Instant,
+    ) -> Attempt<'a> {
         let left = self.until.saturating_duration_since(now);
         let repeatable = !matches!(self.kind, RequestKind::Write { idempotent: false });
         // A step of a move can be large, and repeating it would only add load.
         let is_limited = repeatable && !matches!(self.operation, Operation::Move(_));
         let deadline = match is_limited {
-            true if self.operation.bytes() >= LARGE_BYTES => left.min(LARGE_ATTEMPT_TIMEOUT),
-            true => left.min(ATTEMPT_TIMEOUT),
+            true if self.operation.bytes() >= LARGE_BYTES => left.min(attempts.timeout(LARGE_ATTEMPT_TIMEOUT)),
+            true => left.min(attempts.timeout(ATTEMPT_TIMEOUT)),
             false => left,
         };
         let request = GroupRequest {
@@ -224,7 +230,8 @@ impl<'a> RoutedRequestRef<'a> {
                     return Err(attempts.out_of_time());
                 }
                 Next::Send(node) => {
-                    match self.send(table, backends, node, self.allowance(&account, attempts).await?).await {
+                    let allowance = self.allowance(&account, attempts).await?;
+                    match self.send(table, backends, attempts, node, allowance).await {
                         Ok(reply) => {
                             table.learn_primary(&reply);
                             return Ok(reply);
@@ -264,13 +271,14 @@ impl<'a> RoutedRequestRef<'a> {
         &self,
         table: &RoutingTable,
         backends: &Backends,
+        attempts: &Attempts,
         node: NodeId,
         allowance: Option<Allowance>,
     ) -> Outcome {
         let view = table.view();
         let address = view.map.address(node).ok_or_else(|| not_in_map(node))?;
         let is_leaderless = view.map.is_leaderless(self.to.group);
-        let attempt = self.attempt(view.map.version(), is_leaderless, Instant::now());
+        let attempt = self.attempt(attempts, view.map.version(), is_leaderless, Instant::now());
         backends.call(node, address, attempt, allowance).await
     }
 }

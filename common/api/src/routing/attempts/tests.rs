@@ -66,6 +66,19 @@ fn a_former_primary_without_the_map_does_not_block_its_group() {
 }
 
 #[test]
+fn attempts_get_more_time_after_two_of_them_got_no_response() {
+    let (view, group) = led_by(2);
+    let mut write = Attempts::new(group, SAFE, 0);
+    let seconds = [(); 5].map(|()| {
+        let limit = write.timeout(Duration::from_secs(1));
+        write.after(&view, NodeId(2), AttemptError::Lost("late".into()), EARLY);
+        write.after(&view, NodeId(1), rejected(RequestError::NotPrimary { hint: Some(NodeId(2)) }), EARLY);
+        limit.as_secs()
+    });
+    assert_eq!(seconds, [1, 1, 2, 4, 4]);
+}
+
+#[test]
 fn only_writes_have_an_unknown_outcome() {
     let unknown = || RequestError::Unknown { reason: "lost".into() };
     assert_eq!(SAFE.final_error(unknown()), unknown());
