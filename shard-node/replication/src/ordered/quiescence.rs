@@ -72,7 +72,7 @@ impl OrderedReplica {
         let c = &self.hard.configuration;
         let has_work = primary.acknowledged < self.commit
             || !primary.reads.is_empty()
-            || primary.round_open
+            || self.confirmed_round() < primary.round
             || primary.pace.is_delaying()
             || primary.hand_over.is_some()
             || self.pending_mode_change().is_some();

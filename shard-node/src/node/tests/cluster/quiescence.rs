@@ -111,12 +111,29 @@ fn closed_connections_to_a_quiescent_primary_cause_a_failover_when_its_lease_has
         let cut = world.ms;
         world.isolated = Some(old);
         world.inbox.extend(world.nodes.keys().map(|other| (*other, Event::Disconnected { node: old })));
-        while world.configuration.primary == Some(old) {
+        while !world.observed.iter().any(|(_, o)| matches!(o, Observation::TookOver { .. })) {
             world.pass(20);
             assert!(world.ms <= cut + 300, "{mode}: no failover");
         }
         assert!(world.ms > lease_end, "{mode}: two leases overlap");
     }
+}
+
+#[test]
+fn a_group_becomes_quiescent_after_a_new_lease_has_overtaken_a_confirming_round() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    let (slow, cut_off) = (backup_of(primary), backup_of(backup_of(primary)));
+    world.stalled = Some(slow);
+    world.begin(primary, write(vec![put("k", "2")]));
+    world.pass(300);
+    // Only `cut_off` has renewed its promise, and only `slow` receives the round.
+    world.isolated = Some(cut_off);
+    let read = world.begin(primary, get("k", Level::Linearizable, vec![]));
+    (world.stalled, world.isolated) = (None, None);
+    world.settle();
+    assert_eq!(world.replies.remove(&read).unwrap().unwrap().receipt.basis, StalenessBasis::Lease);
+    world.pass(5_000);
+    assert_eq!(world.quiescent_replicas(), 3);
 }
 
 #[test]
