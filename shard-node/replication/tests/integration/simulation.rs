@@ -437,6 +437,16 @@ impl Simulation {
         entries.map(|e| (e.position.index, e.position.epoch)).collect()
     }
 
+    /// Whether a loss record counts the entry at `index` without listing it, because its holder had compacted it.
+    fn is_counted(&self, index: Index) -> bool {
+        let mut changes = self.world.nodes.values().flat_map(|node| &node.volatile.certificates);
+        changes.any(|change| {
+            let LogChange::Diverged(record) = change else { return false };
+            let is_compacted = record.entries.first().is_none_or(|first| index < first.position.index);
+            is_compacted && record.common.index < index && index <= record.acknowledged_through
+        })
+    }
+
     /// Acknowledged entries that the final history lacks.
     fn lost(&self) -> Vec<(Index, Epoch)> {
         let history = self.world.nodes.values().next().map(|n| n.volatile.state.as_slice());
@@ -459,7 +469,7 @@ impl Simulation {
         }
         lost.retain(|at| !self.was_async() || !on_record.contains(at));
         if w.checks.undetected.is_some() && w.checks.forced {
-            lost.retain(|at| !on_record.contains(at) && !w.checks.noops.contains(at));
+            lost.retain(|at| !on_record.contains(at) && !w.checks.noops.contains(at) && !self.is_counted(at.0));
         }
         if lost.is_empty() { Ok(()) } else { Err(format!("acknowledged entries were lost without a record: {lost:?}")) }
     }

@@ -10,7 +10,7 @@ enum Fault {
     DroppedTail,
     /// An older copy of the disk, with `wait_after_restart`. No acknowledged entry may be lost.
     OldDiskWithWait,
-    /// An older copy of the disk. A loss certificate must list each lost write.
+    /// An older copy of the disk. A loss certificate must list each lost write, or count it if it was compacted.
     OldDisk,
 }
 
