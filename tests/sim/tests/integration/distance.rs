@@ -62,6 +62,13 @@ fn lost_and_returning_zones_and_one_way_delays_lose_nothing() {
     }
 }
 
+/// The probes of a replica without data made two candidates campaign at once, in every epoch.
+#[test]
+fn two_distant_candidates_do_not_split_the_vote_forever() {
+    let plan = Plan::of(38, in_zones(Some(Mode::Raft), Profile::Mixed));
+    assert_eq!(run_plan(plan, false).failure, None);
+}
+
 #[test]
 fn seeds_that_found_bugs_in_one_zone_stay_there() {
     for prefix in ["", "t", "r", "p", "m", "l"] {

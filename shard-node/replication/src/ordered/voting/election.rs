@@ -95,7 +95,10 @@ impl OrderedReplica {
         let suspect = self.wall_is_suspect(now);
         let delay = if suspect { self.options.grace } else { Duration::ZERO };
         let turn = self.backup.election_timeout_until + self.election_time() * self.rank_of_voter() + delay;
-        let is_triggered = self.backup.campaign.triggered_by_peer && !suspect;
+        // After a failed election, only the rank counts. One probe can trigger two candidates, which would split the
+        // vote again each time if their messages are slow.
+        let is_triggered =
+            self.backup.campaign.triggered_by_peer && !suspect && self.backup.campaign.election.is_none();
         if now.mono < turn && !is_triggered {
             return None;
         }
