@@ -103,6 +103,7 @@ enum Command {
         cargo xtask bench --short                      the same with 100,000 keys and 1 round\n  \
         cargo xtask bench --peers none --work get      only Fulcrum, and only gets\n  \
         cargo xtask bench --only scale --enforce       scale under load, and fail if a requirement is missed\n  \
+        cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
     /// Inject faults into a cluster of real processes, and check the histories of its clients
