@@ -51,7 +51,12 @@ impl Recorder {
 
     /// Marks the moment at which the page opens the diagrams.
     pub fn moment(&self) {
-        self.push(Event::Moment);
+        self.push(Event::Moment { from_us: None });
+    }
+
+    /// Makes the page open the diagrams at the sending of an earlier message.
+    pub fn moment_of(&self, message: &Message) {
+        self.push(Event::Moment { from_us: Some(message.sent.at_us) });
     }
 
     /// Puts a short text on the line of a node.

@@ -257,7 +257,10 @@ pub(super) enum Event {
         at: Party,
         text: String,
     },
-    Moment,
+    /// The page opens the diagrams at `from_us`, or else at this event.
+    Moment {
+        from_us: Option<u64>,
+    },
 }
 
 /// An event with its time.

@@ -4,7 +4,8 @@ use super::stage::{Failure, Stage, Wait};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
 use crate::lab::spec;
-use fulcrum_client::Keyspace;
+use crate::recorder::{Kind, Message};
+use fulcrum_client::{Keyspace, KeyspaceSpec};
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{GroupId, Mode};
 use futures::future::try_join_all;
@@ -19,7 +20,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
            slots from each old one, in batches: copy, seal, adopt, release. All other keys stay. With the hash modulo \
            the number of groups, most keys would move.",
     steps: &[
-        "Create the keyspace parts (raft) with 2 groups, and write 120 keys",
+        "Create a keyspace with 2 groups of 1 replica, and write 120 keys",
         "Add a third group",
         "Read every key again",
     ],
@@ -33,7 +34,8 @@ const KEYS: usize = 120;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    stage.create(KEYSPACE, spec(Mode::Raft, 2)).await?;
+    // Backups would only add their appends to the diagram.
+    stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(1), ..spec(Mode::Raft, 2) }).await?;
     stage.lab.settle().await?;
     let parts = stage.lab.client().keyspace(KEYSPACE);
     let keys: Vec<String> = (0..KEYS).map(|number| format!("part-{number}")).collect();
@@ -49,10 +51,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let [first, second, new] = groups[..] else {
         return Err(Failure::not_shown(format!("{KEYSPACE} has {} groups instead of 3", groups.len())));
     };
-    stage.draw(&[first, new]);
-    stage.draw(&[second, new]);
+    stage.draw(&[first, second, new]);
     follow_scale(stage, new).await?;
     let took = span(began.elapsed());
+    stage.moment_of("a seal", |message: &Message| message.kind == Kind::Move && message.text == "seal").await?;
 
     stage.next_step();
     let after = groups_of(&parts, &keys).await?;
@@ -73,7 +75,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     ))
 }
 
-/// Waits until the scale has ended. Opens the diagram after the first batch, when the new group has its primary.
+/// Waits until the scale has ended. Marks in the diagram how the new group grows.
 async fn follow_scale(stage: &Stage<'_>, new: GroupId) -> Result<(), Failure> {
     let condition = "progress of the scale";
     let (mut wait, mut slots) = (Wait::new(condition), 0);
@@ -83,9 +85,7 @@ async fn follow_scale(stage: &Stage<'_>, new: GroupId) -> Result<(), Failure> {
         let keyspace = map.keyspace_of(new).ok_or_else(|| Failure::not_shown(format!("{new} was removed")))?;
         let now = keyspace.slots.slots_of(new).count();
         if now > slots {
-            if slots == 0 {
-                stage.moment();
-            }
+            map.replicas(new).iter().for_each(|node| stage.mark(*node, format!("{new} owns {now} slots")));
             (wait, slots) = (Wait::new(condition), now);
         }
         if has_ended {

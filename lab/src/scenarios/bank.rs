@@ -2,9 +2,12 @@
 
 use super::stage::{Failure, Stage, Wait};
 use super::target::new_key;
-use fulcrum_client::{Client, Error, ListInDoubt, TransactionResult};
-use fulcrum_types::{GroupId, NodeId};
+use crate::lab::spec;
+use fulcrum_client::{Client, Error, KeyspaceSpec, ListInDoubt, TransactionResult};
+use fulcrum_types::{GroupId, Mode, NodeId};
 
+/// The keyspace of the accounts. The workload does not use it, so the logs contain only the transfers.
+pub(super) const KEYSPACE: &str = "bank";
 /// The balance of a new account.
 pub(super) const OPENING_BALANCE: i64 = 100;
 
@@ -14,37 +17,37 @@ pub(super) struct Accounts<'a> {
     /// The primary of each account's group, before the first fault.
     pub(super) primaries: [NodeId; 2],
     groups: [GroupId; 2],
-    keyspace: &'static str,
     stage: &'a Stage<'a>,
 }
 
 impl<'a> Accounts<'a> {
-    /// Creates the accounts in the first two groups of `keyspace`, and gives these groups one diagram.
-    pub(super) async fn open(stage: &'a Stage<'a>, keyspace: &'static str) -> Result<Self, Failure> {
+    /// Creates the accounts in two new groups with `replicas` replicas each, and gives these groups one diagram.
+    pub(super) async fn open(stage: &'a Stage<'a>, replicas: u32) -> Result<Self, Failure> {
+        stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(replicas), ..spec(Mode::Raft, 2) }).await?;
         let (status, map) = (stage.lab.settle().await?, stage.lab.map().await?);
-        let groups = status.groups.iter().filter(|group| group.keyspace == keyspace && !group.retired);
+        let groups = status.groups.iter().filter(|group| group.keyspace == KEYSPACE);
         let groups: Vec<_> = groups.filter_map(|group| Some((GroupId(group.id), NodeId(group.primary?)))).collect();
         let [(a, primary_a), (b, primary_b), ..] = groups[..] else {
-            return Err(Failure::not_shown(format!("{keyspace} needs at least 2 groups")));
+            return Err(Failure::not_shown(format!("{KEYSPACE} has fewer than 2 primaries")));
         };
         let keys = [new_key(&map, a, "A"), new_key(&map, b, "B")];
         for key in &keys {
-            stage.lab.client().keyspace(keyspace).put(key, OPENING_BALANCE.to_string()).send().await?;
+            stage.lab.client().keyspace(KEYSPACE).put(key, OPENING_BALANCE.to_string()).send().await?;
         }
-        stage.note(format!("A is in {keyspace}/{a} and B in {keyspace}/{b}; each has {OPENING_BALANCE}"));
+        stage.note(format!("A is in {a} and B in {b}; each has {OPENING_BALANCE}"));
         stage.draw(&[a, b]);
-        Ok(Self { keys, primaries: [primary_a, primary_b], groups: [a, b], keyspace, stage })
+        Ok(Self { keys, primaries: [primary_a, primary_b], groups: [a, b], stage })
     }
 
     /// Sets the balances in one transaction. The group of A is its home group.
     pub(super) async fn commit(&self, client: &Client, balances: [i64; 2]) -> Result<TransactionResult<()>, Error> {
         let ([a, b], [in_a, in_b]) = (&self.keys, balances.map(|balance| balance.to_string()));
-        client.commit().put(self.keyspace, a, in_a).put(self.keyspace, b, in_b).await
+        client.commit().put(KEYSPACE, a, in_a).put(KEYSPACE, b, in_b).await
     }
 
     /// Reads both balances at one moment.
     pub(super) async fn balances(&self) -> Result<[i64; 2], Failure> {
-        let keys = self.keys.clone().map(|key| (self.keyspace.to_owned(), key));
+        let keys = self.keys.clone().map(|key| (KEYSPACE.to_owned(), key));
         let snapshot = self.stage.lab.client().transactions().snapshot(keys).await?;
         Ok([0, 1].map(|at| balance(snapshot.values[at].as_ref().map(|found| &*found.value))))
     }
@@ -54,7 +57,7 @@ impl<'a> Accounts<'a> {
         let group = self.groups[account];
         let wait = Wait::new(format!("an answer from {group}"));
         loop {
-            let which = ListInDoubt { keyspace: Some(self.keyspace.to_owned()), ..ListInDoubt::default() };
+            let which = ListInDoubt { keyspace: Some(KEYSPACE.to_owned()), ..ListInDoubt::default() };
             let listed = self.stage.lab.client().admin().in_doubt(which).await?;
             if !listed.silent.contains(&group) {
                 return Ok(listed.transactions.iter().any(|(reporter, _)| *reporter == group));

@@ -1,13 +1,11 @@
 //! `blocked-commit`: a prepared participant keeps its locks for as long as the decision is out of reach.
 
-use super::bank::{Accounts, OPENING_BALANCE};
+use super::bank::{Accounts, KEYSPACE, OPENING_BALANCE};
 use super::stage::{Failure, Stage};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::lab::spec;
 use crate::recorder::{Kind, Message};
-use fulcrum_client::KeyspaceSpec;
-use fulcrum_types::{Level, Mode};
+use fulcrum_types::Level;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -31,15 +29,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
     script: |stage| Box::pin(script(stage)),
 };
 
-const KEYSPACE: &str = "vault";
 /// Deadline of the read. A participant asks for the decision after 1 s without its coordinator.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(1), ..spec(Mode::Sync, 2) }).await?;
-    let accounts = Accounts::open(stage, KEYSPACE).await?;
+    let accounts = Accounts::open(stage, 1).await?;
     let [home, participant] = accounts.primaries;
     if home == participant {
         return Err(Failure::not_shown(format!("both groups of {KEYSPACE} are on {home}")));
@@ -64,10 +60,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     match lab.read_at(participant, KEYSPACE, &accounts.keys[1], Level::Linearizable, None, READ_WITHIN).await {
         Ok(got) => return Err(Failure::broken(format!("without the decision, a {}", words::read(&got)))),
+        Err(error) if error.code() != "LOCKED" => return Err(error.into()),
         Err(error) => stage.note(format!("the read at {participant} fails with {}", words::refused(&error))),
-    }
-    if !accounts.is_in_doubt(1).await? {
-        return Err(Failure::broken(format!("{participant} ended the transfer without its home group")));
     }
     let blocked = span(prepared.elapsed());
 

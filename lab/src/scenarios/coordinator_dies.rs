@@ -38,7 +38,7 @@ const AFTER_SECOND: [i64; 2] = [80, 120];
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    let accounts = Accounts::open(stage, "orders").await?;
+    let accounts = Accounts::open(stage, 3).await?;
     let coordinator = lab.start_coordinator().await?;
 
     stage.next_step();
@@ -47,12 +47,11 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.arrival("the end of the first transfer", |message| message.kind == Kind::Forget).await?;
 
     stage.next_step();
-    stage.moment();
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
     let second = format!(" = {}", AFTER_SECOND[0]);
     let is_commit = |message: &Message| message.kind == Kind::Commit && message.text.ends_with(&second);
     tokio::select! {
-        arrived = stage.arrival("a commit at the home group", is_commit) => drop(arrived?),
+        arrived = stage.moment_of("a commit at the home group", is_commit) => arrived?,
         ended = accounts.commit(&coordinator, AFTER_SECOND) => {
             ended?;
             return Err(Failure::not_shown("the second transfer ended before the coordinator died"));

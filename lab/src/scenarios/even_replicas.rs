@@ -25,7 +25,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "Cut two nodes off from the rest, and write on both sides",
         "Try to create a raft keyspace with 4 replicas",
     ],
-    expected: "With 4 replicas, neither side accepts a write. With 3 or 5, one side does. raft refuses 4 replicas.",
+    expected: "With 4 replicas, neither side acknowledges a write. With 3 or 5, one side does. raft refuses 4 \
+               replicas.",
     nodes: 5,
     script: |stage| Box::pin(script(stage)),
 };
@@ -58,7 +59,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         writable_sides(stage, &three, half),
         writable_sides(stage, &five, half)
     )?;
-    let sides = format!("{of_four} sides accepted a write with 4 replicas, {of_three} with 3, and {of_five} with 5");
+    let sides = format!("{of_four} sides acknowledged with 4 replicas, {of_three} with 3, and {of_five} with 5");
     if (of_four, of_three, of_five) != (0, 1, 1) {
         return Err(Failure::not_shown(sides));
     }
@@ -71,8 +72,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     };
     stage.note(words::refused(&refusal));
     Ok(format!(
-        "With {} and {} cut off, the 4 replicas were split in half and accepted no write. The groups with 3 and 5 \
-         replicas accepted writes on one side.",
+        "With {} and {} cut off, the 4 replicas were split in half and acknowledged no write. The groups with 3 and \
+         5 replicas acknowledged writes on one side.",
         half[0], half[1]
     ))
 }

@@ -38,10 +38,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let carts = Peers::select(stage, "carts").await?;
     let reader = carts.chosen;
-    stage.moment();
     let (healthy, context) = spread(stage, &carts, "1", &Bytes::new()).await?;
 
     stage.next_step();
+    stage.moment();
     stage.lab.set_links(stage.lab.links_to(reader), Link::Slow(DELAY));
     let (slow, context) = spread(stage, &carts, "2", &context).await?;
     if slow < DELAY {

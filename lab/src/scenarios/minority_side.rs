@@ -67,12 +67,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     if words::value(&got) != "1" {
         return Err(Failure::not_shown(format!("the isolated {node} did not return the old value 1")));
     }
+    stage.mark(node, "available, but not consistent");
     match orders.read_at(node, Level::Linearizable, None).await {
         Ok(got) => {
             return Err(Failure::broken(format!("while {node} is isolated, a {}", words::read(&got))));
         }
         Err(error) => stage.note(format!("linearizable read at {node} fails with {}", words::refused(&error))),
     }
+    stage.mark(node, "consistent, but not available");
 
     stage.next_step();
     let first = staleness(stage, &ledger, node).await?;

@@ -35,10 +35,10 @@ const VALUE: &str = "new";
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [mut ledger]) = stage.arrange([("ledger", Role::Backup)]).await?;
+    stage.moment();
     stage.lab.set_links([(ledger.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
-    stage.moment();
     // A busy machine can delay the read more than the link delays the write.
     let wait = Wait::new("a history that is not linearizable");
     let violation = loop {

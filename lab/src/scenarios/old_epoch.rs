@@ -37,12 +37,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let (old, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
 
     stage.next_step();
-    stage.moment();
     lab.set_links(lab.links_from(old), Link::Slow(DELAY));
     let sent = Instant::now();
     let replace = async {
         let (receipt, took) = ledger.failover(sent).await?;
         ledger.note_failover(stage, &receipt, took);
+        stage.moment();
         stage.next_step();
         Ok::<_, Failure>(ledger.write_at(receipt.replica, &ledger.key, "3").await?)
     };

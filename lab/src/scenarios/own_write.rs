@@ -31,10 +31,10 @@ const DELAY: Duration = Duration::from_millis(300);
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
+    stage.moment();
     stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
-    stage.moment();
     let stale = feed.stale_read(backup, Level::Eventual, 1, Duration::ZERO).await?;
     let (new, receipt) = &stale.written;
     stage.note(format!("the client sets {} to {new} ({})", feed.key, words::written(receipt)));

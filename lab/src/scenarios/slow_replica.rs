@@ -43,8 +43,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let before = measure_all(stage, &targets).await?;
 
     stage.next_step();
-    stage.lab.set_links(stage.lab.links_to(node), Link::Slow(DELAY));
     stage.moment();
+    stage.lab.set_links(stage.lab.links_to(node), Link::Slow(DELAY));
     let during = measure_all(stage, &targets).await?;
     // Other load on the machine can add any time to a write. The receipts show exactly which replicas it waited for.
     let [sync, raft, feed] = during.each_ref().map(|writes| writes.waited_for(node));

@@ -33,8 +33,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let (node, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
 
     stage.next_step();
-    stage.lab.delay_votes(true);
     stage.moment();
+    stage.lab.delay_votes(true);
     let killed = Instant::now();
     stage.lab.kill(node).await;
     let failed = watch_elections(stage, &ledger, killed).await?;

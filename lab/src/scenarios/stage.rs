@@ -138,6 +138,13 @@ impl Stage<'_> {
         self.lab.recorder().moment();
     }
 
+    /// Makes the page open the diagram at the first message that `is_wanted` selects. See [`Self::arrival`].
+    pub(super) async fn moment_of(&self, what: &str, is_wanted: impl Fn(&Message) -> bool) -> Result<(), Failure> {
+        let message = self.arrival(what, is_wanted).await?;
+        self.lab.recorder().moment_of(&message);
+        Ok(())
+    }
+
     /// Puts a few words on the line of a node in the diagram.
     pub(super) fn mark(&self, node: NodeId, text: impl Into<String>) {
         self.lab.recorder().mark(node, text);

@@ -36,10 +36,10 @@ const CLOCK_JUMP_S: i64 = 3600;
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
+    stage.moment();
     stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
-    stage.moment();
     let (value, before) = read_old_value(stage, &feed, backup, 1).await?;
 
     stage.next_step();

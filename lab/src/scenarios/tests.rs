@@ -8,7 +8,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const LABS: usize = 5;
+/// The number of nodes of each lab.
+const LABS: [u64; 4] = [5, 3, 3, 3];
 
 /// A run of a scenario, and what it must end with.
 struct Case {
@@ -81,11 +82,17 @@ async fn play(lab: &Lab, case: Case) {
 #[tokio::test]
 async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
     let cases = Mutex::new(cases());
-    let next = || lock(&cases).pop();
-    let labs = (0..LABS).map(|_| async {
-        let options = LabOptions { groups: 2, topology: Topology::ThreeZones, ..LabOptions::default() };
+    // A lab takes the largest of the remaining scenarios that fit it.
+    let next = &|nodes: u64| {
+        let mut cases = lock(&cases);
+        let fitting = cases.iter().enumerate().filter(|(_, case)| case.scenario.nodes as u64 <= nodes);
+        let (at, _) = fitting.max_by_key(|(_, case)| case.scenario.nodes)?;
+        Some(cases.remove(at))
+    };
+    let labs = LABS.map(|nodes| async move {
+        let options = LabOptions { nodes, groups: 1, topology: Topology::ThreeZones, ..LabOptions::default() };
         let lab = Lab::start(options).await.unwrap();
-        while let Some(case) = next() {
+        while let Some(case) = next(nodes) {
             play(&lab, case).await;
         }
         lab.stop().await;

@@ -1,10 +1,11 @@
 //! `wait-die`: two transactions lock the same keys in opposite order, and the younger one is aborted.
 
-use super::bank::{Accounts, OPENING_BALANCE, balance};
+use super::bank::{Accounts, KEYSPACE, OPENING_BALANCE, balance};
 use super::stage::{Failure, Stage};
 use super::words::{list, span};
 use super::{Chapter, Scenario};
 use crate::Link;
+use crate::recorder::Kind;
 use fulcrum_client::{Error, Transaction, TransactionResult};
 use std::time::Duration;
 use tokio::sync::{Barrier, Notify};
@@ -29,7 +30,6 @@ pub(super) const SCENARIO: Scenario = Scenario {
     script: |stage| Box::pin(script(stage)),
 };
 
-const KEYSPACE: &str = "orders";
 /// The delay of every link. Both transfers request their first lock long before either of them gets it.
 const DELAY: Duration = Duration::from_millis(100);
 /// The difference in age. Transaction ids count in milliseconds.
@@ -51,12 +51,13 @@ struct Schedule {
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    let accounts = Accounts::open(stage, KEYSPACE).await?;
+    let accounts = Accounts::open(stage, 3).await?;
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
 
     stage.next_step();
     let schedule = Schedule { older_began: Notify::new(), commit: Barrier::new(2), older_ended: Notify::new() };
     let (older, younger) = tokio::try_join!(older(stage, &schedule, &accounts), younger(stage, &schedule, &accounts))?;
+    stage.moment_of("a request for the second lock", |message| message.kind == Kind::Commit).await?;
     let conflicts = younger.retries.get("conflict");
     if (older.attempts, younger.attempts, conflicts) != (1, 2, Some(&1)) {
         let (older, younger) = (describe(&older), describe(&younger));
@@ -124,6 +125,7 @@ async fn younger(
             if attempt == 2 {
                 // An immediate retry would meet the same lock and be aborted again.
                 stage.note("the younger transfer is aborted, which releases its lock on A".to_owned());
+                stage.mark(accounts.primaries[1], "the younger transfer dies");
                 schedule.older_ended.notified().await;
                 accounts.locks_released().await?;
                 stage.next_step();
@@ -131,7 +133,6 @@ async fn younger(
             transfer(&transaction, from, to, YOUNGER_AMOUNT).await?;
             if attempt == 1 {
                 stage.note(format!("younger: {YOUNGER_AMOUNT} from B to A, id {}", transaction.id()));
-                stage.moment();
                 schedule.commit.wait().await;
             }
             Ok::<_, Failure>(())

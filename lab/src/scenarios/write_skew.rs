@@ -17,9 +17,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
            different keys, so even linearizable requests find no conflict. A transaction also checks at its commit \
            that its reads are still true.",
     steps: &[
-        "Put Ann and Bob on call, in a group of ledger (raft)",
-        "Both read the other's key at the same time, and sign off",
-        "Put both on call again, and repeat this in two transactions",
+        "Put Ann and Bob on call for two nights, in a group of ledger (raft)",
+        "First night: both read the other's key at the same time, and sign off",
+        "Second night: both do the same in a transaction",
     ],
     expected: "Plain requests leave no doctor on call. With transactions, one is aborted, reads again, and stays.",
     nodes: 3,
@@ -34,28 +34,28 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (primary, [ledger]) = stage.arrange([(KEYSPACE, Role::Primary)]).await?;
     let keyspace = stage.lab.client().keyspace(KEYSPACE);
-    let doctors = ["ann", "bob"].map(|name| ledger.new_key(name));
-    let [ann, bob] = &doctors;
-    put_on_call(&keyspace, &doctors).await?;
+    let [first_night, second_night] = [["ann", "bob"]; 2].map(|names| names.map(|name| ledger.new_key(name)));
+    put_on_call(&keyspace, &first_night).await?;
+    put_on_call(&keyspace, &second_night).await?;
 
     stage.next_step();
     stage.moment();
     // Neither doctor writes before both have read.
-    let both_read = Barrier::new(2);
+    let (both_read, [ann, bob]) = (Barrier::new(2), &first_night);
     tokio::try_join!(sign_off(&keyspace, ann, bob, &both_read), sign_off(&keyspace, bob, ann, &both_read))?;
-    let left = on_call(stage, &keyspace, &doctors).await?;
+    let left = on_call(stage, &keyspace, &first_night).await?;
     if left != 0 {
         return Err(Failure::broken(format!("both doctors signed off, but {left} are on call")));
     }
     stage.mark(primary, "write skew: no doctor is on call");
 
     stage.next_step();
-    put_on_call(&keyspace, &doctors).await?;
+    let [ann, bob] = &second_night;
     let (of_ann, of_bob) = tokio::try_join!(
         sign_off_in_transaction(stage, ann, bob, &both_read),
         sign_off_in_transaction(stage, bob, ann, &both_read)
     )?;
-    let left = on_call(stage, &keyspace, &doctors).await?;
+    let left = on_call(stage, &keyspace, &second_night).await?;
     let (name, stayed) = match (&of_ann.outcome, &of_bob.outcome, left) {
         (Ok(false), Ok(true), 1) => ("Ann", &of_ann),
         (Ok(true), Ok(false), 1) => ("Bob", &of_bob),

@@ -50,7 +50,7 @@ class StepBuilder {
       case "disconnected":
         return this.text(event);
       case "moment":
-        this.moment = this.steps.length;
+        this.moment = this.steps.findLastIndex(({ at_us }) => at_us < (event.from_us ?? Infinity)) + 1;
     }
   }
 
@@ -80,7 +80,8 @@ class StepBuilder {
   text(event) {
     const lanes = this.groups.map((group) => laneId(event.at, group)).filter((id) => this.world.replicas.has(id));
     const suspects = (lane) => this.world.replicas.get(laneId(event.peer, lane.split("/")[0]))?.role === "primary";
-    const lane = event.type === "mark" ? lanes[0] : lanes.find(suspects);
+    const leads = (lane) => this.world.replicas.get(lane).role === "primary";
+    const lane = event.type === "mark" ? (lanes.find(leads) ?? lanes[0]) : lanes.find(suspects);
     if (lane) this.push(event, { type: "text", lane, text: event.text, peer: event.peer });
   }
 
