@@ -75,12 +75,15 @@ class Access:
             response = await self.core.call(wire.BATCH_GET, request, Retries(deadline))
             rows._receipts += response.receipts
             for key, item in zip(asked, response.items, strict=True):
-                if (kind := item.WhichOneof("result")) == "error":
+                if item.HasField("value"):
+                    rows.append(Row(key, (item.value,), item.context))
+                    continue
+                if item.HasField("error"):
                     failed.append(len(rows))
-                rows.append(Row(key, (item.value,) if kind == "value" else item.siblings.values, item.context))
+                rows.append(Row(key, item.siblings.values, item.context))
         self._observe_read(rows._receipts, options)
         self.session.forget_contexts(keys)
-        entries = await asyncio.gather(*(self.get(keys[place], options, deadline) for place in failed))
+        entries = await asyncio.gather(*(self.get(keys[at], options, deadline) for at in failed)) if failed else []
         for place, entry in zip(failed, entries, strict=True):
             rows[place] = entry
             rows._receipts.append(entry._receipt)

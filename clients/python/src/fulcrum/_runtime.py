@@ -50,17 +50,23 @@ def run(work: Pending[T]) -> T:
     """Completes a coroutine on the background loop. Meanwhile, this thread runs the functions of `in_caller`."""
     if (pid := os.getpid()) not in _loops and _loops.setdefault(pid, loop := asyncio.new_event_loop()) is loop:
         threading.Thread(target=loop.run_forever, name="fulcrum", daemon=True).start()
+    loop, tasks = _loops[pid], list[asyncio.Task[T]]()
     jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-    context = contextvars.Context()
-    context.run(_caller.set, jobs)
-    result = context.run(asyncio.run_coroutine_threadsafe, work, _loops[pid])
-    result.add_done_callback(lambda _: jobs.put(None))
+
+    def start() -> None:
+        _caller.set(jobs)
+        tasks.append(loop.create_task(work))
+        tasks[0].add_done_callback(lambda _: jobs.put(None))
+
+    # `run_coroutine_threadsafe` would add a second future with its locks to every call.
+    loop.call_soon_threadsafe(start, context=contextvars.Context())
     try:
         while job := jobs.get():
             job()
-        return result.result()
-    finally:
-        result.cancel()
+    except BaseException:
+        loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+        raise
+    return tasks[0].result()
 
 
 async def in_caller(function: Callable[..., T], *arguments: object) -> T:

@@ -95,9 +95,11 @@ class WriteOptions(Condition, total=False):
 
 
 def to_bytes(data: Data) -> bytes:
-    if not isinstance(data, (bytes, str)):
-        raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
-    return data if isinstance(data, bytes) else data.encode()
+    if isinstance(data, bytes):
+        return data
+    if isinstance(data, str):
+        return data.encode()
+    raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
 
 
 def ttl_ms(ttl: Seconds) -> int:
