@@ -213,7 +213,7 @@ pub struct KeyArgs {
 /// The commands of `fulcrum`. `--help` lists them in this order.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a demonstration: compare the modes in three zones, crash a node, and check every guarantee (about 45 s)
+    /// Run a demonstration: compare the modes in three zones, crash a node, and check every guarantee (about 50 s)
     #[command(after_help = "Example:\n  fulcrum demo --duration 15s\n\n-v also prints every check.")]
     Demo(DemoArgs),
     /// Run a whole cluster in this process until stopped

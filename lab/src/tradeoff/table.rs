@@ -83,22 +83,22 @@ impl Matrix {
             self.row(&format!("{level} read"), cell)
         }));
         let guarantees = vec![
-            self.row("copies a write waits for", |one| Cell::word(&one.copies.unwrap_or(0).to_string(), false)),
+            self.row("disks waited for", |one| Cell::word(&one.copies.unwrap_or(0).to_string(), false)),
             self.row("stale reads", Cell::stale_reads),
             self.row("transactions", |one| Cell::word(if one.transactions { "yes" } else { "no" }, !one.transactions)),
         ];
         let partition = vec![
             self.row("writes in a", |one| Cell::writes(one.partition.near_writes)),
             self.row("writes in c", |one| Cell::writes(one.partition.far_writes)),
-            self.row("acknowledged writes lost", |one| Cell::seen(one.partition.lost_writes)),
+            self.row("lost writes", |one| Cell::seen(one.partition.lost_writes)),
             self.row("conflicting values", |one| Cell::seen(one.partition.siblings)),
         ];
         let crash = vec![self.row("writes in c", |one| Cell::writes(one.crash_without_metadata.far_writes))];
         [
-            Section { title: "median ms, client in a | c", rows: latencies },
+            Section { title: "median ms from a | c", rows: latencies },
             Section { title: "without a fault", rows: guarantees },
             Section { title: "zone a is cut off", rows: partition },
-            Section { title: "primary and etcd are down", rows: crash },
+            Section { title: "primary and etcd fail", rows: crash },
         ]
     }
 
