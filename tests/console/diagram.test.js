@@ -63,8 +63,8 @@ test("an election shows lost messages, the votes, and logs that end in the new e
   assert.ok((await count('.message.lost[data-kind="request_vote"] .cross')) > 0);
   assert.equal(await count(".message.heartbeat"), 0);
   const [, epoch] = /primary, epoch (\d+)/.exec(await texts(".after .role"));
-  assert.equal(await page.locator("#diagram .after .entry", { hasText: `of epoch ${epoch},` }).count(), 2);
-  assert.equal(await page.locator("#diagram .before .entry", { hasText: `of epoch ${epoch},` }).count(), 0);
+  assert.equal(await page.locator("#diagram .after .state", { hasText: `of epoch ${epoch},` }).count(), 2);
+  assert.equal(await page.locator("#diagram .before .state", { hasText: `of epoch ${epoch},` }).count(), 0);
   assert.doesNotMatch(
     await page.textContent("#replicas"),
     /carts/,
