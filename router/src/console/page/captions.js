@@ -155,7 +155,7 @@ const SENT = {
   store: (message, { who, to }) => major(`store ${carried(message)}`, `${who} passes the write on to ${to}.`),
   repair: (message, { who, to }) =>
     major(`repair ${carried(message)}`, `${to} has missed a write, so ${who} sends its values of the key.`),
-  read: ({ text }, { who, to }) => minor("read", `${who} reads ${text} at ${to}.`),
+  read: ({ text }, { who, to }) => major("read", `${who} reads ${text} at ${to}.`),
   write: ({ text }, { who, to }) => major(`write ${text}`, `${who} sends a write to ${to}: ${text}.`),
   transact: ({ text, group }, { who }) =>
     major("transaction", `${who} sends a transaction to g${group} alone: ${text}.`),

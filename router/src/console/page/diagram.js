@@ -4,7 +4,7 @@
 // and `drawing.js` draws them.
 
 import { hasLabKey } from "./api.js";
-import { card, el, icon, segments } from "./dom.js";
+import { card, el, icon, remembered, segments } from "./dom.js";
 import { drawing, lastVisible, layOut } from "./drawing.js";
 import { number } from "./format.js";
 import { follow, recording } from "./recording.js";
@@ -25,6 +25,7 @@ const OPTIONS = { heartbeats: "Heartbeats", workload: "Workload", lamport: "Lamp
 let replay = { id: null };
 let cached = { key: null, layout: null };
 let timer = null;
+const rememberDrawing = remembered();
 
 /** The height of the rows. The card fits into a window of 840 pixels or more. */
 const rowsHeight = () => Math.max(400, Math.min(1000, innerHeight - 440));
@@ -159,7 +160,7 @@ function figure(layout, summary) {
     el(
       "div.figure",
       { tabindex: 0, role: "group", "aria-label": "Space-time diagram. The arrow keys move by one step.", onkeydown },
-      drawing(layout, { first, current, height, select: go }),
+      rememberDrawing([layout, first, current, height], () => drawing(layout, { first, current, height, select: go })),
     ),
     el("p", { id: "caption", "aria-live": summary.is_running ? "off" : "polite" }, layout.rows[current].text),
     el(

@@ -27,6 +27,15 @@ export function draw(parent, ...children) {
   updateChildren(parent, present(children));
 }
 
+/** Returns a function that calls `describe` only if its `inputs` differ from the last ones. Updates then skip the result. */
+export function remembered() {
+  let last = null;
+  return (inputs, describe) => {
+    if (!last || inputs.some((input, index) => input !== last.inputs[index])) last = { inputs, result: describe() };
+    return last.result;
+  };
+}
+
 /** A titled section of the page. `note` and `tools` follow the title. */
 export function card(id, { title, note, tools }, ...children) {
   const header = el("header", null, el("h2", null, title), el("span.note", null, note), tools);

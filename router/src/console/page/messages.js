@@ -83,8 +83,10 @@ export class MessageFilter {
     if (this.#options.heartbeats || !(hasFailed || REPEATED.has(kind) || index)) return true;
     const route = [message.fromLane, message.toLane, kind, message.text].join();
     const content = [fate, message.epoch, index, response?.text].join();
-    const isRepeat = this.#last.get(route)?.content === content;
-    this.#last.set(route, { kind, content });
-    return !isRepeat;
+    const last = this.#last.get(route);
+    const count = last?.content === content ? last.count + 1 : 1;
+    this.#last.set(route, { kind, content, count });
+    // Two clients can send equal reads through one router.
+    return count <= (kind === "read" && message.from.startsWith("router") ? 2 : 1);
   }
 }

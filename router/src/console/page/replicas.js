@@ -2,7 +2,7 @@
 
 import { card, el, icon } from "./dom.js";
 import { controlNames, nodeControls } from "./faults.js";
-import { age, hue, keyspaceLabel, nodeNames, number, plural, writesWaitFor } from "./format.js";
+import { age, hue, keyspaceLabel, nodeNames, number, plural, sum, writesWaitFor } from "./format.js";
 import { change, view } from "./view.js";
 
 /** With more groups, cells are squares without text. */
@@ -61,7 +61,7 @@ export function replicas(state, width, locked) {
     el(
       "div.matrix",
       { class: look },
-      tables.map((part) => table(state, part, tables[0].length, view.group, locked)),
+      tables.map((part) => table(state, part, tables[0].length, view.group, locked, room)),
     ),
     chosen && legend,
     el("div.detail", null, chosen ? detail(chosen, step) : el("p", null, empty(summarised))),
@@ -96,17 +96,20 @@ function counts({ keyspaces, groups }) {
   });
 }
 
-/** A set of few columns is still as wide as the name of its keyspace, up to 12 characters. */
-const widthOf = ({ keyspace, groups }) => ({
-  "--columns": groups.length,
-  "--letters": Math.min(12, keyspace.name.length),
-});
+/** The pixels that the name of a keyspace needs, with the gap after it. */
+const nameWidth = ({ name }) => name.length * 8.5 + 12;
 
 /** One row per node. Every row has the same sets of columns, one set per keyspace, so that they line up. */
-function table(state, columns, fullLength, chosen, locked) {
+function table(state, columns, fullLength, chosen, locked, room) {
   const sets = state.keyspaces
     .map((keyspace) => ({ keyspace, groups: columns.filter((group) => group.keyspace === keyspace.name) }))
     .filter(({ groups }) => groups.length);
+  // A set of few columns is still as wide as its name, if the names leave enough room for the other columns.
+  const namesFit = sum(sets, ({ keyspace }) => nameWidth(keyspace)) <= room * 0.9;
+  const widthOf = ({ keyspace, groups }) => ({
+    "--columns": groups.length,
+    "--least": `${namesFit ? nameWidth(keyspace) - 12 : 0}px`,
+  });
   const row = (attributes, first, content) =>
     el(
       "div.row",

@@ -1,7 +1,7 @@
 // The lab's scenarios: the chosen one with its steps and result, and the list of all.
 
 import { showScenarioStep } from "./diagram.js";
-import { card, el, icon } from "./dom.js";
+import { card, el, icon, remembered } from "./dom.js";
 import { showMoment } from "./timeline.js";
 import { change, control, view } from "./view.js";
 
@@ -134,6 +134,8 @@ function stepOf(text, index, run, history) {
   );
 }
 
+const rememberCatalogue = remembered();
+
 /** All scenarios, in the order of the book's chapters. */
 export function catalogue(lab, busy) {
   const chosen = chosenScenario(lab);
@@ -148,5 +150,7 @@ export function catalogue(lab, busy) {
         icon(PLAY),
       ),
     );
-  return card("catalogue", { title: "All scenarios" }, el("ol", null, lab.scenarios.map(entry)));
+  return rememberCatalogue([chosen.id, busy, isPlaying(lab)], () =>
+    card("catalogue", { title: "All scenarios" }, el("ol", null, lab.scenarios.map(entry))),
+  );
 }
