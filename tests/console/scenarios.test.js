@@ -52,8 +52,11 @@ test("every other scenario shows its effect, and the page then equals fulcrum st
       t.diagnostic(await result(id));
       await page.waitForSelector("#diagram .message");
       await page.selectOption("#filter", "");
-      const earlierLoss = page.locator('[data-problem="acknowledged-writes-lost"]');
-      await eventually(async () => assert.equal(await earlierLoss.count(), 0, "the first scenario's warning is gone"));
+      // Only a run that has lost writes itself may end with a warning about lost writes.
+      const [warning, ownLoss] = ['[data-problem="acknowledged-writes-lost"]', ".result small"].map((one) =>
+        page.locator(one),
+      );
+      await eventually(async () => assert.ok((await warning.count()) <= (await ownLoss.count())));
       await matchesStatus(page, lab);
       await page.evaluate(() => scrollTo(0, 0));
       await picture(page, `scenario-${id}`);

@@ -3,9 +3,9 @@
 // A caption that is `major` also appears in the margin of the picture.
 
 import { list, nodeNames, plural, sentence } from "./format.js";
+import { isVoting } from "./messages.js";
 import { epochAt } from "./steps.js";
 
-const isVoting = ({ mode }) => mode === "raft" || mode === "paxos";
 const majority = ({ in_sync }) => `${Math.floor(in_sync.length / 2) + 1} of ${in_sync.length}`;
 const withText = (word, text) => (text ? `${word} ${text}` : word);
 const inWords = (text) =>
@@ -54,7 +54,10 @@ const BY_TYPE = {
 
   text({ text, peer }, { who }) {
     if (!peer) return minor(text, `${who}: ${text}.`);
-    return major(`no connection to ${peer}`, `${who} cannot connect to ${peer}, and suspects that it has failed.`);
+    return major(
+      `no connection to ${peer}`,
+      `${who} cannot reach ${peer}, but has promised to follow it a little longer.`,
+    );
   },
 
   client({ message, response }, context) {
@@ -100,7 +103,10 @@ const SENT = {
     const range = entries.length > 1 ? `${at.index} to ${entries.at(-1)[0].index}` : at.index;
     const label = `append ${range}`;
     if (text === "no-op" && at.epoch === epoch) {
-      return major(label, `${who} announces itself with entry ${range}, an empty entry of epoch ${epoch}.`);
+      return major(
+        label,
+        `${who} announces itself with the empty entry ${range}. Its commit will also commit all entries of earlier epochs.`,
+      );
     }
     const isStep = entries.length === 1 && kind !== "write" && kind !== "other";
     const content = isStep ? withText(kind, text) : text;
@@ -117,7 +123,11 @@ const SENT = {
 
   probe(_, { who, own }) {
     if (!isVoting(own)) return major("probe", `${who} hears no primary, and asks the others how long their logs are.`);
-    return major("pre-vote?", `${who} hears no primary, and asks whether it could win an election.`);
+    return major(
+      "pre-vote?",
+      `When their promises have ended, the backups try in turn. It is the turn of ${who}. ` +
+        "Its pre-vote tests for a majority, so that a hopeless election disturbs no primary.",
+    );
   },
 
   probe_reply({ text, position }, { who, to, own }) {
@@ -236,7 +246,7 @@ const CHANGED = {
   commit(before, state, { diagram }) {
     const isFirst = epochAt(before, before.commit) !== state.epoch;
     const where = COMMITTED_WHEN[state.mode] ?? "is on a majority";
-    const text = `Entry ${state.commit} ${where}, so it is committed.${isFirst ? " Writes can continue." : ""}`;
+    const text = `Entry ${state.commit} ${where}, so it is committed.${isFirst ? " Writes can continue. The backups learn of the commit with the next message." : ""}`;
     return { label: `commit ${state.commit}`, text, major: diagram.groups.length === 1 };
   },
 

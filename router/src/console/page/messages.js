@@ -10,6 +10,7 @@ const CALLS = new Set("decide look_up resolve forget move".split(" "));
 /** The label of the fault that stops the metadata store. */
 export const STORE_DOWN = "metadata store down";
 
+export const isVoting = ({ mode }) => mode === "raft" || mode === "paxos";
 export const isNode = (party) => /^n\d/.test(party);
 
 /** The id of the line of a party. A node has one line for each of its replicas. */
@@ -32,15 +33,19 @@ export function messagesOf(events, groups, lengthUs) {
       const isLost = isBlocked(event, faults) || lengthUs - event.at_us > LOST_AFTER_US;
       const message = { ...event, id, cause, fate: isLost ? "lost" : "in flight", ...lanesOf(event, cause, replicas) };
       if (cause) cause.response = message;
-      // Replicas also use this message to pass on configurations within one epoch.
-      const isRoutine = event.kind === "stale" && replicas.get(message.toLane)?.epoch >= event.epoch;
-      if (isRoutine) message.traffic = "heartbeat";
+      if (isRoutine(message, replicas)) message.traffic = "heartbeat";
       messages.set(id, message);
     } else if (event.type === "arrived" && messages.has(event.message)) {
       Object.assign(messages.get(event.message), { arrival: event, fate: event.is_rejected ? "rejected" : "arrived" });
     }
   });
   return messages;
+}
+
+/** Whether a message only passes on a configuration: within one epoch, or from a voting group to the metadata store. */
+function isRoutine({ kind, epoch, fromLane, toLane }, replicas) {
+  if (kind === "compare_and_swap") return isVoting(replicas.get(fromLane) ?? {});
+  return kind === "stale" && replicas.get(toLane)?.epoch >= epoch;
 }
 
 function isBlocked({ from, to }, { labels, killed, cut }) {

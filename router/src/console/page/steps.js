@@ -58,10 +58,10 @@ class StepBuilder {
     this.steps.push({ ...step, at_us: event.at_us, lamport: event.lamport, world: this.world });
   }
 
-  /** Changes the world. A change that has no step of its own belongs to the step before it. */
-  update(changes) {
+  /** Changes the world. Unless the last step has caused the change, it appears with the next step. */
+  update(changes, isCaused = true) {
     this.world = { ...this.world, ...changes };
-    if (this.steps.length) this.steps.at(-1).world = this.world;
+    if (isCaused && this.steps.length) this.steps.at(-1).world = this.world;
   }
 
   band(event, step) {
@@ -114,7 +114,9 @@ class StepBuilder {
     if (change) this.push(state, { type: "state", lane, change, before, state });
     if (isRestart) this.update({ faults: { ...this.world.faults, killed } });
     if (change === "primary") this.filter.reset("probe", "probe_reply");
-    this.update({ replicas: new Map(this.world.replicas).set(lane, state) });
+    const last = this.steps.at(-1);
+    const followsArrival = last?.message && last.lane === lane && last.world === this.world;
+    this.update({ replicas: new Map(this.world.replicas).set(lane, state) }, Boolean(change || followsArrival));
   }
 
   /** Names the most important difference between two states of a replica, if it deserves a step. */
