@@ -170,7 +170,9 @@ impl Balancer {
             totals.add(from, self.weights.of_primary(*id));
             if self.is_free(*id, group) && cluster_state.is_alive(from) {
                 let in_zone = |node: NodeId| cluster_state.is_in_primary_zone(group, node);
-                let may_lead = |to: &NodeId| self.fit.contains(to) && in_zone(*to) == in_zone(from);
+                // A primary that will return to its zone must not take a detour.
+                let will_return = !in_zone(from) && living_members(cluster_state, group).any(in_zone);
+                let may_lead = |to: &NodeId| self.fit.contains(to) && in_zone(*to) == in_zone(from) && !will_return;
                 let successors = living_members(cluster_state, group).filter(may_lead);
                 shifts.extend(successors.map(|to| Shift { group: *id, from, to }));
             }

@@ -2,7 +2,7 @@
 
 use super::KINDS;
 use super::world::World;
-use crate::placement::assess;
+use crate::placement::{Effect, assess};
 
 fn set_primary_zone(world: &mut World, zone: &str) {
     world.cluster_state.groups.values_mut().for_each(|group| group.primary_zone = Some(zone.to_owned()));
@@ -43,6 +43,20 @@ fn primaries_return_when_their_zone_has_been_back_for_the_cooldown() {
             world.run_for(up_seconds);
         }
         assert_eq!(world.led_by(1), 8);
+    }
+}
+
+#[test]
+fn primaries_return_to_their_zone_without_a_detour() {
+    for create in &KINDS[..2] {
+        let mut world = create(3, 3, 8, 3);
+        set_primary_zone(&mut world, "z1");
+        world.run_for(20);
+        world.set_alive(1, false);
+        world.run_for(4);
+        world.set_alive(1, true);
+        let transfers = world.run_for(30).into_iter().filter(|effect| matches!(effect, Effect::HandOver { .. }));
+        assert_eq!((transfers.count(), world.led_by(1)), (8, 8));
     }
 }
 
