@@ -41,8 +41,11 @@ impl OrderedReplica {
     pub(super) fn on_hand_over(&mut self, now: Now, to: Option<NodeId>, effects: &mut Vec<Effect>) {
         let members = &self.hard.configuration.in_sync;
         let (is_voting, silent_after, grace) = (self.is_voting(), self.options.silent_after, self.options.grace);
+        let (last, options) = (self.log.last().index, &self.options);
         let Some(primary) = &mut self.primary else { return };
-        let named = |p: &PeerProgress| to.map_or(!p.leaving, |to| to == p.node);
+        // Writes pause until the successor has all entries. A voter can be far behind, as when its zone has returned.
+        let is_close = |p: &PeerProgress| !is_voting || p.is_close_to(last, options);
+        let named = |p: &PeerProgress| to.map_or(!p.leaving, |to| to == p.node && is_close(p));
         // Do not choose a silent voter as successor. `raft` and `paxos` keep silent voters in the configuration,
         // whereas `sync` and `async` remove silent members.
         let answers = |p: &PeerProgress| !is_voting || p.answers(now.mono, silent_after);

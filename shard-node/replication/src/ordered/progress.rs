@@ -129,12 +129,13 @@ impl PeerProgress {
     /// Whether the peer is reachable, knows the current configuration and has almost caught up.
     pub(super) fn is_near(&self, now: Mono, last: Index, current: ConfigVersion, options: &Options) -> bool {
         let alive = now.since(self.heard) <= options.heartbeat * 4;
-        let close = last.0.saturating_sub(self.persisted.0) <= options.lag_entries / 4;
-        alive
-            && self.is_reachable(now, options)
-            && self.version == current
-            && close
-            && matches!(self.flow, Flow::Stream)
+        let is_current = self.version == current && matches!(self.flow, Flow::Stream);
+        alive && self.is_reachable(now, options) && is_current && self.is_close_to(last, options)
+    }
+
+    /// Whether the peer needs no snapshot, and lacks few enough entries to receive them during a short pause.
+    pub(super) fn is_close_to(&self, last: Index, options: &Options) -> bool {
+        last.0.saturating_sub(self.persisted.0) <= options.lag_entries / 4 && !matches!(self.flow, Flow::Snapshot(_))
     }
 
     /// Whether the peer has acknowledged a heartbeat that was sent at most `silent_after` ago. Other messages from the
