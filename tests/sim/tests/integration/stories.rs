@@ -134,7 +134,7 @@ fn far_replicas_keep_their_lease_become_quiescent_and_elect_a_successor() {
     for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
         let mut world = world_with_delay(mode, (70 * MS, 95 * MS), true);
         world.run_until(world.now + 2 * SEC);
-        let (old, mut quiescent) = (primary(&world), 0);
+        let (old, mut quiescent, mut leased) = (primary(&world), 0, 0);
         world.load = false;
         for _ in 0..600 {
             world.run_until(world.now + 10 * MS);
@@ -142,8 +142,11 @@ fn far_replicas_keep_their_lease_become_quiescent_and_elect_a_successor() {
             let (now, node) = (host.now(world.now), host.node.as_mut().unwrap());
             node.update_quiescent(now);
             quiescent += node.status().quiescent;
-            assert!(node.group_status(GROUP, now).unwrap().lease_left.is_some(), "{mode}: no lease");
+            leased += usize::from(node.group_status(GROUP, now).unwrap().lease_left.is_some());
         }
+        // A primary that resumes ignores the acknowledgements of node heartbeats that are still in flight. At this
+        // distance, each of the up to three resumptions can interrupt the lease for one round trip.
+        assert!(leased >= 540, "{mode}: a lease at only {leased} of 600 checks");
         assert!(quiescent > 400, "{mode}: quiescent at only {quiescent} of 600 checks");
         let epoch = world.newest_configuration(GROUP).epoch;
         let took = failover_time(&mut world);
