@@ -200,7 +200,8 @@ function answer({ kind, text, cause, group }, { who, to }) {
     return major(label, "The decision is in the home group's replicated log, so the transaction is committed.");
   }
   if (["commit", "decide", "look_up", "transact"].includes(asked)) {
-    return major(label, `Group g${group} answers that the transaction is ${inWords(text)}.`);
+    const outcome = inWords(text.replace(/^no:/, "aborted:"));
+    return major(label, `Group g${group} answers that the transaction is ${outcome}.`);
   }
   if (asked === "compare_and_swap") {
     const isWon = text === "won";
