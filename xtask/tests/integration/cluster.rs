@@ -21,9 +21,9 @@ fn succeeds(command: &mut Command) -> String {
 
 impl World {
     fn new() -> Self {
-        // Derive the base port from the process id. This avoids the default port, and makes a conflict with concurrent
-        // tests unlikely.
-        let base_port = 20_000 + u16::try_from(std::process::id() % 190).unwrap() * 200;
+        // Derive the base port from the process id. The ports lie above the default ones, and below 32768, where
+        // those of outgoing connections begin.
+        let base_port = 25_000 + u16::try_from(std::process::id() % 38).unwrap() * 200;
         Self { folder: tempfile::tempdir().unwrap(), base_port }
     }
 
