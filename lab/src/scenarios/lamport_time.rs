@@ -87,7 +87,8 @@ async fn read_and_write(
     let read = notes.read(node, Level::Eventual).await?;
     let mut vector = clock(&notes.write(node, value, &read.context).await?);
     let dot = vector.actors().next().ok_or_else(|| Failure::not_shown("the receipt of a write has no clock"))?;
-    vector.merge(&clock(&read.receipt));
+    // The clock of a read can have an entry for retired replicas, which stands for no write.
+    clock(&read.receipt).actors().for_each(|dot| vector.observe(dot));
     let is_request = |message: &Message| message.kind == Kind::Write && message.to == Party::Node(node);
     let request = stage.arrival("the write in the diagram", is_request).await?;
     Ok(TimedWrite { lamport: request.arrived.map_or(0, |stamp| stamp.lamport), vector, actor: dot.actor })

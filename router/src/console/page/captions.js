@@ -164,7 +164,7 @@ const SENT = {
   take_over: (_, { who, to }) => major("take over", `${who} gives up its role, and asks ${to} to take over.`),
   store: (message, { who, to }) => major(`store ${carried(message)}`, `${who} passes the write on to ${to}.`),
   repair: (message, { who, to }) =>
-    major(`repair ${carried(message)}`, `${to} has missed a write, so ${who} sends its values of the key.`),
+    major(`repair ${carried(message)}`, `${who} sends its values of the key to ${to}, which missed a write.`),
   read: ({ text }, { who, to }) => major("read", `${who} reads ${text} at ${to}.`),
   write: ({ text }, { who, to }) => major(`write ${text}`, `${who} sends a write to ${to}: ${text}.`),
   transact: ({ text, group }, { who }) =>
