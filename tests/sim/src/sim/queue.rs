@@ -33,6 +33,11 @@ impl<T> Queue<T> {
         self.events.is_empty()
     }
 
+    /// Returns the scheduled events.
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
+        self.events.values().map(AsRef::as_ref)
+    }
+
     /// Removes and returns the next event if it is due by `until`.
     pub fn next(&mut self, until: Time) -> Option<(Time, T)> {
         let first = self.events.first_entry()?;

@@ -10,7 +10,7 @@ use super::plan::{Plan, PlanOptions, Profile};
 use super::record::RunRecord;
 use super::time::{MS, SEC, Time};
 use super::transactions;
-use super::world::{RunFailure, World};
+use super::world::{RunFailure, SimulationEvent, World};
 use bytes::Bytes;
 use fulcrum_checker::{History, Outcome, Seen};
 use fulcrum_types::{Fsync, GroupId, Level, Mode, NodeId};
@@ -134,6 +134,8 @@ pub fn finish(world: &mut World) -> u64 {
     world.wait("progress (replicas in sync)", due, World::is_settled);
     world.wait("progress (clients done)", due, |w| !w.lanes.iter().any(Lane::is_busy) && w.are_batches_done());
     world.write_all(due);
+    // The network can delay a write beyond the timeout of its client. It must not change a key after the final reads.
+    world.wait("progress (delayed writes)", due, |w| !w.queue.iter().any(is_client_write));
     // Wait until all replicas have applied all entries, or a final read could return an old value. Sessions do not
     // prevent that: a client starts a new session if a failover lost writes that it had seen, and even a lagging
     // replica may serve a new session.
@@ -146,6 +148,10 @@ pub fn finish(world: &mut World) -> u64 {
     world.wait("progress (all applied)", due, World::is_quiet);
     world.wait("progress (watches)", due, World::are_watches_done);
     conclude(world, finals)
+}
+
+fn is_client_write(event: &SimulationEvent) -> bool {
+    matches!(event, SimulationEvent::Request { request, .. } if request.operation.write_ops().next().is_some())
 }
 
 fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
