@@ -97,7 +97,7 @@ impl Tracker {
     pub(super) fn message_arrived(&mut self, route: Route, message: &Message, epoch: Epoch) {
         let Some(id) = self.take_in_flight(fingerprint(route, message)) else { return };
         let Some(&Content { kind, traffic, pairing, .. }) = self.recording.content(id) else { return };
-        // Replicas send these messages to find out who is behind, and the heartbeats of idle groups have no epoch.
+        // Replicas send these messages to find lagging peers, and the heartbeats of idle groups have no epoch.
         let is_exempt = matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
             || matches!(message.body, Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_));
         let is_rejected = !is_exempt && message.header.epoch < epoch;
