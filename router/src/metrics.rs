@@ -273,6 +273,7 @@ pub(crate) fn cause(error: &RequestError) -> &'static str {
         RequestError::HistoryLost { .. } => "history_lost",
         RequestError::ReceiptViolated { .. } => "receipt_violated",
         RequestError::Locked { .. } => "locked",
+        RequestError::DiskFull { .. } => "disk_full",
         RequestError::PausedForBackup => "paused_for_backup",
         RequestError::Aborted { .. } => "aborted",
         RequestError::Compacted { .. } => "compacted",

@@ -8,13 +8,16 @@ pub use settings::NodeSettings;
 
 use crate::event::{Observation, Output, RequestId};
 use crate::log::NodeIo;
-use crate::storage::Store;
+use crate::storage::{Fullness, Store};
 use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ProposalId;
-use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, Mono, RequestError};
+use fulcrum_types::{
+    Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, Mono, Mutation, NodeId, RequestError,
+};
 use requests::{PendingCalls, Requests};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use write_latencies::WriteLatencies;
 
@@ -48,6 +51,8 @@ pub(crate) struct NodeContext {
     pub(crate) replied: Vec<Share>,
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
+    /// The peers whose disks are full, each with the time at which that report expires.
+    pub(crate) full_peers: BTreeMap<NodeId, Mono>,
     /// The work of the entries and reads of this iteration.
     pub(crate) work: usize,
 }
@@ -65,6 +70,7 @@ impl NodeContext {
             write_latencies: Default::default(),
             own_proposals: 0,
             work: 0,
+            full_peers: BTreeMap::new(),
             read_results: Budget::new(READ_RESULT_BYTES),
             replied: Vec::new(),
         }
@@ -91,6 +97,30 @@ impl NodeContext {
         Ok(())
     }
 
+    /// Rejects writes while the journal lags, and writes that add data while a replica of the group has a full disk.
+    pub(crate) fn check_room<'a>(
+        &self,
+        group: GroupId,
+        mut mutations: impl Iterator<Item = &'a Mutation>,
+    ) -> Result<(), RequestError> {
+        if self.io.store.pending_bytes() > self.settings.staged_bytes_max {
+            return Err(RequestError::Overloaded);
+        }
+        let adds_data = |mutation| !matches!(mutation, &Mutation::Delete | &Mutation::Renew { .. });
+        match self.full_node(group) {
+            Some(node) if mutations.any(adds_data) => Err(RequestError::DiskFull { node }),
+            _ => Ok(()),
+        }
+    }
+
+    fn full_node(&self, group: GroupId) -> Option<NodeId> {
+        if self.io.store.fullness() != Fullness::Normal {
+            return Some(self.io.node);
+        }
+        let map = self.map.as_ref()?;
+        self.full_peers.keys().copied().find(|peer| map.replicas(group).contains(peer))
+    }
+
     /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.
     pub(crate) fn allows_work(&self, done: usize, limit: usize) -> bool {
         done < WORK_RESERVED || (done < limit && self.work < WORK_PER_ITERATION)
@@ -98,9 +128,9 @@ impl NodeContext {
 
     /// Whether the disk keeps up well enough for a page of a slot move. A move alone leaves room for client writes.
     /// While these complete, the throttle limits the move instead, because a flood of them would starve it.
-    pub(crate) fn may_import(&self, now: Mono) -> bool {
+    pub(crate) fn may_import(&self, group: GroupId, now: Mono) -> bool {
         let (max, has_writes) = (self.settings.staged_bytes_max, self.write_latencies.p90(now).is_some());
-        self.io.store.pending_bytes() <= max / 2 + if has_writes { max } else { 0 }
+        self.full_node(group).is_none() && self.io.store.pending_bytes() <= max / 2 + if has_writes { max } else { 0 }
     }
 
     pub(crate) fn map_version(&self) -> MapVersion {

@@ -4,10 +4,10 @@
 //! probes it by writing and syncing a small file in the data directory. The probe detects a silent disk failure before
 //! the next write.
 
-use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, Reader, RecordIter, StorageError};
+use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Fullness, Reader, RecordIter, StorageError};
 use bytes::Bytes;
 use fulcrum_api::Clock;
-use fulcrum_types::{Direction, GroupId, Mono};
+use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use parking_lot::Mutex;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -138,7 +138,8 @@ impl DiskWatch {
 
     fn run_probe(&self) {
         let number = self.probes.fetch_add(1, Ordering::Relaxed);
-        let result = std::fs::File::create(&self.probe)
+        // Overwrite the file in place, so that the probe also succeeds on a full disk.
+        let result = (std::fs::File::options().write(true).create(true).truncate(false).open(&self.probe))
             .and_then(|mut file| file.write_all(&number.to_be_bytes()).and_then(|()| file.sync_data()));
         if let Err(error) = &result {
             let file = self.probe.display();
@@ -163,20 +164,32 @@ impl<B: Backend> Backend for Watched<B> {
         self.backend.submit(id, batch, sync);
     }
 
-    fn maintain(&mut self) {
-        self.backend.maintain();
+    fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
+        self.backend.wants_checkpoint(deferred)
+    }
+
+    fn checkpoint(&mut self, deferred: Arc<Batch>) {
+        self.backend.checkpoint(deferred);
+    }
+
+    fn forget(&mut self, space: storage::Space, range: &KeyRange) {
+        self.backend.forget(space, range);
     }
 
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
         self.backend.snapshot(group)
     }
 
-    fn discard(&self, space: storage::Space, start: Bytes, end: Bytes) -> Discarded {
-        self.backend.discard(space, start, end)
+    fn fullness(&self) -> Fullness {
+        self.backend.fullness()
     }
 
-    fn compact(&mut self) {
-        self.backend.compact();
+    fn take_damage(&mut self) -> Vec<StorageError> {
+        self.backend.take_damage()
+    }
+
+    fn counts(&self) -> storage::StorageCounts {
+        self.backend.counts()
     }
 
     fn close(self: Box<Self>) -> Result<(), StorageError> {

@@ -196,6 +196,7 @@ impl Effects {
                      lacks; start them, or see docs/runbooks/group-without-primary.md"
                 );
             }
+            Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
             Observation::DataDiscarded { group } => {
                 tracing::warn!(
                     %group,
@@ -239,6 +240,7 @@ fn group_of(observation: &Observation) -> GroupId {
         | O::SnapshotStarted { group, .. }
         | O::SnapshotEnded { group, .. }
         | O::SnapshotInstalled { group, .. }
+        | O::Damaged { group, .. }
         | O::Rebuilding { group, .. }
         | O::NewData { group, .. }
         | O::DataDiscarded { group }

@@ -316,6 +316,13 @@ pub enum Observation {
         /// Position of the last entry in the snapshot.
         position: LogPosition,
     },
+    /// A table of the replica is unreadable. The node rebuilds the replica once its group can spare it.
+    Damaged {
+        /// The group.
+        group: GroupId,
+        /// Names the file.
+        reason: String,
+    },
     /// The replica deleted its state and log. It is being rebuilt as a learner.
     Rebuilding {
         /// The group.

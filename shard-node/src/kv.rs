@@ -49,11 +49,12 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::StateMachine;
 use crate::log::{LogEvent, ReplicaFault, ReplicatedLog};
-use crate::storage::BatchId;
+use crate::storage::{BatchId, Fetch};
 use cuts::Cuts;
 use expiry_tick::ExpiryTicker;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::{Input, Message};
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Input, Message, RETAIN_BYTES};
 use fulcrum_types::{
     GroupId, Level, LogPosition, Mode, ModeChange, Mono, NodeId, Now, Receipt, RequestError, SlotSet, StalenessBasis,
     TransactionId,
@@ -75,6 +76,8 @@ pub(crate) struct KeyValueService {
     machine: StateMachine,
     /// The work of the entries that were applied in this iteration of the event loop.
     apply_work: usize,
+    /// Loads the records of the next entry. `None` while the replica replays its log, which nothing overtakes.
+    apply_fetch: Option<Fetch>,
     writes: Writes,
     reads: Reads,
     watches: Watches,
@@ -118,6 +121,7 @@ impl KeyValueService {
             log,
             machine,
             apply_work: 0,
+            apply_fetch: None,
             writes: Writes::default(),
             reads: Reads::default(),
             watches: Watches::default(),
@@ -138,11 +142,15 @@ impl KeyValueService {
             self.apply_work = 0;
             self.drain(node, now)?;
         }
+        self.apply_fetch = Some(Fetch::default());
         Ok(())
     }
 
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         let disk_healthy = tick.disk_healthy;
+        if let Some(bytes) = node.settings.log_bytes {
+            self.log.input(Input::Retain { bytes: (bytes / tick.replicas.max(1)).min(RETAIN_BYTES) });
+        }
         self.control(node, now, Input::Tick { disk_healthy })?;
         self.tick_transactions(node, now);
         self.repair_slots(node, now.mono);
@@ -151,7 +159,7 @@ impl KeyValueService {
         }
         self.end_overdue_polls(node, now)?;
         self.cuts.expire(now.mono);
-        self.log.sweep(&mut node.io, node.settings.sweep_records)?;
+        self.log.clear_leftovers(&mut node.io);
         Ok(())
     }
 
@@ -163,6 +171,10 @@ impl KeyValueService {
         from: NodeId,
         message: Message,
     ) -> Result<(), ReplicaFault> {
+        // The primary sends the entries again.
+        if self.is_backlogged() && matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty()) {
+            return Ok(());
+        }
         self.log.receive(now, from, message);
         self.drain(node, now)?;
         if self.log.needs_refresh(&node.io) {
@@ -212,9 +224,10 @@ impl KeyValueService {
         self.transactions.pending_reads.close_lookups();
         // Reads that are evaluated here are released by the next iteration, which has a later clock reading.
         self.reads.work = 0;
+        self.reads.unpark();
         self.evaluate_due(node)?;
         Ok(self.reads.is_evaluated()
-            || self.log.has_committed()
+            || (self.log.has_committed() && !self.awaits_records())
             || self.has_due_read()
             || self.writes.is_queued()
             || self.watches.is_behind(self.applied().index))

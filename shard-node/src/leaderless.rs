@@ -22,6 +22,7 @@ use crate::kv::{Forgotten, HotSlots, Tick};
 use crate::log::{ReplicaFault, durability};
 use crate::storage::{BatchId, Durability, GroupStore, OpenedGroup};
 use admission::{LargeRequests, PendingRequest};
+use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
@@ -136,7 +137,6 @@ impl LeaderlessService {
             self.step(node, now, Input::Tick)?;
         }
         self.tidy_moves(node)?;
-        self.storage.sweep(&mut node.io.store, node.settings.sweep_records)?;
         self.flush(node, now)
     }
 
@@ -179,6 +179,11 @@ impl LeaderlessService {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Reads the records that a message will need.
+    pub(crate) fn prefetch_message(&mut self, node: &mut NodeContext, bytes: &Bytes) -> Result<(), ReplicaFault> {
+        self.with_core(node, |core, store| core.prefetch_message(&leaderless::Message(bytes.clone()), store))
     }
 
     /// Handles a message from the metadata store or a command of an operator. Those about primaries have no effect.
@@ -267,8 +272,6 @@ impl LeaderlessService {
     }
 
     fn persist(&mut self, node: &mut NodeContext, write: WriteId) {
-        // The store defers state, because a log can rebuild it. This group has no log.
-        node.io.store.anchor(self.id);
         if std::mem::replace(&mut self.synced_timeline, self.core.timeline()) != self.synced_timeline {
             node.io.store.require(Durability::Synced);
         }

@@ -286,9 +286,9 @@ impl ReplicatedLog {
         self.fsync = fsync;
     }
 
-    /// Deletes up to `most` records of old state generations.
-    pub(crate) fn sweep(&mut self, io: &mut NodeIo, most: usize) -> Result<(), StorageError> {
-        self.store.sweep(&mut io.store, most).map(|_| ())
+    /// Removes the parts of an interrupted snapshot.
+    pub(crate) fn clear_leftovers(&mut self, io: &mut NodeIo) {
+        self.store.clear_leftovers(&mut io.store);
     }
 }
 

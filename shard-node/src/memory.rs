@@ -8,13 +8,10 @@ const MIB: u64 = 1024 * 1024;
 /// The smallest value of the `memory` setting at which the storage engine works well.
 pub(crate) const MEMORY_MIN: ByteSize = ByteSize(32 * MIB);
 /// The default of `memory` is the available memory divided by this number. The remaining memory is left for requests,
-/// logs, connections and the system's file cache.
+/// connections and the system's file cache.
 const DEFAULT_SHARE: u64 = 4;
 
-/// Upper limit for applied state that is not written yet. A restart rebuilds this state from the log, so a higher limit
-/// would make restarts too slow.
-const APPLIED_STATE_MAX: u64 = 64 * MIB;
-/// Upper limit for the changes between two checkpoints. A restart reads up to three times this amount of journal.
+/// Upper limit for the changes between two checkpoints. A restart replays up to four times this amount.
 const CHECKPOINT_MAX: u64 = 64 * MIB;
 
 /// Default of the setting `memory` for each of `nodes` nodes in this process.
@@ -26,9 +23,10 @@ pub fn default_memory(nodes: u64) -> ByteSize {
 /// Memory limit of each part, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryShares {
-    /// Limit for applied state that waits to be written to disk. A batch that is currently being written can use the
-    /// same amount of memory in addition.
-    pub(crate) applied_state: usize,
+    /// Limit for the applied entries that all logs retain.
+    pub(crate) logs: usize,
+    /// Limit for the changes that wait for the journal.
+    pub(crate) staged: usize,
     /// Limit for the cache of hot records.
     pub(crate) hot_records: usize,
     /// Limits of the storage engine: the block cache size and the amount of changes between two checkpoints.
@@ -46,18 +44,20 @@ pub(crate) struct MemoryShares {
 impl MemoryShares {
     /// Divides `memory` into these shares:
     /// - 1/4 for hot records.
-    /// - 1/4 for the block cache.
-    /// - At most 1/8 for applied state: 1/16 for state that waits to be written, and 1/16 for the batch being written.
-    /// - At most 3/8 for changes that the storage engine has not written to its tables yet. Their size is at most three
-    ///   times `checkpoint_bytes`. The overhead of the maps that hold them doubles this amount.
+    /// - 1/8 for the block cache. The event loop also reads from the cache of the operating system.
+    /// - 1/8 for logs: 1/16 in the protocol cores, and 1/16 for the copy that waits for a checkpoint.
+    /// - At most 1/3 for the changes of the running checkpoint and the next one. Each has up to twice
+    ///   `checkpoint_bytes`.
+    /// - At most 1/6 for changes that wait for a slow journal.
     pub(crate) fn of(memory: ByteSize) -> Self {
         let bytes = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
         Self {
-            applied_state: bytes((memory.0 / 16).min(APPLIED_STATE_MAX)),
+            logs: bytes(memory.0 / 16),
+            staged: bytes((memory.0 / 6).clamp(16 * MIB, 64 * MIB)),
             hot_records: bytes(memory.0 / 4),
             engine: DiskOptions {
-                cache_bytes: memory.0 / 4,
-                checkpoint_bytes: (memory.0 / 16).min(CHECKPOINT_MAX),
+                cache_bytes: memory.0 / 8,
+                checkpoint_bytes: (memory.0 / 12).min(CHECKPOINT_MAX),
                 ..DiskOptions::default()
             },
             direct_calls: memory.max(REQUEST_MEMORY_MIN).min(ByteSize(512 * MIB)),
@@ -75,9 +75,9 @@ mod tests {
     fn the_parts_together_stay_within_the_setting() {
         for mib in [32, 128, 512, 16_384] {
             let memory = ByteSize(mib * MIB);
-            let MemoryShares { applied_state, hot_records, engine, .. } = MemoryShares::of(memory);
-            let changes = 2 * 3 * engine.checkpoint_bytes;
-            let all = 2 * applied_state as u64 + hot_records as u64 + engine.cache_bytes + changes;
+            let MemoryShares { logs, hot_records, engine, .. } = MemoryShares::of(memory);
+            let changes = 2 * 2 * engine.checkpoint_bytes;
+            let all = 2 * logs as u64 + hot_records as u64 + engine.cache_bytes + changes;
             assert!(all <= memory.0, "the parts use {all} bytes of {memory}");
             assert!(all >= memory.0 / 2, "the parts use only {all} bytes of {memory}");
         }

@@ -103,6 +103,11 @@ fulcrum_server::declare_metrics! {
             "Uncompressed size of keys and values, per replica on this node. Excludes storage overhead.",
         disk_free_bytes: IntGaugeVec = "Free space on the disk with the data directory.",
         disk_size_bytes: IntGaugeVec = "Size of the disk with the data directory.",
+        disk_full: IntGauge = "1 while the disk has reached its reserve. The node's groups then reject writes that add data.",
+        damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore. They wait to be rebuilt.",
+        damaged_files_total: IntCounter = "Table files in which a read or the scrub has found damage.",
+        scrubbed_bytes_total: IntCounter = "Bytes of table files that the scrub has checked.",
+        blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",
         staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
         watch_steps_waiting: IntGauge = "Polls of watches that wait for a change.",
@@ -173,6 +178,7 @@ impl NodeMetrics {
                 self.leaderless.observe(keyspace, observation);
             }
             Observation::SnapshotEnded { .. }
+            | Observation::Damaged { .. }
             | Observation::NewData { .. }
             | Observation::MajorityChanged { .. }
             | Observation::WaitsAfterRestart { .. }

@@ -15,14 +15,17 @@
 //! The storage reports each completed batch with [`Event::BatchDone`]. The replicas then send the messages that waited
 //! for that batch.
 //!
-//! **Faults.** A damaged replica is rebuilt from its peers. A replica that cannot apply an entry stops. If the node's
-//! disk fails, the node answers all requests with errors, acknowledges nothing more and asks to be stopped
-//! ([`Output::Fatal`]).
+//! **Faults.** A damaged replica is rebuilt from its peers (`damage`). A replica that cannot apply an entry stops. A
+//! full disk stops only the writes that add data (`full_disk`). If the node's disk fails, the node answers all requests
+//! with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
 
+mod damage;
 mod disk_version;
+mod full_disk;
 mod hosted;
 mod hosting;
 mod leaving;
+mod parked;
 mod quiescence;
 mod readiness;
 mod restart;
@@ -39,7 +42,7 @@ use crate::context::NodeContext;
 use crate::event::{Event, Output, RequestId};
 use crate::kv::{Forgotten, Tick};
 use crate::log::ReplicaFault;
-use crate::storage::{BatchDone, BatchId, Durability, RemovalCursor, Space, StorageError, Store};
+use crate::storage::{BatchDone, BatchId, Durability, Fetch, Space, StorageError, Store};
 use disk_version::DiskVersion;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Input, Message, Options, Replica, Restored};
@@ -73,16 +76,17 @@ pub struct Node {
     certified: BTreeSet<GroupId>,
     /// Groups that the cluster map places elsewhere but that still need their replica on this node.
     retained: BTreeSet<GroupId>,
-    /// Groups whose data is being deleted incrementally.
-    leaving: BTreeMap<GroupId, RemovalCursor>,
-    /// Groups of dropped keyspaces whose deletion has not begun.
-    dropped: BTreeSet<GroupId>,
+    /// Replicas with an unreadable table.
+    damaged: BTreeMap<GroupId, damage::Damage>,
+    parked: parked::Parked,
     cores: Cores,
     entropy: Box<dyn FnMut() -> u64 + Send>,
     clean: bool,
     disk_version: DiskVersion,
     /// When keyspaces with `fsync = interval` are synced next.
     next_sync: Mono,
+    /// When the node may next tell its peers that its disk is full.
+    next_full_disk: Mono,
     ticks: u64,
     /// Why the node must stop, if it must.
     fatal: Option<String>,
@@ -123,13 +127,14 @@ impl Node {
             found,
             certified,
             retained: BTreeSet::new(),
-            leaving: BTreeMap::new(),
-            dropped: BTreeSet::new(),
+            damaged: BTreeMap::new(),
+            parked: Default::default(),
             cores,
             entropy: Box::new(entropy),
             clean: boot.clean,
             disk_version,
             next_sync,
+            next_full_disk: now.mono,
             ticks: 0,
             fatal: None,
         })
@@ -142,11 +147,13 @@ impl Node {
         }
         match event {
             Event::Tick { disk_healthy } => self.tick(now, disk_healthy),
-            Event::Peer { from, group, message } => self.receive(now, from, group, message),
-            Event::Request { id, request } => self.request(now, id, request),
+            Event::Peer { from, group, message } => self.receive(now, from, group, message, Fetch::default()),
+            Event::Request { id, request } => self.request(now, id, request, Fetch::default()),
             Event::Cancel { id } => self.cancel(now, id),
             Event::Answered { call, result } => {
-                if let Some(group) = self.context.calls.close(call) {
+                if let Some(group) = self.context.calls.close(call)
+                    && !self.damage_answered(now, (group, call), &result)
+                {
                     self.with(now, group, |replica, node| replica.answered(node, now, call, result));
                 }
             }
@@ -182,6 +189,7 @@ impl Node {
         if self.fatal.is_none() {
             self.each(now, |replica, node| replica.release(node, now));
         }
+        self.enforce_isolation();
         out.append(&mut self.context.io.out);
         self.context.replied.clear();
     }
@@ -193,6 +201,7 @@ impl Node {
         let mut again = false;
         self.context.work = 0;
         if self.fatal.is_none() {
+            self.unpark(now);
             self.each(now, |replica, node| {
                 again |= replica.end_iteration(node, now)?;
                 Ok(())
@@ -201,6 +210,7 @@ impl Node {
         if self.fatal.is_none() {
             self.context.io.store.close_iteration();
         }
+        self.enforce_isolation();
         out.append(&mut self.context.io.out);
         self.context.replied.clear();
         again && self.fatal.is_none()
@@ -233,7 +243,8 @@ impl Node {
         let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.len() };
         self.each(now, |replica, node| replica.tick(node, now, tick));
         self.dismiss_retained();
-        self.remove_leaving();
+        self.tick_damage(now);
+        self.tick_full_disk(now.mono);
         self.tend_disk_version(now.mono);
         if now.mono >= self.next_sync {
             self.next_sync = now.mono + self.context.settings.sync_interval;
@@ -244,13 +255,17 @@ impl Node {
         }
     }
 
-    fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message) {
-        if let Body::NodeHeartbeat(heartbeat) = message.body {
-            return self.on_node_heartbeat(now, from, message.header, heartbeat);
+    fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
+        match message.body {
+            Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
+            Body::DiskFull => return self.note_full_peer(now.mono, from),
+            _ => {}
         }
-        if self.quiescence.is_redundant(group, &message) {
+        if self.quiescence.is_redundant(group, &message) || self.is_isolated(group) || !self.has_room_for(&message.body)
+        {
             return;
         }
+        let Some(message) = self.fetch_message(now.mono, (from, group), message, fetch) else { return };
         self.resume(now, group);
         self.call(now, group, |replica, node| replica.receive(node, now, from, message));
     }
@@ -259,11 +274,13 @@ impl Node {
         self.with(now, group, |replica, node| replica.control(node, now, input));
     }
 
-    fn request(&mut self, now: Now, id: RequestId, request: GroupRequest) {
+    fn request(&mut self, now: Now, id: RequestId, request: GroupRequest, fetch: Fetch) {
         let group = request.group;
         let error = match self.context.admit(&request) {
             Err(error) => error,
+            Ok(()) if self.is_isolated(group) => RequestError::NotPrimary { hint: None },
             Ok(()) if self.replicas.contains_key(&group) => {
+                let Some(request) = self.fetch_request(now.mono, id, request, fetch) else { return };
                 return self.with(now, group, |replica, node| replica.request(node, now, id, request));
             }
             Ok(()) => match self.stopped.get(&group) {
@@ -358,6 +375,10 @@ impl Node {
             ReplicaFault::Stopped(reason) => {
                 self.give_up(id, &reason);
                 self.stopped.insert(id, reason);
+            }
+            ReplicaFault::Unreadable(reason) => {
+                self.note_damage(now.mono, id, reason.clone());
+                self.fail(now, id, ReplicaFault::Stopped(reason));
             }
             ReplicaFault::Damaged(reason) => {
                 let Some(keyspace) = self.give_up(id, &reason) else {

@@ -358,11 +358,15 @@ fn open_node(
         None => notifier,
     };
     let memory = config.memory_shares();
-    let (backend, clean) = DiskBackend::open(&config.data_dir, &owner, memory.engine, notifier).map_err(refused)?;
+    let to = inbox.clone();
+    let opened = DiskBackend::open(&config.data_dir, &owner, memory.engine, notifier, move || to.nudge());
+    let (backend, clean) = opened.map_err(refused)?;
     let backend = Watched { backend, watch: disk.clone() };
-    let store = Store::new(Box::new(backend)).deferring(memory.applied_state);
+    let store = Store::new(Box::new(backend));
     let settings = NodeSettings {
         cache_bytes: memory.hot_records,
+        log_bytes: Some(memory.logs),
+        staged_bytes_max: memory.staged,
         failover_pause: config.times.failover_pause,
         failover_pause_max: config.times.failover_pause_max,
         slow_replicas: config.slow_replicas.limits(),

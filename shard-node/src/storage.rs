@@ -10,27 +10,26 @@
 //! then the backend. When the backend reports a batch as done, [`Store::persisted`] drops the batch from memory,
 //! because the backend then has its data.
 //!
-//! **Applied state** is written lazily, because a restart can rebuild it from the log. Values that are replaced or
-//! deleted before that write never reach the disk. Examples are old values of hot keys and the outcomes of finished
-//! requests. The store writes the state when the state exceeds a size limit, or together with a change that depends on
-//! it, such as a log compaction. Only the applied index is written at once, because the log does not show which entries
-//! are committed. A leaderless group has no log, so it has its state written with each batch ([`Store::anchor`]).
+//! **Applied state** is [deferred](Store::deferring). It bypasses the journal, because a restart can rebuild it from the
+//! log. A checkpoint writes it to the tables, together with the compactions of the log that depend on it. A leaderless
+//! group has no log, so its state is part of each batch.
 //!
-//! **Spaces.** All groups share four ordered maps, so the number of maps does not depend on the number of groups.
-//! [`GroupStore`] is one group's view of them.
+//! **Spaces.** All groups share four ordered maps. [`GroupStore`] is one group's view of them.
 //!
 //! - [`Space::Meta`] - hard state and other metadata of a group, and annotations of its log entries.
 //! - [`Space::Log`] - log entries.
 //! - [`Space::State`] - applied state, by generation.
 //! - [`Space::Certificates`] - entries that a failover lost.
 //!
-//! **Disk space.** Deleted records keep their disk space until the engine merges its tables. `reclaim` frees the space
-//! of removed groups. Until then, walks over the state jump over long runs of deleted records (`gaps`).
+//! **Disk space.** [`Store::clear`] frees a range with the next checkpoint. Deleted records keep their space until
+//! `maintenance` merges their tables, and walks jump over long runs of them (`gaps`). `reserve` keeps a part of the
+//! disk free.
 //!
-//! **Damage.** A torn tail holds only unsynced data and is truncated. Any other missing or unreadable data is an error
-//! that names the damaged part. The `journal` module explains how to tell the two cases apart, and which damage goes
-//! unnoticed. Damage to one group's log stops only that replica ([`StorageError::Corrupt`]). Damage to shared files
-//! stops the node ([`StorageError::CorruptStore`]).
+//! **Reads** within an attempt of a [`Fetch`] never wait for the disk.
+//!
+//! **Damage.** A torn tail holds only unsynced data and is truncated. The `journal` module explains how to tell it from
+//! damage, which stops the node ([`StorageError::CorruptStore`]). Parity repairs the tables. Damage beyond that
+//! concerns one replica ([`StorageError::Unreadable`]).
 //!
 //! **Backends.** [`DiskBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
 //! where the caller triggers crashes, stalls and corruption.
@@ -44,26 +43,29 @@ mod backend;
 mod batch;
 mod certificates;
 mod changes;
-mod checkpoint;
 mod directory;
 mod disk;
 mod disk_version;
 mod engine;
 mod error;
+mod fetch;
 mod gaps;
 mod group;
+mod health;
 mod history;
 mod journal;
 mod keys;
 mod log;
+mod maintenance;
 mod memory;
 mod pace;
 mod reader;
-mod reclaim;
 mod record;
+mod reserve;
 mod snapshot;
 mod space;
 mod store;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod watch_backlog;
@@ -72,7 +74,7 @@ mod writer;
 
 pub use annotations::{annotations, put_annotation};
 pub use applied::Applied;
-pub use backend::{Backend, BatchDone, BatchId, Discarded, Durability, Notifier};
+pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier};
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
@@ -80,7 +82,9 @@ pub use disk::DiskBackend;
 pub use disk_version::{disk_version, dropped_tail, put_disk_version};
 pub use engine::DiskOptions;
 pub use error::StorageError;
-pub use group::{GroupStore, Kept, OpenedGroup, RemovalCursor};
+pub use fetch::Fetch;
+pub use group::{GroupStore, Kept, OpenedGroup};
+pub use health::{Fullness, StorageCounts};
 pub use history::Noted;
 pub(crate) use keys::STATE_PREFIX;
 pub use keys::{Generation, StateKind, state_key, state_range};

@@ -218,6 +218,11 @@ pub enum RequestError {
         /// The whole message: what failed, whether anything was applied, and what to do next.
         reason: String,
     },
+    /// The write would add data, and a replica of its group has a full disk.
+    DiskFull {
+        /// The node of that replica.
+        node: NodeId,
+    },
 }
 
 impl RequestError {
@@ -276,7 +281,7 @@ impl RequestError {
             RequestError::Aborted { cause, .. } if cause.is_worth_a_retry() => ErrorAction::RestartTransaction,
             RequestError::Aborted { .. } => ErrorAction::FixRequest,
             RequestError::Unknown { .. } | RequestError::Unfinished { .. } => ErrorAction::CheckOutcome,
-            RequestError::NoDataLeft => ErrorAction::Operator,
+            RequestError::NoDataLeft | RequestError::DiskFull { .. } => ErrorAction::Operator,
         }
     }
 
@@ -307,6 +312,7 @@ impl RequestError {
             RequestError::Unknown { .. } => "UNKNOWN",
             RequestError::Stopped { .. } => "STOPPED",
             RequestError::NoDataLeft => "NO_DATA_LEFT",
+            RequestError::DiskFull { .. } => "DISK_FULL",
             RequestError::Unfinished { .. } => "UNFINISHED",
             RequestError::Aborted { .. } => "ABORTED",
             RequestError::Locked { .. } => "LOCKED",
@@ -428,6 +434,7 @@ impl fmt::Display for Cause<'_> {
             RequestError::BackupCutExpired { group } => {
                 write!(f, "no reachable replica of group {group} still has the backup's snapshot")
             }
+            RequestError::DiskFull { node } => write!(f, "the disk of {node} is full"),
             RequestError::TooManyBackups { group, most } => {
                 write!(f, "group {group} already keeps the snapshots of {most} backups")
             }
@@ -520,6 +527,9 @@ impl fmt::Display for RequestError {
             RequestError::Aborted { .. } => "nothing of it was applied",
             RequestError::PausedForBackup => "the request was not applied; retry after a pause",
             RequestError::BackupCutExpired { .. } => "start the backup again",
+            RequestError::DiskFull { .. } => {
+                "the write was not applied; delete keys, drop a keyspace or enlarge the volume, and writes resume"
+            }
             RequestError::TooManyBackups { .. } => {
                 "no backup was started; retry when one of those backups has ended (killed ones expire within 1 minute)"
             }

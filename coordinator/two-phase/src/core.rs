@@ -345,7 +345,7 @@ pub(crate) fn is_final(error: &RequestError) -> bool {
     match error {
         // This error is unexpected, because groups report an abort as a vote or a decision. Treat it as retryable.
         RequestError::Aborted { .. } => false,
-        RequestError::WrongGroup { .. } => true,
+        RequestError::WrongGroup { .. } | RequestError::DiskFull { .. } => true,
         error => error.action() == ErrorAction::FixRequest,
     }
 }

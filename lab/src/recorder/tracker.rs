@@ -99,7 +99,10 @@ impl Tracker {
         let Some(&Content { kind, traffic, pairing, .. }) = self.recording.content(id) else { return };
         // Replicas send these messages to find lagging peers, and the heartbeats of idle groups have no epoch.
         let is_exempt = matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
-            || matches!(message.body, Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_));
+            || matches!(
+                message.body,
+                Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_) | Body::DiskFull
+            );
         let is_rejected = !is_exempt && message.header.epoch < epoch;
         if let (Pairing::Awaits(number), false) = (pairing, is_rejected) {
             let back = Route { from: route.to, to: route.from, ..route };

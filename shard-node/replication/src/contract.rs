@@ -13,7 +13,7 @@ pub use input::{
     TransferId,
 };
 pub use message::{Header, Message};
-pub use options::{Options, SlowLimits};
+pub use options::{Options, RETAIN_BYTES, SlowLimits};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 

@@ -39,6 +39,7 @@ mod message;
 mod object;
 mod outline;
 mod peers;
+mod prefetch;
 mod read_repair;
 mod reads;
 mod records;

@@ -18,8 +18,9 @@ pub struct NodeSettings {
     pub cache_bytes: usize,
     /// Interval between syncs of keyspaces with `fsync = interval`.
     pub sync_interval: Duration,
-    /// Maximum number of records deleted per tick from old state generations and removed groups.
-    pub sweep_records: usize,
+    /// How many bytes of applied entries the logs retain in memory. The replicas share them equally. With `None`, each
+    /// log retains what the options of its core say.
+    pub log_bytes: Option<usize>,
     /// Maximum number of waiting watch polls per group. The group rejects further polls with `Overloaded`.
     pub watches_a_group: usize,
     /// How many polls of one group may search the log in one iteration of the event loop.
@@ -65,7 +66,7 @@ impl NodeSettings {
             staged_bytes_max: 64 * 1024 * 1024,
             cache_bytes: 32 * 1024 * 1024,
             sync_interval: Duration::from_secs(1),
-            sweep_records: 1_000,
+            log_bytes: None,
             watches_a_group: 1_024,
             watch_steps_per_iteration: 8,
             watch_log_bytes: 32 * 1024 * 1024,

@@ -174,17 +174,14 @@ impl KeyValueService {
     ) -> Result<(), RequestError> {
         validate_writes(ops.clone())?;
         let mode = self.mode();
-        for op in ops {
+        for op in ops.clone() {
             self.check_owner(node, &op.key)?;
             // The router's cluster map may not show a change to `async` yet.
             if op.is_renewal() && !mode.is_strict() {
                 return Err(RequestError::NotInMode { feature: Feature::Renewals, mode });
             }
         }
-        if node.io.store.pending_bytes() > node.settings.staged_bytes_max {
-            return Err(RequestError::Overloaded);
-        }
-        Ok(())
+        node.check_room(self.id, ops.map(|op| &op.mutation))
     }
 
     /// Runs [`KeyValueService::check_slot`] for the slot of a key.

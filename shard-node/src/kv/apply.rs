@@ -5,7 +5,7 @@ use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::kv::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine, TransactionEvent};
 use crate::log::ReplicaFault;
-use crate::storage::{Generation, StorageError};
+use crate::storage::{Fetch, Generation, StorageError};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_types::{GroupId, Index, LogPosition, Now, RequestError};
 
@@ -50,7 +50,19 @@ fn limits(keyspace: &Keyspace) -> Limits {
 impl KeyValueService {
     /// Whether the replica may apply another entry in this iteration of the event loop.
     pub(super) fn may_apply(&self, node: &NodeContext) -> bool {
-        node.allows_work(self.apply_work, WORK_PER_ITERATION) || self.log.unapplied_bytes() > BACKLOG_BYTES
+        let is_due =
+            node.allows_work(self.apply_work, WORK_PER_ITERATION) || self.log.unapplied_bytes() > BACKLOG_BYTES;
+        is_due && !self.awaits_records()
+    }
+
+    /// Whether the next entry waits for the disk.
+    pub(super) fn awaits_records(&self) -> bool {
+        self.apply_fetch.as_ref().is_some_and(Fetch::is_pending)
+    }
+
+    /// Whether the replica must take no further entries, because it waits for the disk with a long backlog.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.log.unapplied_bytes() > BACKLOG_BYTES && self.awaits_records()
     }
 
     /// Applies committed entries, up to the limit for one iteration. The state changes need not be durable, because a
@@ -71,7 +83,7 @@ impl KeyValueService {
         while self.may_apply(node)
             && let Some(entry) = self.log.next_committed()
         {
-            let outcome = self.machine.apply_step(&mut node.io.store, &entry)?;
+            let outcome = self.machine.apply_step(&mut node.io.store, &entry, self.apply_fetch.as_mut())?;
             let work = 1 + node.io.store.take_work().max(outcome.as_ref().map_or(0, ApplyOutcome::writes));
             self.apply_work += work;
             node.work += work;

@@ -84,20 +84,11 @@ impl KeyValueService {
         arrival: &Arrival,
         operation: CutOperation,
     ) -> Result<(), ReplicaFault> {
-        let read = match operation {
-            CutOperation::Step(step) => {
-                self.admit_cut_step(node, arrival, step);
-                return Ok(());
-            }
-            CutOperation::Read { id, at, start, max_bytes } => {
-                let bytes = max_bytes.clamp(1, PAGE_BYTES_MAX) as usize;
-                self.read_cut(id, at, &start, bytes)?
-            }
-            CutOperation::LookUp { id, at, transactions } => match check_ids(transactions.iter()) {
-                Ok(()) => self.look_up_in_cut(id, at, &transactions)?,
-                Err(error) => Err(error),
-            },
-        };
+        if let CutOperation::Step(step) = operation {
+            self.admit_cut_step(node, arrival, step);
+            return Ok(());
+        }
+        let read = self.read_snapshot(&operation)?;
         let result = read.map(|(point, answer)| {
             let mut receipt = self.receipt(node, point.position, arrival.now.mono, arrival.now.mono);
             receipt.durable = true;
@@ -106,6 +97,23 @@ impl KeyValueService {
         });
         node.reply(arrival.id, result);
         Ok(())
+    }
+
+    /// Reads from the pinned snapshot of a cut.
+    pub(crate) fn read_snapshot(
+        &self,
+        operation: &CutOperation,
+    ) -> Result<Result<(CutPoint, CutAnswer), RequestError>, ReplicaFault> {
+        match operation {
+            CutOperation::Step(_) => Ok(Err(RequestError::BackupCutExpired { group: self.id })),
+            CutOperation::Read { id, at, start, max_bytes } => {
+                self.read_cut(*id, *at, start, (*max_bytes).clamp(1, PAGE_BYTES_MAX) as usize)
+            }
+            CutOperation::LookUp { id, at, transactions } => match check_ids(transactions.iter()) {
+                Ok(()) => self.look_up_in_cut(*id, *at, transactions),
+                Err(error) => Ok(Err(error)),
+            },
+        }
     }
 
     /// Proposes a step of a cut. The step is accepted even with fewer than `min_in_sync` replicas in sync, so that the

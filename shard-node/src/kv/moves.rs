@@ -54,7 +54,7 @@ impl KeyValueService {
                 return self.admitted_read(node, arrival.now, arrival.id, read);
             }
             MoveRequest::Step(MoveStep::Confirm { read_at }) => self.check_seen(node, Some(*read_at)),
-            MoveRequest::Step(MoveStep::Import { .. }) if !node.may_import(arrival.now.mono) => {
+            MoveRequest::Step(MoveStep::Import { .. }) if !node.may_import(self.id, arrival.now.mono) => {
                 Err(RequestError::Overloaded)
             }
             MoveRequest::Step(MoveStep::Import { page, .. }) => {

@@ -2,6 +2,7 @@
 
 use crate::event::RequestId;
 use crate::kv::state_machine::Intent;
+use crate::storage::Fetch;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_api::budget::Share;
@@ -64,6 +65,7 @@ pub(super) struct Read {
     /// Number of message rounds that the read has needed so far.
     pub(super) rounds: u32,
     pub(super) permit: Option<ReadPermit>,
+    pub(super) fetch: Fetch,
 }
 
 impl Read {
@@ -81,6 +83,7 @@ impl Read {
             tries: 0,
             rounds: 0,
             permit: None,
+            fetch: Fetch::default(),
         }
     }
 
@@ -158,8 +161,9 @@ pub(super) struct ReadTable {
 }
 
 impl ReadTable {
-    fn contains(&self, id: RequestId) -> bool {
-        self.newest.as_ref().is_some_and(|(newest, _)| *newest == id) || self.others.contains_key(&id)
+    fn get(&self, id: RequestId) -> Option<&Read> {
+        let newest = self.newest.as_ref().filter(|(newest, _)| *newest == id);
+        newest.map(|(_, read)| read).or_else(|| self.others.get(&id))
     }
 
     pub(super) fn insert(&mut self, id: RequestId, read: Read) {
@@ -187,6 +191,8 @@ pub(super) struct Reads {
     pub(super) waiting: ReadTable,
     /// Reads with a permit, by the index that must be applied first. They may also wait for a later iteration.
     pub(super) due: BTreeSet<(Index, RequestId)>,
+    /// Like `due`, for reads that wait for the disk.
+    pub(super) parked: Vec<(Index, RequestId)>,
     /// Evaluated reads. They are answered when their lease has been checked again.
     pub(super) evaluated: Vec<EvaluatedRead>,
     /// The work of the reads that were evaluated in this iteration of the event loop.
@@ -196,7 +202,16 @@ pub(super) struct Reads {
 impl Reads {
     /// Whether a read waits for a permit or for its index.
     pub(super) fn is_waiting(&self, id: RequestId) -> bool {
-        self.waiting.contains(id)
+        self.waiting.get(id).is_some()
+    }
+
+    /// Makes the parked reads due whose fetches have ended.
+    pub(super) fn unpark(&mut self) {
+        self.parked.retain(|(at, id)| {
+            let is_pending = self.waiting.get(*id).map(|read| read.fetch.is_pending());
+            self.due.extend((is_pending == Some(false)).then_some((*at, *id)));
+            is_pending == Some(true)
+        });
     }
 
     /// Whether any evaluated read is not answered yet.

@@ -14,7 +14,7 @@ use super::read_table::{EvaluatedRead, FoundIntents, Read, ReadKind, Transaction
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
-use crate::storage::BYTES_PER_WORK;
+use crate::storage::{BYTES_PER_WORK, StorageError};
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_BATCH_BYTES;
 use fulcrum_replication::{Answered as Permitted, ReadError, ReadId, ReadPermit, ReadWanted};
@@ -97,9 +97,13 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Queues a read until its index is applied and an iteration has room for its work.
+    /// Queues a read until its index is applied, its blocks are in memory, and an iteration has room for its work.
     fn await_turn(&mut self, id: RequestId, mut read: Read, permit: ReadPermit) {
-        self.reads.due.insert((permit.at, id));
+        if read.fetch.is_pending() {
+            self.reads.parked.push((permit.at, id));
+        } else {
+            self.reads.due.insert((permit.at, id));
+        }
         read.permit = Some(permit);
         self.reads.waiting.insert(id, read);
     }
@@ -161,27 +165,23 @@ impl KeyValueService {
         &mut self,
         node: &mut NodeContext,
         id: RequestId,
-        read: Read,
+        mut read: Read,
         permit: ReadPermit,
     ) -> Result<(), ReplicaFault> {
         node.io.store.take_work();
-        let mut answer = match self.contradiction(node, &read).or_else(|| self.unserved(node, &read)) {
-            Some(error) => Err(error),
-            // The replication mode changed while the read waited, and the new mode does not support the read's level.
-            None if !self.offers(&read) => Err(self.illegal_level(&read)),
-            None => match self.look_up(node, &read)? {
-                Some(answer) => answer,
-                None => {
-                    let work = node.io.store.take_work();
-                    (self.reads.work, node.work) = (self.reads.work + work, node.work + work);
-                    self.await_turn(id, read, permit);
-                    return Ok(());
-                }
-            },
-        };
-        let intents = match &mut answer {
-            Ok(answer) => self.find_intents(node, &read, answer)?,
-            Err(_) => FoundIntents::default(),
+        let mut fetch = std::mem::take(&mut read.fetch);
+        let attempt = fetch.attempt(|| self.answer_with_intents(node, &read));
+        read.fetch = fetch;
+        let (answer, intents) = match attempt {
+            Some(Ok(Some(found))) => found,
+            Some(Err(ReplicaFault::Unreadable(reason))) => (Err(RequestError::Stopped { reason }), Default::default()),
+            Some(Err(fault)) => return Err(fault),
+            Some(Ok(None)) | None => {
+                let work = node.io.store.take_work();
+                (self.reads.work, node.work) = (self.reads.work + work, node.work + work);
+                self.await_turn(id, read, permit);
+                return Ok(());
+            }
         };
         // The store does not see the reads that the cache serves.
         let cached = match &answer {
@@ -223,6 +223,27 @@ impl KeyValueService {
     }
 
     /// Returns `None` if the read must be evaluated again.
+    fn answer_with_intents(
+        &mut self,
+        node: &NodeContext,
+        read: &Read,
+    ) -> Result<Option<(Result<Answer, RequestError>, FoundIntents)>, ReplicaFault> {
+        let mut answer = match self.contradiction(node, read).or_else(|| self.unserved(node, read)) {
+            Some(error) => Err(error),
+            // The replication mode changed while the read waited, and the new mode does not support the read's level.
+            None if !self.offers(read) => Err(self.illegal_level(read)),
+            None => match self.look_up(node, read)? {
+                Some(answer) => answer,
+                None => return Ok(None),
+            },
+        };
+        let intents = match &mut answer {
+            Ok(answer) => self.find_intents(node, read, answer)?,
+            Err(_) => FoundIntents::default(),
+        };
+        Ok(Some((answer, intents)))
+    }
+
     fn look_up(
         &mut self,
         node: &NodeContext,
@@ -280,7 +301,11 @@ impl KeyValueService {
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
-            let value = self.machine.get(&node.io.store, key)?;
+            let value = match self.machine.get(&node.io.store, key) {
+                // The attempt has failed. It continues, so that the pool reads the other keys at the same time.
+                Err(StorageError::NotInMemory) => None,
+                found => found?,
+            };
             bytes += value.as_ref().map_or(0, |v| v.value.len());
             if bytes > MAX_BATCH_BYTES && !coalesced {
                 break;

@@ -4,8 +4,8 @@
 //! snapshots make no difference. The state machine never reads a clock. The current time is the replicated time of the
 //! entry.
 //!
-//! **Protocol.** [`StateMachine::apply`] takes the next entry. It stages the changes and the applied position in the
-//! same batch, so a crash cannot separate them.
+//! **Protocol.** [`StateMachine::apply`] takes the next entry. It defers the changes and the applied position to the
+//! same checkpoint, so a crash cannot separate them.
 //!
 //! - A write is applied at most once. The state machine first looks up its idempotency key in the retry table.
 //! - The version of a key is the index of the entry that wrote it, plus the version base. A delete leaves a tombstone
@@ -30,6 +30,7 @@ mod cut;
 mod due;
 mod moves;
 mod place;
+mod prefetch;
 mod read;
 mod retry;
 #[cfg(test)]
@@ -51,7 +52,7 @@ pub(crate) use transactions::pinned::verdicts;
 pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent, TransactionReadError};
 pub use versions::VersionBases;
 
-use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};
+use crate::storage::{Fetch, Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};
 use annotation::EntryAnnotation;
 use bytes::Bytes;
 use fulcrum_cluster::Partitioning;
@@ -342,43 +343,61 @@ impl StateMachine {
     /// Call it after an error, too, because earlier entries were applied.
     pub fn apply_next(&mut self, store: &mut Store, entry: &Entry) -> Result<ApplyOutcome, ApplyError> {
         loop {
-            if let Some(outcome) = self.apply_step(store, entry)? {
+            if let Some(outcome) = self.apply_step(store, entry, None)? {
                 return Ok(outcome);
             }
         }
     }
 
     /// Like [`StateMachine::apply_next`], but returns `None` if the range checks of the entry need more work than one
-    /// step may do. Nothing has changed then, and the next call with the same entry continues the checks.
+    /// step may do, or if `fetch` is given and must load records. Nothing has changed then, and the next call with the
+    /// same entry continues.
     pub(in crate::kv) fn apply_step(
         &mut self,
         store: &mut Store,
         entry: &Entry,
+        fetch: Option<&mut Fetch>,
     ) -> Result<Option<ApplyOutcome>, ApplyError> {
         let index = entry.position.index;
         let due = self.applied.position.index.next();
         if index != due {
             return Err(ApplyError::OutOfOrder { due, found: index });
         }
-        let moment = Moment {
-            epoch: entry.position.epoch,
-            index,
-            time: entry.time,
-            version: self.version_bases().version_at(index),
-        };
         let command = match &entry.payload {
             Payload::Noop => None,
             Payload::Command(bytes) => {
                 Some(Command::decode(bytes).map_err(|error| ApplyError::Command { index, error })?)
             }
         };
+        if fetch
+            .is_some_and(|fetch| fetch.attempt(|| self.prefetch_entry(store, command.as_ref(), entry.time)).is_none())
+        {
+            return Ok(None);
+        }
         if let Some(command) = &command
             && !self.walk_ranges(store, entry, command)?
         {
             return Ok(None);
         }
+        Ok(Some(store.deferring(|store| self.change(store, entry, command.as_ref()))?))
+    }
+
+    /// Makes the changes of an entry.
+    fn change(
+        &mut self,
+        store: &mut Store,
+        entry: &Entry,
+        command: Option<&Command>,
+    ) -> Result<ApplyOutcome, StorageError> {
+        let index = entry.position.index;
+        let moment = Moment {
+            epoch: entry.position.epoch,
+            index,
+            time: entry.time,
+            version: self.version_bases().version_at(index),
+        };
         self.advance_retry_clock(entry.time);
-        let outcome = match &command {
+        let outcome = match command {
             None => ApplyOutcome::Noop,
             Some(command) => self.execute(store, moment, command)?,
         };
@@ -392,14 +411,16 @@ impl StateMachine {
             put_annotation(store, self.group, index, &codec::encode(&annotation));
         }
         self.applied = Applied { position: entry.position, time: entry.time, ..self.applied };
-        Ok(Some(outcome))
+        Ok(outcome)
     }
 
     /// Stages the applied position and the changed client records of the retry table. Calling it once for many entries
     /// saves writes.
     pub fn stage_applied(&mut self, store: &mut Store) {
-        self.retries.stage(store, self.place());
-        self.applied.stage(store, self.group, self.generation);
+        store.deferring(|store| {
+            self.retries.stage(store, self.place());
+            self.applied.stage(store, self.group, self.generation);
+        });
     }
 
     fn execute(&mut self, store: &mut Store, moment: Moment, command: &Command) -> Result<ApplyOutcome, StorageError> {

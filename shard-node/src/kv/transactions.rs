@@ -140,10 +140,7 @@ impl KeyValueService {
         if written.len() < part.writes.len() {
             return Err(invalid("the transaction writes a key twice; keep only the last write".into()));
         }
-        if node.io.store.pending_bytes() > node.settings.staged_bytes_max {
-            return Err(RequestError::Overloaded);
-        }
-        Ok(())
+        node.check_room(self.id, part.writes.iter().map(|write| &write.mutation))
     }
 
     /// Checks that the ranges are within the limits, and that each lies in one slot of this group.

@@ -201,7 +201,11 @@ impl KeyValueService {
             return self.read_changes(node, now, id, poll);
         }
         let first_only = ChangesQuery { after: Some(after), max_bytes: 1, ..poll.query.clone() };
-        let found = self.find(node, after, &first_only)?;
+        let found = match poll.read.fetch.attempt(|| self.find(node, after, &first_only)) {
+            // A read can wait for the disk, and can report damage.
+            None | Some(Err(ReplicaFault::Unreadable(_))) => return self.read_changes(node, now, id, poll),
+            Some(found) => found?,
+        };
         if !found.changes.is_empty() || found.ownership.is_some() || found.reset_at.is_some() {
             return self.read_changes(node, now, id, poll);
         }

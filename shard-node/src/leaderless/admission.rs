@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::key::{validate_keys, validate_writes};
 use fulcrum_cluster::limits::LARGE_BYTES;
-use fulcrum_replication::leaderless::{self, Input, Reply, StoredBytes};
+use fulcrum_replication::leaderless::{self, Core, Input, Reply, StoredBytes};
 use fulcrum_types::{
     Answer, Answered, Epoch, Fsync, GroupRequest, Index, Level, Mode, Mono, MoveAnswer, Now, Operation, Query,
     QuorumReceipt, ReadRequest, Receipt, RequestError, Role, Siblings, Slot, SlotSet, StalenessBasis, WriteRequest,
@@ -116,6 +116,20 @@ impl LeaderlessService {
         Ok(())
     }
 
+    /// Reads the records that a request will need.
+    pub(crate) fn prefetch_request(
+        &mut self,
+        node: &mut NodeContext,
+        operation: &Operation,
+    ) -> Result<(), ReplicaFault> {
+        let mut bounded = None;
+        if let Operation::Read(request @ ReadRequest { query: Query::Scan(_), .. }) = operation {
+            let mut request = request.clone();
+            bounded = self.admit_read(node, &mut request).is_ok().then_some(Operation::Read(request));
+        }
+        self.with_core(node, |_, store| Core::prefetch_request(bounded.as_ref().unwrap_or(operation), store))
+    }
+
     /// Passes a request to the core, unless it is a get and too many large ones are in flight.
     fn start_request(
         &mut self,
@@ -198,9 +212,7 @@ impl LeaderlessService {
         if !self.disk_healthy {
             return Err(RequestError::NotReady);
         }
-        if node.io.store.pending_bytes() > node.settings.staged_bytes_max {
-            return Err(RequestError::Overloaded);
-        }
+        node.check_room(self.id, ops.clone().map(|op| &op.mutation))?;
         ops.try_for_each(|op| {
             let slot = self.keyspace.slot_of(&op.key);
             self.check_slot(node, slot)?;

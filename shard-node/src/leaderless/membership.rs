@@ -137,7 +137,6 @@ impl LeaderlessService {
         let membership = &mut self.membership;
         let is_busy = membership.proposal.is_some() || membership.attempt.is_some();
         if !is_busy && proposal.replicas.contains(&node.io.node) == proposal.is_in_sync(node.io.node) {
-            node.io.store.anchor(self.id);
             membership.proposal = Some((node.io.store.require(Durability::Synced), proposal));
         }
     }

@@ -33,6 +33,9 @@ use fulcrum_types::{
 use source::Outgoing;
 use std::sync::Arc;
 
+/// Maximum number of records of an ended move that one tick deletes.
+const TIDIED_PER_TICK: usize = 1_000;
+
 /// A replica's part in slot moves.
 #[derive(Default)]
 pub(super) struct Moves {
@@ -129,7 +132,7 @@ impl LeaderlessService {
         let current = self.keyspace.scaling.current.as_ref().map(|record| record.id);
         self.moves.task.take_if(|(id, _)| Some(*id) != current);
         if !matches!(self.moves.task, Some((_, Task::Source(_)))) {
-            (self.records.touched).tidy(&mut node.io.store, node.settings.sweep_records)?;
+            (self.records.touched).tidy(&mut node.io.store, TIDIED_PER_TICK)?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use super::moves::TouchedKeys;
 use crate::kv::state_machine::{Cache, added_cost};
 use crate::log::ReplicaFault;
 use crate::storage::{
-    Generation, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
+    Fetch, Generation, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
@@ -28,6 +28,8 @@ pub(super) struct Records {
     pub(super) added: u64,
     /// Total size of the large objects that the core has read. The service resets it.
     pub(super) loaded_bytes: usize,
+    /// The reads of the core's background work.
+    chores: Fetch,
 }
 
 impl Records {
@@ -39,6 +41,7 @@ impl Records {
             touched: TouchedKeys::new(group, generation),
             added: 0,
             loaded_bytes: 0,
+            chores: Fetch::default(),
         }
     }
 
@@ -138,7 +141,11 @@ impl leaderless::Store for Tables<'_> {
         {
             self.records.loaded_bytes = self.records.loaded_bytes.saturating_add(record.len());
         }
-        found.map_err(|error| unreadable(&mut self.error, error))
+        match found {
+            // The attempt has failed. It continues, so that the pool reads its other keys at the same time.
+            Err(StorageError::NotInMemory) => Ok(None),
+            found => found.map_err(|error| unreadable(&mut self.error, error)),
+        }
     }
 
     fn scan(
@@ -160,6 +167,16 @@ impl leaderless::Store for Tables<'_> {
             overhead = record.overhead;
         }
         Ok(())
+    }
+
+    fn begin_attempt(&mut self) -> bool {
+        let is_ready = !self.records.chores.is_pending();
+        is_ready.then(|| self.records.chores.begin()).is_some()
+    }
+
+    fn end_attempt(&mut self) -> bool {
+        self.error.take_if(|error| *error == StorageError::NotInMemory);
+        self.records.chores.end()
     }
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {

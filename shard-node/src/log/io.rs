@@ -27,6 +27,8 @@ pub(crate) enum ReplicaFault {
     /// The replica's data is damaged. The node rebuilds the replica from its peers, under a new data id (rule
     /// "data id").
     Damaged(String),
+    /// A table of the replica is unreadable. The node rebuilds the replica once its group can spare it.
+    Unreadable(String),
     /// The replica would diverge from its peers if it continued. It stops until an operator acts.
     Stopped(String),
     /// The node's storage failed. The node stops.
@@ -39,6 +41,7 @@ impl From<StorageError> for ReplicaFault {
             StorageError::Corrupt { .. } | StorageError::Damaged { .. } | StorageError::BadSnapshot { .. } => {
                 ReplicaFault::Damaged(error.to_string())
             }
+            StorageError::Unreadable { .. } => ReplicaFault::Unreadable(error.to_string()),
             _ => ReplicaFault::Node(error.to_string()),
         }
     }

@@ -5,7 +5,7 @@
 
 use super::{NodeIo, ReplicaFault};
 use crate::event::Observation;
-use crate::storage::{GroupStore, SnapshotSource};
+use crate::storage::{GroupStore, SnapshotSource, StorageError};
 use fulcrum_replication::{Input, SnapshotChunk, TransferId};
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ impl Transfers {
     ) -> Result<Option<Input>, ReplicaFault> {
         let group = store.group();
         let mut source = SnapshotSource::new(&io.store, group, store.generation())?;
-        let Some(chunk) = source.next_part()? else {
+        let Some(chunk) = next_part(&mut source)? else {
             return Ok(None);
         };
         let last = chunk.clone();
@@ -53,7 +53,7 @@ impl Transfers {
             return Ok(None);
         };
         if number == in_flight.last.number + 1
-            && let Some(chunk) = in_flight.source.next_part()?
+            && let Some(chunk) = next_part(&mut in_flight.source)?
         {
             in_flight.last = chunk;
         }
@@ -66,5 +66,13 @@ impl Transfers {
         if self.in_flight.remove(&(to, transfer)).is_some() {
             io.observe(Observation::SnapshotEnded { group, to, transfer });
         }
+    }
+}
+
+/// An unreadable table only stalls the transfer. The node then hands the primary role to another replica.
+fn next_part(source: &mut SnapshotSource) -> Result<Option<SnapshotChunk>, StorageError> {
+    match source.next_part() {
+        Err(StorageError::Unreadable { .. }) => Ok(None),
+        other => other,
     }
 }

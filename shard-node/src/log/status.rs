@@ -82,7 +82,7 @@ impl ReplicatedLog {
         self.core.idle(now).filter(|_| is_done)
     }
 
-    /// Whether [`ReplicatedLog::sweep`] may have records to delete.
+    /// Whether [`ReplicatedLog::clear_leftovers`] has work.
     pub(crate) fn has_leftovers(&self) -> bool {
         self.store.has_leftovers()
     }

@@ -144,6 +144,15 @@ impl NodeMetrics {
         self.watch_steps_waiting.set(gauge(status.watching));
         self.backup_snapshots.set(gauge(status.pinned));
         self.disk_healthy.set(i64::from(disk_healthy));
+        self.disk_full.set(i64::from(status.is_disk_full));
+        self.damaged_replicas.set(gauge(status.damaged.len()));
+        for (counter, total) in [
+            (&self.damaged_files_total, status.storage.damaged_files),
+            (&self.scrubbed_bytes_total, status.storage.scrubbed_bytes),
+            (&self.blocking_reads_total, status.storage.blocking_reads),
+        ] {
+            counter.inc_by(total.saturating_sub(counter.get()));
+        }
         self.staged_bytes.set(gauge(status.staged_bytes));
         self.map_version.set(gauge(status.map_version.0));
         match status.disk {

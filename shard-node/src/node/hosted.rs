@@ -6,9 +6,10 @@ use crate::kv::{Forgotten, KeyValueService, Tick};
 use crate::leaderless::LeaderlessService;
 use crate::log::ReplicaFault;
 use crate::storage::BatchId;
+use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
-use fulcrum_types::{Answered, GroupRequest, NodeId, Now, RequestError};
+use fulcrum_types::{Answered, GroupRequest, NodeId, Now, Operation, RequestError};
 use std::sync::Arc;
 
 /// A replica that this node hosts.
@@ -60,6 +61,32 @@ impl HostedReplica {
         match self {
             Self::Ordered(service) => service.request(node, now, id, request),
             Self::Leaderless(service) => service.request(node, now, id, request),
+        }
+    }
+
+    /// Whether the replica reads for this request at once, and cannot park it.
+    pub(super) fn reads_at_once(&self, operation: &Operation) -> bool {
+        matches!(self, Self::Leaderless(_)) || matches!(operation, Operation::Cut(_))
+    }
+
+    /// Reads the records that such a request will need.
+    pub(super) fn prefetch_request(
+        &mut self,
+        node: &mut NodeContext,
+        operation: &Operation,
+    ) -> Result<(), ReplicaFault> {
+        match (self, operation) {
+            (Self::Leaderless(service), _) => service.prefetch_request(node, operation),
+            (Self::Ordered(service), Operation::Cut(operation)) => service.read_snapshot(operation).map(drop),
+            (Self::Ordered(_), _) => Ok(()),
+        }
+    }
+
+    /// Reads the records that a message of a leaderless core will need.
+    pub(super) fn prefetch_message(&mut self, node: &mut NodeContext, bytes: &Bytes) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Leaderless(service) => service.prefetch_message(node, bytes),
+            Self::Ordered(_) => Ok(()),
         }
     }
 

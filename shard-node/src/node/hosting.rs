@@ -70,10 +70,6 @@ impl Node {
             return;
         }
         self.found.remove(&id);
-        if self.dropped.remove(&id) {
-            self.reset(id);
-        }
-        self.leaving.remove(&id);
         let mut opener = Opener {
             cores: &self.cores,
             entropy: &mut *self.entropy,
@@ -128,10 +124,8 @@ impl Node {
                 self.replicas.insert(id, replica);
                 self.quiescence.active.insert(id, now.mono);
             }
-            Err(ReplicaFault::Node(reason)) => self.die(reason),
-            Err(ReplicaFault::Damaged(reason) | ReplicaFault::Stopped(reason)) => {
-                self.stopped.insert(id, reason);
-            }
+            Err(ReplicaFault::Damaged(reason)) => self.fail(now, id, ReplicaFault::Stopped(reason)),
+            Err(fault) => self.fail(now, id, fault),
         }
     }
 
@@ -150,8 +144,11 @@ pub(super) fn groups_on_disk(store: &Store, space: Space) -> Result<BTreeSet<Gro
     let mut from = 0u64;
     // Each lookup jumps to the next group, so only one record of each group is read.
     while let Some(record) = store.range(space, &from.to_be_bytes(), &[]).next() {
-        let mut key = record?.0;
-        let Some(group) = key.try_get_u64().ok().filter(|group| *group >= from) else {
+        let group = match record {
+            Err(StorageError::Unreadable { group, .. }) => Some(group.0),
+            record => record?.0.try_get_u64().ok(),
+        };
+        let Some(group) = group.filter(|group| *group >= from) else {
             break;
         };
         found.insert(GroupId(group));

@@ -27,10 +27,11 @@
 use super::Node;
 use crate::event::Observation;
 use crate::leaderless::LeaderlessService;
-use crate::storage::{GroupStore, Kept, RemovalCursor};
+use crate::storage::{GroupStore, Kept};
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::HardState;
 use fulcrum_types::{DataId, Epoch, GroupId, Member, Now};
+use std::sync::Arc;
 
 /// Where a replica belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +99,7 @@ impl Node {
         }
     }
 
-    /// Stops a replica that belongs elsewhere and begins to delete its data.
+    /// Stops a replica that belongs elsewhere and deletes its data.
     pub(super) fn dismiss(&mut self, group: GroupId) {
         self.give_up(group, "the group is no longer placed on this node");
         self.stopped.remove(&group);
@@ -117,7 +118,7 @@ impl Node {
         }
     }
 
-    /// Begins to delete the data on disk of groups that have no replica on this node.
+    /// Deletes the data on disk of groups that have no replica on this node.
     pub(super) fn leave_orphans(&mut self, now: Now, map: &ClusterMap) {
         for group in self.found.clone() {
             match (self.belonging(map, group), map.keyspace_of(group)) {
@@ -145,51 +146,14 @@ impl Node {
         }
     }
 
-    /// Begins to delete a group's data. Log and hard state are deleted immediately, and the rest incrementally. If the
-    /// group is placed here again before the deletion ends, the leftover data must not be mistaken for the old
-    /// replica's complete data (rule "data id").
-    ///
-    /// A drop removes many groups at once, and each can have a long log. Only one of them begins per tick.
-    pub(super) fn leave(&mut self, group: GroupId) {
-        if self.context.is_removed(group) && !self.leaving.is_empty() {
-            self.dropped.insert(group);
-        } else {
-            self.reset(group);
-        }
-    }
-
-    pub(super) fn reset(&mut self, group: GroupId) {
-        self.leaving.insert(group, RemovalCursor::default());
-        self.certified.insert(group);
-        if let Err(error) = GroupStore::reset(&mut self.context.io.store, group) {
-            self.die(error.to_string());
-        }
-    }
-
-    /// Deletes up to `sweep_records` records of a replica that is being removed from this node.
-    pub(super) fn remove_leaving(&mut self) {
-        if let Some(group) = self.dropped.pop_first() {
-            self.reset(group);
-        }
-        let Some((&group, cursor)) = self.leaving.iter_mut().next() else {
-            return;
+    /// Deletes a group's data, in one batch. The loss certificates stay while the group exists.
+    fn leave(&mut self, group: GroupId) {
+        let exists = |map: &Arc<ClusterMap>| map.groups().contains_key(&group) || map.may_be_unreadable(group);
+        let kept = if self.context.map.as_ref().is_some_and(exists) { Kept::Certificates } else { Kept::Nothing };
+        match kept {
+            Kept::Certificates => self.certified.insert(group),
+            Kept::Nothing => self.certified.remove(&group),
         };
-        let goes_on = self
-            .context
-            .map
-            .as_ref()
-            .is_some_and(|map| map.groups().contains_key(&group) || map.may_be_unreadable(group));
-        let kept = if goes_on { Kept::Certificates } else { Kept::Nothing };
-        let most = self.context.settings.sweep_records;
-        match GroupStore::remove(&mut self.context.io.store, group, cursor, most, kept) {
-            Ok(true) => {
-                self.leaving.remove(&group);
-                if !goes_on {
-                    self.certified.remove(&group);
-                }
-            }
-            Ok(false) => {}
-            Err(error) => self.die(error.to_string()),
-        }
+        GroupStore::remove(&mut self.context.io.store, group, kept);
     }
 }

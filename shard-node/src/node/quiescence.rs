@@ -325,7 +325,7 @@ impl Node {
     }
 
     fn idle(&self, now: Now, group: GroupId) -> Option<Idle> {
-        self.service(group)?.idle(now)
+        self.service(group).filter(|_| !self.is_isolated(group))?.idle(now)
     }
 
     fn has_tasks(&self, now: Now, group: GroupId, idle: &Idle) -> bool {

@@ -6,7 +6,7 @@ use crate::disk::DiskSpace;
 use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
 use crate::leaderless::LeaderlessService;
-use crate::storage::{Certificate, Space, StorageError, certificates};
+use crate::storage::{Certificate, Fullness, Space, StorageCounts, StorageError, certificates};
 use bytes::Bytes;
 use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
@@ -31,6 +31,8 @@ pub struct NodeStatus {
     pub quiescent: usize,
     /// Replicas that have stopped, with the reason.
     pub stopped: BTreeMap<GroupId, String>,
+    /// Replicas with an unreadable table, with the reason.
+    pub damaged: BTreeMap<GroupId, String>,
     /// Number of requests that wait.
     pub waiting: usize,
     /// Number of waiting requests that are watch polls.
@@ -41,6 +43,10 @@ pub struct NodeStatus {
     pub staged_bytes: usize,
     /// Space on the node's disk. None if unknown.
     pub disk: Option<DiskSpace>,
+    /// Whether the disk has reached its reserve, so that the node rejects writes that add data.
+    pub is_disk_full: bool,
+    /// Counts of the storage.
+    pub storage: StorageCounts,
     /// Why the node must stop, if it must.
     pub fatal: Option<String>,
     /// The configured initial and maximum pause between two failovers of one group.
@@ -72,12 +78,15 @@ impl Node {
             replicas: self.replicas.len(),
             quiescent: self.quiescence.len(),
             stopped: self.stopped.clone(),
+            damaged: self.damaged.iter().map(|(group, damage)| (*group, damage.reason.clone())).collect(),
             waiting: self.context.requests.len(),
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
             pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
             staged_bytes: self.context.io.store.pending_bytes(),
             // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
+            is_disk_full: self.context.io.store.fullness() != Fullness::Normal,
+            storage: self.context.io.store.counts(),
             fatal: self.fatal.clone(),
             failover_pauses: FailoverPauses { first: settings.failover_pause, longest: settings.failover_pause_max },
         }

@@ -1,6 +1,6 @@
 //! Annotations of log entries. They record effects of an entry that its command does not show.
 //!
-//! The state machine writes an annotation in the same batch as the entry's state changes, and only if there is an
+//! The state machine writes an annotation together with the entry's state changes, and only if there is an
 //! effect to record. Watches read the annotation together with the entry. Deleting the entry also deletes its
 //! annotation. Annotations are not part of the replicated state, because replicas retain different parts of the log.
 
@@ -12,7 +12,7 @@ use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
 use fulcrum_types::codec::Malformed;
-use fulcrum_types::{GroupId, Index};
+use fulcrum_types::{GroupId, Index, KeyRange};
 use std::collections::BTreeMap;
 
 /// Stages the annotation of an entry.
@@ -39,14 +39,10 @@ pub fn annotations(
 }
 
 /// Removes the annotations of the entries from `first` through `last`.
-pub(super) fn forget(store: &mut Store, group: GroupId, first: Index, last: Index) -> Result<(), StorageError> {
-    let (start, end) = (annotation_key(group, first), annotation_key(group, last.next()));
-    let doomed: Vec<Bytes> =
-        store.range(Space::Meta, &start, &end).map(|record| record.map(|(key, _)| key)).collect::<Result<_, _>>()?;
-    for key in doomed {
-        store.delete(Space::Meta, key);
+pub(super) fn forget(store: &mut Store, group: GroupId, first: Index, last: Index) {
+    if first <= last {
+        store.clear(Space::Meta, KeyRange::new(annotation_key(group, first), annotation_key(group, last.next())));
     }
-    Ok(())
 }
 
 fn index_of(key: &Bytes, length: usize) -> Result<Index, Malformed> {

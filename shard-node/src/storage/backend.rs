@@ -2,19 +2,18 @@
 
 use super::batch::Batch;
 use super::error::StorageError;
+use super::health::{Fullness, StorageCounts};
 use super::reader::Reader;
 use super::space::Space;
-use bytes::Bytes;
-use fulcrum_types::GroupId;
+use fulcrum_types::{GroupId, KeyRange};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// How soon a change must be written, and how durable it must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {
-    /// The change may be written later, because replaying the log can rebuild it. Used for applied state.
+    /// The change is written with the next batch that another change requires.
     #[default]
     Lazy,
     /// Passed to the operating system in this iteration of the event loop. It survives a crash of the process, but not
@@ -50,24 +49,6 @@ pub struct BatchDone {
 /// Callback for completed batches. The backend calls it from its own thread, so it must not block.
 pub type Notifier = Arc<dyn Fn(BatchDone) + Send + Sync>;
 
-/// A completion flag that is set once the engine has dropped the tables of a discarded key range.
-#[derive(Clone, Debug, Default)]
-pub struct Discarded(pub(super) Arc<AtomicBool>);
-
-impl Discarded {
-    /// Creates a `Discarded` that already reports completion.
-    #[must_use]
-    pub fn at_once() -> Self {
-        Self(Arc::new(AtomicBool::new(true)))
-    }
-
-    /// Whether the remaining records of the range may be deleted now.
-    #[must_use]
-    pub fn is_done(&self) -> bool {
-        self.0.load(Ordering::Acquire)
-    }
-}
-
 /// A storage engine. It writes one batch at a time and reports each completed batch to the notifier that it was opened
 /// with.
 pub trait Backend: Reader + Send {
@@ -75,23 +56,31 @@ pub trait Backend: Reader + Send {
     /// reports it as done.
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool);
 
-    /// Starts or ends background work. The store calls this in every iteration in which no batch is in flight.
-    fn maintain(&mut self) {}
+    /// Whether the store should now submit a batch and then call [`Backend::checkpoint`] with these deferred changes.
+    /// The store asks in every iteration in which no batch is in flight.
+    fn wants_checkpoint(&mut self, deferred: &Batch) -> bool;
+
+    /// Adds deferred changes to the batch that was just submitted. They become durable later, all at once, and not
+    /// before that batch. A crash can lose them although later batches survive.
+    fn checkpoint(&mut self, deferred: Arc<Batch>);
+
+    /// Tells the backend that the next checkpoint clears a range, so that it need not keep those records in memory.
+    fn forget(&mut self, _: Space, _: &KeyRange) {}
 
     /// Returns a read view that later batches do not change. If `group` is set, the caller may read only that group's
-    /// records.
+    /// state.
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send>;
 
-    /// Starts to free the disk space of a range of unused records.
-    ///
-    /// The caller must stop reading the range, wait for [`Discarded::is_done`], and then delete the range. Until the
-    /// range is deleted, records that were deleted from it earlier can reappear.
-    fn discard(&self, _space: Space, _start: Bytes, _end: Bytes) -> Discarded {
-        Discarded::at_once()
-    }
+    /// How much room the disk has.
+    fn fullness(&self) -> Fullness;
 
-    /// Frees the disk space of deleted records soon. Call it after deleting many records.
-    fn compact(&mut self) {}
+    /// Returns a [`StorageError::Unreadable`] for each table that was found to be damaged since the last call.
+    fn take_damage(&mut self) -> Vec<StorageError>;
+
+    /// Counts for metrics.
+    fn counts(&self) -> StorageCounts {
+        StorageCounts::default()
+    }
 
     /// Syncs everything submitted and closes the backend cleanly. The next open then reports a clean store.
     fn close(self: Box<Self>) -> Result<(), StorageError>;

@@ -3,14 +3,16 @@
 
 use super::changes::{Changes, group_of};
 use super::error::StorageError;
+use super::keys::without;
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
-use fulcrum_types::{Direction, GroupId};
+use fulcrum_types::{Direction, GroupId, KeyRange};
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 
-/// Changes by key: a new value, or `None` for a removal. The last change of a key wins.
+/// Changes by key: a new value, or `None` for a removal. The last change of a key wins. A batch can also clear whole
+/// ranges.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     spaces: [GroupChanges; Space::ALL.len()],
@@ -21,25 +23,21 @@ pub struct Batch {
 struct GroupChanges {
     by_start: BTreeMap<u64, Changes>,
     bytes: usize,
+    len: usize,
 }
 
 impl GroupChanges {
     /// Changes the partition of a group.
     fn update(&mut self, group: u64, update: impl FnOnce(&mut Changes)) {
         let part = self.by_start.entry(group).or_default();
-        self.bytes -= part.bytes();
+        let (other_bytes, others) = (self.bytes - part.bytes(), self.len - part.len());
         update(part);
-        self.bytes += part.bytes();
+        (self.bytes, self.len) = (other_bytes + part.bytes(), others + part.len());
     }
 
-    fn take(&mut self, start: u64) -> Option<Changes> {
-        let part = self.by_start.remove(&start)?;
-        self.bytes -= part.bytes();
-        Some(part)
-    }
-
-    fn len(&self) -> usize {
-        self.by_start.values().map(Changes::len).sum()
+    /// Returns the partitions that can have keys from `start` to `end`. An empty `end` means no end.
+    fn within(&self, start: &[u8], end: &[u8]) -> std::collections::btree_map::Range<'_, u64, Changes> {
+        self.by_start.range(group_of(start)..=if end.is_empty() { u64::MAX } else { group_of(end.max(start)) })
     }
 }
 
@@ -60,44 +58,40 @@ impl Batch {
         self.spaces[space as usize].by_start.get(&group_of(key))?.get(key)
     }
 
-    /// Moves all changes except those of [`Space::State`] into a new batch. Only state changes can be deferred.
-    pub fn take_urgent(&mut self) -> Batch {
-        let mut urgent = std::mem::take(self);
-        std::mem::swap(&mut self.spaces[Space::State as usize], &mut urgent.spaces[Space::State as usize]);
-        urgent
+    /// Removes all records of a range. The range must lie within one group.
+    pub(super) fn clear(&mut self, space: Space, range: KeyRange) {
+        self.spaces[space as usize].update(group_of(&range.start), |part| part.clear(range));
     }
 
-    /// Moves one group's state changes from `from` into this batch. This batch must not already have state changes of
-    /// that group.
-    pub fn take_state(&mut self, from: &mut Batch, group: GroupId) {
-        let Some(part) = from.spaces[Space::State as usize].take(group.0) else {
-            return;
-        };
-        let state = &mut self.spaces[Space::State as usize];
-        state.bytes += part.bytes();
-        let before = state.by_start.insert(group.0, part);
-        debug_assert!(before.is_none(), "the batch already contains changes for this group");
+    /// Drops this batch's changes within a range of one group. Older records there become visible again.
+    pub(super) fn forget(&mut self, space: Space, range: &KeyRange) {
+        let (parts, group) = (&mut self.spaces[space as usize], group_of(&range.start));
+        if parts.by_start.contains_key(&group) {
+            parts.update(group, |part| part.forget(range));
+        }
     }
 
-    /// Returns a copy of the batch that contains only the changes of one group.
-    #[must_use]
-    pub fn of(&self, group: GroupId) -> Batch {
-        let part = |parts: &GroupChanges| {
-            let part = parts.by_start.get(&group.0).cloned();
-            GroupChanges {
-                bytes: part.as_ref().map_or(0, Changes::bytes),
-                by_start: part.map(|part| (group.0, part)).into_iter().collect(),
-            }
-        };
-        Batch { spaces: self.spaces.each_ref().map(part) }
+    /// Returns the ranges that the batch clears before it makes its changes.
+    pub(super) fn clears(&self) -> impl Iterator<Item = (Space, &KeyRange)> {
+        let clears = |space: Space| self.clears_within(space, &[], &[]).map(move |range| (space, range));
+        Space::ALL.into_iter().flat_map(clears)
     }
 
-    /// Returns the group with the largest state changes, in bytes.
-    #[must_use]
-    pub fn largest_state(&self) -> Option<GroupId> {
-        let parts = &self.spaces[Space::State as usize].by_start;
-        let largest = parts.iter().max_by_key(|(_, part)| part.bytes());
-        largest.map(|(start, _)| GroupId(*start))
+    fn clears_within(&self, space: Space, start: &[u8], end: &[u8]) -> impl Iterator<Item = &KeyRange> + use<'_> {
+        self.spaces[space as usize].within(start, end).flat_map(|(_, part)| &part.cleared)
+    }
+
+    pub(super) fn has_cleared(&self, space: Space, key: &[u8]) -> bool {
+        self.spaces[space as usize].by_start.get(&group_of(key)).is_some_and(|part| part.has_cleared(key))
+    }
+
+    /// Returns a copy of the changes to one group's state.
+    pub(super) fn state_of(&self, group: GroupId) -> Batch {
+        let mut copy = Batch::default();
+        if let Some(part) = self.spaces[Space::State as usize].by_start.get(&group.0) {
+            copy.spaces[Space::State as usize].update(group.0, |empty| empty.clone_from(part));
+        }
+        copy
     }
 
     /// Whether the batch has no changes.
@@ -109,7 +103,7 @@ impl Batch {
     /// Number of changes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.spaces.iter().map(GroupChanges::len).sum()
+        self.spaces.iter().map(|parts| parts.len).sum()
     }
 
     /// Total size of keys and values, in bytes.
@@ -120,7 +114,7 @@ impl Batch {
 
     /// Estimated size in memory or in the journal, in bytes. It includes the overhead of each change.
     pub(super) fn footprint(&self) -> u64 {
-        const OVERHEAD_BYTES: usize = 48;
+        const OVERHEAD_BYTES: usize = 64;
         (self.bytes() + OVERHEAD_BYTES * (self.len() + 1)) as u64
     }
 
@@ -132,14 +126,9 @@ impl Batch {
 
     /// Returns all changes, ordered by space and key.
     pub fn changes(&self) -> impl Iterator<Item = (Space, Vec<u8>, Option<&[u8]>)> {
-        let changes = |space| self.changes_in(space).map(move |(key, value)| (space, key, value));
-        Space::ALL.into_iter().flat_map(changes)
-    }
-
-    /// Returns the changes of one space in key order.
-    pub(super) fn changes_in(&self, space: Space) -> impl Iterator<Item = (Vec<u8>, Option<&[u8]>)> {
-        let parts = self.spaces[space as usize].by_start.iter();
-        parts.flat_map(|(group, part)| part.all(*group))
+        let parts = |space: Space| self.spaces[space as usize].by_start.iter().map(move |part| (space, part));
+        let parts = Space::ALL.into_iter().flat_map(parts);
+        parts.flat_map(|(space, (group, part))| part.all(*group).map(move |(key, value)| (space, key, value)))
     }
 
     /// Merges the changes of the next batch, `later`, into this batch.
@@ -155,26 +144,9 @@ impl Batch {
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> Range<'a> {
         // `BTreeMap::range` panics if the end lies before the start. Treat such a range as empty.
         let end = if end.is_empty() { end } else { end.max(start) };
-        let last = if end.is_empty() { u64::MAX } else { group_of(end) };
-        let parts = self.spaces[space as usize].by_start.range(group_of(start)..=last);
+        let parts = self.spaces[space as usize].within(start, end);
         let (start, end) = (start.to_vec(), end.to_vec());
         Box::new(direction.order(parts.flat_map(move |(group, part)| part.range(*group, &start, &end))))
-    }
-
-    /// Returns the records of `below` with this batch's changes applied.
-    fn over<'a>(
-        &'a self,
-        space: Space,
-        start: &[u8],
-        end: &[u8],
-        direction: Direction,
-        below: RecordIter<'a>,
-    ) -> RecordIter<'a> {
-        let mut changes = self.range(space, start, end, direction).peekable();
-        if changes.peek().is_none() {
-            return below;
-        }
-        Box::new(Merge { changes, below: below.peekable(), direction })
     }
 }
 
@@ -194,15 +166,42 @@ pub(super) fn get_through<'a, R: Reader + ?Sized>(
 
 /// Returns the records of `below` with the changes of `batches` applied. `batches` must be ordered newest first.
 pub(super) fn records_through<'a, R: Reader + ?Sized>(
-    batches: impl DoubleEndedIterator<Item = &'a Batch>,
+    batches: impl DoubleEndedIterator<Item = &'a Batch> + Clone,
     below: &'a R,
     space: Space,
     start: &[u8],
     end: &[u8],
     direction: Direction,
 ) -> RecordIter<'a> {
-    let below = below.walk(space, start, end, direction);
-    batches.rfold(below, |records, batch| batch.over(space, start, end, direction, records))
+    if batches.clone().all(|batch| batch.clears_within(space, start, end).next().is_none()) {
+        let below = below.walk(space, start, end, direction);
+        return batches.rfold(below, |below, batch| over(batch.range(space, start, end, direction), below, direction));
+    }
+    // Each layer shows only the parts of the range that no newer layer has cleared.
+    let mut parts = vec![KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end))];
+    let mut layers: Vec<Range<'a>> = Vec::new();
+    for batch in batches {
+        let changes = move |part: KeyRange| batch.range(space, &part.start, &part.end, direction);
+        layers.push(Box::new(direction.order(parts.clone().into_iter()).flat_map(changes)));
+        for hole in batch.clears_within(space, start, end) {
+            let first = parts.partition_point(|part| !part.end.is_empty() && part.end <= hole.start);
+            let after = parts.partition_point(|part| hole.end.is_empty() || part.start < hole.end).max(first);
+            let rest: Vec<_> = parts[first..after].iter().flat_map(|part| without(part, hole)).collect();
+            parts.splice(first..after, rest);
+        }
+    }
+    let walk = move |part: KeyRange| below.walk(space, &part.start, &part.end, direction);
+    let below = Box::new(direction.order(parts.into_iter()).flat_map(walk));
+    layers.into_iter().rfold(below, |below, changes| over(changes, below, direction))
+}
+
+/// Returns the records of `below` with `changes` applied.
+fn over<'a>(changes: Range<'a>, below: RecordIter<'a>, direction: Direction) -> RecordIter<'a> {
+    let mut changes = changes.peekable();
+    if changes.peek().is_none() {
+        return below;
+    }
+    Box::new(Merge { changes, below: below.peekable(), direction })
 }
 
 type Range<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;

@@ -18,7 +18,7 @@ use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
 use fulcrum_replication::contract::Divergence;
-use fulcrum_types::{Epoch, GroupId, LogPosition, Member};
+use fulcrum_types::{Epoch, GroupId, KeyRange, LogPosition, Member};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -102,7 +102,7 @@ pub(super) fn record(store: &mut Store, group: GroupId, divergence: &Divergence)
 
 /// Returns all certificates of a group on this node, oldest first.
 pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certificate>, StorageError> {
-    let (start, end) = group_range(group);
+    let KeyRange { start, end } = group_range(group);
     let mut found: BTreeMap<Epoch, Certificate> = BTreeMap::new();
     for record in reader.range(Space::Certificates, &start, &end) {
         let (key, value) = record?;

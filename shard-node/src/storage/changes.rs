@@ -4,6 +4,7 @@
 //! inline in its tree nodes, and small values in one shared buffer. Most changes need no allocation of their own.
 
 use bytes::Bytes;
+use fulcrum_types::KeyRange;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Bound;
@@ -124,6 +125,8 @@ pub(super) struct Changes {
     /// Buffer that holds the small values. It can also contain stale values that later changes replaced.
     small: Vec<u8>,
     bytes: usize,
+    /// Ranges whose older records are gone. The changes in `by_key` come after these clears.
+    pub(super) cleared: Vec<KeyRange>,
 }
 
 impl Changes {
@@ -137,12 +140,29 @@ impl Changes {
         self.insert(Key::new(key), Change { value, fresh });
     }
 
+    /// Removes all records of a range, including older ones.
+    pub(super) fn clear(&mut self, range: KeyRange) {
+        self.forget(&range);
+        self.cleared.push(range);
+    }
+
+    /// Drops the changes and clears within a range.
+    pub(super) fn forget(&mut self, range: &KeyRange) {
+        let bounds = bounds(group_of(&range.start), &range.start, &range.end);
+        for (key, change) in self.by_key.extract_if(bounds, |_, _| true) {
+            self.bytes -= key.len() + change.value.len();
+        }
+        self.cleared.retain(|cleared| cleared.clone().intersect(range.clone()) != *cleared);
+        self.drop_replaced_values();
+    }
+
     /// Merges the changes of `later` into this set. For a key in both sets, the change from `later` wins.
     pub(super) fn absorb(&mut self, later: Changes) {
-        if self.by_key.is_empty() {
+        if self.len() == 0 {
             *self = later;
             return;
         }
+        later.cleared.into_iter().for_each(|range| self.clear(range));
         for (key, mut change) in later.by_key {
             if let (Value::Small { .. }, Some(value)) = (&change.value, change.value.bytes(&later.small)) {
                 change.value = Value::push(value, &mut self.small);
@@ -174,12 +194,14 @@ impl Changes {
             }
             (old, new) => *old = new,
         }
-        if self.small.len() > 2 * self.bytes + 8 * SMALL_BYTES {
-            self.drop_replaced_values();
-        }
+        self.drop_replaced_values();
     }
 
+    /// Shrinks the buffer if most of it is stale.
     fn drop_replaced_values(&mut self) {
+        if self.small.len() <= 2 * self.bytes + 8 * SMALL_BYTES {
+            return;
+        }
         let before = std::mem::take(&mut self.small);
         for change in self.by_key.values_mut() {
             if let (Value::Small { .. }, Some(value)) = (&change.value, change.value.bytes(&before)) {
@@ -190,8 +212,12 @@ impl Changes {
 
     /// Returns the change of a key, if there is one.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        let change = self.by_key.get(&Key::new(key))?;
-        Some(change.value.to_bytes(&self.small))
+        let change = self.by_key.get(&Key::new(key)).map(|change| change.value.to_bytes(&self.small));
+        change.or_else(|| self.has_cleared(key).then_some(None))
+    }
+
+    pub(super) fn has_cleared(&self, key: &[u8]) -> bool {
+        self.cleared.iter().any(|range| range.contains(key))
     }
 
     /// Returns all changes. `group` is the group id of the keys.
@@ -208,22 +234,25 @@ impl Changes {
         start: &[u8],
         end: &[u8],
     ) -> impl DoubleEndedIterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
-        let within = |bound: &[u8]| (!bound.is_empty() && group_of(bound) == group).then(|| Key::new(bound));
-        let lower = within(start).map_or(Bound::Unbounded, Bound::Included);
-        let upper = within(end).map_or(Bound::Unbounded, Bound::Excluded);
-        let changes = self.by_key.range((lower, upper));
+        let changes = self.by_key.range(bounds(group, start, end));
         changes.map(move |(key, change)| (key.to_vec(group).into(), change.value.to_bytes(&self.small)))
     }
 
-    /// Number of changes.
+    /// Number of changes and clears.
     pub(super) fn len(&self) -> usize {
-        self.by_key.len()
+        self.by_key.len() + self.cleared.len()
     }
 
     /// Total size of keys and values, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
+}
+
+/// Returns the bounds of a range among the keys of a group. An empty `end` means no end.
+fn bounds(group: u64, start: &[u8], end: &[u8]) -> (Bound<Key>, Bound<Key>) {
+    let within = |bound: &[u8]| (!bound.is_empty() && group_of(bound) == group).then(|| Key::new(bound));
+    (within(start).map_or(Bound::Unbounded, Bound::Included), within(end).map_or(Bound::Unbounded, Bound::Excluded))
 }
 
 #[cfg(test)]

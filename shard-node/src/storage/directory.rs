@@ -1,16 +1,16 @@
 //! The data directory: its owner, its lock, and whether it was closed cleanly. It contains:
 //!
-//! - `identity`: format, cluster, node and a random tag as text. It is checked before the engine opens.
+//! - `identity`: format, cluster, node a random tag and a checksum, as text.
 //! - `lock`: locked while the directory is in use.
 //! - `clean`: exists only after a clean shutdown. Without it, acknowledged writes may be missing if `fsync` is not
 //!   `always`.
 //! - `journal-0`, `journal-1`: the [journal](super::journal).
 //! - `synced`: the [watermark](super::watermark).
-//! - `checkpoint`: the last finished [checkpoint](super::checkpoint).
-//! - `store`: the tables, in one folder per space.
+//! - `checkpoint`: the [manifest](super::tables::Manifest) of the tables.
+//! - `tables`: the files of the [tables](super::tables).
+//! - `ballast`: a part of the [reserve](super::reserve).
 
 use super::error::StorageError;
-use super::space::Space;
 use fulcrum_api::entropy;
 use fulcrum_metadata::durable_file;
 use fulcrum_types::NodeId;
@@ -20,7 +20,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// Format version of the data directory. This program reads and writes no other version.
-pub(super) const FORMAT: u64 = 10;
+pub(super) const FORMAT: u64 = 11;
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Directory {
     /// cleanly.
     pub(super) fn open(path: &Path, owner: &DataDirectoryOwner) -> Result<(Self, bool), StorageError> {
         let failed = |e: io::Error| io_error(path, e);
-        fs::create_dir_all(path).map_err(failed)?;
+        create_durably(path).map_err(failed)?;
         let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock")).map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
@@ -57,14 +57,13 @@ impl Directory {
         Ok((directory, clean))
     }
 
-    /// Returns the directory of the storage engine.
-    pub(super) fn engine(&self) -> PathBuf {
-        self.path.join("store")
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
-    /// Returns the folder with the tables of a space.
-    pub(super) fn tree(&self, space: Space) -> PathBuf {
-        self.engine().join(space.name())
+    /// Returns the folder of the table files.
+    pub(super) fn tables(&self) -> PathBuf {
+        self.path.join("tables")
     }
 
     /// Returns the path of a file in the data directory.
@@ -90,6 +89,11 @@ impl Directory {
         io_error(&self.path, error)
     }
 
+    /// Creates the error for a write after which the content of the disk is unknown.
+    pub(super) fn write_failed(&self, reason: impl ToString) -> StorageError {
+        StorageError::WriteFailed { path: self.shown(), reason: reason.to_string() }
+    }
+
     /// Marks the directory as closed cleanly.
     pub(super) fn mark_clean(&self) -> Result<(), StorageError> {
         self.write_file("clean", &[]).map_err(|e| self.io_error(e))
@@ -103,7 +107,7 @@ impl Directory {
                 Ok(false)
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                if self.engine().exists() {
+                if self.tables().exists() {
                     return Err(self.damaged("the file is missing"));
                 }
                 if wanted.cluster.lines().count() != 1 {
@@ -111,6 +115,7 @@ impl Directory {
                 }
                 let (cluster, node, tag) = (&wanted.cluster, wanted.node.0, self.tag);
                 let text = format!("format {FORMAT}\ncluster {cluster}\nnode {node}\ntag {tag}\n");
+                let text = format!("{text}checksum {}\n", crc32fast::hash(text.as_bytes()));
                 self.write_file("identity", text.as_bytes()).map_err(|e| self.io_error(e))?;
                 Ok(true)
             }
@@ -127,6 +132,11 @@ impl Directory {
             let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             line.ok_or_else(|| self.damaged(format!("the line '{name}' is missing")))
         };
+        // Compare the checksum first. A damaged number would otherwise look like another format, cluster or node.
+        let checked = text.rsplit_once("checksum ");
+        if checked.is_some_and(|(lines, sum)| sum.trim().parse() != Ok(crc32fast::hash(lines.as_bytes()))) {
+            return Err(self.damaged("wrong checksum"));
+        }
         let found: u64 = field("format")?.parse().map_err(|e| self.damaged(e))?;
         if found > FORMAT {
             return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
@@ -163,10 +173,9 @@ impl Directory {
         File::open(&self.path)?.sync_all()
     }
 
-    /// Syncs the parent directories, so that the folders of newly created LSM trees are durable.
-    pub(super) fn sync_trees(&self) -> io::Result<()> {
-        File::open(self.engine())?.sync_all()?;
-        self.sync()
+    /// Makes the names of new table files durable.
+    pub(super) fn sync_tables(&self) -> io::Result<()> {
+        File::open(self.tables())?.sync_all()
     }
 
     fn damaged(&self, reason: impl Display) -> StorageError {
@@ -174,8 +183,16 @@ impl Directory {
     }
 }
 
+/// Creates a directory and its missing parents, and syncs the directories that name them.
+fn create_durably(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let missing = path.ancestors().take_while(|folder| !folder.exists()).count();
+    fs::create_dir_all(&path)?;
+    path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
 /// Whether the device is full or a quota is exceeded.
-pub(super) fn is_full(error: &io::Error) -> bool {
+fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -213,6 +230,9 @@ mod tests {
         drop(held);
         assert!(matches!(error_of(path, &owner("two", 1)), StorageError::OtherCluster { .. }));
         assert!(matches!(error_of(path, &owner("one", 2)), StorageError::OtherNode { .. }));
+        let text = fs::read_to_string(path.join("identity")).unwrap();
+        fs::write(path.join("identity"), text.replace("node 1", "node 3")).unwrap();
+        assert!(matches!(error_of(path, &owner("one", 1)), StorageError::Identity { .. }));
         let newer = FORMAT + 1;
         fs::write(path.join("identity"), format!("format {newer}\ncluster one\nnode 1\n")).unwrap();
         assert!(matches!(

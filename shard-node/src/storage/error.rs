@@ -5,9 +5,9 @@ use fulcrum_types::{GroupId, Index, NodeId};
 
 /// Why a storage operation failed.
 ///
-/// [`StorageError::Corrupt`], [`StorageError::Damaged`] and [`StorageError::BadSnapshot`] concern one replica. All
-/// other variants concern the whole node, which must stop serving. Never retry a failed operation without reopening the
-/// store, because the kernel may drop unwritten pages after a failed fsync.
+/// [`StorageError::Unreadable`], [`StorageError::Corrupt`], [`StorageError::Damaged`] and [`StorageError::BadSnapshot`]
+/// concern one replica. The other failures concern the whole node, which must stop serving. Never retry a failed write
+/// without reopening the store, because the kernel may drop unwritten pages after a failed fsync.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// Another process, or another node in this process, uses the directory.
@@ -70,13 +70,29 @@ pub enum StorageError {
     },
     /// The file that names the owner of the directory cannot be read.
     #[error(
-        "the identity file of data directory {path} is damaged ({reason}); restore the file, or move the directory \
-         away and restart the node, which is then rebuilt from its peers"
+        "the identity file of data directory {path} is damaged ({reason}); keep the directory, because it may hold \
+         the last copy of a group, and follow docs/runbooks/data-damaged.md"
     )]
     Identity {
         /// The directory.
         path: String,
         /// What is wrong with the file.
+        reason: String,
+    },
+    /// A read within an attempt of a [`Fetch`](super::Fetch) needs the disk. The attempt discards its result.
+    #[error("the data is not in memory")]
+    NotInMemory,
+    /// A part of a table is damaged beyond what its parity restores. The other records of the replica are intact.
+    #[error(
+        "{file} is damaged ({reason}); the node rebuilds its replica of group {group} once the other replicas can \
+         spare it; see docs/runbooks/data-damaged.md"
+    )]
+    Unreadable {
+        /// The group that owns the table.
+        group: GroupId,
+        /// The damaged file.
+        file: String,
+        /// What is wrong.
         reason: String,
     },
     /// The log or hard state of one group is damaged. The replica must be rebuilt from its peers with a new data id.
@@ -121,8 +137,8 @@ pub enum StorageError {
     /// operator restarts the node with an empty directory, its replicas get new data ids and are rebuilt from their
     /// peers.
     #[error(
-        "{file} is damaged ({reason}); move data directory {directory} away and restart the node, which is then \
-         rebuilt from its peers"
+        "{file} is damaged ({reason}); keep data directory {directory}, because it may hold the last copy of a \
+         group, and follow docs/runbooks/data-damaged.md"
     )]
     CorruptStore {
         /// The damaged file or directory.

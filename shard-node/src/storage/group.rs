@@ -3,16 +3,16 @@
 //! All methods only stage changes. The caller sets the required durability with [`Store::require`], then waits for the
 //! batch that `require` returns.
 //!
-//! The store may defer writing applied state. Changes that depend on that state, such as compaction, call
-//! [`Store::anchor`] so that the change and the state are written in one batch. The applied index is written at once
-//! ([`GroupStore::note_applied`]). It tells a restarted replica that the entries up to that index were committed and
-//! are not an unacknowledged tail.
+//! Applied state is [deferred](Store::deferring). So is a compaction, because the effects of compacted entries exist
+//! only in that state. The applied index is written at once ([`GroupStore::note_applied`]). It tells a restarted
+//! replica that the entries up to that index were committed and are not an unacknowledged tail.
 
 use super::annotations;
 use super::applied::Applied;
+use super::backend::Durability;
 use super::certificates::{self, EpochNeverLed, Opening};
 use super::error::StorageError;
-use super::keys::{self, Generation, MetaField, generation_range, group_range, meta_key};
+use super::keys::{Generation, MetaField, generation_range, group_range, group_until, meta_key};
 use super::log::{Log, LogBase};
 use super::reader::Reader;
 use super::record::{seal, unseal};
@@ -20,9 +20,8 @@ use super::snapshot::Staging;
 use super::space::Space;
 use super::store::Store;
 use super::watch_backlog::WatchBacklog;
-use bytes::{Buf, Bytes};
 use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, TransferId};
-use fulcrum_types::{Entry, GroupId, Index, LogPosition};
+use fulcrum_types::{Entry, GroupId, Index};
 use serde::de::DeserializeOwned;
 
 /// The result of opening a group: its storage, hard state and log.
@@ -46,28 +45,18 @@ pub enum Kept {
     Nothing,
 }
 
-/// Where [`GroupStore::remove`] continues.
-#[derive(Debug, Default)]
-pub struct RemovalCursor {
-    /// Number of spaces that are finished.
-    spaces: usize,
-    key: Option<Bytes>,
-}
-
 /// One group's storage.
 #[derive(Debug)]
 pub struct GroupStore {
     group: GroupId,
     generation: Generation,
-    /// The next unused state generation. A snapshot transfer consumes a generation even if it is cancelled.
-    fresh: Generation,
     base: LogBase,
     pub(super) log: Log,
     /// Entries before the base, kept for watches.
     pub(super) watch_backlog: WatchBacklog,
     staging: Option<Staging>,
-    /// The key from which records of old generations may still exist.
-    leftovers: Option<Bytes>,
+    /// Whether the next generation may hold a snapshot that a restart has interrupted.
+    has_leftovers: bool,
 }
 
 impl GroupStore {
@@ -96,21 +85,17 @@ impl GroupStore {
         if applied > last || applied < base.position.index {
             return Err(self::corrupt(group, applied, "the applied state does not match the log"));
         }
-        let newest = newest_generation(store, group)?;
-        let fresh = newest.map_or(generation, |n| n.max(generation)).next();
-        let is_alone = |found: Option<Generation>| found.is_none_or(|found| found == generation);
-        let is_tidy = is_alone(newest) && is_alone(generation_from(store, group, Generation::default())?);
-        let leftovers = (!is_tidy).then(Bytes::new);
+        let staged = generation_range(group, generation.next());
+        let first_staged = store.range(Space::State, &staged.start, &staged.end).next();
         let kept_after = log.first().map_or(base.position.index, |first| first.prev().min(base.position.index));
         let storage = GroupStore {
             group,
             generation,
-            fresh,
             base,
             watch_backlog: WatchBacklog::new(kept_after, base.position.index, &entries),
             log,
             staging: None,
-            leftovers,
+            has_leftovers: first_staged.is_some(),
         };
         Ok(OpenedGroup { storage, hard_state, base, log: entries })
     }
@@ -121,70 +106,24 @@ impl GroupStore {
     /// The disk cannot be read.
     pub fn hard_state(store: &Store, group: GroupId) -> Result<Option<HardState>, StorageError> {
         match read_meta(store, group, MetaField::HardState) {
-            Err(StorageError::Corrupt { .. }) => Ok(None),
+            Err(StorageError::Corrupt { .. } | StorageError::Unreadable { .. }) => Ok(None),
             other => other,
         }
     }
 
-    /// Deletes a group's log, state and hard state, even if they are damaged. Keeps its loss certificates. Returns the
-    /// group in the same state as if it were opened on an empty disk.
+    /// Deletes a group's log, state and hard state, even if they are damaged. Keeps intact loss certificates.
+    /// Returns the group in the same state as if it were opened on an empty disk.
     pub fn reset(store: &mut Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
-        // The record that stores the current generation may be damaged. Also scan the state keys for the newest
-        // generation in use.
-        let current = read_generation(store, group).unwrap_or_default();
-        let fresh = newest_generation(store, group)?.unwrap_or_default().max(current).next();
-        let (start, end) = group_range(group);
-        for space in [Space::Log, Space::Meta] {
-            delete_range(store, space, &start, &end, &mut { usize::MAX })?;
-        }
-        let mut storage = GroupStore {
-            group,
-            generation: fresh,
-            fresh: fresh.next(),
-            base: LogBase::default(),
-            log: Log::empty(group, Index::ZERO),
-            watch_backlog: WatchBacklog::new(Index::ZERO, Index::ZERO, &[]),
-            staging: None,
-            leftovers: Some(Bytes::new()),
-        };
-        storage.put_generation(store, fresh);
-        let (start, _) = group_range(group);
-        let (end, _) = generation_range(group, fresh);
-        store.discard(group, (start, end));
-        Ok(OpenedGroup { storage, hard_state: None, base: LogBase::default(), log: Vec::new() })
+        let is_intact = certificates::certificates(store, group).is_ok();
+        Self::remove(store, group, if is_intact { Kept::Certificates } else { Kept::Nothing });
+        Self::open(store, group)
     }
 
-    /// Removes all records of a group, except those that `kept` names.
-    ///
-    /// Each call deletes at most `most` records, and fewer if they are large. Repeat the call with the same cursor until
-    /// it returns true.
-    pub fn remove(
-        store: &mut Store,
-        group: GroupId,
-        cursor: &mut RemovalCursor,
-        mut most: usize,
-        kept: Kept,
-    ) -> Result<bool, StorageError> {
-        if store.is_discarding(group) {
-            return Ok(false);
-        }
-        // Write the deferred state now. Otherwise it could be written after the other records of the group are gone.
-        store.anchor(group);
-        let (start, end) = group_range(group);
+    /// Removes all records of a group, except those that `kept` names. It reads nothing.
+    pub fn remove(store: &mut Store, group: GroupId, kept: Kept) {
         let goes = |space: &Space| *space != Space::Certificates || kept == Kept::Nothing;
-        let spaces = [Space::State, Space::Log, Space::Certificates, Space::Meta];
-        while let Some(space) = spaces.get(cursor.spaces) {
-            let from = cursor.key.take().unwrap_or_else(|| start.clone());
-            if goes(space) {
-                cursor.key = delete_range(store, *space, &from, &end, &mut most)?;
-            }
-            if cursor.key.is_some() {
-                return Ok(false);
-            }
-            cursor.spaces += 1;
-        }
-        store.removed();
-        Ok(true)
+        Space::ALL.into_iter().filter(goes).for_each(|space| store.clear(space, group_range(group)));
+        store.require(Durability::Synced);
     }
 
     /// The group.
@@ -193,8 +132,7 @@ impl GroupStore {
         self.group
     }
 
-    /// The current generation of the state. [`LogChange::InstallSnapshot`] and [`LogChange::DropState`] change it. The
-    /// state machine must then be reopened.
+    /// The current generation of the state. [`LogChange::InstallSnapshot`] changes it.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.generation
@@ -225,7 +163,7 @@ impl GroupStore {
             LogChange::HardState(state) => self.put_hard_state(store, state),
             LogChange::Append(entries) => self.append(store, entries),
             LogChange::Truncate { from } => self.truncate(store, *from)?,
-            LogChange::Compact { through } => self.compact(store, *through)?,
+            LogChange::Compact { through, time } => self.compact(store, LogBase { position: *through, time: *time }),
             LogChange::OpenCertificate { old_epoch, new_epoch, promotion, deposed } => {
                 let opening = Opening { old_epoch: *old_epoch, promotion: *promotion, deposed: *deposed };
                 certificates::open(store, self.group, *new_epoch, &opening);
@@ -241,12 +179,11 @@ impl GroupStore {
                 let staging = self.staging.take();
                 let generation = Staging::finish(staging, store, self.group, *transfer, base)?;
                 self.put_hard_state(store, hard_state);
-                self.replace_state(store, generation, base)?;
+                self.replace_state(store, generation, base);
             }
             LogChange::DropState { hard_state } => {
                 self.put_hard_state(store, hard_state);
-                let generation = self.take_fresh();
-                self.replace_state(store, generation, LogBase::default())?;
+                self.replace_state(store, self.generation, LogBase::default());
             }
         }
         Ok(())
@@ -264,62 +201,43 @@ impl GroupStore {
     fn truncate(&mut self, store: &mut Store, from: Index) -> Result<(), StorageError> {
         // Delete the annotations of the truncated entries, which the replica may have applied before a restart. The
         // replacement entries get their own annotations.
-        annotations::forget(store, self.group, from, self.log.last())?;
+        annotations::forget(store, self.group, from, self.log.last());
         self.watch_backlog.truncate(from);
         self.log.truncate(store, from)
     }
 
-    fn compact(&mut self, store: &mut Store, through: LogPosition) -> Result<(), StorageError> {
-        if through.index <= self.base.position.index {
-            return Ok(());
+    fn compact(&mut self, store: &mut Store, base: LogBase) {
+        if base.position.index <= self.base.position.index {
+            return;
         }
-        let entry = self.log.entry(store, through.index)?;
-        debug_assert_eq!(entry.position, through);
-        let through_backlog = self.watch_backlog.on_compaction(self.base.position.index, through.index);
-        self.drop_records(store, through_backlog)?;
-        self.set_base(store, LogBase { position: through, time: entry.time });
-        Ok(())
+        let through = self.watch_backlog.on_compaction(base.position.index);
+        store.deferring(|store| {
+            // Entries that remain keep all their annotations.
+            if let Some(last) = self.log.drop_through(store, through) {
+                annotations::forget(store, self.group, Index::ZERO, last);
+            }
+            self.set_base(store, base);
+        });
     }
 
-    /// Drops the log records that end at or before an index, and the annotations of their entries. Entries that remain
-    /// keep all their annotations.
-    fn drop_records(&mut self, store: &mut Store, through: Index) -> Result<(), StorageError> {
-        match self.log.drop_through(store, through) {
-            Some((first, last)) => annotations::forget(store, self.group, first, last),
-            None => Ok(()),
-        }
-    }
-
-    fn replace_state(&mut self, store: &mut Store, generation: Generation, base: LogBase) -> Result<(), StorageError> {
-        self.drop_records(store, self.log.last())?;
-        self.log = Log::empty(self.group, base.position.index);
+    /// Clears the log and the current state, and continues with `generation`. These changes do not depend on any
+    /// deferred change, which a crash may undo.
+    fn replace_state(&mut self, store: &mut Store, generation: Generation, base: LogBase) {
+        let group = self.group;
+        store.clear(Space::Log, group_range(group));
+        store.clear(Space::Meta, group_until(group, meta_key(group, MetaField::HardState)));
+        store.clear(Space::State, generation_range(group, self.generation));
+        self.log = Log::empty(group, base.position.index);
         self.watch_backlog = WatchBacklog::new(base.position.index, base.position.index, &[]);
+        self.generation = generation;
+        store.put(Space::Meta, meta_key(group, MetaField::Generation), seal(&generation.0));
         self.set_base(store, base);
-        self.put_generation(store, generation);
         self.note_applied(store, base.position.index);
-        self.leftovers = Some(Bytes::new());
-        Ok(())
     }
 
     fn set_base(&mut self, store: &mut Store, base: LogBase) {
         self.base = base;
-        // The effects of entries before the base exist only in the applied state. The state and the new base must
-        // therefore be written together.
-        store.anchor(self.group);
         store.put(Space::Meta, meta_key(self.group, MetaField::LogBase), seal(&base));
-    }
-
-    fn put_generation(&mut self, store: &mut Store, generation: Generation) {
-        self.generation = generation;
-        store.anchor(self.group);
-        let record = seal(&generation.0);
-        store.put(Space::Meta, meta_key(self.group, MetaField::Generation), record);
-    }
-
-    fn take_fresh(&mut self) -> Generation {
-        let generation = self.fresh;
-        self.fresh = generation.next();
-        generation
     }
 
     /// Stores a part of an incoming snapshot next to the current state.
@@ -330,10 +248,9 @@ impl GroupStore {
         chunk: &SnapshotChunk,
     ) -> Result<(), StorageError> {
         if chunk.number == 0 {
-            if self.staging.is_some() {
-                self.leftovers = Some(Bytes::new());
-            }
-            self.staging = Some(Staging::new(transfer, self.take_fresh()));
+            self.has_leftovers |= self.staging.is_some();
+            self.clear_leftovers(store);
+            self.staging = Some(Staging::new(transfer, self.generation.next()));
         }
         match &mut self.staging {
             Some(staging) => staging.add(store, self.group, transfer, chunk),
@@ -341,33 +258,18 @@ impl GroupStore {
         }
     }
 
-    /// Whether records of old generations or cancelled snapshots may still exist.
+    /// Whether [`GroupStore::clear_leftovers`] has work.
     #[must_use]
     pub fn has_leftovers(&self) -> bool {
-        self.leftovers.is_some()
+        self.has_leftovers
     }
 
-    /// Removes up to `most` records of old generations and cancelled snapshots. Returns whether more may be left.
-    pub fn sweep(&mut self, store: &mut Store, mut most: usize) -> Result<bool, StorageError> {
-        let Some(cursor) = self.leftovers.clone() else {
-            return Ok(false);
-        };
-        if store.is_discarding(self.group) {
-            return Ok(true);
+    /// Removes the parts of an interrupted snapshot, if there are any.
+    pub fn clear_leftovers(&mut self, store: &mut Store) {
+        if std::mem::take(&mut self.has_leftovers) {
+            store.clear(Space::State, generation_range(self.group, self.generation.next()));
+            store.require(Durability::Written);
         }
-        let (start, end) = group_range(self.group);
-        let staged = self.staging.as_ref().map_or(self.generation, Staging::generation);
-        let kept = [self.generation.min(staged), self.generation.max(staged)];
-        let kept = kept.into_iter().map(|kept| generation_range(self.group, kept));
-        let mut from = cursor.max(start);
-        for (until, after) in kept.chain([(end.clone(), end)]) {
-            self.leftovers = delete_range(store, Space::State, &from, &until, &mut most)?;
-            if self.leftovers.is_some() {
-                return Ok(true);
-            }
-            from = from.max(after);
-        }
-        Ok(false)
     }
 }
 
@@ -382,54 +284,4 @@ fn read_meta<T: DeserializeOwned>(store: &Store, group: GroupId, field: MetaFiel
 
 fn corrupt(group: GroupId, index: Index, reason: impl ToString) -> StorageError {
     StorageError::Corrupt { group, index, reason: reason.to_string() }
-}
-
-/// Deletes records while `budget` lasts. Each record costs its work, also if it is deleted already. Returns the key at
-/// which to continue, or `None` if the range is finished.
-fn delete_range(
-    store: &mut Store,
-    space: Space,
-    start: &[u8],
-    end: &[u8],
-    budget: &mut usize,
-) -> Result<Option<Bytes>, StorageError> {
-    let (mut doomed, mut next) = (Vec::new(), None);
-    for record in store.records(space, start, end) {
-        let record = record?;
-        if *budget == 0 {
-            next = Some(record.key);
-            break;
-        }
-        *budget = budget.saturating_sub(record.work());
-        doomed.extend(record.value.map(|_| record.key));
-    }
-    for key in doomed {
-        store.delete(space, key);
-    }
-    Ok(next)
-}
-
-/// Returns the lowest generation at or above `from` that has records.
-fn generation_from(store: &Store, group: GroupId, from: Generation) -> Result<Option<Generation>, StorageError> {
-    let (start, _) = generation_range(group, from);
-    let (_, end) = group_range(group);
-    let Some(record) = store.range(Space::State, &start, &end).next() else {
-        return Ok(None);
-    };
-    let mut key = record?.0;
-    if key.len() < keys::STATE_PREFIX {
-        return Err(StorageError::Damaged { space: Space::State, reason: "a key has the wrong length".into() });
-    }
-    key.advance(8);
-    Ok(Some(Generation(key.get_u32())))
-}
-
-fn newest_generation(store: &Store, group: GroupId) -> Result<Option<Generation>, StorageError> {
-    let mut newest = None;
-    let mut from = Generation::default();
-    while let Some(found) = generation_from(store, group, from)? {
-        newest = Some(found);
-        from = found.next();
-    }
-    Ok(newest)
 }

@@ -1,9 +1,9 @@
 //! The journal: a write-ahead log of the batches since the last finished checkpoint. It alternates between two files.
 //!
 //! **Files.** The journal writes batches to one file until a checkpoint begins. It then syncs that file and continues
-//! at the start of the other file, whose batches are all in the tables. The files grow in zero-filled steps and do not
-//! shrink when they are reused. Most batches therefore overwrite existing blocks. The fsync of such a batch changes no
-//! file system metadata, and takes half as long as the fsync of an append.
+//! at the start of the other file, whose batches are all in the tables. The files grow in zero-filled steps, and shrink
+//! only when the writes have slowed down. Most batches therefore overwrite existing blocks. The fsync of such a batch
+//! changes no file system metadata, and takes half as long as the fsync of an append.
 //!
 //! **Frames.** Each batch is stored as a frame: a header followed by the batch's changes. The header has the batch's
 //! number, the number of the last synced batch, and checksums. Frames left over from an earlier use of the file have
@@ -30,6 +30,7 @@ use super::record::checksum;
 use super::space::Space;
 use super::watermark::Watermark;
 use bytes::{Buf, BufMut, Bytes};
+use fulcrum_types::KeyRange;
 use fulcrum_types::codec::{self, Malformed};
 use std::fs::File;
 use std::io::{self, Read};
@@ -42,7 +43,11 @@ const HEADER_BYTES: usize = MAGIC.len() + 3 * 8 + 2 * 4;
 /// A file grows to a multiple of this many bytes.
 const GROWTH_BYTES: u64 = 128 * 1024;
 /// The frame buffer shrinks to this many bytes after a larger batch.
-const BUFFER_BYTES: usize = 8 * 1024 * 1024;
+const BUFFER_BYTES: usize = 2 * 1024 * 1024;
+/// A file keeps at least this many bytes when it is reused.
+const KEPT_BYTES: u64 = 1024 * 1024;
+/// The tag of a cleared range is this number plus its space.
+const CLEAR: u8 = 0x80;
 
 /// The files of the journal, and the position for the next batch.
 pub(super) struct Journal {
@@ -126,7 +131,7 @@ impl Journal {
         self.files.iter().try_for_each(|file| file.file.sync_all())
     }
 
-    /// Passes a batch to the operating system.
+    /// Passes a batch to the operating system. The call may be repeated if the disk was full.
     pub(super) fn append(&mut self, batch: &Batch) -> io::Result<()> {
         self.frame.clear();
         self.frame.shrink_to(BUFFER_BYTES);
@@ -147,10 +152,10 @@ impl Journal {
         self.frame.extend_from_slice(&marker);
         let written = end + HEADER_BYTES as u64;
         if written > *length {
-            *length = written.next_multiple_of(GROWTH_BYTES);
-            self.frame.put_bytes(0, (*length - written) as usize);
+            self.frame.put_bytes(0, (written.next_multiple_of(GROWTH_BYTES) - written) as usize);
         }
         file.write_all_at(&self.frame, self.end)?;
+        *length = (*length).max(self.end + self.frame.len() as u64);
         (self.end, self.last) = (end, header.number);
         Ok(())
     }
@@ -165,7 +170,13 @@ impl Journal {
     /// batches must already be in the tables.
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.sync()?;
+        let enough = (2 * self.end).max(KEPT_BYTES).next_multiple_of(GROWTH_BYTES);
         (self.active, self.end) = (1 - self.active, 0);
+        let JournalFile { file, length } = &mut self.files[self.active];
+        if *length > 2 * enough {
+            file.set_len(enough)?;
+            *length = enough;
+        }
         Ok(())
     }
 
@@ -247,7 +258,13 @@ fn headers_in(bytes: &[u8], tag: u64) -> impl Iterator<Item = Header> {
 }
 
 /// Encodes each change as a tag byte, the key and the value. The tag is `2 * space`, plus 1 if the change has a value.
+/// The cleared ranges come first, each with its start and end.
 fn encode(batch: &Batch, frame: &mut Vec<u8>) {
+    for (space, range) in batch.clears() {
+        frame.put_u8(CLEAR + space as u8);
+        codec::put_bytes(frame, &range.start);
+        codec::put_bytes(frame, &range.end);
+    }
     for (space, key, value) in batch.changes() {
         frame.put_u8(2 * space as u8 + u8::from(value.is_some()));
         codec::put_bytes(frame, &key);
@@ -260,8 +277,15 @@ fn encode(batch: &Batch, frame: &mut Vec<u8>) {
 fn decode(mut payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
     while !payload.is_empty() {
         let tag: u8 = codec::take(&mut payload)?;
-        let space = *Space::ALL.get(usize::from(tag / 2)).ok_or(Malformed::Invalid)?;
+        let space =
+            *Space::ALL.get(usize::from(tag.checked_sub(CLEAR).unwrap_or(tag / 2))).ok_or(Malformed::Invalid)?;
         let key = codec::take_bytes(&mut payload)?;
+        if tag >= CLEAR {
+            // The tables keep these keys, so they must not share the buffer of the whole journal.
+            let [start, end] = [key, codec::take_bytes(&mut payload)?].map(|key| Bytes::copy_from_slice(&key));
+            changes.clear(space, KeyRange { start, end });
+            continue;
+        }
         let value = (tag % 2 == 1).then(|| codec::take_bytes(&mut payload)).transpose()?;
         changes.set(space, key, value);
     }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::range::after_prefix;
-use fulcrum_types::{Epoch, GroupId, Index};
+use fulcrum_types::{Epoch, GroupId, Index, KeyRange};
 
 /// Generation of a group's state. A snapshot is installed under a new generation next to the current state. One small
 /// write then makes the new generation current.
@@ -115,20 +115,26 @@ pub fn state_range(group: GroupId, generation: Generation, kind: StateKind) -> (
 }
 
 /// Returns the key range of a generation.
-pub(super) fn generation_range(group: GroupId, generation: Generation) -> (Bytes, Bytes) {
-    let mut start = BytesMut::with_capacity(12);
-    start.put_u64(group.0);
-    start.put_u32(generation.0);
-    let start = start.freeze();
-    let end = after_prefix(&start);
-    (start, end)
+pub(super) fn generation_range(group: GroupId, generation: Generation) -> KeyRange {
+    KeyRange::prefix(&[&group.0.to_be_bytes()[..], &generation.0.to_be_bytes()].concat())
 }
 
 /// Returns the key range of a group. It is valid in every space, because all keys begin with the group id.
-pub(super) fn group_range(group: GroupId) -> (Bytes, Bytes) {
-    let start = Bytes::copy_from_slice(&group.0.to_be_bytes());
-    let end = after_prefix(&start);
-    (start, end)
+pub(super) fn group_range(group: GroupId) -> KeyRange {
+    KeyRange::prefix(&group.0.to_be_bytes())
+}
+
+/// Returns the keys of a group below `end`.
+pub(super) fn group_until(group: GroupId, end: Bytes) -> KeyRange {
+    KeyRange { end, ..group_range(group) }
+}
+
+/// Returns the parts of `range` before and after `hole`.
+pub(super) fn without(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> + use<> {
+    let before = (!hole.start.is_empty()).then(|| KeyRange::new(Bytes::new(), hole.start.clone()));
+    let after = (!hole.end.is_empty()).then(|| KeyRange::new(hole.end.clone(), Bytes::new()));
+    let parts = [before, after].map(|side| side.map(|side| side.intersect(range.clone())));
+    parts.into_iter().flatten().filter(|part| !part.is_empty())
 }
 
 /// Key of a log entry.
@@ -139,18 +145,19 @@ pub(super) fn log_key(group: GroupId, index: Index) -> Bytes {
     buffer.freeze()
 }
 
-/// Kind of a group's record in [`Space::Meta`](super::Space::Meta).
+/// Kind of a group's record in [`Space::Meta`](super::Space::Meta). The records that belong to the log come first, so
+/// that one range covers them.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(super) enum MetaField {
-    /// Hard state of the replication core.
-    HardState = 1,
-    /// Generation of the current state.
-    Generation = 2,
-    /// Position before the first entry of the log.
-    LogBase = 3,
     /// Annotation of a log entry, by index.
-    EntryAnnotation = 4,
+    EntryAnnotation = 1,
+    /// Position before the first entry of the log.
+    LogBase = 2,
+    /// Hard state of the replication core.
+    HardState = 3,
+    /// Generation of the current state.
+    Generation = 4,
     /// Last applied index. The applied state itself may not be written yet.
     AppliedThrough = 5,
 }

@@ -7,13 +7,13 @@
 //! until all its entries are compacted. Readers skip the entries at or before the log's base.
 
 use super::error::StorageError;
-use super::keys::{group_range, log_key};
+use super::keys::{group_range, group_until, log_key};
 use super::reader::Reader;
 use super::record::{seal, unseal};
 use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
-use fulcrum_types::{Entry, GroupId, Index, LogPosition, ReplicatedTime};
+use fulcrum_types::{Entry, GroupId, Index, KeyRange, LogPosition, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -56,7 +56,7 @@ impl Log {
             time: base.time,
             entries: Vec::new(),
         };
-        let (start, end) = group_range(group);
+        let KeyRange { start, end } = group_range(group);
         // Process each run only after reading the next run's key, which shows where the run ends. Skip runs that end
         // before the log's base.
         let mut pending: Option<(Index, Bytes)> = None;
@@ -119,25 +119,19 @@ impl Log {
         Ok(())
     }
 
-    /// Removes the runs that end at or before `through`. Returns the first and the last removed index.
-    pub(super) fn drop_through(&mut self, store: &mut Store, through: Index) -> Option<(Index, Index)> {
+    /// Removes the runs that end at or before `through`. Returns the last removed index.
+    pub(super) fn drop_through(&mut self, store: &mut Store, through: Index) -> Option<Index> {
         let mut gone = None;
-        while let Some(first) = self.runs.front().copied() {
+        while !self.runs.is_empty() {
             let end = self.runs.get(1).map_or(self.last, |next| next.prev());
             if end > through {
                 break;
             }
-            store.delete(Space::Log, log_key(self.group, first));
             self.runs.pop_front();
-            gone = Some((gone.map_or(first, |(first, _)| first), end));
+            gone = Some(end);
         }
+        store.clear(Space::Log, group_until(self.group, log_key(self.group, gone?.next())));
         gone
-    }
-
-    pub(super) fn entry(&self, store: &Store, index: Index) -> Result<Entry, StorageError> {
-        let run = self.run(store, self.run_of(index)?)?;
-        let entry = run.into_iter().find(|entry| entry.position.index == index);
-        entry.ok_or_else(|| self.corrupt(index, "the entry is missing"))
     }
 
     /// Returns the entries from `first` through `last`, in order and without gaps. Records are read as the iterator

@@ -7,6 +7,8 @@
 use super::backend::{Backend, BatchDone, BatchId, Notifier};
 use super::batch::Batch;
 use super::error::StorageError;
+use super::fetch::{self, PendingRead};
+use super::health::Fullness;
 use super::log::record_of;
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
@@ -17,6 +19,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Only every so many batches can bring a checkpoint, so that crashes also undo compactions.
+const CHECKPOINT_EVERY: u64 = 4;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
@@ -37,11 +42,19 @@ struct Disk {
     failure: Option<StorageError>,
     opened: bool,
     clean: bool,
+    fullness: Fullness,
+    /// The reads of attempts that wait for [`MemoryDisk::release_reads`]. `None` while all data counts as in memory.
+    held_reads: Option<Vec<PendingRead>>,
+    blocking_reads: u64,
+    /// Keys of the state that cannot be read.
+    unreadable: Vec<Bytes>,
+    unreported: Vec<StorageError>,
 }
 
 struct Submitted {
     id: BatchId,
-    batch: Arc<Batch>,
+    /// The batch, and the deferred changes that came with it.
+    batches: Vec<Arc<Batch>>,
     sync: bool,
 }
 
@@ -74,7 +87,7 @@ impl MemoryDisk {
         disk.opened = true;
         disk.clean = false;
         disk.queue.clear();
-        (MemoryBackend { disk: self.clone(), incarnation: disk.incarnation, notifier }, clean)
+        (MemoryBackend { disk: self.clone(), incarnation: disk.incarnation, notifier, batches: 0 }, clean)
     }
 
     /// Returns the oldest batch that waits to be completed, and whether it needs a sync.
@@ -95,7 +108,7 @@ impl MemoryDisk {
     pub fn crash(&self, survivors: usize) {
         let mut disk = self.lock();
         while let Some(submitted) = disk.queue.pop_front() {
-            disk.write(&submitted.batch);
+            disk.write(&submitted.batches);
         }
         while disk.undo.len() > survivors {
             disk.roll_back();
@@ -130,13 +143,37 @@ impl MemoryDisk {
         let mut record = Batch::default();
         super::disk_version::note_dropped_tail(&mut record, id);
         let mut disk = self.lock();
-        disk.write(&record);
+        disk.write(&[Arc::new(record)]);
         disk.undo.clear();
     }
 
     /// Makes every later batch fail with this error.
     pub fn fail_writes(&self, error: StorageError) {
         self.lock().failure = Some(error);
+    }
+
+    /// Sets how much room the disk reports.
+    pub fn set_fullness(&self, fullness: Fullness) {
+        self.lock().fullness = fullness;
+    }
+
+    /// Treats the state on this disk as not in memory, until [`MemoryDisk::release_reads`].
+    pub fn hold_reads(&self) {
+        self.lock().held_reads = Some(Vec::new());
+    }
+
+    /// Ends all reads that wait for the disk. Returns how many reads would have blocked the event loop.
+    pub fn release_reads(&self) -> u64 {
+        let mut disk = self.lock();
+        disk.held_reads = None;
+        std::mem::take(&mut disk.blocking_reads)
+    }
+
+    /// Makes a key of a group's state unreadable until it is cleared, and reports that like a scrub.
+    pub fn damage(&self, group: GroupId, key: Bytes) {
+        let mut disk = self.lock();
+        disk.unreadable.push(key);
+        disk.unreported.push(unreadable(group));
     }
 
     /// Flips a bit in the record of a log entry. Returns whether the record exists.
@@ -187,6 +224,11 @@ impl Disk {
             failure: None,
             opened: false,
             clean: true,
+            fullness: Fullness::Normal,
+            held_reads: None,
+            blocking_reads: 0,
+            unreadable: Vec::new(),
+            unreported: Vec::new(),
         }
     }
 
@@ -194,7 +236,7 @@ impl Disk {
         let result = match self.failure.clone() {
             Some(error) => Err(error),
             None => {
-                self.write(&submitted.batch);
+                self.write(&submitted.batches);
                 if submitted.sync {
                     self.undo.clear();
                 }
@@ -205,22 +247,47 @@ impl Disk {
         BatchDone { id: submitted.id, result, write: Duration::ZERO, sync }
     }
 
-    fn write(&mut self, batch: &Batch) {
-        let mut undo = Vec::with_capacity(batch.len());
-        for (space, key, change) in batch.changes() {
-            let map = Arc::make_mut(&mut self.spaces[space as usize]);
-            let key = Bytes::from(key);
-            let old = match change {
-                Some(value) => map.insert(key.clone(), Bytes::copy_from_slice(value)),
-                None => map.remove(&key),
-            };
-            undo.push((space, key, old));
+    /// Writes batches atomically.
+    fn write(&mut self, batches: &[Arc<Batch>]) {
+        let mut undo = Vec::new();
+        for batch in batches {
+            for (space, range) in batch.clears() {
+                let map = Arc::make_mut(&mut self.spaces[space as usize]);
+                let cleared = map.extract_if(bounds(range), |_, _| true);
+                undo.extend(cleared.map(|(key, old)| (space, key, Some(old))));
+                self.unreadable.retain(|key| space != Space::State || !range.contains(key));
+            }
+            for (space, key, change) in batch.changes() {
+                let map = Arc::make_mut(&mut self.spaces[space as usize]);
+                let key = Bytes::from(key);
+                let old = match change {
+                    Some(value) => map.insert(key.clone(), Bytes::copy_from_slice(value)),
+                    None => map.remove(&key),
+                };
+                undo.push((space, key, old));
+            }
         }
         self.undo.push(undo);
     }
 
+    /// Fails if a read that begins at `key` needs a held or damaged record.
+    fn check_read(&mut self, space: Space, key: &[u8]) -> Result<(), StorageError> {
+        if space != Space::State {
+            return Ok(());
+        }
+        if let Some(held) = &mut self.held_reads {
+            if !fetch::must_wait((0, xxhash_rust::xxh3::xxh3_64(key))) {
+                held.extend(PendingRead::start());
+                return Err(StorageError::NotInMemory);
+            }
+            self.blocking_reads += 1;
+        }
+        let is_damaged = self.unreadable.iter().any(|damaged| damaged == key);
+        if is_damaged { Err(unreadable(GroupId(super::changes::group_of(key)))) } else { Ok(()) }
+    }
+
     fn roll_back(&mut self) {
-        for (space, key, old) in self.undo.pop().unwrap_or_default() {
+        for (space, key, old) in self.undo.pop().unwrap_or_default().into_iter().rev() {
             let map = Arc::make_mut(&mut self.spaces[space as usize]);
             match old {
                 Some(value) => map.insert(key, value),
@@ -234,21 +301,36 @@ impl Disk {
     }
 }
 
+fn unreadable(group: GroupId) -> StorageError {
+    StorageError::Unreadable { group, file: "tables/1".into(), reason: "wrong checksum".into() }
+}
+
+fn bounds(range: &KeyRange) -> (Bound<Bytes>, Bound<Bytes>) {
+    let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end.clone()) };
+    (Bound::Included(range.start.clone()), end)
+}
+
 /// One node's handle to a [`MemoryDisk`]. After a crash or a later open it is invalid and ignores all writes.
 pub struct MemoryBackend {
     disk: MemoryDisk,
     incarnation: u64,
     notifier: Notifier,
+    /// Number of submitted batches.
+    batches: u64,
 }
 
 impl Reader for MemoryBackend {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.disk.lock().spaces[space as usize].get(key).cloned())
+        let mut disk = self.disk.lock();
+        disk.check_read(space, key).map(|()| disk.spaces[space as usize].get(key).cloned())
     }
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        let map = self.disk.lock().spaces[space as usize].clone();
-        Box::new(MapRange::new(map, start, end, direction))
+        let mut disk = self.disk.lock();
+        match disk.check_read(space, start) {
+            Ok(()) => Box::new(MapRange::new(disk.spaces[space as usize].clone(), start, end, direction)),
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
     }
 }
 
@@ -258,7 +340,8 @@ impl Backend for MemoryBackend {
         if disk.incarnation != self.incarnation {
             return;
         }
-        let submitted = Submitted { id, batch, sync };
+        self.batches += 1;
+        let submitted = Submitted { id, batches: vec![batch], sync };
         if !disk.immediate {
             disk.queue.push_back(submitted);
             return;
@@ -266,6 +349,33 @@ impl Backend for MemoryBackend {
         let done = disk.perform(submitted);
         drop(disk);
         (self.notifier)(done);
+    }
+
+    fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
+        self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.clears().next().is_some()
+    }
+
+    fn checkpoint(&mut self, deferred: Arc<Batch>) {
+        let mut disk = self.disk.lock();
+        if disk.incarnation != self.incarnation || disk.failure.is_some() {
+            return;
+        }
+        if let Some(submitted) = disk.queue.back_mut() {
+            return submitted.batches.push(deferred);
+        }
+        let is_synced = disk.undo.is_empty();
+        disk.write(&[deferred]);
+        if is_synced {
+            disk.undo.clear();
+        }
+    }
+
+    fn fullness(&self) -> Fullness {
+        self.disk.lock().fullness
+    }
+
+    fn take_damage(&mut self) -> Vec<StorageError> {
+        std::mem::take(&mut self.disk.lock().unreported)
     }
 
     fn snapshot(&self, _: Option<GroupId>) -> Box<dyn Reader + Send> {
@@ -281,7 +391,7 @@ impl Backend for MemoryBackend {
             return Err(error);
         }
         while let Some(submitted) = disk.queue.pop_front() {
-            disk.write(&submitted.batch);
+            disk.write(&submitted.batches);
         }
         disk.undo.clear();
         disk.opened = false;
@@ -326,9 +436,7 @@ impl MapRange {
         if self.rest.is_empty() {
             return;
         }
-        let KeyRange { start, end } = &self.rest;
-        let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-        let range = self.map.range::<Bytes, _>((Bound::Included(start), end));
+        let range = self.map.range(bounds(&self.rest));
         self.piece.extend(self.direction.order(range).take(Self::PIECE).map(|(k, v)| (k.clone(), v.clone())));
         if let Some((last, _)) = self.piece.back() {
             self.rest = self.rest.rest(self.direction, self.direction.after(last));

@@ -5,7 +5,6 @@
 
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
-use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -49,24 +48,6 @@ impl Pacer {
         }
         std::thread::sleep(PAUSE);
         self.slice_began = SystemClock.now().mono;
-    }
-}
-
-/// A compaction filter is the only code of ours that `lsm-tree` calls during a merge. This one keeps every record.
-impl CompactionFilter for Pacer {
-    fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        self.pace();
-        Ok(Verdict::Keep)
-    }
-}
-
-impl Factory for Urgency {
-    fn name(&self) -> &'static str {
-        "pace"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(self.pacer())
     }
 }
 

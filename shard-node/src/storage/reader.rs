@@ -34,10 +34,15 @@ impl Record {
         Self { key, value, overhead: 0, hidden: Version(0) }
     }
 
+    /// Size of the key and the value.
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
     /// The work of reading this record.
     #[must_use]
     pub fn work(&self) -> usize {
-        1 + self.overhead + (self.key.len() + self.value.as_ref().map_or(0, Bytes::len)) / BYTES_PER_WORK
+        1 + self.overhead + self.bytes() / BYTES_PER_WORK
     }
 
     /// The part of the work that has not produced a value.

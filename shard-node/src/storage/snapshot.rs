@@ -11,6 +11,7 @@
 use super::applied::Applied;
 use super::backend::Durability;
 use super::error::StorageError;
+use super::fetch::Fetch;
 use super::keys::{self, Generation, STATE_PREFIX, StateKind, generation_range, state_key};
 use super::log::LogBase;
 use super::reader::Reader;
@@ -19,8 +20,9 @@ use super::space::Space;
 use super::store::{Store, StoreSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, TransferId};
-use fulcrum_types::GroupId;
 use fulcrum_types::codec::{self, Malformed};
+use fulcrum_types::range::successor;
+use fulcrum_types::{GroupId, KeyRange};
 
 /// Approximate size of a part, in bytes.
 pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
@@ -37,13 +39,14 @@ pub struct SnapshotSource {
     end: Bytes,
     meta: SnapshotMeta,
     number: u64,
+    fetch: Fetch,
 }
 
 impl SnapshotSource {
     /// Creates a snapshot of the current state.
     pub fn new(store: &Store, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
         let applied = Applied::read(store, group, generation)?;
-        let (start, end) = generation_range(group, generation);
+        let KeyRange { start, end } = generation_range(group, generation);
         Ok(SnapshotSource {
             snapshot: store.snapshot_of(group),
             group,
@@ -51,6 +54,7 @@ impl SnapshotSource {
             end,
             meta: SnapshotMeta { position: applied.position, time: applied.time, epoch_starts: Vec::new() },
             number: 0,
+            fetch: Fetch::default(),
         })
     }
 
@@ -66,37 +70,55 @@ impl SnapshotSource {
         self.group
     }
 
-    /// Returns the next part, or `None` after the last one. The last part carries [`SnapshotSource::meta`].
+    /// Returns the next part, or `None` after the last one. The last part carries [`SnapshotSource::meta`]. A part
+    /// ends at the first record that is not in memory.
     pub fn next_part(&mut self) -> Result<Option<SnapshotChunk>, StorageError> {
-        let Some(start) = self.next.take() else {
+        let Some(start) = self.next.clone() else {
             return Ok(None);
         };
-        let (mut content, mut wasted) = (BytesMut::new(), 0);
-        for record in self.snapshot.records(Space::State, &start, &self.end) {
-            let record = record?;
-            if wasted >= WASTED_PER_PART {
-                self.next = Some(record.key);
-                break;
+        let (mut content, mut next) = (BytesMut::new(), Some(start));
+        if !self.fetch.is_pending() {
+            let fill = || fill(&self.snapshot, &mut next, &self.end, &mut content);
+            self.fetch.attempt(fill).transpose()?;
+            if next != self.next {
+                self.fetch.forget_earlier();
             }
-            wasted += record.wasted();
-            let (key, Some(value)) = (record.key, record.value) else {
-                continue;
-            };
-            let size = key.len() + value.len() + 8;
-            if !content.is_empty() && content.len() + size > SNAPSHOT_PART_BYTES {
-                self.next = Some(key);
-                break;
-            }
-            content.put_u8(key[STATE_PREFIX - 1]);
-            codec::put_bytes(&mut content, &key[STATE_PREFIX..]);
-            codec::put_bytes(&mut content, &value);
         }
+        self.next = next;
         let number = self.number;
         self.number += 1;
         let data = seal_bytes(&content);
         let last = self.next.is_none().then(|| self.meta.clone());
         Ok(Some(SnapshotChunk { number, data, last }))
     }
+}
+
+/// Adds the records from `next` on to a part, and advances `next`. It is `None` after the last record.
+fn fill(
+    snapshot: &StoreSnapshot,
+    next: &mut Option<Bytes>,
+    end: &[u8],
+    content: &mut BytesMut,
+) -> Result<(), StorageError> {
+    let (mut last, mut wasted) = (None::<Bytes>, 0);
+    for record in snapshot.records(Space::State, next.as_deref().unwrap_or_default(), end) {
+        let record = record.inspect_err(|_| *next = last.as_deref().map(successor).or(next.take()))?;
+        let size = record.value.as_ref().map_or(0, |_| record.bytes() + 8);
+        if wasted >= WASTED_PER_PART || (size > 0 && !content.is_empty() && content.len() + size > SNAPSHOT_PART_BYTES)
+        {
+            *next = Some(record.key);
+            return Ok(());
+        }
+        wasted += record.wasted();
+        if let Some(value) = &record.value {
+            content.put_u8(record.key[STATE_PREFIX - 1]);
+            codec::put_bytes(content, &record.key[STATE_PREFIX..]);
+            codec::put_bytes(content, value);
+        }
+        last = Some(record.key);
+    }
+    *next = None;
+    Ok(())
 }
 
 /// A snapshot that is being received.
@@ -111,10 +133,6 @@ pub(super) struct Staging {
 impl Staging {
     pub(super) fn new(transfer: TransferId, generation: Generation) -> Self {
         Staging { transfer, generation, next: 0, complete: false }
-    }
-
-    pub(super) fn generation(&self) -> Generation {
-        self.generation
     }
 
     pub(super) fn add(
@@ -135,7 +153,6 @@ impl Staging {
             store.put(Space::State, state_key(group, self.generation, kind, &key), value);
         }
         // Write the part in this iteration of the event loop, because it is too large to stay in memory.
-        store.anchor(group);
         store.require(Durability::Written);
         self.next += 1;
         self.complete = chunk.last.is_some();

@@ -1,7 +1,9 @@
 //! The ordered maps of a node.
 
+use serde::{Deserialize, Serialize};
+
 /// One of a node's ordered maps. All groups share them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Space {
     /// Metadata of a group: hard state, generation, base of its log, and annotations of its entries.
     Meta,
@@ -16,15 +18,4 @@ pub enum Space {
 impl Space {
     /// All spaces.
     pub const ALL: [Space; 4] = [Space::Meta, Space::Log, Space::State, Space::Certificates];
-
-    /// Returns the name of this space on disk.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Space::Meta => "meta",
-            Space::Log => "log",
-            Space::State => "state",
-            Space::Certificates => "certificates",
-        }
-    }
 }

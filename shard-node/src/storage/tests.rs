@@ -9,4 +9,6 @@ mod files;
 mod full;
 mod group;
 mod mirror;
+mod power;
 mod reclaim;
+mod tables;

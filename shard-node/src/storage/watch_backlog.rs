@@ -4,8 +4,7 @@
 //! records are stored only on disk.
 //!
 //! While entries are appended, the backlog periodically records a mark: an index and the total bytes appended up to it.
-//! The backlog can therefore choose which records to drop without reading them. Each compaction drops a bounded number
-//! of entries.
+//! The backlog can therefore choose which records to drop without reading them.
 
 use fulcrum_types::Command;
 use fulcrum_types::{Entry, Index, Payload};
@@ -13,8 +12,6 @@ use std::collections::VecDeque;
 
 /// Approximate distance between two marks, in bytes.
 const MARK_BYTES: u64 = 64 * 1024;
-/// A compaction that advances the log's base by `n` entries drops at most `n + MORE_AT_A_TIME` backlog entries.
-const MORE_AT_A_TIME: u64 = 4_096;
 /// The steps of a slot move count with their size divided by this number. Imports arrive much faster than client
 /// writes. At their full size, they would push a watch out of the backlog in a fraction of a second.
 const MOVE_DISCOUNT: usize = 8;
@@ -67,12 +64,9 @@ impl WatchBacklog {
         self.appended = self.marks.back().map_or(0, |(_, bytes)| *bytes);
     }
 
-    /// Handles a compaction that moves the log's base from `was` to `base`. Returns the index through which records can
-    /// be deleted.
-    pub(super) fn on_compaction(&mut self, was: Index, base: Index) -> Index {
-        let at_once = base.0 - was.0 + MORE_AT_A_TIME;
-        let through = self.surplus(base).min(Index(self.kept_after.0 + at_once));
-        self.kept_after = self.kept_after.max(through);
+    /// Handles a compaction that moves the log's base to `base`. Returns the index through which records can be deleted.
+    pub(super) fn on_compaction(&mut self, base: Index) -> Index {
+        self.kept_after = self.kept_after.max(self.surplus(base));
         while self.marks.get(1).is_some_and(|(index, _)| *index <= self.kept_after) {
             self.marks.pop_front();
         }
@@ -117,19 +111,19 @@ mod tests {
     #[test]
     fn without_watches_no_backlog_is_kept() {
         let mut backlog = appended(100);
-        assert_eq!(backlog.on_compaction(Index(0), Index(40)), Index(40));
-        assert_eq!(backlog.on_compaction(Index(40), Index(70)), Index(70));
+        assert_eq!(backlog.on_compaction(Index(40)), Index(40));
+        assert_eq!(backlog.on_compaction(Index(70)), Index(70));
     }
 
     #[test]
     fn the_backlog_keeps_about_the_requested_size() {
         let mut backlog = appended(100);
         backlog.keep(1024 * 1024);
-        assert_eq!(backlog.on_compaction(Index(0), Index(20)), Index(0), "the backlog is still below its limit");
-        assert_eq!(backlog.on_compaction(Index(20), Index(60)), Index(28), "32 entries have 1 MiB");
-        assert_eq!(backlog.on_compaction(Index(60), Index(61)), Index(28));
+        assert_eq!(backlog.on_compaction(Index(20)), Index(0), "the backlog is still below its limit");
+        assert_eq!(backlog.on_compaction(Index(60)), Index(28), "32 entries have 1 MiB");
+        assert_eq!(backlog.on_compaction(Index(61)), Index(28));
         backlog.keep(0);
-        assert_eq!(backlog.on_compaction(Index(61), Index(62)), Index(62));
+        assert_eq!(backlog.on_compaction(Index(62)), Index(62));
     }
 
     #[test]
@@ -146,15 +140,7 @@ mod tests {
             backlog.append(&Entry { payload, ..entry(index) });
         }
         backlog.keep(1024 * 1024);
-        assert_eq!(backlog.on_compaction(Index(0), Index(20)), Index(12));
-    }
-
-    #[test]
-    fn the_backlog_of_an_earlier_incarnation_is_removed_in_steps() {
-        let mut backlog = WatchBacklog::new(Index(0), Index(10_000), &[]);
-        assert_eq!(backlog.on_compaction(Index(10_000), Index(10_010)), Index(4_106));
-        assert_eq!(backlog.on_compaction(Index(10_010), Index(10_020)), Index(8_212));
-        assert_eq!(backlog.on_compaction(Index(10_020), Index(10_030)), Index(10_030));
+        assert_eq!(backlog.on_compaction(Index(20)), Index(12));
     }
 
     #[test]
@@ -165,6 +151,6 @@ mod tests {
             backlog.append(&entry(index));
         }
         backlog.keep(1024 * 1024);
-        assert_eq!(backlog.on_compaction(Index(0), Index(60)), Index(28));
+        assert_eq!(backlog.on_compaction(Index(60)), Index(28));
     }
 }

@@ -34,9 +34,8 @@ impl Watermark {
         };
         let mut record = Vec::new();
         file.read_to_end(&mut record).map_err(failed)?;
-        let Some(through) = decode(tag, &record) else {
-            return Err(directory.corrupt(&path, "its content is invalid".into()));
-        };
+        // Damage counts like a write of the file that a power loss has undone.
+        let through = decode(tag, &record).unwrap_or(0);
         Ok(Watermark { file, tag, through })
     }
 
@@ -70,6 +69,6 @@ fn encode(tag: u64, through: u64) -> [u8; 12] {
 }
 
 fn decode(tag: u64, record: &[u8]) -> Option<u64> {
-    let (number, stored) = record.split_first_chunk::<8>()?;
+    let (number, stored) = record.get(..12)?.split_first_chunk::<8>()?;
     (checksum(tag, number).to_be_bytes() == stored).then(|| u64::from_be_bytes(*number))
 }

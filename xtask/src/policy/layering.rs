@@ -17,7 +17,7 @@ const PURE: [&str; 4] = ["fulcrum-types", "fulcrum-cluster", "fulcrum-replicatio
 /// Crates with a runtime, a transport, a clock, randomness or I/O.
 #[rustfmt::skip]
 const IMPURE_CRATES: [&str; 30] = [
-    "async-std", "async-trait", "chrono", "coarsetime", "crossbeam-channel", "fastrand", "lsm-tree", "futures", "getrandom",
+    "async-std", "async-trait", "chrono", "coarsetime", "crossbeam-channel", "fastrand", "quick_cache", "futures", "getrandom",
     "h2", "hyper", "libc", "log", "mio", "minstant", "nix", "parking_lot", "prost", "quanta", "rand", "rand_core", "rustix",
     "signal-hook", "smol", "socket2", "time", "tokio", "tonic", "tracing", "web-time",
 ];

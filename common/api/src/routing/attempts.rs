@@ -49,6 +49,7 @@ pub fn requires_split(error: &RequestError) -> bool {
             | RequestError::SlotMoving
             | RequestError::Locked { .. }
             | RequestError::HistoryLost { .. }
+            | RequestError::DiskFull { .. }
     )
 }
 

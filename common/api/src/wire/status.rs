@@ -40,9 +40,10 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::ReceiptViolated { .. }
         | RequestError::Unreachable { .. } => Code::Unavailable,
         RequestError::TooManySiblings | RequestError::NotIncremented { .. } => Code::FailedPrecondition,
-        RequestError::Overloaded | RequestError::Throttled { .. } | RequestError::TooManyBackups { .. } => {
-            Code::ResourceExhausted
-        }
+        RequestError::Overloaded
+        | RequestError::Throttled { .. }
+        | RequestError::TooManyBackups { .. }
+        | RequestError::DiskFull { .. } => Code::ResourceExhausted,
         RequestError::DeadlineExceeded => Code::DeadlineExceeded,
         RequestError::HistoryLost { .. } => Code::DataLoss,
         RequestError::IllegalLevel { .. }
@@ -118,6 +119,7 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.kept_after = kept_after.0;
         }
         RequestError::BackupCutExpired { group } => wire.group = group.0,
+        RequestError::DiskFull { node } => wire.primary_hint = Some(node.0),
         RequestError::TooManyBackups { group, most } => {
             wire.group = group.0;
             wire.have = *most;
@@ -223,6 +225,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "SLOT_MOVING" => RequestError::SlotMoving,
         "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
         "BACKUP_CUT_EXPIRED" => RequestError::BackupCutExpired { group: GroupId(error.group) },
+        "DISK_FULL" => RequestError::DiskFull { node: NodeId(error.primary_hint.unwrap_or(0)) },
         "TOO_MANY_BACKUPS" => RequestError::TooManyBackups { group: GroupId(error.group), most: error.have },
         "TRANSACTION_ID_REUSED" => RequestError::TransactionIdReused { id: id() },
         "NO_TRANSACTIONS" => RequestError::NoTransactions {
@@ -335,6 +338,7 @@ mod tests {
             RequestError::SlotMoving,
             RequestError::ReceiptViolated { reason: reason() },
             RequestError::BackupCutExpired { group: GroupId(4) },
+            RequestError::DiskFull { node: NodeId(2) },
             RequestError::TooManyBackups { group: GroupId(4), most: 4 },
             RequestError::TransactionIdReused { id },
             RequestError::NoTransactions { keyspace: "sessions".into(), mode: Mode::Async },

@@ -61,11 +61,13 @@ pub enum LogChange {
         /// First index to remove.
         from: Index,
     },
-    /// Removes the oldest log entries. The runner may report this write as durable only when the state machine has
-    /// durably stored the effects of those entries.
+    /// Removes the oldest log entries. The runner must keep them on disk until the state machine has durably stored
+    /// their effects. They can therefore return after a restart.
     Compact {
         /// Position of the last entry to remove.
         through: LogPosition,
+        /// Replicated time of that entry.
+        time: fulcrum_types::ReplicatedTime,
     },
     /// Opens a loss certificate, after a promotion in `async` or after a forced start. The extent of the loss is not
     /// known yet.

@@ -168,6 +168,11 @@ pub enum Input {
         /// Replicated time of the expiry.
         due: ReplicatedTime,
     },
+    /// Sets [`Options::retain_bytes`](super::Options::retain_bytes), and compacts the log if it exceeds that size.
+    Retain {
+        /// The new value.
+        bytes: usize,
+    },
     /// A read request. The core answers with [`super::Effect::AnswerRead`], possibly in a later step.
     Read {
         /// Identifies the read.

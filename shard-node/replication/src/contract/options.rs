@@ -98,6 +98,9 @@ pub struct Options {
     pub waiting_max: usize,
 }
 
+/// The default of [`Options::retain_bytes`].
+pub const RETAIN_BYTES: usize = 4 * 1024 * 1024;
+
 impl Options {
     /// Default options of a group. Failover normally takes less than 3 s, even on a busy machine.
     #[must_use]
@@ -126,7 +129,7 @@ impl Options {
             failover_pause_max: Duration::from_secs(30),
             append_bytes: 512 * 1024,
             in_flight_bytes: 4 * 1024 * 1024,
-            retain_bytes: 4 * 1024 * 1024,
+            retain_bytes: RETAIN_BYTES,
             wall_skew_max: Duration::from_secs(10),
             waiting_max: 10_000,
         }

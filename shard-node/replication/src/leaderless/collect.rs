@@ -21,7 +21,7 @@ use super::marks::{Mark, MarkSweep, Request};
 use super::message::{Header, Listed, Objects, Report};
 use super::object::{Content, Object, Tombstone, Version};
 use super::peers::Peer;
-use super::records::{DOT_BYTES, Sender, TIMED, UNLISTED, after_dot, dot_key, dot_of, timed_key};
+use super::records::{DOT_BYTES, Records, Sender, TIMED, UNLISTED, after_dot, dot_key, dot_of, timed_key};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, DataId, Dot, Mono, NodeId, VersionVector};
 
@@ -32,6 +32,8 @@ const MAX_WALL_ERA: u64 = 1 << 31;
 const MAX_JUMP_MS: u64 = 24 * 3600 * 1000;
 /// Maximum size of the records that one step reads for garbage collection.
 const CHORE_BYTES: usize = 4 * 1024 * 1024;
+/// Size of the name of a timed task without its key.
+const TIMED_BYTES: usize = 9;
 
 /// When an object has something to remove, apart from expired values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -285,7 +287,9 @@ impl Core {
         }
         let start = timed_key(self.next_task_ms, &[]);
         let end = timed_key(until_ms.saturating_add(1), &[]);
-        let (tasks, _) = step.records(Table::Tasks, (&start, &end), limit, CHORE_BYTES)?;
+        let Some((tasks, _)) = read_chores(step, Table::Tasks, (&start, &end), limit, TIMED_BYTES)? else {
+            return Ok(());
+        };
         for (task, _) in &tasks {
             step.store.set(Table::Tasks, task, None);
             self.disk.dirty = true;
@@ -313,7 +317,9 @@ impl Core {
                 (Vec::new(), after_dot(last_dot_below(floor.retired_below())))
             }
         };
-        let (records, next) = step.records(Table::Dots, (&start, &end), limit, CHORE_BYTES)?;
+        let Some((records, next)) = read_chores(step, Table::Dots, (&start, &end), limit, DOT_BYTES + 1)? else {
+            return Ok(());
+        };
         match next.as_deref().and_then(dot_of) {
             None => self.state.swept = done,
             Some(dot) if start.is_empty() => self.state.swept.retire_below(dot.actor),
@@ -411,6 +417,21 @@ impl Core {
         object.add(version);
         self.last_dot
     }
+}
+
+/// Reads a page of chores, and the objects that their names have after `prefix` bytes. Returns `None` if that needs the
+/// disk.
+fn read_chores(
+    step: &mut Step<'_>,
+    table: Table,
+    range: (&[u8], &[u8]),
+    limit: usize,
+    prefix: usize,
+) -> Result<Option<Records>, Fault> {
+    step.try_read(|step| {
+        let page = step.records(table, range, limit, CHORE_BYTES)?;
+        step.prefetch(page.0.iter().filter_map(|(name, _)| name.get(prefix..))).map(|()| page)
+    })
 }
 
 fn wall_era(wall_ms: u64) -> DataId {

@@ -158,6 +158,16 @@ pub trait Store {
         visit: Visitor<'_>,
     ) -> Result<(), Fault>;
 
+    /// Begins reads that do not wait for the disk. Returns false if the last attempt still waits for it.
+    fn begin_attempt(&mut self) -> bool {
+        true
+    }
+
+    /// Ends these reads. Returns false if one of them needed the disk. Their results are then invalid.
+    fn end_attempt(&mut self) -> bool {
+        true
+    }
+
     /// Stages a record. `None` deletes it.
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>);
 

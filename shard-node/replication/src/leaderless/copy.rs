@@ -8,14 +8,14 @@ use super::codec::{mix, mix_bytes};
 use super::contract::{Fault, Table};
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Fetch, Header, Page};
-use super::records::decode_stored;
+use super::records::{Records, decode_stored};
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, Mono, NodeId, VersionVector};
 
 /// Maximum number of objects in a page that the replica asks for itself.
 pub(super) const PAGE_OBJECTS: usize = 4096;
 /// Maximum size of a page that a peer asks for.
-const MAX_PAGE_BYTES: usize = 8 * 1024 * 1024;
+pub(super) const MAX_PAGE_BYTES: usize = 8 * 1024 * 1024;
 /// A copy ends if its source leaves a page unanswered so many times.
 const ATTEMPTS: u32 = 10;
 
@@ -47,6 +47,15 @@ impl Transfer {
 
     pub(super) fn is_answered_by(&self, from: NodeId, id: u64) -> bool {
         (self.from, self.id) == (from, id)
+    }
+}
+
+impl Step<'_> {
+    /// Reads the page that a peer has asked for.
+    pub(super) fn fetched_records(&mut self, fetch: &Fetch) -> Result<Records, Fault> {
+        let (range, max_bytes) = ((&fetch.start[..], &fetch.end[..]), fetch.max_bytes.min(MAX_PAGE_BYTES));
+        let table = if fetch.wants_marks { Table::Marks } else { Table::Objects };
+        self.walk(table, range, fetch.direction, fetch.limit, max_bytes)
     }
 }
 
@@ -127,9 +136,7 @@ impl Core {
     }
 
     pub(super) fn on_fetch(&mut self, step: &mut Step<'_>, from: NodeId, fetch: &Fetch) -> Result<(), Fault> {
-        let (range, max_bytes) = ((&fetch.start[..], &fetch.end[..]), fetch.max_bytes.min(MAX_PAGE_BYTES));
-        let table = if fetch.wants_marks { Table::Marks } else { Table::Objects };
-        let (mut records, next) = step.walk(table, range, fetch.direction, fetch.limit, max_bytes)?;
+        let (mut records, next) = step.fetched_records(fetch)?;
         let compares = fetch.checksum.is_some() && !fetch.wants_marks && next.is_none();
         let mut is_equal = compares && fetch.checksum == Some(checksum(&records)?);
         records.retain(|_| !is_equal);

@@ -360,7 +360,10 @@ impl Core {
             MarkSweep::At(key) => key.clone(),
         };
         let until_ms = self.forget_until_ms(step.own_wall_ms);
-        let (records, next) = step.records(Table::Marks, (&start, &[]), limit, usize::MAX)?;
+        let page = step.try_read(|step| step.records(Table::Marks, (&start, &[]), limit, usize::MAX));
+        let Some((records, next)) = page? else {
+            return Ok(());
+        };
         for (key, record) in records {
             let stored = Request::from_key(&key).and_then(|request| Stored::decode(request, &record));
             let stored = stored.ok_or(Fault::Damaged(Table::Marks))?;

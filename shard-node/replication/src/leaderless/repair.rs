@@ -227,7 +227,7 @@ impl Core {
     }
 
     /// Looks up the first writes above the floor that a peer's clock lacks.
-    fn missing_dots(&self, step: &mut Step<'_>, theirs: &Clock) -> Result<Vec<(Listed, Bytes)>, Fault> {
+    pub(super) fn missing_dots(&self, step: &mut Step<'_>, theirs: &Clock) -> Result<Vec<(Listed, Bytes)>, Fault> {
         let limit = self.options.page_bytes.div_ceil(BYTES_PER_DOT);
         let mut found = Vec::new();
         for (actor, (first, last)) in self.state.clock.without(theirs, theirs.retired) {

@@ -56,7 +56,11 @@ impl Core {
             scrub.continue_at(None);
         } else if scrub.asked.as_ref().is_none_or(|(_, sent, _)| now.since(*sent) >= self.options.silent_after) {
             let page_bytes = self.options.page_bytes;
-            let (records, next) = step.records(Table::Objects, (&scrub.start, &[]), self.chores, page_bytes)?;
+            let page = step.try_read(|step| step.records(Table::Objects, (&scrub.start, &[]), self.chores, page_bytes));
+            let Some((records, next)) = page? else {
+                self.scrub = Some(scrub);
+                return Ok(());
+            };
             let fetch = Fetch {
                 id: self.next_id(),
                 start: scrub.start.clone(),

@@ -208,4 +208,6 @@ pub enum Body {
     Leaderless(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
     /// Like [`Body::Leaderless`], but the runner handles it. It confirms a step of a slot move.
     MoveProbe(bytes::Bytes),
+    /// Node to node: the sender's disk is full. The runner handles this message.
+    DiskFull,
 }

@@ -207,7 +207,7 @@ impl OrderedReplica {
             Body::Vote { last } => self.on_vote(now, from, header, last, effects),
             Body::Fetch { last, epoch_starts } => self.on_fetch(now, from, last, &epoch_starts, effects),
             Body::Fetched { previous, entries } => self.on_fetched(now, from, header, previous, &entries, effects),
-            Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_) => {}
+            Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_) | Body::DiskFull => {}
         }
     }
 
@@ -474,8 +474,8 @@ impl OrderedReplica {
         if self.hard.epoch_starts != self.log.starts() {
             self.persist_hard_state(effects);
         }
-        self.write(LogChange::Compact { through }, effects);
-        self.log.compact(through);
+        let time = self.log.compact(through);
+        self.write(LogChange::Compact { through, time }, effects);
     }
 }
 
@@ -490,6 +490,10 @@ impl Replica for OrderedReplica {
             Input::Resume { contacts } => self.on_resume(now, contacts),
             Input::Propose { commands } => self.on_propose(now, commands, effects),
             Input::ExpiryTick { due } => self.on_expiry_tick(now, due, effects),
+            Input::Retain { bytes } => {
+                self.options.retain_bytes = bytes;
+                self.compact(now.mono, effects);
+            }
             Input::Read { id, wanted } => self.on_read(now, id, wanted, effects),
             Input::Persisted { through } => self.on_persisted(now, through, effects),
             Input::Applied { through } => self.on_applied(now, through, effects),

@@ -162,7 +162,8 @@ impl Log {
         point
     }
 
-    pub(super) fn compact(&mut self, through: LogPosition) {
+    /// Removes the entries through a position, and returns its replicated time.
+    pub(super) fn compact(&mut self, through: LogPosition) -> ReplicatedTime {
         while self.entries.front().is_some_and(|e| e.position.index <= through.index) {
             if let Some(entry) = self.entries.pop_front() {
                 self.bytes -= entry.size();
@@ -170,6 +171,7 @@ impl Log {
                 self.compacted_time = entry.time;
             }
         }
+        self.compacted_time
     }
 
     /// Replaces the log by an empty one that starts after a snapshot.

@@ -18,8 +18,6 @@ impl StateMachine {
         moment: Moment,
         requests: &[WriteRequest],
     ) -> Result<ApplyOutcome, StorageError> {
-        let ops = requests.iter().flat_map(|request| &request.ops);
-        self.cache.prefetch(ops.map(|op| &op.key[..]));
         let mut results = Vec::with_capacity(requests.len());
         // Index of the request's first write within the entry.
         let mut first = 0;

@@ -181,8 +181,12 @@ impl Place {
         if stored.first() != Some(&LARGE) {
             return ValueRecord::decode(stored).map_err(|e| damaged("value", e));
         }
-        let large = reader.get(Space::State, &self.key(StateKind::LargeValue, key))?;
-        let large = large.ok_or_else(|| damaged("large value", "the record is missing"))?;
-        Ok(Summary::decode(stored)?.record(Some(large)))
+        let summary = Summary::decode(stored)?;
+        let large = match reader.get(Space::State, &self.key(StateKind::LargeValue, key)) {
+            // The attempt has failed. It continues, so that the pool reads the other values of a page at the same time.
+            Err(StorageError::NotInMemory) => vec![0; summary.length.unwrap_or(0)].into(),
+            found => found?.ok_or_else(|| damaged("large value", "the record is missing"))?,
+        };
+        Ok(summary.record(Some(large)))
     }
 }

@@ -179,7 +179,6 @@ impl LeaderlessService {
         }
         let reply = Probe { is_reply: true, id: held.probe.id, map_version, clock: clock.clone() };
         // The other group relies on this reply, so sync even if the keyspace does not sync its writes.
-        node.io.store.anchor(self.id);
         held.reply = Some((node.io.store.require(Durability::Synced), reply));
         self.raise_oldest_map(node, map_version);
     }

@@ -78,7 +78,7 @@ impl LeaderlessService {
         page: &MovePage,
         is_copy: bool,
     ) -> Result<Outcome, ReplicaFault> {
-        if !node.may_import(attempt.now.mono) {
+        if !node.may_import(self.id, attempt.now.mono) {
             return Ok(Outcome::Done(Err(RequestError::Overloaded)));
         }
         let Content { mut objects, marks } = match content(page.records.clone()) {

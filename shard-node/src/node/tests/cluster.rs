@@ -9,6 +9,7 @@ mod memory;
 mod quiescence;
 mod readiness;
 mod restarts;
+mod storage;
 mod transactions;
 mod voting;
 mod watches;

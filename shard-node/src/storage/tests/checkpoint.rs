@@ -55,8 +55,8 @@ fn last_batch(reader: &dyn Reader) -> u64 {
     last
 }
 
-/// A backend whose checkpoints begin on request. With `checkpoint_bytes` 0, every call of `maintain` begins a
-/// checkpoint, and the next batch waits until that checkpoint is finished.
+/// A backend whose checkpoints begin on request. With `checkpoint_bytes` 0, the next batch waits until the checkpoint is
+/// finished.
 struct Session {
     backend: DiskBackend,
     done: Receiver<BatchDone>,
@@ -76,7 +76,8 @@ impl Session {
     }
 
     fn begin_checkpoint(&mut self) {
-        self.backend.maintain();
+        self.backend.wants_checkpoint(&Batch::default());
+        self.backend.checkpoint(Arc::default());
     }
 }
 
@@ -91,10 +92,6 @@ fn assert_refused(path: &Path) -> PathBuf {
         Err(StorageError::CorruptStore { file, .. }) => PathBuf::from(file),
         other => panic!("the store must be reported as damaged: {other:?}"),
     }
-}
-
-fn tree(space: Space) -> String {
-    format!("store/{}", space.name())
 }
 
 /// Returns the size of a frame, which is the offset of the second header in a journal file.
@@ -126,66 +123,21 @@ impl Checkpoint {
         Checkpoint { before, after }
     }
 
-    /// Returns the directory after a power loss during the checkpoint. The first `ingested` spaces have their new
-    /// tables, and the next space has a partly written table. The file `checkpoint` is not raised yet.
-    fn interrupted(&self, ingested: usize) -> TempDir {
+    /// Returns the directory after a power loss during the checkpoint. Its table file is not in the manifest yet.
+    fn interrupted(&self) -> TempDir {
         let crashed = files::copy(self.after.path());
         files::restore(self.before.path(), crashed.path(), CHECKPOINT);
         files::forget_synced(crashed.path());
-        for space in Space::ALL.into_iter().skip(ingested) {
-            files::restore(self.before.path(), crashed.path(), &tree(space));
-        }
-        if let Some(space) = Space::ALL.get(ingested) {
-            let tables = crashed.path().join(tree(*space)).join("tables");
-            fs::create_dir_all(&tables).unwrap();
-            fs::write(tables.join("999"), "the start of a table").unwrap();
-        }
         crashed
-    }
-}
-
-#[test]
-fn a_crash_during_a_checkpoint_loses_no_batch() {
-    for (base, older) in [(0, 0), (0, 1), (3, 0), (3, 1)] {
-        let checkpoint = Checkpoint::run(base, older, true);
-        for ingested in 0..=Space::ALL.len() {
-            let crashed = checkpoint.interrupted(ingested);
-            for _ in 0..2 {
-                let case = format!("base {base}, file {older}, {ingested} spaces ingested");
-                assert_eq!(recovered(crashed.path()), Ok(base + 5), "{case}");
-            }
-        }
     }
 }
 
 #[test]
 fn a_power_loss_during_a_checkpoint_loses_only_later_unsynced_batches() {
     for older in [0, 1] {
-        let checkpoint = Checkpoint::run(3, older, false);
-        for ingested in 0..=Space::ALL.len() {
-            let crashed = checkpoint.interrupted(ingested);
-            files::edit(&crashed.path().join(JOURNALS[1 - older]), Vec::clear);
-            assert_eq!(recovered(crashed.path()), Ok(6), "{ingested} spaces ingested");
-        }
-    }
-}
-
-/// Recovery writes tables, raises the file `checkpoint`, and then empties both journal files.
-#[test]
-fn repeated_crashes_during_recovery_lose_no_batch() {
-    let [first, second] = JOURNALS;
-    let unchanged_files: [&[&str]; 4] = [&[CHECKPOINT, first, second], &[first, second], &[second], &[first]];
-    for older in [0, 1] {
-        let original = Checkpoint::run(3, older, true).interrupted(2);
-        let crashed = files::copy(original.path());
-        for unchanged in unchanged_files {
-            assert_eq!(recovered(crashed.path()), Ok(8));
-            for name in unchanged {
-                files::restore(original.path(), crashed.path(), name);
-            }
-        }
-        Session::open(crashed.path()).unwrap().write(9..=10, true);
-        assert_eq!(recovered(crashed.path()), Ok(10));
+        let crashed = Checkpoint::run(3, older, false).interrupted();
+        files::edit(&crashed.path().join(JOURNALS[1 - older]), Vec::clear);
+        assert_eq!(recovered(crashed.path()), Ok(6));
     }
 }
 
@@ -193,7 +145,7 @@ fn repeated_crashes_during_recovery_lose_no_batch() {
 #[test]
 fn an_incomplete_or_missing_batch_in_the_older_journal_file_is_an_error() {
     for older in [0, 1] {
-        let crashed = Checkpoint::run(3, older, false).interrupted(0);
+        let crashed = Checkpoint::run(3, older, false).interrupted();
         let journal = crashed.path().join(JOURNALS[older]);
         let whole = fs::read(&journal).unwrap();
         let frame = frame_bytes(&whole);
@@ -209,7 +161,7 @@ fn an_incomplete_or_missing_batch_in_the_older_journal_file_is_an_error() {
 #[test]
 fn a_missing_synced_batch_at_the_start_of_the_newer_journal_file_is_an_error() {
     for older in [0, 1] {
-        let crashed = Checkpoint::run(3, older, true).interrupted(0);
+        let crashed = Checkpoint::run(3, older, true).interrupted();
         files::edit(&crashed.path().join(JOURNALS[1 - older]), |bytes| {
             let frame = frame_bytes(bytes);
             *bytes = bytes.split_off(frame);
@@ -290,29 +242,6 @@ fn a_store_with_an_older_or_missing_checkpoint_file_does_not_open() {
     assert_eq!(recovered(path), Ok(8), "a failed open must keep the tables");
 }
 
-#[test]
-fn a_store_with_a_missing_tree_does_not_open() {
-    let intact = Checkpoint::run(0, 0, true).after;
-    for folder in Space::ALL.map(tree).into_iter().chain(["store".to_owned()]) {
-        let damaged = files::copy(intact.path());
-        let folder = damaged.path().join(folder);
-        fs::remove_dir_all(&folder).unwrap();
-        for _ in 0..2 {
-            assert!(assert_refused(damaged.path()).starts_with(&folder));
-        }
-    }
-}
-
-#[test]
-fn a_store_with_an_older_copy_of_a_tree_does_not_open() {
-    let checkpoint = Checkpoint::run(3, 0, true);
-    for folder in Space::ALL.map(tree) {
-        let restored = files::copy(checkpoint.after.path());
-        files::restore(checkpoint.before.path(), restored.path(), &folder);
-        assert_eq!(assert_refused(restored.path()), restored.path().join(folder));
-    }
-}
-
 /// Both stores have the same cluster and node, so a client could produce such a value.
 #[test]
 fn frames_of_another_store_in_a_value_do_not_prevent_a_start() {
@@ -330,8 +259,7 @@ fn frames_of_another_store_in_a_value_do_not_prevent_a_start() {
     assert_eq!(recovered(directory.path()), Ok(3));
 }
 
-/// Each snapshot lives through 18 checkpoints. These include a merge, because a checkpoint waits while a tree has 16
-/// unmerged runs.
+/// Each snapshot lives through 19 checkpoints, and the merges between them.
 #[test]
 fn snapshots_do_not_change_during_checkpoints_and_merges() {
     let directory = files::temporary();

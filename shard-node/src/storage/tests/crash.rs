@@ -4,7 +4,6 @@ use super::mirror::{open_disk, owner};
 use crate::storage::*;
 use bytes::Bytes;
 use fastrand::Rng;
-use fulcrum_types::GroupId;
 use std::sync::Arc;
 
 pub(super) fn number(n: u64) -> Bytes {
@@ -98,7 +97,7 @@ fn iterations_during_a_disk_stall_share_one_batch() {
 }
 
 #[test]
-fn applied_state_alone_is_written_only_by_a_flush() {
+fn a_lazy_change_alone_is_written_only_by_a_flush() {
     let disk = MemoryDisk::new();
     let (backend, _) = disk.open(Arc::new(|_| {}));
     let mut store = Store::new(Box::new(backend));
@@ -142,7 +141,7 @@ fn a_data_directory_stays_locked_while_a_snapshot_exists() {
     let (backend, _, _done) = open_disk(directory.path());
     let snapshot = backend.snapshot(None);
     drop(backend);
-    let again = || DiskBackend::open(directory.path(), &owner(), DiskOptions::default(), Arc::new(|_| {}));
+    let again = || DiskBackend::open(directory.path(), &owner(), DiskOptions::default(), Arc::new(|_| {}), || {});
     assert!(matches!(again(), Err(StorageError::Locked { .. })), "a snapshot must keep the directory locked");
     drop(snapshot);
     assert!(again().is_ok());
@@ -159,45 +158,4 @@ fn a_failed_write_is_reported_and_not_retried() {
     store.close_iteration();
     assert_eq!(disk.complete().unwrap().result, Err(full.clone()));
     assert_eq!(store.close(), Err(full));
-}
-
-/// Stages `kib` records of 1 KiB in the state of a group.
-fn stage_state(store: &mut Store, group: u64, kib: usize) {
-    for n in 0..kib {
-        let key = state_key(GroupId(group), Generation(0), StateKind::Value, &number(n as u64));
-        store.put(Space::State, key, Bytes::from(vec![7; 1024]));
-    }
-}
-
-#[test]
-fn deferred_state_stays_within_its_limit_with_many_groups() {
-    let disk = MemoryDisk::new();
-    let (backend, _) = disk.open(Arc::new(|_| {}));
-    let mut store = Store::new(Box::new(backend));
-    stage(&mut store, 1, Durability::Synced);
-    store.close_iteration().unwrap();
-    // The first batch stays in flight, as on a stalled disk.
-    for group in 1..=64 {
-        stage_state(&mut store, group, 1024);
-    }
-    stage(&mut store, 2, Durability::Synced);
-    assert_eq!(store.close_iteration(), None);
-    store.persisted(disk.complete().unwrap().id);
-    store.close_iteration().unwrap();
-    store.persisted(disk.complete().unwrap().id);
-    assert_eq!(store.pending_bytes(), 0, "deferred state must not count as pending");
-}
-
-#[test]
-fn state_above_the_limit_is_written_without_other_changes() {
-    let disk = MemoryDisk::new();
-    let (backend, _) = disk.open(Arc::new(|_| {}));
-    let mut store = Store::new(Box::new(backend));
-    for group in 1..=20 {
-        stage_state(&mut store, group, 1024);
-    }
-    let id = store.close_iteration().expect("state above the limit must be written");
-    store.persisted(disk.complete().unwrap().id);
-    assert_eq!((id, store.pending_bytes()), (BatchId(1), 0));
-    assert_eq!(store.close_iteration(), None, "state within the limit must be deferred");
 }

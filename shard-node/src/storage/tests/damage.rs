@@ -4,7 +4,6 @@ use super::crash::{prefix, stage};
 use super::files;
 use super::mirror::{Model, open_disk, open_with, owner};
 use crate::storage::directory::Directory;
-use crate::storage::engine::Engine;
 use crate::storage::journal::{Journal, Recovered};
 use crate::storage::*;
 use bytes::Bytes;
@@ -235,8 +234,7 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
     }
 }
 
-/// Creates a store with tables and a journal, closes it cleanly, and returns its content. Each tree gets three tables.
-/// That is too few for a merge, so every run creates the same tables.
+/// Creates a store with tables and a journal, closes it cleanly, and returns its content.
 fn closed(path: &Path) -> Model {
     let mut model = Model::new();
     let mut random = Rng::with_seed(11);
@@ -265,10 +263,6 @@ fn closed(path: &Path) -> Model {
     for name in files::JOURNALS {
         files::trim(&path.join(name));
     }
-    // Opening the trees deletes their outdated table lists, whose number depends on timing.
-    let (directory, _) = Directory::open(path, &owner()).unwrap();
-    directory.mark_clean().unwrap();
-    drop(Engine::open(directory, DiskOptions::default()).unwrap());
     model
 }
 
@@ -308,10 +302,10 @@ fn random_damage_never_causes_wrong_reads() {
         let how = format!("seed {seed}: {} {how}", victim.display());
         match check(copy.path(), &model, &how) {
             Ok(()) => harmless += 1,
-            Err(StorageError::CorruptStore { .. }) => refused += 1,
+            Err(StorageError::CorruptStore { .. } | StorageError::Unreadable { .. }) => refused += 1,
             Err(_) if victim == Path::new("identity") => refused += 1,
             Err(other) => panic!("{how}: {other}"),
         }
     }
-    assert!(harmless > 0 && refused > 50, "{harmless} harmless and {refused} detected damages");
+    assert!(harmless > 50 && refused > 10, "{harmless} harmless and {refused} detected damages");
 }

@@ -2,8 +2,7 @@
 
 use super::mirror::{live, open_with};
 use crate::storage::{
-    Durability, Generation, GroupStore, Kept, MemoryDisk, Reader, SnapshotSource, Space, StateKind, Store, state_key,
-    state_range,
+    Durability, Generation, MemoryDisk, Reader, SnapshotSource, Space, StateKind, Store, state_key, state_range,
 };
 use bytes::Bytes;
 use fastrand::Rng;
@@ -71,29 +70,6 @@ fn walks_find_every_key_that_is_put_among_deleted_ones() {
     }
 }
 
-/// A store in which live records separate the deleted ones, so that no gap hides them.
-fn mostly_deleted(generation: Generation) -> Store {
-    let mut store = in_memory();
-    for number in 0..KEYS {
-        let key = state_key(GROUP, generation, StateKind::Value, &number.to_be_bytes());
-        match number % 100 {
-            0 => store.put(Space::State, key, "value".into()),
-            _ => store.delete(Space::State, key),
-        }
-    }
-    store
-}
-
-#[test]
-fn a_removal_reads_each_record_once_and_few_per_step() {
-    let (mut store, mut cursor, mut steps) = (mostly_deleted(Generation(0)), Default::default(), 1);
-    while !GroupStore::remove(&mut store, GROUP, &mut cursor, 200, Kept::Nothing).unwrap() {
-        steps += 1;
-        assert!(steps <= KEYS / 200, "the removal reads records again");
-    }
-    assert_eq!((steps, walk(&store, 0).0), (KEYS / 200, Vec::new()));
-}
-
 #[test]
 fn steps_count_the_large_values_that_deletes_hide() {
     const LARGE: u32 = 40;
@@ -113,22 +89,5 @@ fn steps_count_the_large_values_that_deletes_hide() {
     check(&store);
     store.close().unwrap();
     // The tombstones are now in a table of their own. Two tables start no merge.
-    let mut store = open();
-    check(&store);
-    (0..LARGE).for_each(|number| store.put(Space::State, key(number), "small".into()));
-    let mut cursor = Default::default();
-    assert!(!GroupStore::remove(&mut store, GROUP, &mut cursor, 1_000, Kept::Nothing).unwrap());
-    assert_eq!(walk(&store, 0).0.len(), LARGE as usize - 2);
-}
-
-#[test]
-fn the_sweep_of_an_unused_generation_reads_each_record_once_and_few_per_step() {
-    let (mut store, mut steps) = (mostly_deleted(Generation(1)), 1);
-    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
-    while group.sweep(&mut store, 200).unwrap() {
-        steps += 1;
-        assert!(steps <= KEYS / 200, "the sweep reads records again");
-    }
-    assert_eq!(steps, KEYS / 200);
-    assert!(!GroupStore::open(&store, GROUP).unwrap().storage.has_leftovers());
+    check(&open());
 }

@@ -35,15 +35,9 @@ pub(super) fn copy(directory: &Path) -> TempDir {
     copy
 }
 
-/// Replaces a file or folder in the directory `to` with its copy from the directory `from`.
+/// Replaces a file in the directory `to` with its copy from the directory `from`.
 pub(super) fn restore(from: &Path, to: &Path, name: &str) {
-    let (from, to) = (from.join(name), to.join(name));
-    if from.is_dir() {
-        fs::remove_dir_all(&to).unwrap();
-        copy_into(&from, &to);
-    } else {
-        fs::copy(from, to).unwrap();
-    }
+    fs::copy(from.join(name), to.join(name)).unwrap();
 }
 
 fn copy_into(from: &Path, to: &Path) {

@@ -7,19 +7,22 @@ use fulcrum_replication::{Divergence, HardState, LogChange, SnapshotChunk, Snaps
 use fulcrum_types::*;
 use std::sync::Arc;
 
-const GROUP: GroupId = GroupId(3);
+pub(super) const GROUP: GroupId = GroupId(3);
 
-fn open(disk: &MemoryDisk) -> Store {
+pub(super) fn open(disk: &MemoryDisk) -> Store {
     Store::new(Box::new(disk.open(Arc::new(|_| {})).0))
 }
 
 fn settle(store: &mut Store, disk: &MemoryDisk) {
-    while store.flush(Durability::Synced).is_some() {
-        store.persisted(disk.complete().unwrap().id);
-    }
+    store.checkpoint();
+    store.persisted(disk.complete().unwrap().id);
 }
 
-fn entry(epoch: u64, index: u64) -> Entry {
+fn compact(through: LogPosition) -> LogChange {
+    LogChange::Compact { through, time: entry(1, through.index.0).time }
+}
+
+pub(super) fn entry(epoch: u64, index: u64) -> Entry {
     let key = Bytes::from(format!("key{:03}", index % 300));
     let mutation = Mutation::put(vec![index as u8; 2000]);
     let idempotency = IdempotencyKey {
@@ -44,7 +47,7 @@ fn change(group: &mut GroupStore, store: &mut Store, change: LogChange) {
     group.change(store, &change).unwrap();
 }
 
-fn machine(store: &Store, group: &GroupStore) -> StateMachine {
+pub(super) fn machine(store: &Store, group: &GroupStore) -> StateMachine {
     StateMachine::open(store, GROUP, group.generation(), Limits::default(), 100_000).unwrap()
 }
 
@@ -61,7 +64,7 @@ fn a_log_is_unchanged_after_a_restart() {
     for entry in entries(1, 1..=3) {
         machine.apply(&mut store, &entry).unwrap();
     }
-    change(&mut group, &mut store, LogChange::Compact { through });
+    change(&mut group, &mut store, compact(through));
     let hard = HardState { epoch: Epoch(2), commit: Index(9), ..HardState::default() };
     change(&mut group, &mut store, LogChange::HardState(hard.clone()));
     settle(&mut store, &disk);
@@ -78,7 +81,7 @@ fn a_log_is_unchanged_after_a_restart() {
         machine.apply(&mut store, &entry).unwrap();
     }
     let through = LogPosition::new(1, 7);
-    change(&mut group, &mut store, LogChange::Compact { through });
+    change(&mut group, &mut store, compact(through));
     settle(&mut store, &disk);
     assert_eq!(disk.dump(Space::Log).len(), 1, "the compacted run must be deleted");
     let opened = GroupStore::open(&open(&disk), GROUP).unwrap();
@@ -134,7 +137,7 @@ fn a_long_append_is_split_into_runs_of_bounded_size() {
 }
 
 #[test]
-fn applied_state_is_written_when_a_compaction_depends_on_it() {
+fn a_compaction_reaches_the_disk_only_together_with_the_applied_state() {
     let disk = MemoryDisk::new();
     let mut store = open(&disk);
     let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
@@ -153,8 +156,10 @@ fn applied_state_is_written_when_a_compaction_depends_on_it() {
     let after_crash = GroupStore::open(&open(&disk.survivor()), GROUP).unwrap();
     assert_eq!(after_crash.log, entries(1, 1..=30));
     let through = LogPosition::new(1, 10);
-    change(&mut group, &mut store, LogChange::Compact { through });
+    change(&mut group, &mut store, compact(through));
     written(&mut store);
+    assert_eq!(GroupStore::open(&open(&disk.survivor()), GROUP).unwrap().log, entries(1, 1..=30));
+    settle(&mut store, &disk);
     let reopened = open(&disk.survivor());
     let group = GroupStore::open(&reopened, GROUP).unwrap().storage;
     assert_eq!(self::machine(&reopened, &group).applied().position.index, Index(30));
@@ -321,11 +326,13 @@ fn replaying_the_log_after_any_crash_restores_the_state() {
         for (count, entry) in entries(1, 1..=200).iter().enumerate() {
             live.apply(&mut store, entry).unwrap();
             if count % 50 == 40 {
-                store.flush(Durability::Written);
-                store.persisted(disk.complete().unwrap().id);
+                settle(&mut store, &disk);
+            }
+            if count == 50 * survivors {
+                break;
             }
         }
-        disk.crash(survivors);
+        disk.crash(0);
         let mut store = open(&disk);
         let opened = GroupStore::open(&store, GROUP).unwrap();
         let mut machine = machine(&store, &opened.storage);
@@ -356,7 +363,6 @@ fn a_snapshot_contains_the_whole_state() {
         &mut store,
         LogChange::InstallSnapshot { transfer: TransferId(7), meta: meta.clone(), hard_state: HardState::default() },
     );
-    while group.sweep(&mut store, 10).unwrap() {}
     settle(&mut store, &disk);
     let mut store = open(&disk);
     let opened = GroupStore::open(&store, GROUP).unwrap();
@@ -394,7 +400,7 @@ fn an_interrupted_snapshot_installation_keeps_the_old_state() {
     let mut opened = GroupStore::open(&store, GROUP).unwrap();
     assert_eq!(opened.log.len(), 40);
     assert_eq!(machine(&store, &opened.storage).checksum(&store).unwrap(), checksum);
-    while opened.storage.sweep(&mut store, 50).unwrap() {}
+    opened.storage.clear_leftovers(&mut store);
     settle(&mut store, &disk);
     assert_eq!(disk.dump(Space::State).len(), records, "the incomplete snapshot must be deleted");
 }
@@ -448,8 +454,7 @@ fn dropping_the_state_stores_the_hard_state() {
     let opened = GroupStore::open(&store, GROUP).unwrap();
     assert_eq!(opened.hard_state.map(|h| h.epoch), Some(Epoch(4)));
     assert!(opened.log.is_empty());
-    let mut cursor = Default::default();
-    while !GroupStore::remove(&mut store, GROUP, &mut cursor, 7, Kept::Nothing).unwrap() {}
+    GroupStore::remove(&mut store, GROUP, Kept::Nothing);
     settle(&mut store, &disk);
     assert!(Space::ALL.iter().all(|space| disk.dump(*space).is_empty()));
 }

@@ -26,12 +26,25 @@ pub(super) fn open_disk(path: &Path) -> OpenedDisk {
 }
 
 pub(super) fn open_with(path: &Path, checkpoint_bytes: u64) -> Result<OpenedDisk, StorageError> {
-    let options = DiskOptions { checkpoint_bytes, compact_after: Duration::from_millis(10), ..DiskOptions::default() };
+    open_options(path, DiskOptions { checkpoint_bytes, ..DiskOptions::default() })
+}
+
+/// Opens a store whose maintenance takes milliseconds instead of seconds.
+pub(super) fn open_eager(path: &Path, checkpoint_bytes: u64) -> (Store, Receiver<BatchDone>) {
+    let (backend, _, done) = open_options(path, eager(checkpoint_bytes)).unwrap();
+    (Store::new(Box::new(backend)), done)
+}
+
+fn eager(checkpoint_bytes: u64) -> DiskOptions {
+    DiskOptions { checkpoint_bytes, idle_after: Duration::from_millis(40), ..DiskOptions::default() }
+}
+
+fn open_options(path: &Path, options: DiskOptions) -> Result<OpenedDisk, StorageError> {
     let (sender, done) = channel();
     let notifier: Notifier = Arc::new(move |d| {
         let _ = sender.send(d);
     });
-    let (backend, clean) = DiskBackend::open(path, &owner(), options, notifier)?;
+    let (backend, clean) = DiskBackend::open(path, &owner(), options, notifier, || {})?;
     Ok((backend, clean, done))
 }
 
@@ -101,9 +114,21 @@ impl Backend for Mirror {
         (self.notifier)(done);
     }
 
-    fn maintain(&mut self) {
-        self.disk.maintain();
-        self.memory.maintain();
+    fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
+        self.disk.wants_checkpoint(deferred)
+    }
+
+    fn checkpoint(&mut self, deferred: Arc<Batch>) {
+        self.disk.checkpoint(deferred.clone());
+        self.memory.checkpoint(deferred);
+    }
+
+    fn fullness(&self) -> Fullness {
+        self.disk.fullness()
+    }
+
+    fn take_damage(&mut self) -> Vec<StorageError> {
+        self.disk.take_damage()
     }
 
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
@@ -117,7 +142,7 @@ impl Backend for Mirror {
 }
 
 fn open_mirror(path: &Path, memory: &MemoryDisk, checkpoint_bytes: u64) -> (Store, Receiver<BatchDone>) {
-    let (disk, _, disk_done) = open_with(path, checkpoint_bytes).unwrap();
+    let (disk, _, disk_done) = open_options(path, eager(checkpoint_bytes)).unwrap();
     let (memory, _) = memory.open(Arc::new(|_| {}));
     let (sender, done) = channel();
     let notifier: Notifier = Arc::new(move |d| {
@@ -127,7 +152,12 @@ fn open_mirror(path: &Path, memory: &MemoryDisk, checkpoint_bytes: u64) -> (Stor
 }
 
 fn key(random: &mut Rng) -> Bytes {
-    Bytes::from(format!("key{:02}", random.u64(..60)))
+    Bytes::from(format!("group00{}gen{}key{:02}", random.u64(..2), random.u64(..2), random.u64(..20)))
+}
+
+/// Makes a change, and defers it if it concerns the state.
+fn change(store: &mut Store, space: Space, change: impl FnOnce(&mut Store)) {
+    if space == Space::State { store.deferring(change) } else { change(store) }
 }
 
 fn check_all(reader: &impl Reader, model: &Model) {
@@ -136,7 +166,7 @@ fn check_all(reader: &impl Reader, model: &Model) {
         let expected: Vec<_> =
             model.iter().filter(|((s, _), _)| *s == space).map(|((_, k), v)| (k.clone(), v.clone())).collect();
         assert_eq!(found, expected);
-        for (start, end) in [("", ""), ("key17", "key43")] {
+        for (start, end) in [("", ""), ("group000gen0key17", "group001gen1key03")] {
             let reversed = live(reader.walk(space, start.as_bytes(), end.as_bytes(), Direction::Reverse));
             let within = expected.iter().filter(|(key, _)| KeyRange::new(start, end).contains(key));
             assert!(reversed.eq(within.rev().cloned()), "{space:?} from {start:?} to {end:?} in reverse");
@@ -152,7 +182,7 @@ fn both_backends_agree_with_a_map_at_every_step() {
         let memory = MemoryDisk::immediate();
         let mut model = Model::new();
         let mut random = Rng::with_seed(seed);
-        let checkpoint_bytes = 64 * seed;
+        let checkpoint_bytes = 6400 * seed;
         let (mut store, mut done) = open_mirror(directory.path(), &memory, checkpoint_bytes);
         let mut snapshots: VecDeque<(StoreSnapshot, Model)> = VecDeque::new();
         for step in 0..1500u64 {
@@ -160,16 +190,22 @@ fn both_backends_agree_with_a_map_at_every_step() {
             let key = key(&mut random);
             match random.u64(..12) {
                 0..5 => {
-                    let value = Bytes::from(format!("value{step}"));
+                    let value = Bytes::from(format!("value{step}").repeat([1, 1, 60, 3000][random.usize(..4)]));
                     let is_new = model.insert((space, key.clone()), value.clone()).is_none();
                     if is_new && random.u64(..2) == 0 {
-                        store.put_new(space, key, value);
+                        change(&mut store, space, |store| store.put_new(space, key, value));
                     } else {
-                        store.put(space, key, value);
+                        change(&mut store, space, |store| store.put(space, key, value));
                     }
                 }
+                6 if random.u64(..4) == 0 => {
+                    let end = [&key[..8], &self::key(&mut random)[8..]].concat();
+                    let range = KeyRange::new(key.clone(), Bytes::from(end).max(key));
+                    model.retain(|(of, key), _| *of != space || !range.contains(key));
+                    change(&mut store, space, |store| store.clear(space, range));
+                }
                 5..7 => {
-                    store.delete(space, key.clone());
+                    change(&mut store, space, |store| store.delete(space, key.clone()));
                     model.remove(&(space, key));
                 }
                 7 => {
@@ -187,7 +223,7 @@ fn both_backends_agree_with_a_map_at_every_step() {
                 10 if random.u64(..10) == 0 => {
                     let before = model.clone();
                     let snapshot = store.snapshot();
-                    store.put(space, key.clone(), Bytes::from_static(b"later"));
+                    change(&mut store, space, |store| store.put(space, key.clone(), Bytes::from_static(b"later")));
                     model.insert((space, key), Bytes::from_static(b"later"));
                     check_all(&snapshot, &before);
                     snapshots.push_front((snapshot, before));
@@ -233,7 +269,7 @@ fn ranges_have_an_exclusive_end_and_may_be_empty() {
         assert_eq!(keys(b"b", b""), ["c"]);
         assert!(keys(b"c", b"a").is_empty());
     };
-    let (mut store, done) = open_mirror(directory.path(), &memory, 1024);
+    let (mut store, done) = open_mirror(directory.path(), &memory, 1 << 20);
     for key in ["a", "b", "c"] {
         store.put(Space::State, key.into(), Bytes::new());
     }
@@ -244,6 +280,6 @@ fn ranges_have_an_exclusive_end_and_may_be_empty() {
     check(&store);
     store.close().unwrap();
     // After a restart, the records are in the tables.
-    let (store, _done) = open_mirror(directory.path(), &memory, 1024);
+    let (store, _done) = open_mirror(directory.path(), &memory, 1 << 20);
     check(&store);
 }

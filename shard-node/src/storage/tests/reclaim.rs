@@ -1,32 +1,28 @@
-//! Disk space: removed groups release theirs, other groups keep their data, and the journal has a size limit.
+//! Disk space follows the live data, a snapshot costs one copy, and the journal has a size limit.
 
 use super::files;
-use super::mirror::open_with;
-use crate::storage::{
-    BatchDone, Durability, Generation, GroupStore, Kept, Reader, Space, StateKind, Store, state_key, state_range,
-};
+use super::mirror::{open_eager, open_with};
+use crate::storage::*;
 use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_types::GroupId;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
+use tempfile::TempDir;
 
 const KIB: u64 = 1024;
-const MIB: u64 = 1024 * KIB;
-const RECORDS: u32 = 1_500;
-const RECORD_BYTES: usize = 4 * 1024;
+const RECORDS: u32 = 1_000;
+const RECORD_BYTES: usize = 2 * 1024;
 const GROUP_BYTES: u64 = RECORDS as u64 * RECORD_BYTES as u64;
 const GONE: GroupId = GroupId(2);
-const GROUPS: [GroupId; 3] = [GroupId(1), GONE, GroupId(3)];
+pub(super) const GROUPS: [GroupId; 3] = [GroupId(1), GONE, GroupId(3)];
 
-fn open(path: &Path, checkpoint_bytes: u64) -> (Store, Receiver<BatchDone>) {
-    let (backend, _, done) = open_with(path, checkpoint_bytes).unwrap();
-    (Store::new(Box::new(backend)), done)
+pub(super) fn key(group: GroupId, record: u32) -> Bytes {
+    state_key(group, Generation(0), StateKind::Value, &record.to_be_bytes())
 }
 
-fn settle(store: &mut Store, done: &Receiver<BatchDone>) {
+pub(super) fn settle(store: &mut Store, done: &Receiver<BatchDone>) {
     while store.flush(Durability::Synced).is_some() {
         let batch = done.recv().unwrap();
         assert_eq!(batch.result, Ok(()));
@@ -34,116 +30,116 @@ fn settle(store: &mut Store, done: &Receiver<BatchDone>) {
     }
 }
 
-/// Writes records of the group [`GONE`], each in its own batch.
-fn write(store: &mut Store, done: &Receiver<BatchDone>, records: Range<u32>) {
-    for record in records {
-        let key = state_key(GONE, Generation(0), StateKind::Value, &record.to_be_bytes());
-        store.put(Space::State, key, Bytes::from(vec![7; RECORD_BYTES]));
-        settle(store, done);
-    }
-}
-
-fn fill(store: &mut Store, done: &Receiver<BatchDone>) {
+/// Writes random values to these records, in batches of 10.
+pub(super) fn overwrite(
+    store: &mut Store,
+    done: &Receiver<BatchDone>,
+    group: GroupId,
+    records: impl Iterator<Item = u32>,
+) {
     let mut random = Rng::with_seed(7);
-    for record in 0..RECORDS {
-        for group in GROUPS {
-            let key = state_key(group, Generation(0), StateKind::Value, &record.to_be_bytes());
-            let value: Bytes = (0..RECORD_BYTES / 8).flat_map(|_| random.u64(..).to_be_bytes()).collect();
-            store.put(Space::State, key, value);
-        }
-        if record % 100 == 0 {
+    for (count, record) in records.enumerate() {
+        let mut value = vec![0; RECORD_BYTES];
+        random.fill(&mut value);
+        store.put(Space::State, key(group, record), value.into());
+        if count % 10 == 9 {
             settle(store, done);
         }
     }
     settle(store, done);
 }
 
-fn records(store: &impl Reader, group: GroupId) -> usize {
+pub(super) fn records(store: &impl Reader, group: GroupId) -> usize {
     let (start, end) = state_range(group, Generation(0), StateKind::Value);
     store.range(Space::State, &start, &end).map(Result::unwrap).count()
 }
 
-/// Returns the total size of all tables, in bytes.
-fn tables(path: &Path) -> u64 {
-    let tables = files::all(&path.join("store"));
-    // Skip files that cannot be read, because the engine may delete a table after the directory was listed.
-    tables.iter().filter_map(|table| table.metadata().ok()).map(|found| found.len()).sum()
-}
-
-/// Waits up to 30 s until the total size of all tables satisfies `fits`. The engine writes and merges tables on its own
-/// threads. The store runs empty iterations meanwhile, because checkpoints begin only at the end of an iteration.
+/// Runs empty iterations for up to 30 s, until a condition holds. The storage threads work meanwhile.
 #[expect(clippy::disallowed_methods, reason = "it waits for another thread, with a bound")]
-fn wait_for_tables(store: &mut Store, path: &Path, fits: impl Fn(u64) -> bool) -> u64 {
-    for _ in 0..3000 {
-        assert_eq!(store.close_iteration(), None);
-        let bytes = tables(path);
-        if fits(bytes) {
-            return bytes;
+#[track_caller]
+pub(super) fn eventually(store: &mut Store, mut condition: impl FnMut(&mut Store) -> bool) {
+    for _ in 0..6000 {
+        // These batches are empty, so nothing depends on their completion.
+        store.close_iteration().into_iter().for_each(|batch| store.persisted(batch));
+        if condition(store) {
+            return;
         }
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(Duration::from_millis(5));
     }
-    tables(path)
+    panic!("the condition never held");
 }
 
-/// The tombstones are smaller than `checkpoint_bytes`, so the removal itself must cause a checkpoint.
-#[test]
-fn removing_a_group_frees_its_disk_space_and_keeps_other_groups() {
-    let directory = tempfile::tempdir().unwrap();
-    let (mut store, done) = open(directory.path(), MIB);
-    fill(&mut store, &done);
-    let most = 2 * GROUP_BYTES + GROUP_BYTES / 4;
-    let before = wait_for_tables(&mut store, directory.path(), |bytes| bytes > most);
-    assert!(before > most, "{before} bytes on disk for three groups of {GROUP_BYTES} bytes");
-
-    remove(&mut store, &done);
-    let after = wait_for_tables(&mut store, directory.path(), |bytes| bytes < most);
-    assert!(after < most, "{before} bytes before the removal, {after} after it");
-
-    let left = |store: &Store| GROUPS.map(|group| records(store, group));
-    let expected = [RECORDS as usize, 0, RECORDS as usize];
-    assert_eq!(left(&store), expected);
-    drop(store);
-    let (store, _done) = open(directory.path(), MIB);
-    assert_eq!(left(&store), expected, "records are missing after a restart");
+/// Returns the total size of all table files, in bytes.
+fn tables(path: &Path) -> u64 {
+    // Skip files that cannot be read, because a file may be deleted after the directory was listed.
+    files::all(&path.join("tables")).iter().filter_map(|table| table.metadata().ok()).map(|found| found.len()).sum()
 }
 
-#[test]
-fn a_snapshot_keeps_the_records_of_a_removed_group() {
+/// Returns a store with three full groups.
+fn filled() -> (TempDir, Store, Receiver<BatchDone>) {
     let directory = files::temporary();
-    let (mut store, done) = open(directory.path(), MIB);
-    write(&mut store, &done, 0..20);
-    drop(store);
-    // The restart moves 20 records into a table, which the removal drops. The next 10 records stay in memory.
-    let (mut store, done) = open(directory.path(), MIB);
-    write(&mut store, &done, 20..30);
-    let snapshot = store.snapshot_of(GONE);
-    remove(&mut store, &done);
-    store.close_iteration();
-    assert_eq!((records(&store, GONE), records(&snapshot, GONE)), (0, 30));
+    let (mut store, done) = open_eager(directory.path(), 256 * KIB);
+    GROUPS.into_iter().for_each(|group| overwrite(&mut store, &done, group, 0..RECORDS));
     store.close().unwrap();
-    assert_eq!(records(&snapshot, GONE), 30);
+    let (store, done) = open_eager(directory.path(), 256 * KIB);
+    assert!(tables(directory.path()) > 3 * GROUP_BYTES);
+    (directory, store, done)
+}
+
+#[test]
+fn an_idle_store_frees_the_space_of_removed_deleted_and_shrunken_records() {
+    let frees: [(fn(&mut Store), usize); 3] = [
+        (|store| GroupStore::remove(store, GONE, Kept::Nothing), 0),
+        (|store| (0..RECORDS).for_each(|record| store.delete(Space::State, key(GONE, record))), 0),
+        (|store| (0..RECORDS).for_each(|record| store.put(Space::State, key(GONE, record), "small".into())), 1),
+    ];
+    for (free, is_kept) in frees {
+        let (directory, mut store, done) = filled();
+        free(&mut store);
+        settle(&mut store, &done);
+        eventually(&mut store, |_| tables(directory.path()) < 2 * GROUP_BYTES + GROUP_BYTES / 2);
+        drop(store);
+        let (store, _done) = open_eager(directory.path(), 256 * KIB);
+        assert_eq!(GROUPS.map(|group| records(&store, group)), [1, is_kept, 1].map(|kept| kept * RECORDS as usize));
+    }
+}
+
+#[test]
+fn a_snapshot_keeps_one_copy_until_it_ends() {
+    let (directory, mut store, done) = filled();
+    let (before, snapshot) = (tables(directory.path()), store.snapshot_of(GONE));
+    let first = store.get(Space::State, &key(GONE, 0)).unwrap();
+    overwrite(&mut store, &done, GONE, (0..10 * RECORDS).rev().map(|record| record % RECORDS));
+    eventually(&mut store, |_| tables(directory.path()) < before + 2 * GROUP_BYTES);
+    assert_eq!(
+        (records(&snapshot, GONE), snapshot.get(Space::State, &key(GONE, 0)).unwrap()),
+        (RECORDS as usize, first)
+    );
+    drop(snapshot);
+    eventually(&mut store, |_| tables(directory.path()) < 4 * GROUP_BYTES);
 }
 
 #[test]
 fn the_journal_stays_within_its_size_limit() {
     let directory = files::temporary();
     let sizes = || files::JOURNALS.map(|name| directory.path().join(name).metadata().unwrap().len());
-    let (mut store, done) = open(directory.path(), 32 * KIB);
-    write(&mut store, &done, 0..300);
+    let (mut store, done) = open_eager(directory.path(), 32 * KIB);
+    overwrite(&mut store, &done, GONE, 0..600);
     // Each journal file holds at most `2 * checkpoint_bytes` plus two batches. Files grow in steps of 128 KiB, so one
     // step is enough here.
     assert_eq!(sizes(), [128 * KIB; 2]);
     drop(store);
-    let (store, _done) = open(directory.path(), 32 * KIB);
-    assert_eq!(records(&store, GONE), 300);
+    let (backend, _, _done) = open_with(directory.path(), 32 * KIB).unwrap();
+    assert_eq!(records(&backend, GONE), 600);
     assert_eq!(sizes(), [0; 2], "a restart must empty the journal");
 }
 
-fn remove(store: &mut Store, done: &Receiver<BatchDone>) {
-    GroupStore::reset(store, GONE).unwrap();
-    let mut cursor = Default::default();
-    while !GroupStore::remove(store, GONE, &mut cursor, 100, Kept::Nothing).unwrap() {
-        settle(store, done);
-    }
-    settle(store, done);
+#[test]
+fn the_journal_of_an_idle_store_shrinks() {
+    let directory = files::temporary();
+    let (mut store, done) = open_eager(directory.path(), 8 << 20);
+    (0..5).for_each(|record| store.put(Space::State, key(GONE, record), vec![0; 1 << 20].into()));
+    settle(&mut store, &done);
+    let is_small = |name| directory.path().join(name).metadata().unwrap().len() <= 1 << 20;
+    eventually(&mut store, |_| files::JOURNALS.into_iter().all(is_small));
 }

@@ -105,7 +105,7 @@ impl Disk {
                 self.log.retain(|e| e.position.index < *from);
                 self.state.retain(|e| e.position.index < *from);
             }
-            LogChange::Compact { through } => {
+            LogChange::Compact { through, .. } => {
                 self.apply_to(through.index);
                 self.compacted = *through;
                 self.compacted_time = self.state.last().map(|e| e.time).unwrap_or_default();

@@ -37,7 +37,7 @@ fn change(change: &LogChange) -> Option<String> {
     Some(match change {
         LogChange::HardState(_) | LogChange::Append(_) => return None,
         LogChange::Truncate { from } => format!("truncates from {from}"),
-        LogChange::Compact { through } => format!("compacts through {through}"),
+        LogChange::Compact { through, .. } => format!("compacts through {through}"),
         LogChange::OpenCertificate { old_epoch, new_epoch, promotion, .. } => {
             format!("opens a certificate: {old_epoch} -> {new_epoch} at {promotion}")
         }

@@ -13,6 +13,19 @@ use bytes::Bytes;
 const DELETE_COST: usize = 64;
 
 impl StateMachine {
+    /// Reads the records that the next step of the purge will examine.
+    pub(in crate::kv::state_machine) fn prefetch_purge(&self, store: &Store, budget: usize) {
+        if let Task::Purge(PurgeCursor { in_values: true, key }) = &self.ownership.task {
+            let (_, end) = state_range(self.group, self.generation, StateKind::Value);
+            let (records, mut cost) = (store.range(Space::State, &self.value_key(key), &end), 0);
+            let exceeds_budget = |(key, value): (Bytes, Bytes)| {
+                cost += skip_cost(&key, &value);
+                cost > budget
+            };
+            records.map_while(Result::ok).any(exceeds_budget);
+        }
+    }
+
     /// Continues the purge, if there is one.
     pub(super) fn purge(&mut self, store: &mut Store, budget: usize) -> Result<(), StorageError> {
         let Task::Purge(PurgeCursor { in_values, key }) = &self.ownership.task else {

@@ -143,7 +143,7 @@ fn annotations_survive_a_restart_and_are_removed_with_their_entries() {
     assert_eq!(logged.noted(Index(1), Index(3)), before);
     assert!(before[1].annotation.is_some() && before[2].annotation.is_some());
     let through = before[1].entry.position;
-    logged.log.change(&mut logged.store, &LogChange::Compact { through }).unwrap();
+    logged.log.change(&mut logged.store, &LogChange::Compact { through, time: ReplicatedTime(0) }).unwrap();
     assert_eq!(logged.log.kept_after(), Index(2));
     let annotations = |logged: &Logged| {
         let (start, end) = (GROUP.0.to_be_bytes(), (GROUP.0 + 1).to_be_bytes());

@@ -203,9 +203,9 @@ fn a_long_run_of_tombstones_is_passed_in_bounded_steps_and_then_skipped() {
     let entry = Entry { position: LogPosition::new(1, 3), time: ReplicatedTime(T), payload };
     for (bench, unfinished) in [(&mut primary, 0), (&mut backup, 2)] {
         for _ in 0..unfinished {
-            assert_eq!(bench.machine.apply_step(&mut bench.store, &entry), Ok(None));
+            assert_eq!(bench.machine.apply_step(&mut bench.store, &entry, None), Ok(None));
         }
-        assert_eq!(bench.machine.apply_step(&mut bench.store, &entry), Ok(Some(one_group_commit(id(1), 3))));
+        assert_eq!(bench.machine.apply_step(&mut bench.store, &entry, None), Ok(Some(one_group_commit(id(1), 3))));
     }
 
     primary.write_numbered(10_000..10_001, &Mutation::put("1"));

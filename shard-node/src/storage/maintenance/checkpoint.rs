@@ -1,0 +1,83 @@
+//! Checkpoints: the changes in memory become one new run in each tree that they concern.
+
+use super::garbage::Growth;
+use super::{Edit, Maintenance};
+use crate::storage::batch::{Batch, records_through};
+use crate::storage::error::StorageError;
+use crate::storage::reader::{Reader, Record, RecordIter};
+use crate::storage::space::Space;
+use crate::storage::tables::{Run, TableWriter, TreeId};
+use bytes::Bytes;
+use fulcrum_api::clock::{Clock, SystemClock};
+use fulcrum_types::Direction;
+use std::sync::Arc;
+
+impl Maintenance {
+    /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
+    pub(in crate::storage) fn checkpoint(&mut self, changes: &[Arc<Batch>], through: u64) -> Result<(), StorageError> {
+        self.delete_obsolete();
+        while self.merges_lag() && self.merge() == Ok(true) {
+            self.delete_obsolete();
+        }
+        let mut changed = Vec::new();
+        self.edit(|this, edit| {
+            edit.manifest.through = through;
+            clear(edit, changes, &mut changed);
+            Space::ALL.into_iter().try_for_each(|space| this.write_space(edit, space, changes, &mut changed))
+        })?;
+        let now = SystemClock.now().mono;
+        for id in changed {
+            self.growth.entry(id).or_insert_with(|| Growth::new(now, 0)).changed = now;
+        }
+        self.may_merge = true;
+        Ok(())
+    }
+
+    fn write_space(
+        &self,
+        edit: &mut Edit,
+        space: Space,
+        changes: &[Arc<Batch>],
+        changed: &mut Vec<TreeId>,
+    ) -> Result<(), StorageError> {
+        let layers = changes.iter().map(|batch| &**batch);
+        let mut records = records_through(layers, &NoRecords, space, &[], &[], Direction::Forward).flatten().peekable();
+        let (mut pacer, directory) = (self.engine.checkpoint_urgency.pacer(), self.engine.directory());
+        while let Some(id) = records.peek().map(|first| TreeId::of(space, &first.key)) {
+            // A later merge rewrites these tables soon, so compressing them would waste CPU time.
+            let mut table = TableWriter::new(&mut edit.file, false);
+            while let Some(record) = records.next_if(|record: &Record| TreeId::of(space, &record.key) == id) {
+                pacer.pace();
+                table.add(&record).map_err(|error| directory.io_error(error))?;
+            }
+            let tables = Vec::from_iter(table.finish().map_err(|error| directory.io_error(error))?);
+            Arc::make_mut(edit.manifest.trees.entry(id).or_default()).runs.push(Run { tables, inputs: 0 });
+            changed.push(id);
+        }
+        Ok(())
+    }
+}
+
+/// Removes the cleared ranges from the tables.
+fn clear(edit: &mut Edit, changes: &[Arc<Batch>], changed: &mut Vec<TreeId>) {
+    for (space, range) in changes.iter().flat_map(|batch| batch.clears()) {
+        for (id, tree) in edit.manifest.trees.range_mut(TreeId::within(space, &range.start, &range.end)) {
+            let tree = Arc::make_mut(tree);
+            tree.runs.iter_mut().for_each(|run| run.clear(range));
+            tree.prune();
+            changed.push(*id);
+        }
+    }
+}
+
+struct NoRecords;
+
+impl Reader for NoRecords {
+    fn get(&self, _: Space, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(None)
+    }
+
+    fn walk<'a>(&'a self, _: Space, _: &[u8], _: &[u8], _: Direction) -> RecordIter<'a> {
+        Box::new(std::iter::empty())
+    }
+}
