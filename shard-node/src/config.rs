@@ -43,9 +43,8 @@ pub struct ShardNodeConfig {
     pub data_dir: PathBuf,
     /// Failure zone of the node. Replicas of one group are placed in different zones.
     pub zone: Option<String>,
-    /// Memory for applied state, hot records, block cache and recent changes, at least 32 MiB. Default: a quarter of
-    /// the memory of the machine or container. Requests, connections and logs need additional memory. Set it if several
-    /// nodes share a machine.
+    /// Memory for caches, logs and recent changes, at least 32 MiB. Default: a quarter of the memory of the machine or
+    /// container. The process needs up to a quarter more, plus 64 MiB. Set it if several nodes share a machine.
     pub memory: Option<ByteSize>,
     /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none. Never
     /// use it with data that matters.

@@ -8,7 +8,7 @@ pub use settings::NodeSettings;
 
 use crate::event::{Observation, Output, RequestId};
 use crate::log::NodeIo;
-use crate::storage::{Fullness, Store};
+use crate::storage::{Fullness, SNAPSHOT_PART_BYTES, Store};
 use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
@@ -60,7 +60,7 @@ pub(crate) struct NodeContext {
 impl NodeContext {
     pub(crate) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
         Self {
-            io: NodeIo { node: settings.node, store, out: Vec::new() },
+            io: NodeIo { node: settings.node, store, page_bytes: SNAPSHOT_PART_BYTES, out: Vec::new() },
             cache_share: settings.cache_bytes,
             settings,
             boot,

@@ -88,8 +88,7 @@ impl LeaderlessService {
         is_disk_unchecked: bool,
     ) -> Result<Self, ReplicaFault> {
         let (id, storage) = (opened.storage.group(), opened.storage);
-        let mut options = node.settings.leaderless_options(id, &keyspace);
-        options.wait_after_restart |= is_disk_unchecked;
+        let options = options(node, id, &keyspace, is_disk_unchecked);
         let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
         let mut records = Records::new(id, storage.generation(), node.cache_share);
         let core =
@@ -142,8 +141,7 @@ impl LeaderlessService {
 
     fn check(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.next_check = now.mono + CHECK_EVERY;
-        let mut options = node.settings.leaderless_options(self.id, &self.keyspace);
-        options.wait_after_restart |= self.is_disk_unchecked;
+        let options = options(node, self.id, &self.keyspace, self.is_disk_unchecked);
         if options != self.options {
             self.options = options.clone();
             self.step(node, now, Input::Alter(Box::new(options)))?;
@@ -321,4 +319,12 @@ impl LeaderlessService {
     pub(crate) fn resize_cache(&mut self, bytes: usize) {
         self.records.resize_cache(bytes);
     }
+}
+
+/// Returns the options of a replica's core.
+fn options(node: &NodeContext, group: GroupId, keyspace: &Keyspace, is_disk_unchecked: bool) -> Options {
+    let mut options = node.settings.leaderless_options(group, keyspace);
+    options.wait_after_restart |= is_disk_unchecked;
+    options.page_bytes = options.page_bytes.min(node.io.page_bytes);
+    options
 }

@@ -222,6 +222,23 @@ groups:
           summary: "the disk of {{ $labels.instance }} of {{ $labels.cluster }} has {{ $value | humanizePercentage }} left"
           runbook_url: docs/runbooks/disk-almost-full.md
 
+      - alert: FulcrumDiskFull
+        expr: max by (cluster, instance) (fulcrum_shard_node_disk_full) == 1
+        labels: { severity: page }
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is full: its groups reject writes that add data"
+          runbook_url: docs/runbooks/disk-almost-full.md
+
+      # Fires for an hour after a node has found damage, and as long as a damaged replica is not rebuilt.
+      - alert: FulcrumDataDamaged
+        expr: >-
+          max by (cluster, instance) (fulcrum_shard_node_damaged_replicas) > 0
+          or max by (cluster, instance) (increase(fulcrum_shard_node_damaged_files_total[1h])) > 0
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} has found damage in its tables: check its disk"
+          runbook_url: docs/runbooks/data-damaged.md
+
       # Fires if calls from nodes to etcd got no response, or if etcd had a leader within the last hour and has none
       # now.
       - alert: FulcrumMetadataUnreachable

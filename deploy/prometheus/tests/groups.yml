@@ -242,6 +242,40 @@ tests:
               summary: "an fsync at slow is overdue: the node stops leading its groups"
               runbook_url: docs/runbooks/fsync-slow.md
 
+  - name: fires for a full disk, for repaired damage, and for a replica that stays damaged
+    interval: 1m
+    input_series:
+      - series: fulcrum_shard_node_disk_full{cluster="c",instance="a"}
+        values: "0x5 1x5 0x90"
+      - series: fulcrum_shard_node_damaged_files_total{cluster="c",instance="a"}
+        values: "0x5 1x95"
+      - series: fulcrum_shard_node_damaged_replicas{cluster="c",instance="b"}
+        values: "0x20 1x80"
+    alert_rule_test:
+      - { eval_time: 4m, alertname: FulcrumDataDamaged }
+      - { eval_time: 20m, alertname: FulcrumDiskFull }
+      - eval_time: 10m
+        alertname: FulcrumDiskFull
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, instance: a }
+            exp_annotations:
+              summary: "the disk of a is full: its groups reject writes that add data"
+              runbook_url: docs/runbooks/disk-almost-full.md
+      - eval_time: 10m
+        alertname: FulcrumDataDamaged
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, instance: a }
+            exp_annotations:
+              summary: "a has found damage in its tables: check its disk"
+              runbook_url: docs/runbooks/data-damaged.md
+      - eval_time: 90m
+        alertname: FulcrumDataDamaged
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, instance: b }
+            exp_annotations:
+              summary: "b has found damage in its tables: check its disk"
+              runbook_url: docs/runbooks/data-damaged.md
+
   - name: fires for a disk that is almost full or will be within hours, but not for one that fills slowly
     interval: 1m
     input_series:

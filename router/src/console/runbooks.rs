@@ -14,6 +14,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "concurrent-writes-dropped",
     "connections-full",
     "connections-refused",
+    "data-damaged",
     "disk-almost-full",
     "fsync-slow",
     "garbage-collection-blocked",

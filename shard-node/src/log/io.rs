@@ -10,6 +10,8 @@ pub(crate) struct NodeIo {
     pub(crate) node: NodeId,
     /// The store that all groups of the node share.
     pub(crate) store: Store,
+    /// Size limit for one message of a rebuild. All replicas of a node can be rebuilt at once.
+    pub(crate) page_bytes: usize,
     /// Outputs for the node's environment, in order.
     pub(crate) out: Vec<Output>,
 }

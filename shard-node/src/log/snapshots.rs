@@ -33,6 +33,7 @@ impl Transfers {
     ) -> Result<Option<Input>, ReplicaFault> {
         let group = store.group();
         let mut source = SnapshotSource::new(&io.store, group, store.generation())?;
+        source.part_bytes = io.page_bytes;
         let Some(chunk) = next_part(&mut source)? else {
             return Ok(None);
         };

@@ -38,14 +38,17 @@ impl Node {
         self.context.full_peers.insert(peer, now + FULL_FOR);
     }
 
-    /// Whether the disk has room for the data in a message. A replica that catches up can receive any amount.
+    /// Whether the disk and the journal have room for the data in a message. A replica that catches up can receive any
+    /// amount, and the sender repeats what is dropped.
     pub(super) fn has_room_for(&self, body: &Body) -> bool {
+        let (store, staged_bytes_max) = (&self.context.io.store, self.context.settings.staged_bytes_max);
         let bytes = match body {
             Body::Append { entries, .. } => entries.iter().map(|entry| entry.size()).sum(),
             Body::Leaderless(bytes) => bytes.len(),
+            Body::Snapshot { .. } if store.pending_bytes() > staged_bytes_max => return false,
             Body::Snapshot { chunk, .. } => chunk.data.len(),
             _ => 0,
         };
-        bytes <= SMALL_BYTES || self.context.io.store.fullness() != Fullness::Exhausted
+        bytes <= SMALL_BYTES || store.fullness() != Fullness::Exhausted
     }
 }

@@ -6,13 +6,15 @@ use super::leaving::Belonging;
 use super::restart::Opener;
 use crate::event::Observation;
 use crate::log::ReplicaFault;
-use crate::storage::{Reader, Space, StorageError, Store};
+use crate::storage::{Reader, SNAPSHOT_PART_BYTES, Space, StorageError, Store};
 use bytes::Buf;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::{GroupId, Now, RequestError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+const PAGE_BYTES_MIN: usize = 4 * 1024;
 
 impl Node {
     /// Adopts a newer cluster map. Starts the replicas that the map places on this node. Removes the replicas that
@@ -38,6 +40,8 @@ impl Node {
                 Belonging::Retained | Belonging::Elsewhere => self.dismiss(group),
             }
         }
+        let placed = map.groups_on(self.context.settings.node).count();
+        self.share_memory(placed.max(self.replicas.len()));
         self.leave_orphans(now, &map);
         for group in map.groups_on(self.context.settings.node) {
             let Some(keyspace) = map.keyspace_of(group).cloned() else {
@@ -45,12 +49,12 @@ impl Node {
             };
             self.place(now, group, keyspace);
         }
-        self.share_cache();
     }
 
-    /// Gives every replica the same share of the node's cache.
-    fn share_cache(&mut self) {
-        self.context.cache_share = self.context.settings.cache_bytes / self.replicas.len().max(1);
+    /// Gives each of this many replicas the same share of the node's memory.
+    fn share_memory(&mut self, replicas: usize) {
+        self.context.cache_share = self.context.settings.cache_bytes / replicas.max(1);
+        self.context.io.page_bytes = (self.context.cache_share / 4).clamp(PAGE_BYTES_MIN, SNAPSHOT_PART_BYTES);
         for replica in self.replicas.values_mut() {
             replica.resize_cache(self.context.cache_share);
         }

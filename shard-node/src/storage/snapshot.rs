@@ -24,7 +24,7 @@ use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::range::successor;
 use fulcrum_types::{GroupId, KeyRange};
 
-/// Approximate size of a part, in bytes.
+/// Default size of a part, in bytes. It is approximate.
 pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
 
 /// Maximum work that one part spends on deleted and overwritten records. A part can therefore be empty.
@@ -39,6 +39,8 @@ pub struct SnapshotSource {
     end: Bytes,
     meta: SnapshotMeta,
     number: u64,
+    /// Approximate size of a part.
+    pub(crate) part_bytes: usize,
     fetch: Fetch,
 }
 
@@ -54,6 +56,7 @@ impl SnapshotSource {
             end,
             meta: SnapshotMeta { position: applied.position, time: applied.time, epoch_starts: Vec::new() },
             number: 0,
+            part_bytes: SNAPSHOT_PART_BYTES,
             fetch: Fetch::default(),
         })
     }
@@ -78,7 +81,7 @@ impl SnapshotSource {
         };
         let (mut content, mut next) = (BytesMut::new(), Some(start));
         if !self.fetch.is_pending() {
-            let fill = || fill(&self.snapshot, &mut next, &self.end, &mut content);
+            let fill = || fill(&self.snapshot, &mut next, &self.end, self.part_bytes, &mut content);
             self.fetch.attempt(fill).transpose()?;
             if next != self.next {
                 self.fetch.forget_earlier();
@@ -98,13 +101,14 @@ fn fill(
     snapshot: &StoreSnapshot,
     next: &mut Option<Bytes>,
     end: &[u8],
+    part_bytes: usize,
     content: &mut BytesMut,
 ) -> Result<(), StorageError> {
     let (mut last, mut wasted) = (None::<Bytes>, 0);
     for record in snapshot.records(Space::State, next.as_deref().unwrap_or_default(), end) {
         let record = record.inspect_err(|_| *next = last.as_deref().map(successor).or(next.take()))?;
         let size = record.value.as_ref().map_or(0, |_| record.bytes() + 8);
-        if wasted >= WASTED_PER_PART || (size > 0 && !content.is_empty() && content.len() + size > SNAPSHOT_PART_BYTES)
+        if wasted >= WASTED_PER_PART || (size > 0 && !content.is_empty() && content.len() + size > part_bytes)
         {
             *next = Some(record.key);
             return Ok(());

@@ -55,7 +55,7 @@ pub(super) fn full_disks(view: &View<'_>) -> Option<Problem> {
         [node] => format!("The disk of n{node} has {percent} % left."),
         more => format!("The disks of {} have as little as {percent} % left.", names('n', more.to_vec())),
     };
-    let problem = Problem::new("disk-almost-full", Warning, what, "A node stops when its disk is full.");
+    let problem = Problem::new("disk-almost-full", Warning, what, "A full disk stops the writes that add data.");
     Some(Problem { nodes, ..problem })
 }
 

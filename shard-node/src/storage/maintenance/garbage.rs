@@ -23,7 +23,9 @@ const GARBAGE_PERCENT: [u64; 3] = [40, 20, 3];
 const GARBAGE_BYTES_MIN: u64 = 16 * 1024;
 /// A tree that is not idle is sampled whenever it has grown by a quarter, and by at least this many bytes.
 const GROWTH_BYTES_MIN: u64 = 256 * 1024;
-/// A file is rewritten only after this many times `idle_after`. Most tables of a checkpoint are merged before that.
+/// A file is rewritten below this used share, in percent: while it is young, once it is old, and on a full disk.
+const USED_PERCENT: [u64; 3] = [30, 75, 88];
+/// A file is old after this many times `idle_after`. Most tables of a checkpoint are merged before that.
 const FILE_AGE: u32 = 3;
 
 /// The changes of a tree since it was last sampled.
@@ -132,7 +134,7 @@ impl Maintenance {
         let is_victim = |(file, (written, used)): &(&u64, &(Mono, u64))| {
             let size = self.manifest.files.get(file).map_or(0, |summary| summary.bytes);
             let is_old = now.since(*written) >= self.engine.idle_after * FILE_AGE;
-            let is_sparse = if is_full { *used < size / 8 * 7 } else { is_old && *used < size / 4 * 3 };
+            let is_sparse = 100 * *used < size * USED_PERCENT[if is_full { 2 } else { usize::from(is_old) }];
             // A file with an unreadable table stays until the replica is rebuilt.
             (is_sparse || damage.files.contains(file)) && damage.tables.range((**file, 0)..(**file + 1, 0)).count() == 0
         };

@@ -76,6 +76,8 @@ fn steps_count_the_large_values_that_deletes_hide() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Store::new(Box::new(open_with(directory.path(), 1 << 30).unwrap().0));
     let check = |store: &Store| {
+        // A part also ends at a block that is not in memory.
+        walk(&store.snapshot_of(GROUP), 0);
         let mut snapshot = SnapshotSource::new(store, GROUP, Generation(0)).unwrap();
         let parts = std::iter::from_fn(|| snapshot.next_part().unwrap()).count();
         assert_eq!(parts, 3, "a part reads about 8 MiB");

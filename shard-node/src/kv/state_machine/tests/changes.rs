@@ -62,9 +62,8 @@ impl Logged {
     }
 
     fn save(&mut self) {
-        while self.store.flush(Durability::Synced).is_some() {
-            self.store.persisted(self.disk.complete().unwrap().id);
-        }
+        self.store.checkpoint();
+        self.store.persisted(self.disk.complete().unwrap().id);
     }
 }
 

@@ -37,7 +37,8 @@ impl World {
         for _ in 0..ms / 100 {
             self.pass(100);
             for (from, call, _, operation) in std::mem::take(&mut self.asked) {
-                let answered = (1..=3).find_map(|node| self.ask(NodeId(node), operation.clone()).ok());
+                let running: Vec<NodeId> = self.nodes.keys().copied().collect();
+ let answered = running.into_iter().find_map(|node| self.ask(node, operation.clone()).ok());
                 self.iterate(from, Event::Answered { call, result: answered.ok_or(RequestError::NotReady) });
             }
         }
