@@ -196,6 +196,9 @@ impl Effects {
                      lacks; start them, or see docs/runbooks/group-without-primary.md"
                 );
             }
+            Observation::Rebuilding { group, reason } => {
+                tracing::warn!(%group, keyspace, reason, "rebuilding this replica from its peers");
+            }
             Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
             Observation::DataDiscarded { group } => {
                 tracing::warn!(
@@ -215,7 +218,6 @@ impl Effects {
             }
             Observation::CertificateOpened { .. }
             | Observation::DivergenceRecorded { acknowledged: 1.., .. }
-            | Observation::Rebuilding { .. }
             | Observation::NewData { .. } => {
                 tracing::warn!(keyspace, ?observation, "acknowledged writes may be lost; see `fulcrum failover report`")
             }

@@ -258,6 +258,7 @@ impl Node {
     fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
         match message.body {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
+            Body::Damaged => return self.note_damaged_peer(now.mono, group, from),
             Body::DiskFull => return self.note_full_peer(now.mono, from),
             _ => {}
         }
@@ -278,7 +279,9 @@ impl Node {
         let group = request.group;
         let error = match self.context.admit(&request) {
             Err(error) => error,
-            Ok(()) if self.is_isolated(group) => RequestError::NotPrimary { hint: None },
+            Ok(()) if self.is_isolated(group) && self.replicas.contains_key(&group) => {
+                RequestError::NotPrimary { hint: None }
+            }
             Ok(()) if self.replicas.contains_key(&group) => {
                 let Some(request) = self.fetch_request(now.mono, id, request, fetch) else { return };
                 return self.with(now, group, |replica, node| replica.request(node, now, id, request));

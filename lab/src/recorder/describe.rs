@@ -98,6 +98,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Vote { last, .. } => at(Kind::Vote, *last),
         Body::Fetch { last, .. } => at(Kind::Fetch, *last),
         Body::TakeOver { last, .. } => at(Kind::TakeOver, *last),
+        Body::Damaged => content(Kind::Heartbeat, "damaged"),
         Body::DiskFull => content(Kind::Heartbeat, "disk full"),
         Body::MoveProbe(_) => content(Kind::Move, "confirm"),
         _ => content(Kind::Other, ""),

@@ -29,6 +29,8 @@ use std::time::Duration;
 /// and so does each KiB. One commit or one confirming round can make thousands of reads due at once.
 const WORK_PER_ITERATION: usize = 4_096;
 
+type AnswerWithIntents = (Result<Answer, RequestError>, FoundIntents);
+
 impl KeyValueService {
     /// Starts a read and asks the core for a permit. The core often answers at once.
     pub(super) fn start_read(
@@ -227,7 +229,7 @@ impl KeyValueService {
         &mut self,
         node: &NodeContext,
         read: &Read,
-    ) -> Result<Option<(Result<Answer, RequestError>, FoundIntents)>, ReplicaFault> {
+    ) -> Result<Option<AnswerWithIntents>, ReplicaFault> {
         let mut answer = match self.contradiction(node, read).or_else(|| self.unserved(node, read)) {
             Some(error) => Err(error),
             // The replication mode changed while the read waited, and the new mode does not support the read's level.

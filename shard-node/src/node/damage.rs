@@ -4,7 +4,8 @@
 //! without the replica. Replicas that find damage at the same time therefore cannot all give up their data.
 //!
 //! **Protocol.**
-//! 1. A primary hands its role over.
+//! 1. The replica tells its peers about the damage. If all of them are damaged too, it takes no further step, because
+//!    none could send a whole copy. Otherwise a primary hands its role to an intact peer.
 //! 2. The replica waits until all other members are in sync. Then the node *isolates* it: it passes no message and no
 //!    request. To the group, this is a network partition.
 //! 3. When all promises of the replica have ended, the node asks the group for a read that needs a quorum.
@@ -16,16 +17,20 @@ use crate::group_status::GroupStatus;
 use crate::storage::StorageError;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::Input;
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Header, Input, Message};
 use fulcrum_types::{
-    Answered, GroupId, IdempotencyKey, Level, Mono, Now, Operation, Participant, Query, ReadRequest, Receipt,
+    Answered, GroupId, IdempotencyKey, Level, Mono, NodeId, Now, Operation, Participant, Query, ReadRequest, Receipt,
     RequestError, Role,
 };
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval at which the node checks whether it can isolate a damaged replica.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Interval at which a damaged replica tells its peers. They count it as damaged for [`CHECK_EVERY`].
+const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// The pause after a failed attempt is random, between this time and twice as long.
 const RETRY_AFTER: Duration = Duration::from_secs(15);
@@ -39,6 +44,9 @@ pub(super) struct Damage {
     stage: Stage,
     /// When the stage has its next step.
     due: Mono,
+    next_announcement: Mono,
+    /// The peers that are damaged too, each with the time at which its report expires.
+    peers: BTreeMap<NodeId, Mono>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,8 +61,33 @@ impl Node {
     pub(super) fn note_damage(&mut self, now: Mono, group: GroupId, reason: String) {
         if !self.damaged.contains_key(&group) {
             self.context.observe(Observation::Damaged { group, reason: reason.clone() });
-            self.damaged.insert(group, Damage { reason, stage: Stage::Serving, due: now });
+            let (stage, due, peers) = (Stage::Serving, now + CHECK_EVERY, BTreeMap::new());
+            self.damaged.insert(group, Damage { reason, stage, due, next_announcement: now, peers });
         }
+    }
+
+    pub(super) fn note_damaged_peer(&mut self, now: Mono, group: GroupId, peer: NodeId) {
+        if let Some(damage) = self.damaged.get_mut(&group) {
+            damage.peers.insert(peer, now + CHECK_EVERY);
+        }
+    }
+
+    fn announce_damage(&mut self, now: Mono) {
+        let me = self.context.settings.node;
+        for (&group, damage) in self.damaged.iter_mut().filter(|(_, damage)| damage.next_announcement <= now) {
+            damage.next_announcement = now + ANNOUNCE_EVERY;
+            damage.peers.retain(|_, until| *until > now);
+            let message = Message { header: Header::default(), body: Body::Damaged };
+            let peers = self.context.map.iter().flat_map(|map| map.replicas(group)).filter(|peer| **peer != me);
+            self.context.io.out.extend(peers.map(|&to| Output::Send { to, group, message: message.clone() }));
+        }
+    }
+
+    /// Returns the other replicas of a group that have reported no damage.
+    fn intact_peers(&self, group: GroupId) -> Vec<NodeId> {
+        let is_damaged = |peer: &NodeId| self.damaged.get(&group).is_some_and(|damage| damage.peers.contains_key(peer));
+        let replicas = self.context.map.iter().flat_map(|map| map.replicas(group)).copied();
+        replicas.filter(|node| *node != self.context.settings.node && !is_damaged(node)).collect()
     }
 
     pub(super) fn is_isolated(&self, group: GroupId) -> bool {
@@ -68,6 +101,7 @@ impl Node {
         }
         let mut outputs = std::mem::take(&mut self.context.io.out);
         outputs.retain(|output| match output {
+            Output::Send { message: Message { body: Body::Damaged, .. }, .. } => true,
             Output::Send { group, .. } | Output::CompareAndSwap { group, .. } => !self.is_isolated(*group),
             _ => true,
         });
@@ -81,6 +115,7 @@ impl Node {
             }
         }
         self.damaged.retain(|group, _| self.replicas.contains_key(group) || self.stopped.contains_key(group));
+        self.announce_damage(now.mono);
         let due = self.damaged.iter().filter(|(_, damage)| damage.due <= now.mono);
         for (group, stage) in due.map(|(group, damage)| (*group, damage.stage)).collect::<Vec<_>>() {
             let Some(keyspace) = self.context.map.as_ref().and_then(|map| map.keyspace_of(group)).cloned() else {
@@ -105,22 +140,23 @@ impl Node {
 
     /// Whether the group will probably work without this replica. Makes a primary hand its role over.
     fn can_be_isolated(&mut self, now: Now, group: GroupId, keyspace: &Keyspace) -> bool {
+        let intact = self.intact_peers(group);
+        if intact.is_empty() {
+            return false;
+        }
         let Some(status) = self.replicas.get(&group).map(|replica| replica.status(now)) else {
-            // The replica has stopped, because it cannot apply an entry.
-            return true;
+            // The replica has stopped, so it cannot tell which writes its peers have.
+            return !keyspace.is_leaderless() || quorums_overlap(keyspace);
         };
         let (me, configuration) = (self.context.settings.node, &status.core.configuration);
         let mut others = configuration.replicas.iter().filter(|node| **node != me);
         if status.core.role == Role::Primary {
-            // Two damaged replicas would otherwise pass the role back and forth between them.
-            let to = others.nth((self.entropy)() as usize % configuration.replicas.len()).copied();
-            self.control(now, group, Input::HandOver { to });
+            let to = intact.into_iter().find(|peer| configuration.is_in_sync(*peer));
+            to.into_iter().for_each(|to| self.control(now, group, Input::HandOver { to: Some(to) }));
             return false;
         }
-        let needed = match keyspace.is_leaderless() || status.mode.is_voting() {
-            true => configuration.replicas.len() / 2 + 1,
-            false => 1,
-        };
+        let needs_majority = keyspace.is_leaderless() || status.mode.is_voting();
+        let needed = if needs_majority { configuration.replicas.len() / 2 + 1 } else { 1 };
         others.clone().count() >= needed
             && others.all(|node| configuration.is_in_sync(*node))
             && status.missing_voters.is_empty()
@@ -143,7 +179,11 @@ impl Node {
             let is_quorum = |receipt: &Receipt| receipt.acknowledged_by.len() >= needed;
             result.as_ref().is_ok_and(|answered| is_quorum(&answered.receipt))
         };
-        match keyspace.filter(is_spared).and_then(|keyspace| Some((keyspace, self.damaged.remove(&group)?))) {
+        match keyspace
+            .filter(is_spared)
+            .filter(|_| !self.intact_peers(group).is_empty())
+            .and_then(|keyspace| Some((keyspace, self.damaged.remove(&group)?)))
+        {
             Some((keyspace, Damage { reason, .. })) => {
                 self.give_up(group, &reason);
                 self.stopped.remove(&group);
@@ -167,10 +207,12 @@ impl Node {
 /// Whether a read quorum of the other replicas has all acknowledged writes. If the quorums of a leaderless keyspace do
 /// not overlap, the peers must have confirmed all writes of this replica.
 fn has_no_sole_writes(status: &GroupStatus, keyspace: &Keyspace) -> bool {
-    let options = &keyspace.options;
-    let overlap = options.read_quorum + options.write_quorum > options.replication_factor;
     let mut peers = status.leaderless.iter().flat_map(|status| &status.peers);
-    peers.all(|peer| peer.reachable && (overlap || peer.backlog == 0))
+    peers.all(|peer| peer.reachable && (quorums_overlap(keyspace) || peer.backlog == 0))
+}
+
+fn quorums_overlap(keyspace: &Keyspace) -> bool {
+    keyspace.options.read_quorum + keyspace.options.write_quorum > keyspace.options.replication_factor
 }
 
 /// Returns a request that only a primary with a lease answers, or a read quorum of a leaderless group.
@@ -178,8 +220,8 @@ fn quorum_read(keyspace: &Keyspace, group: GroupId) -> Option<Operation> {
     let slots = keyspace.served_slots(group);
     let mut keys = (0..KEYS_TRIED).map(|number| Bytes::from(number.to_string()));
     let key = keys.find(|key| slots.contains(keyspace.slot_of(key)))?;
-    Some(match keyspace.is_leaderless() {
-        true => Operation::Read(ReadRequest::new(Level::Session, Query::Get { keys: vec![key], coalesced: false })),
-        false => Operation::Outcome { key: IdempotencyKey::default(), slot: keyspace.slot_of(&key) },
-    })
+    if !keyspace.is_leaderless() {
+        return Some(Operation::Outcome { key: IdempotencyKey::default(), slot: keyspace.slot_of(&key) });
+    }
+    Some(Operation::Read(ReadRequest::new(Level::Session, Query::Get { keys: vec![key], coalesced: false })))
 }

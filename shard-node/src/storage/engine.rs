@@ -94,12 +94,16 @@ impl Engine {
     /// Repeats `write` while it finds no space on the disk.
     #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     pub(super) fn with_space(&self, mut write: impl FnMut() -> Result<(), StorageError>) -> Result<(), StorageError> {
+        let mut has_released = false;
         loop {
             match write() {
                 Err(StorageError::Full { .. }) if !self.is_stopping.load(Ordering::Relaxed) => self.reserve.measure(),
                 other => return other,
             }
-            std::thread::sleep(RETRY_FULL);
+            if std::mem::replace(&mut has_released, true) {
+                std::thread::sleep(RETRY_FULL);
+            }
+            self.reserve.release_ballast();
         }
     }
 

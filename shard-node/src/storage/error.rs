@@ -84,8 +84,8 @@ pub enum StorageError {
     NotInMemory,
     /// A part of a table is damaged beyond what its parity restores. The other records of the replica are intact.
     #[error(
-        "{file} is damaged ({reason}); the node rebuilds its replica of group {group} once the other replicas can \
-         spare it; see docs/runbooks/data-damaged.md"
+        "{file} is damaged ({reason}); the node rebuilds its replica of group {group} if an intact replica can \
+         replace it; see docs/runbooks/data-damaged.md"
     )]
     Unreadable {
         /// The group that owns the table.

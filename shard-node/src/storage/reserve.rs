@@ -1,7 +1,7 @@
 //! The disk space that a node keeps free, so that it can always delete, drop and merge.
 //!
 //! Another program can fill the disk beyond the reserve. The node therefore also holds a ballast file, which it deletes
-//! in that case. A write that still finds no space waits for it.
+//! when a write finds no space. A write that still finds no space waits for it.
 
 use super::directory::Directory;
 use super::health::Fullness;
@@ -50,17 +50,13 @@ impl Reserve {
         let Some(DiskSpace { free, .. }) = space(&self.directory) else { return };
         let was = self.fullness();
         // Writes resume a little later than they stop, so that they do not alternate.
-        let needed = if was == Fullness::Normal { self.bytes } else { self.bytes + self.bytes / 8 };
+        let needed = if was == Fullness::Normal { self.bytes } else { self.bytes + self.bytes / 2 };
         let is = match free {
             _ if free < self.bytes / 4 => Fullness::Exhausted,
             _ if free < needed => Fullness::Full,
             _ => Fullness::Normal,
         };
         *self.fullness.lock() = is;
-        if is == Fullness::Exhausted {
-            // The file may be gone already.
-            let _ = fs::remove_file(self.ballast());
-        }
         match (was, is) {
             (Fullness::Normal, Fullness::Full | Fullness::Exhausted) => tracing::error!(
                 free,
@@ -72,6 +68,12 @@ impl Reserve {
             }
             _ => {}
         }
+    }
+
+    /// Deletes the ballast file. Call it only when a write needs the space at once, or the other program takes it.
+    pub(super) fn release_ballast(&self) {
+        // The file may be gone already.
+        let _ = fs::remove_file(self.ballast());
     }
 
     /// Creates the ballast file if it is missing and the disk has room. The node also works without it.

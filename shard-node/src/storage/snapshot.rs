@@ -108,8 +108,7 @@ fn fill(
     for record in snapshot.records(Space::State, next.as_deref().unwrap_or_default(), end) {
         let record = record.inspect_err(|_| *next = last.as_deref().map(successor).or(next.take()))?;
         let size = record.value.as_ref().map_or(0, |_| record.bytes() + 8);
-        if wasted >= WASTED_PER_PART || (size > 0 && !content.is_empty() && content.len() + size > part_bytes)
-        {
+        if wasted >= WASTED_PER_PART || (size > 0 && !content.is_empty() && content.len() + size > part_bytes) {
             *next = Some(record.key);
             return Ok(());
         }

@@ -8,6 +8,7 @@ use super::batch::Batch;
 use super::disk_version::note_dropped_tail;
 use super::engine::Engine;
 use super::error::StorageError;
+use super::health::Fullness;
 use super::journal::{Journal, Recovered};
 use super::maintenance::{self, Maintenance};
 use super::tables::Manifest;
@@ -103,6 +104,9 @@ impl Drop for Writer {
 /// the next start writes the same batches again.
 fn recover(engine: &Arc<Engine>) -> Result<(Maintenance, Journal), StorageError> {
     let directory = engine.directory();
+    if engine.reserve.fullness() == Fullness::Exhausted {
+        engine.reserve.release_ballast();
+    }
     let manifest = Manifest::open(directory)?;
     let Recovered { mut changes, has_dropped_tail, mut journal } = Journal::recover(directory, manifest.through)?;
     if has_dropped_tail {

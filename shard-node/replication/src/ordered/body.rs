@@ -210,4 +210,6 @@ pub enum Body {
     MoveProbe(bytes::Bytes),
     /// Node to node: the sender's disk is full. The runner handles this message.
     DiskFull,
+    /// The sender's replica has an unreadable table, so it cannot rebuild another. The runner handles this message.
+    Damaged,
 }

@@ -88,7 +88,8 @@ fn filled() -> (TempDir, Store, Receiver<BatchDone>) {
 
 #[test]
 fn an_idle_store_frees_the_space_of_removed_deleted_and_shrunken_records() {
-    let frees: [(fn(&mut Store), usize); 3] = [
+    type Free = fn(&mut Store);
+    let frees: [(Free, usize); 3] = [
         (|store| GroupStore::remove(store, GONE, Kept::Nothing), 0),
         (|store| (0..RECORDS).for_each(|record| store.delete(Space::State, key(GONE, record))), 0),
         (|store| (0..RECORDS).for_each(|record| store.put(Space::State, key(GONE, record), "small".into())), 1),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::state_machine::changes_of;
-use crate::storage::{Durability, Noted};
+use crate::storage::Noted;
 use fulcrum_replication::LogChange;
 use fulcrum_types::{Change, ChangeKind, KeyRange, ScanQuery};
 use std::collections::BTreeMap;

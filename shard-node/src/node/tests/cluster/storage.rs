@@ -38,7 +38,7 @@ impl World {
             self.pass(100);
             for (from, call, _, operation) in std::mem::take(&mut self.asked) {
                 let running: Vec<NodeId> = self.nodes.keys().copied().collect();
- let answered = running.into_iter().find_map(|node| self.ask(node, operation.clone()).ok());
+                let answered = running.into_iter().find_map(|node| self.ask(node, operation.clone()).ok());
                 self.iterate(from, Event::Answered { call, result: answered.ok_or(RequestError::NotReady) });
             }
         }
@@ -95,12 +95,12 @@ fn a_replica_with_an_unreadable_table_is_rebuilt() {
 }
 
 #[test]
-fn replicas_that_are_all_damaged_never_give_up_their_data_together() {
-    for mode in MODES {
+fn damaged_replicas_give_up_their_data_one_at_a_time_and_only_beside_an_intact_one() {
+    for (mode, (damaged, rebuilt)) in MODES.into_iter().flat_map(|mode| [(mode, (2, 2)), (mode, (3, 0))]) {
         let (mut world, _) = stored(mode);
-        (1..=3).for_each(|node| world.damage(NodeId(node), "unused"));
+        (1..=damaged).for_each(|node| world.damage(NodeId(node), "unused"));
         world.pass_with_calls(180_000);
-        assert_eq!((world.rebuilt().len(), world.in_sync().len()), (3, 3), "{mode}");
+        assert_eq!((world.rebuilt().len(), world.in_sync().len()), (rebuilt, 3), "{mode}");
         let node = world.writer();
         let found = world.ask(node, get("b", Level::Session, vec![])).unwrap().answer;
         assert!(format!("{found:?}").contains("b\"2\""), "{mode}: {found:?}");
