@@ -157,7 +157,10 @@ impl Node {
         }
         let needs_majority = keyspace.is_leaderless() || status.mode.is_voting();
         let needed = if needs_majority { configuration.replicas.len() / 2 + 1 } else { 1 };
-        others.clone().count() >= needed
+        // Two replicas that isolate themselves at once would stop the group, so the lower node goes first.
+        let has_turn = self.damaged.get(&group).is_some_and(|damage| damage.peers.keys().all(|peer| *peer > me));
+        has_turn
+            && others.clone().count() >= needed
             && others.all(|node| configuration.is_in_sync(*node))
             && status.missing_voters.is_empty()
             && has_no_sole_writes(&status, keyspace)
