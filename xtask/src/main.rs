@@ -104,6 +104,7 @@ enum Command {
         cargo xtask bench --peers none --work get      only Fulcrum, and only gets\n  \
         cargo xtask bench --only scale --enforce       scale under load, and fail if a requirement is missed\n  \
         cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
+        cargo xtask bench --only ycsb --short          the YCSB mixes A to F, with data below and above `memory`\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
     /// Inject faults into a cluster of real processes, and check the histories of its clients

@@ -9,11 +9,14 @@
 pub(crate) mod failover;
 pub(crate) mod floors;
 pub(crate) mod leaderless;
+pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod scale;
+pub(crate) mod ycsb;
 
 mod driver;
 mod processes;
+mod records;
 mod report;
 mod sandbox;
 mod work;
@@ -48,7 +51,8 @@ use zones::RoundTrips;
 /// Options of the scenario `cluster`.
 #[derive(Args)]
 pub(crate) struct ClusterOptions {
-    /// Peers in the scenario `cluster`, separated by commas. A peer that is not installed is skipped.
+    /// Peers in the scenarios `cluster` and `ycsb`, separated by commas. A peer that is not installed is skipped.
+    /// `redis` runs valkey-server if it is on PATH, and otherwise redis-server.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis,postgres")]
     #[arg(value_parser = ["none", "etcd", "redis", "postgres"])]
     peers: Vec<String>,
@@ -65,9 +69,16 @@ pub(crate) struct ClusterOptions {
     /// `floors` and `failover` have a default of 30,80,60. The others run without delays by default.
     #[arg(long, value_name = "AB,AC,BC")]
     round_trips: Option<RoundTrips>,
+    /// The setting `memory` of each shard-node, in MiB. The scenario `ycsb` has a default of 32.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(32..=1 << 20), default_value_if("only", "ycsb", "32"))]
+    memory_mib: Option<u64>,
 }
 
 impl ClusterOptions {
+    fn has_peer(&self, name: &str) -> bool {
+        self.peers.iter().any(|peer| peer == name)
+    }
+
     /// The directory with the programs of the services.
     fn programs(&self) -> Result<PathBuf> {
         match &self.programs {
@@ -157,7 +168,7 @@ async fn measure_all(sandbox: &Sandbox, plan: Plan, options: &ClusterOptions) ->
 async fn rounds(systems: &Systems, plan: Plan, cases: &[Case]) -> Result<Vec<CaseResult>> {
     let mut samples: Vec<BTreeMap<System, Vec<Sample>>> = vec![BTreeMap::new(); cases.len()];
     let mut seed = 0;
-    systems.fulcrum.settle().await;
+    systems.fulcrum.processes.settle().await;
     for round in 1..=plan.rounds {
         eprintln!("round {round} of {} ...", plan.rounds);
         for (case, samples) in cases.iter().zip(&mut samples) {
@@ -196,7 +207,7 @@ impl Systems {
     async fn start(sandbox: &Sandbox, plan: Plan, options: &ClusterOptions, cases: &[Case]) -> Result<Self> {
         let wanted = |name: &str, system: System| {
             let mut needed = cases.iter().flat_map(|case| case.peers);
-            options.peers.iter().any(|peer| peer == name) && needed.any(|(peer, _)| *peer == system)
+            options.has_peer(name) && needed.any(|(peer, _)| *peer == system)
         };
         let etcd = Program::find(&options.etcd).context(etcd::MISSING)?;
         let mut systems = Self {
@@ -233,7 +244,7 @@ impl Systems {
             (System::Postgres, _, _, Some(postgres)) => postgres.measure(turn).await?,
             _ => return Ok(None),
         };
-        self.fulcrum.settle().await;
+        self.fulcrum.processes.settle().await;
         Ok(Some(sample))
     }
 

@@ -12,6 +12,8 @@
 //! The scenario [`cluster::flood`] measures how keyspaces share real processes.
 //!
 //! The scenarios [`cluster::floors`] and [`cluster::failover`] measure latencies and pauses across zones.
+//!
+//! The scenarios [`cluster::ycsb`] and [`cluster::rebuild`] measure the storage with values of 1 kB.
 
 mod cluster;
 mod load;
@@ -22,7 +24,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{failover, flood, floors, leaderless, repair, scale};
+use cluster::{failover, flood, floors, leaderless, rebuild, repair, scale, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -38,10 +40,11 @@ struct Options {
     /// Scenario to run. Each starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `leaderless` and `failover` have a default of 3.
+    /// Number of rounds. The medians of all rounds are reported. `leaderless`, `failover` and `ycsb` have a default
+    /// of 3.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"), default_value_if("only", "leaderless", "3"))]
-    #[arg(default_value_if("only", "failover", "3"))]
+    #[arg(default_value_if("only", "failover", "3"), default_value_if("only", "ycsb", "3"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
@@ -50,6 +53,12 @@ struct Options {
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
     #[arg(default_value_if("short", "true", "100000"))]
     keys: u64,
+    /// Size of the large data set in the scenario `ycsb`, as a multiple of --memory-mib.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
+    data_factor: u64,
+    /// Amount of data that the scenario `rebuild` copies, in MB.
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    rebuild_mb: u64,
     /// Change the defaults to 100,000 keys and 1 round.
     #[arg(long)]
     short: bool,
@@ -86,6 +95,10 @@ enum Scenario {
     Floors,
     /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
     Failover,
+    /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
+    Ycsb,
+    /// Measures the rebuild of a node that has lost its disk
+    Rebuild,
 }
 
 /// Parameters of all scenarios.
@@ -119,6 +132,8 @@ fn main() -> Result<ExitCode> {
         Scenario::Flood => flood::run(plan, cluster)?,
         Scenario::Floors => floors::run(plan, cluster)?,
         Scenario::Failover => failover::run(plan, cluster)?,
+        Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
+        Scenario::Rebuild => rebuild::run(plan, cluster, options.rebuild_mb)?,
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
@@ -150,5 +165,6 @@ mod tests {
         assert_eq!(size("bench --short"), (100_000, 1));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
         assert_eq!(size("bench --only leaderless"), (1_000_000, 3));
+        assert_eq!(size("bench --only ycsb --short"), (100_000, 1));
     }
 }

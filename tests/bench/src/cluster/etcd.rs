@@ -23,7 +23,7 @@ const MEMBERS: usize = 3;
 /// The quota of 8 GiB holds 10 million keys. The election timeout of 5 s prevents elections while the CPU is saturated.
 const SETTINGS: &str = "--logger zap --log-level error --quota-backend-bytes 8589934592 --election-timeout 5000";
 /// etcd's default limit of operations in one transaction.
-const BATCH: u64 = 128;
+pub(super) const BATCH: u64 = 128;
 const LOADERS: u64 = 8;
 
 /// The processes of an etcd cluster.
@@ -92,17 +92,19 @@ impl Etcd {
         Ok(Self { version, members, keys })
     }
 
+    /// Returns a client for each caller. The clients share up to 16 new connections.
+    pub(super) async fn clients(&self, callers: usize) -> Result<Vec<KvClient>> {
+        let mut connections = Vec::new();
+        for _ in 0..CLIENTS.min(callers) {
+            connections.push(self.members.leader().await?);
+        }
+        Ok(connections.iter().cycle().take(callers).map(Client::kv_client).collect())
+    }
+
     /// Measures puts or gets.
     pub(super) async fn measure(&self, turn: Turn) -> Result<Sample> {
-        let mut clients = Vec::new();
-        for _ in 0..CLIENTS.min(turn.callers) {
-            clients.push(self.members.leader().await?);
-        }
-        let callers = clients.iter().cycle().take(turn.callers).map(|client| EtcdCaller {
-            client: client.kv_client(),
-            work: turn.work,
-            keys: self.keys,
-        });
+        let clients = self.clients(turn.callers).await?;
+        let callers = clients.into_iter().map(|client| EtcdCaller { client, work: turn.work, keys: self.keys });
         driver::measure(callers.collect::<Vec<_>>(), turn, || None).await
     }
 }

@@ -21,7 +21,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const NODES: u32 = 3;
 const LARGE: &str = "large";
@@ -34,9 +34,6 @@ const KEYSPACES: [(&str, u32); 4] = [(LARGE, 8), (SMALL, 8), (DEBIT, 4), (CREDIT
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Deadline of each attempt to write after a restart. It limits the client's backoff.
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
-const SETTLE_WITHIN: Duration = Duration::from_secs(10);
-/// The nodes count as idle if their total CPU use is below this fraction of one core.
-const SETTLED_BELOW: f64 = 0.25;
 const IDLE_FOR: Duration = Duration::from_secs(5);
 
 /// A running Fulcrum cluster, filled with the benchmark's data: keys for puts and gets, and accounts for transfers.
@@ -45,7 +42,7 @@ pub(super) struct Fulcrum {
     control: Client,
     clients: Vec<(Client, Pipeline)>,
     keys: u64,
-    processes: Processes,
+    pub(super) processes: Processes,
     /// The transactions of each kind of work, by its name.
     attempts: Rc<RefCell<BTreeMap<&'static str, Attempts>>>,
 }
@@ -127,18 +124,6 @@ impl Fulcrum {
         Ok(())
     }
 
-    /// Waits up to 10 s for the nodes to finish their background work. That work would slow down the system that is
-    /// measured next.
-    pub(super) async fn settle(&self) {
-        let until = Instant::now() + SETTLE_WITHIN;
-        while Instant::now() < until {
-            let cores = self.busy_cores(Duration::from_millis(100)).await;
-            if cores.is_none_or(|cores| cores < SETTLED_BELOW) {
-                return;
-            }
-        }
-    }
-
     /// Returns the resident memory of each node in MiB.
     pub(super) fn resident_mib(&self) -> Option<Vec<f64>> {
         self.processes.nodes.iter().map(|node| resident_mib_of(node.server.pid()).ok()).collect()
@@ -166,26 +151,15 @@ impl Fulcrum {
 
     /// Returns the CPU use of all nodes together during 5 s without requests, in percent of one core.
     pub(super) async fn idle_cpu_percent(&self) -> Option<f64> {
-        self.settle().await;
-        Some(self.busy_cores(IDLE_FOR).await? * 100.0)
-    }
-
-    /// Returns the mean number of cores that the nodes use from now until `interval` has passed.
-    async fn busy_cores(&self, interval: Duration) -> Option<f64> {
-        let (before, begun) = (self.node_cpu_seconds()?, Instant::now());
-        sleep(interval).await;
-        Some((self.node_cpu_seconds()? - before) / begun.elapsed().as_secs_f64())
-    }
-
-    fn node_cpu_seconds(&self) -> Option<f64> {
-        self.processes.nodes.iter().map(|node| cpu_seconds_of(node.server.pid())).sum()
+        self.processes.settle().await;
+        Some(self.processes.busy_cores(IDLE_FOR).await? * 100.0)
     }
 
     fn cpu_times(&self) -> Option<CpuTimes> {
         Some(CpuTimes {
             client: cpu_seconds() * 1e6,
             router: cpu_seconds_of(self.processes.router.pid())? * 1e6,
-            nodes: self.node_cpu_seconds()? * 1e6,
+            nodes: self.processes.node_cpu_seconds()? * 1e6,
         })
     }
 }

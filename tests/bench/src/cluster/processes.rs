@@ -4,6 +4,7 @@ use super::ClusterOptions;
 use super::etcd::{self, Members};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::zones::{A, RoundTrips, STORE_ZONE, Zone, Zones, zone_name};
+use crate::process::cpu_seconds_of;
 use anyhow::{Context, Result, ensure};
 use fulcrum_client::{Client, Config, NodeId};
 use fulcrum_test_support::cluster::{Launcher, Role};
@@ -13,12 +14,16 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// Deadline of every request. A request that takes longer counts as an error at a client.
 const DEADLINE: Duration = Duration::from_secs(30);
+const SETTLE_WITHIN: Duration = Duration::from_secs(10);
+/// The nodes count as idle if their total CPU use is below this fraction of one core.
+const SETTLED_BELOW: f64 = 0.25;
 
-/// One etcd member, the shard-nodes and one router, all with their default settings. With delays, the router is
-/// in zone a.
+/// One etcd member, the shard-nodes and one router, with their default settings except for `--memory-mib`. With
+/// delays, the router is in zone a.
 pub(super) struct Processes {
     pub(super) client: Client,
     pub(super) router_address: String,
@@ -71,6 +76,7 @@ impl Processes {
             let (name, metrics) = (format!("node-{number}"), free_address(sandbox)?);
             let mut command = launcher.node(number, zone, Path::new(&name), &address.to_string(), &metrics.to_string());
             command.args(["--advertise", &advertised.to_string()]);
+            command.envs(options.memory_mib.map(|mib| ("FULCRUM__SHARD_NODE__MEMORY", format!("{mib}MiB"))));
             let node = Node { server: sandbox.launch(&name, command)?, address, metrics, zone, zones: zones.clone() };
             node.register();
             nodes.push(node);
@@ -90,6 +96,39 @@ impl Processes {
         let (zones, count) = (self.zones.as_deref(), self.nodes.len() as u32);
         let (router, _, client) = start_router(sandbox, &self.launcher, zones, Some(zone), count).await?;
         Ok((router, client))
+    }
+
+    /// Waits up to 10 s for the nodes to finish their background work. That work would slow down the system that is
+    /// measured next.
+    pub(super) async fn settle(&self) {
+        let until = Instant::now() + SETTLE_WITHIN;
+        while Instant::now() < until {
+            let cores = self.busy_cores(Duration::from_millis(100)).await;
+            if cores.is_none_or(|cores| cores < SETTLED_BELOW) {
+                return;
+            }
+        }
+    }
+
+    /// Returns the mean number of cores that the nodes use from now until `interval` has passed.
+    pub(super) async fn busy_cores(&self, interval: Duration) -> Option<f64> {
+        let (before, begun) = (self.node_cpu_seconds()?, Instant::now());
+        sleep(interval).await;
+        Some((self.node_cpu_seconds()? - before) / begun.elapsed().as_secs_f64())
+    }
+
+    /// Returns the CPU time that all nodes have used since their start.
+    pub(super) fn node_cpu_seconds(&self) -> Option<f64> {
+        self.nodes.iter().map(|node| cpu_seconds_of(node.server.pid())).sum()
+    }
+
+    /// The bytes that all nodes have written to the disk. `None` if the system does not report them.
+    pub(super) fn written_bytes(&self) -> Option<u64> {
+        let of_process = |id: u32| {
+            let counters = std::fs::read_to_string(format!("/proc/{id}/io")).ok()?;
+            counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
+        };
+        self.nodes.iter().map(|node| of_process(node.server.pid())).sum()
     }
 
     /// Kills a node with SIGKILL, and starts it again immediately.

@@ -4,6 +4,9 @@
 //! Each caller has its own connection to one primary, and uses only keys of that primary. Each batch of `SET` commands
 //! ends with `WAIT 2`, in the same write. `WAIT` confirms that both replicas received the commands, but not that they
 //! synced them. The servers take no snapshots and do not rewrite their append-only files.
+//!
+//! The servers are Valkey if `valkey-server` is on `PATH`. [`ClusterClient`] then waits with `WAITAOF`, which confirms
+//! an fsync on all three copies.
 
 use super::driver::{self, Caller, Sample, Turn};
 use super::redis_protocol::{Connection, Reply, command};
@@ -11,6 +14,7 @@ use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;
@@ -38,6 +42,7 @@ cluster-replica-no-failover yes
 /// A running Redis Cluster that holds the keys.
 pub(super) struct Redis {
     pub(super) version: String,
+    is_valkey: bool,
     primaries: Vec<Primary>,
     _servers: Vec<Process>,
 }
@@ -51,7 +56,8 @@ struct Primary {
 impl Redis {
     /// Starts the servers, forms the cluster and writes the keys. Returns `None` if Redis is not installed.
     pub(super) async fn start(sandbox: &Sandbox, keys: u64) -> Result<Option<Self>> {
-        let Some(program) = Program::find(Path::new("redis-server")) else {
+        let Some(program) = ["valkey-server", "redis-server"].iter().find_map(|name| Program::find(Path::new(name)))
+        else {
             return Ok(None);
         };
         let (mut ports, mut servers) = (Vec::new(), Vec::new());
@@ -68,18 +74,29 @@ impl Redis {
 
         let mut shares: Vec<Vec<u64>> = vec![Vec::new(); PRIMARIES];
         for number in 0..keys {
-            shares[owner(slot(&scenario::key(number)))].push(number);
+            shares[owner(slot(scenario::key(number).as_bytes()))].push(number);
         }
         let primaries = ports.iter().zip(shares).map(|(port, share)| Primary { port: *port, keys: share.into() });
         let primaries: Vec<Primary> = primaries.collect();
         try_join_all(primaries.iter().map(fill)).await?;
         let info = command(ports[0], "INFO server").await?;
-        let version = info.lines().find_map(|line| line.strip_prefix("redis_version:"));
-        Ok(Some(Self {
-            version: version.context("Redis does not report its version")?.to_owned(),
-            primaries,
-            _servers: servers,
-        }))
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
+        let valkey = field("valkey_version:").map(|version| format!("Valkey {version}"));
+        let is_valkey = valkey.is_some();
+        let version = valkey.or(field("redis_version:").map(str::to_owned));
+        let version = version.context("Redis does not report its version")?;
+        Ok(Some(Self { version, is_valkey, primaries, _servers: servers }))
+    }
+
+    /// Names the server, and the command with which a [`ClusterClient`] waits for the replicas.
+    pub(super) fn description(&self) -> String {
+        if self.is_valkey { format!("{} (WAITAOF)", self.version) } else { format!("Redis {} (WAIT)", self.version) }
+    }
+
+    /// Opens a connection to each primary.
+    pub(super) async fn client(&self) -> Result<ClusterClient> {
+        let connections = try_join_all(self.primaries.iter().map(|primary| Connection::open(primary.port))).await?;
+        Ok(ClusterClient { connections, waits_for_fsync: self.is_valkey })
     }
 
     /// Measures puts or gets, pipelined or not.
@@ -93,6 +110,42 @@ impl Redis {
             });
         }
         driver::measure(callers, turn, || None).await
+    }
+}
+
+/// A client that sends each key to its primary.
+pub(super) struct ClusterClient {
+    connections: Vec<Connection>,
+    waits_for_fsync: bool,
+}
+
+impl ClusterClient {
+    /// Reads a key, and returns the length of its value.
+    pub(super) async fn value_length(&mut self, key: &[u8]) -> Result<Option<usize>> {
+        let (connection, mut length) = (&mut self.connections[owner(slot(key))], None);
+        connection.queue(&[b"GET", key]);
+        let record = |reply: Reply<'_>| {
+            if let Reply::Text(value) = reply {
+                length = Some(value.len());
+            }
+            Ok(())
+        };
+        connection.exchange(record).await?;
+        Ok(length)
+    }
+
+    /// Writes the keys, and waits for their replicas.
+    pub(super) async fn set_all(&mut self, pairs: &[(Bytes, Bytes)]) -> Result<()> {
+        let mut is_used = [false; PRIMARIES];
+        for (key, value) in pairs {
+            let primary = owner(slot(key));
+            self.connections[primary].queue(&[b"SET", key, value]);
+            is_used[primary] = true;
+        }
+        for (connection, _) in self.connections.iter_mut().zip(is_used).filter(|(_, is_used)| *is_used) {
+            replicate(connection, self.waits_for_fsync).await?;
+        }
+        Ok(())
     }
 }
 
@@ -126,9 +179,9 @@ async fn check_primary(port: u16) -> Result<()> {
 }
 
 /// Returns the hash slot of a key without a hash tag: its CRC-16/XMODEM modulo 16,384.
-fn slot(key: &str) -> usize {
+fn slot(key: &[u8]) -> usize {
     let mut crc = 0_u16;
-    for byte in key.bytes() {
+    for &byte in key {
         crc ^= u16::from(byte) << 8;
         for _ in 0..8 {
             crc = (crc << 1) ^ ((crc >> 15) * 0x1021);
@@ -155,13 +208,27 @@ async fn set_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>
     for number in numbers {
         connection.queue(&[b"SET", scenario::key(number).as_bytes(), &VALUE]);
     }
-    connection.queue(&[b"WAIT", b"2", b"20000"]);
-    connection
-        .exchange(|reply| match reply {
-            Reply::Text(b"OK") | Reply::Integer(2) => Ok(()),
-            other => bail!("expected OK or 2 acknowledging replicas, got {other:?}"),
-        })
-        .await
+    replicate(connection, false).await
+}
+
+/// Sends the queued writes. Waits up to 20 s until both replicas have received them, or until all copies have synced.
+async fn replicate(connection: &mut Connection, waits_for_fsync: bool) -> Result<()> {
+    // `WAITAOF` returns two counts: the primary's own fsync, and those of the replicas.
+    let (wait, expected): (&[&[u8]], _) =
+        if waits_for_fsync { (&[b"WAITAOF", b"1", b"2", b"20000"], 3) } else { (&[b"WAIT", b"2", b"20000"], 2) };
+    connection.queue(wait);
+    let mut copies = 0;
+    let count = |reply: Reply<'_>| {
+        match reply {
+            Reply::Text(b"OK") | Reply::Array(_) => {}
+            Reply::Integer(count) => copies += count,
+            other => bail!("expected OK or a number of copies, got {other:?}"),
+        }
+        Ok(())
+    };
+    connection.exchange(count).await?;
+    ensure!(copies == expected, "{copies} of {expected} copies acknowledged a write");
+    Ok(())
 }
 
 async fn get_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>) -> Result<()> {
@@ -200,7 +267,7 @@ mod tests {
 
     #[test]
     fn keys_hash_to_the_same_slots_as_in_redis() {
-        assert_eq!((slot("123456789"), slot("foo")), (0x31c3, 12_182));
+        assert_eq!((slot(b"123456789"), slot(b"foo")), (0x31c3, 12_182));
         assert_eq!([0, SLOTS / 2, SLOTS - 1].map(owner), [0, 1, 2]);
     }
 }

@@ -1,4 +1,4 @@
-//! A minimal client of RESP, the protocol of Redis. It pipelines commands, and does not support array replies.
+//! A minimal client of RESP, the protocol of Redis. It pipelines commands.
 
 use anyhow::{Result, bail, ensure};
 use std::io::Write;
@@ -15,6 +15,8 @@ pub(super) enum Reply<'a> {
     Text(&'a [u8]),
     Integer(i64),
     Nil,
+    /// The header of an array of this length. Each element follows as a separate reply.
+    Array(usize),
 }
 
 /// A connection to one server.
@@ -48,6 +50,9 @@ impl Connection {
         let (mut missing, mut parsed) = (std::mem::take(&mut self.queued), 0);
         while missing > 0 {
             if let Some((reply, length)) = parse(&self.input[parsed..])? {
+                if let Reply::Array(elements) = reply {
+                    missing += elements;
+                }
                 check(reply)?;
                 parsed += length;
                 missing -= 1;
@@ -97,6 +102,7 @@ fn parse(input: &[u8]) -> Result<Option<(Reply<'_>, usize)>> {
     let reply = match line {
         [b'+', text @ .., b'\r', b'\n'] => Reply::Text(text),
         [b':', digits @ .., b'\r', b'\n'] => Reply::Integer(std::str::from_utf8(digits)?.parse()?),
+        [b'*', digits @ .., b'\r', b'\n'] => Reply::Array(std::str::from_utf8(digits)?.parse()?),
         b"$-1\r\n" => Reply::Nil,
         [b'$', digits @ .., b'\r', b'\n'] => {
             let size: usize = std::str::from_utf8(digits)?.parse()?;
@@ -123,6 +129,7 @@ mod tests {
     fn parses_only_the_first_reply() {
         assert_eq!(parse(b"+OK\r\n:2\r\n").unwrap(), Some((Reply::Text(b"OK"), 5)));
         assert_eq!(parse(b":2\r\n").unwrap(), Some((Reply::Integer(2), 4)));
+        assert_eq!(parse(b"*2\r\n:1\r\n").unwrap(), Some((Reply::Array(2), 4)));
         assert_eq!(parse(b"$-1\r\n").unwrap(), Some((Reply::Nil, 5)));
         assert_eq!(parse(b"$3\r\na\nb\r\n+").unwrap(), Some((Reply::Text(b"a\nb"), 9)));
     }

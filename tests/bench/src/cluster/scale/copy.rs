@@ -39,9 +39,9 @@ pub(super) async fn run(
     fill(&keyspace, keys, size).await?;
     // Let checkpoints and table merges finish.
     sleep(options.baseline).await;
-    let before = written_bytes(nodes);
+    let before = nodes.written_bytes();
     let scaled = moves::scale(nodes, options.request(2)).await?;
-    let written = written_bytes(nodes).zip(before).map(|(after, before)| after.saturating_sub(before) as f64 / 1e6);
+    let written = nodes.written_bytes().zip(before).map(|(after, before)| after.saturating_sub(before) as f64 / 1e6);
     eprintln!("checking ...");
     let wrong = wrong_rows(&keyspace, keys, size).await?;
 
@@ -72,15 +72,6 @@ pub(super) async fn run(
     }));
     let is_correct = wrong == 0;
     Ok(Verdict { rows, is_correct })
-}
-
-/// The bytes that all nodes have written to the disk. `None` if the system does not report them.
-fn written_bytes(processes: &Processes) -> Option<u64> {
-    let of_process = |id: u32| {
-        let counters = std::fs::read_to_string(format!("/proc/{id}/io")).ok()?;
-        counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
-    };
-    processes.nodes.iter().map(|node| of_process(node.server.pid())).sum()
 }
 
 /// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
