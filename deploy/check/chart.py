@@ -1,12 +1,17 @@
-"""Lints and renders the chart with Helm's own library."""
+"""Renders the chart with Helm, and reads YAML."""
 
-import copy
 import pathlib
+import subprocess
 
-import helm_python as helm
 import yaml
 
 RELEASE, NAMESPACE = "fulcrum", "fulcrum"
+DEPLOY = pathlib.Path(__file__).resolve().parents[1]
+FOLDER, VALUES = DEPLOY / "helm/fulcrum", DEPLOY / "helm/ci"
+
+
+class Failed(Exception):
+    """A program failed. The message is its output."""
 
 
 class Strict(yaml.SafeLoader):
@@ -33,29 +38,18 @@ def documents(text):
     return [document for document in yaml.load_all(text, Strict) if document]
 
 
-def lint(folder, values, version):
-    """Returns the errors and warnings of Helm's linter, but not its recommendations."""
-    said = helm.lint(str(folder), values, strict=True, kube_version=f"v{version}.0")
-    return [message["error"] for message in said["messages"] if message["severity"] > 1]
+def run(*words):
+    done = subprocess.run(words, capture_output=True, text=True, timeout=120)
+    if done.returncode != 0:
+        raise Failed((done.stdout + done.stderr).strip())
+    return done.stdout
 
 
-def render(folder, values, version):
-    """Returns all objects, including hooks, for a version of Kubernetes. Raises `helm.HelmError` for invalid values."""
-    values = copy.deepcopy(values)
-    values["kubeVersionOverride"] = f"{version}.0"
-    with helm.Chart.load(str(folder)) as chart:
-        texts = chart.render(values, name=RELEASE, namespace=NAMESPACE)
-    objects = []
-    for path, text in sorted(texts.items()):
-        if not path.endswith("NOTES.txt"):
-            objects += documents(text)
-    return objects
+def helm(*words):
+    """Runs Helm for a fixed version of Kubernetes, so that the result does not depend on the version of Helm."""
+    return run("helm", *words, "--namespace", NAMESPACE, "--kube-version", "1.34.0")
 
 
-def rejection(folder, values, version):
-    """Returns the error for these values, or None if they are valid."""
-    try:
-        render(folder, values, version)
-    except helm.HelmError as error:
-        return str(error)
-    return None
+def render(files, *flags):
+    """Returns the objects of the chart with these files of values."""
+    return documents(helm("template", RELEASE, FOLDER, *flags, *(f"--values={file}" for file in files)))

@@ -1,16 +1,14 @@
 """Checks that k8s/ and the chart contain the same objects, except for what only Helm needs."""
 
-import copy
 import json
-import subprocess
 
 import yaml
 
 import chart
-from objects import is_hook, name
 
-# Maps each folder of k8s/ to the values files with which the chart renders the same objects. The files of one folder
-# must not set the same top-level key.
+FOLDER = chart.DEPLOY.parent / "k8s"
+
+# Maps each folder of k8s/ to the values files with which the chart renders the same objects.
 PAIRS = {
     "base": [],
     "overlays/kind": ["kind.yaml"],
@@ -26,21 +24,22 @@ HEADER = """\
 """
 
 
-def without_helm(objects):
-    """Returns copies of the objects, without hooks and labels that only Helm needs."""
-    copies = [copy.deepcopy(thing) for thing in objects if not is_hook(thing)]
-    for thing in copies:
+def rendered(files):
+    """Returns the chart's objects, without hooks and labels that only Helm needs."""
+    objects = chart.render([chart.VALUES / file for file in files], "--no-hooks")
+    for thing in objects:
         for label in HELM_ONLY:
             thing["metadata"].get("labels", {}).pop(label, None)
-    return copies
+    return objects
 
 
-def built(kubectl, folder):
-    """Returns the objects that `kubectl kustomize` builds from a folder."""
-    done = subprocess.run([kubectl, "kustomize", str(folder)], capture_output=True, text=True, timeout=120)
-    if done.returncode != 0:
-        raise ValueError(f"{folder}: {done.stderr.strip()}")
-    return chart.documents(done.stdout)
+def findings():
+    for folder, files in PAIRS.items():
+        try:
+            found = differences(chart.documents(chart.run("kubectl", "kustomize", FOLDER / folder)), rendered(files))
+        except chart.Failed as error:
+            found = [error]
+        yield from (f"k8s/{folder}: {finding}" for finding in found)
 
 
 def differences(ours, charts):
@@ -54,7 +53,7 @@ def differences(ours, charts):
 
 
 def _by_name(objects):
-    return {f"{thing['apiVersion']} {name(thing)}": thing for thing in objects}
+    return {f"{thing['apiVersion']} {thing['kind']} {thing['metadata']['name']}": thing for thing in objects}
 
 
 def _within(ours, charts, path):
@@ -68,10 +67,10 @@ def _within(ours, charts, path):
         yield f"{path}: {json.dumps(ours)} in k8s/, {json.dumps(charts)} in the chart"
 
 
-def write_base(folder, objects):
+def write_base():
     """Writes one file for each component, and kustomization.yaml with the list of them."""
-    files = {}
-    for thing in without_helm(objects):
+    folder, files = FOLDER / "base", {}
+    for thing in rendered([]):
         component = thing["metadata"]["labels"]["app.kubernetes.io/component"]
         files.setdefault(f"{component}.yaml", []).append(thing)
     for file, things in files.items():

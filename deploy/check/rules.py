@@ -17,10 +17,6 @@ def findings(deploy):
     return found
 
 
-def count(deploy):
-    return len(_pairs(deploy))
-
-
 def write(deploy):
     for source, copied in _pairs(deploy):
         if source.exists():

@@ -1,12 +1,11 @@
 //! `cargo xtask chaos`: builds all programs, prepares etcd, and runs `fulcrum-chaos`.
 //!
-//! With `--backend kind`, the cluster must already run.
+//! For the backends `kubernetes` and `kind`, `tests/k8s/test.sh` first creates the cluster and installs the chart.
 
 use anyhow::Result;
 
-use crate::etcd;
-use crate::process;
 use crate::workspace::{self, root};
+use crate::{etcd, k8s, process};
 
 const RELEASE: &str = "--release";
 /// Flags that only print something and need no cluster.
@@ -20,23 +19,32 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
     let release = flags.iter().any(|flag| flag == RELEASE);
     let programs = workspace::programs(release)?;
     let mut chaos = std::process::Command::new(programs.join("fulcrum-chaos"));
-    chaos.current_dir(root()).args(flags.iter().filter(|flag| *flag != RELEASE));
-    if !uses_pods(flags) && !flags.iter().any(|flag| PRINT_ONLY.contains(&flag.as_str())) {
-        chaos.arg("--programs").arg(&programs).arg("--etcd").arg(etcd::required(root())?);
+    let prints_only = flags.iter().any(|flag| PRINT_ONLY.contains(&flag.as_str()));
+    if !prints_only && value_of("--on-machine", flags).is_none() {
+        if let Some(backend @ ("kubernetes" | "kind")) = value_of("--backend", flags) {
+            chaos = k8s::test_script(&programs)?;
+            chaos.args(["--chaos", backend]);
+        } else {
+            chaos.arg("--programs").arg(&programs).arg("--etcd").arg(etcd::required(root())?);
+        }
     }
-    process::run(&mut chaos)
+    process::run(chaos.current_dir(root()).args(flags.iter().filter(|flag| *flag != RELEASE)))
 }
 
-fn uses_pods(flags: &[String]) -> bool {
-    flags.windows(2).any(|pair| pair == ["--backend", "kind"]) || flags.iter().any(|flag| flag == "--backend=kind")
+fn value_of<'a>(name: &str, flags: &'a [String]) -> Option<&'a str> {
+    let separate = flags.windows(2).find(|pair| pair[0] == name).map(|pair| pair[1].as_str());
+    separate.or_else(|| flags.iter().find_map(|flag| flag.strip_prefix(name)?.strip_prefix('=')))
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn reads_the_backend_from_one_or_two_arguments() {
-        let uses_pods = |line: &str| super::uses_pods(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
-        assert!(uses_pods("--runs 1 --backend kind") && uses_pods("--backend=kind"));
-        assert!(!uses_pods("--backend process") && !uses_pods("kind") && !uses_pods("--backend"));
+    fn reads_a_value_from_one_or_two_arguments() {
+        let cases =
+            [("--runs 1 --backend kind", Some("kind")), ("--backend=kind", Some("kind")), ("kind --backend", None)];
+        for (line, value) in cases {
+            let flags: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(super::value_of("--backend", &flags), value, "{line}");
+        }
     }
 }

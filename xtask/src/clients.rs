@@ -16,10 +16,10 @@ use clap::{Args, ValueEnum};
 use fulcrum_test_support::process::search_path;
 
 use crate::cluster::UpArgs;
-use crate::deploy::python::{self, Python};
 use crate::etcd::{self, Etcd};
 use crate::npm;
 use crate::process::{run_silently, succeeds};
+use crate::python::{self, Python};
 use crate::report::Report;
 use crate::workspace::{self, cargo, root};
 

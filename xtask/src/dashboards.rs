@@ -5,8 +5,7 @@
 //!
 //! The command starts a cluster and a Prometheus with the committed configuration. It puts load on the cluster, kills a
 //! node ([`scenario`]), and evaluates every query of every panel ([`verdict`]). A query without a number in its result
-//! fails the command. The command also runs the tests of the rules with `promtool` and checks the `fulcrum` commands in
-//! the runbooks ([`runbooks`]).
+//! fails the command. The command also checks the `fulcrum` commands in the runbooks ([`runbooks`]).
 //!
 //! Prometheus comes from the system. If it is missing, apt-get downloads Debian's package into `target/prometheus`.
 //! Grafana is not started.
@@ -20,7 +19,6 @@ mod tests;
 mod verdict;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
@@ -28,9 +26,8 @@ use fulcrum_test_support::process::on_path;
 
 use crate::cluster::{Cluster, UpArgs};
 use crate::debian_fetch::{self, Package, Tools};
-use crate::process;
 use crate::report::Report;
-use crate::workspace::{entries_of, root};
+use crate::workspace::root;
 use panel::Dashboard;
 use prometheus::{Prometheus, Span};
 
@@ -75,11 +72,8 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     let folder = folder.canonicalize()?;
     let dashboards = Dashboard::load_all(root())?;
     let program = prometheus_program(root())?;
-    let promtool = program.with_file_name("promtool");
 
     let mut report = Report::new("dashboards check");
-    report.step("syntax of the rules", || run_promtool(&promtool, &["check", "rules"], "rules"))?;
-    report.step("tests of the rules", || run_promtool(&promtool, &["test", "rules"], "tests"))?;
     let up = UpArgs { base_port: Some(args.base_port), programs: args.programs.clone(), ..UpArgs::default() };
     let mut cluster = Cluster::start(folder.join("cluster"), up)?;
     let address = format!("127.0.0.1:{}", args.base_port + PROMETHEUS_AT);
@@ -115,10 +109,4 @@ pub(crate) fn prometheus_program(root: &Path) -> Result<PathBuf> {
             .context("cannot download Prometheus: install prometheus and promtool")?;
     }
     Ok(program)
-}
-
-/// Runs `promtool` on all files of a folder below `deploy/prometheus`.
-fn run_promtool(promtool: &Path, command: &[&str], folder: &str) -> Result<u8> {
-    let folder = root().join("deploy/prometheus").join(folder);
-    process::run(Command::new(promtool).args(command).args(entries_of(&folder)?))
 }

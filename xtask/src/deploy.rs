@@ -1,34 +1,30 @@
-//! `cargo xtask deploy`: checks the Helm chart and `k8s/` without a cluster.
+//! `cargo xtask deploy`: checks the Helm chart, `k8s/` and the alert rules without a cluster.
 //!
-//! The checks are Python programs in `deploy/check`, because Helm's library and the schemas of Kubernetes are available
-//! for Python. This module prepares their Python environment ([`python`]) and kubectl ([`kubectl`]) in `target/deploy`.
-//! `.ci/run` runs the checks if Python is installed.
-
-mod kubectl;
-pub(crate) mod python;
+//! The programs in `deploy/check` run Helm and kustomize, and compare their output. `promtool` tests the rules.
 
 use std::process::Command;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use fulcrum_test_support::process::{on_path, search_path};
 
-use crate::process;
-use crate::workspace::root;
+use crate::dashboards::prometheus_program;
+use crate::workspace::{entries_of, root};
+use crate::{k8s, process, python};
 
-/// Exit code if Python is missing.
-const NO_PYTHON: u8 = 3;
+/// Exit code if a tool is missing.
+const MISSING: u8 = 3;
 
 pub(crate) const HELP: &str = "\
 Examples:
-  cargo xtask deploy check   lint and render the chart, validate it for 13 versions of Kubernetes,
-                             try invalid values, and compare k8s/ with the chart
+  cargo xtask deploy check   lint the chart, try invalid values, compare k8s/ with the chart, and test
+                             the alert rules
   cargo xtask deploy write   generate the chart's table of values, its alert rules, and k8s/base
 
-Needs Python 3.11 or newer. pip installs Helm's library and a validator into target/deploy/venv.
-kubectl is taken from FULCRUM_KUBECTL or from the path. If it is missing, apt-get downloads it into
-target/deploy.
+Needs Python 3.11 or newer. If helm or kubectl is missing, micromamba downloads both into target/k8s.
+If promtool is missing, apt-get downloads it. `cargo xtask k8s test` sends the manifests to an API server.
 
-Exit codes: 0 success, 1 a check failed, 3 Python is missing or pip cannot install its packages.";
+Exit codes: 0 success, 1 a check failed, 3 a tool is missing and cannot be downloaded.";
 
 #[derive(Args)]
 pub(crate) struct DeployArgs {
@@ -38,7 +34,7 @@ pub(crate) struct DeployArgs {
 
 #[derive(Subcommand)]
 enum DeployCommand {
-    /// Check the chart and k8s/. Writes only below target/
+    /// Check the chart, k8s/ and the alert rules. Writes only below target/
     Check,
     /// Generate the chart's table of values, its copy of the alert rules, and k8s/base
     Write,
@@ -48,26 +44,33 @@ enum DeployCommand {
 pub(crate) fn run(args: &DeployArgs) -> Result<u8> {
     let folder = root().join("target/deploy");
     let Some(python) = python::ensure_or_say(&folder, &root().join("deploy/check/requirements.txt"))? else {
-        return Ok(NO_PYTHON);
+        return Ok(MISSING);
     };
     let mut check = Command::new(python);
-    check.arg(root().join("deploy/check/check.py")).arg("--root").arg(root()).env("PYTHONDONTWRITEBYTECODE", "1");
-    let left_out = match args.command {
-        DeployCommand::Write => {
-            check.arg("--write");
-            None
-        }
-        DeployCommand::Check => match kubectl::ensure(&folder)? {
-            kubectl::Kubectl::There(program) => {
-                check.arg("--kubectl").arg(program);
-                None
-            }
-            kubectl::Kubectl::LeftOut(reason) => Some(reason),
-        },
-    };
-    let code = process::run(&mut check)?;
-    if let Some(reason) = left_out {
-        println!("NOT RUN: k8s/ was not compared with the chart ({reason})");
+    check.arg(root().join("deploy/check/check.py")).env("PYTHONDONTWRITEBYTECODE", "1");
+    if on_path("helm").and(on_path("kubectl")).is_none() {
+        let Some(clients) = k8s::download_clients()? else {
+            return Ok(MISSING);
+        };
+        check.env("PATH", std::env::join_paths([vec![clients], search_path()].concat())?);
     }
-    Ok(code)
+    match args.command {
+        DeployCommand::Write => process::run(check.arg("--write")),
+        DeployCommand::Check => match process::run(&mut check)? {
+            0 => test_rules(),
+            code => Ok(code),
+        },
+    }
+}
+
+/// Checks the syntax of the Prometheus rules, and runs their tests.
+fn test_rules() -> Result<u8> {
+    let Ok(prometheus) = prometheus_program(root()).inspect_err(|error| eprintln!("error: {error:#}")) else {
+        return Ok(MISSING);
+    };
+    for (verb, folder) in [("check", "rules"), ("test", "tests")] {
+        let files = entries_of(&root().join("deploy/prometheus").join(folder))?;
+        process::succeeds(Command::new(prometheus.with_file_name("promtool")).args([verb, "rules"]).args(files))?;
+    }
+    Ok(0)
 }

@@ -26,7 +26,7 @@ Needs docker. DOCKER_HOST selects the daemon. If debian:bookworm-slim cannot be 
 builds it, which needs root.";
 
 pub(crate) const PROGRAMS: [&str; 4] = ["fulcrum", "fulcrum-shard-node", "fulcrum-router", "fulcrum-coordinator"];
-pub(crate) const RUNTIME: &str = "debian:bookworm-slim";
+const RUNTIME: &str = "debian:bookworm-slim";
 const RELEASE: &str = "bookworm";
 const DEBOOTSTRAP: Package = Package { name: "debootstrap", program: "usr/sbin/debootstrap" };
 
@@ -119,7 +119,7 @@ fn lay_out(context: &Path, binaries: &Path) -> Result<()> {
 }
 
 /// Makes sure that docker has the base image: pulls it, or builds it with debootstrap.
-pub(crate) fn ensure_runtime(folder: &Path) -> Result<()> {
+fn ensure_runtime(folder: &Path) -> Result<()> {
     if succeeds_silently(&["image", "inspect", RUNTIME])? || succeeds_silently(&["pull", RUNTIME])? {
         return Ok(());
     }

@@ -1,196 +1,82 @@
 //! `cargo xtask k8s`: tests the Helm chart on a Kubernetes cluster on this machine.
 //!
-//! Scripts in `tests/k8s/real` do the work. `build.sh` builds Kubernetes from Debian's source package. `cluster.sh`
-//! starts and stops a cluster whose nodes are docker containers. `test.py` installs the chart, upgrades and scales it,
-//! and injects failures. This module finds the tools that the scripts need, and asks before it changes the machine.
-//! Programs and state are in `target/k8s`. `.ci/run` does not run this command.
+//! The scripts in `tests/k8s` do the work. This module gives them the programs of Fulcrum and etcd.
 
-use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use clap::{Args, Subcommand};
-use fulcrum_test_support::process::on_path;
 
-use crate::dashboards::prometheus_program;
-use crate::deploy::python;
-use crate::etcd;
-use crate::process::{self, succeeds};
-use crate::workspace::root;
-
-/// Exit code if a tool is missing.
-const CANNOT: u8 = 3;
+use crate::workspace::{self, root};
+use crate::{etcd, process};
 
 pub(crate) const HELP: &str = "\
 Examples:
-  cargo xtask image --binaries target/release   build the image for the cluster
-  cargo xtask k8s up      build Kubernetes 1.20 (once, 30 minutes), start 3 nodes, load the image
-  cargo xtask k8s test    install, upgrade, scale and reinstall under load, and inject failures
-  cargo xtask k8s status
-  cargo xtask k8s down    remove the cluster. The programs stay in target/k8s/bin
+  cargo xtask k8s test                        install the chart, write, upgrade, delete a pod, read back
+  cargo xtask k8s test operations encrypted   other scenarios of tests/k8s/scenarios
+  cargo xtask k8s up                          start a cluster that keeps running
+  tests/k8s/cluster.sh run bash               a shell in that cluster, with helm and kubectl
+  cargo xtask k8s down
 
-Needs root, docker, kubectl, python3 (3.11 or newer, with venv), openssl and ip. apt-get downloads
-Prometheus into target/prometheus if it is missing. The first build also needs Debian 12 with make
-and gcc, and 5 GB in target/k8s, of which 400 MB remain.
+Needs root, Debian 12, micromamba, iproute2, jq and openssl, but no Docker. Kubernetes 1.34 and Helm 4
+are unpacked into target/k8s, or into the folder in K8S. The cluster runs in its own namespaces, so
+the network of this machine does not change.
 
-`up` changes this machine: it creates a docker network, containers, volumes and images named
-fulcrum-k8s-*, and routes to the pods. `down` removes all of them except the images.
-
-Exit codes: 0 success, 1 a check failed, 3 a tool is missing.";
+Exit codes: 0 success, 1 a check failed, 3 this machine cannot run the cluster.";
 
 #[derive(Args)]
 pub(crate) struct K8sArgs {
     #[command(subcommand)]
     command: K8sCommand,
+    /// Use the programs in this folder instead of building them
+    #[arg(long, global = true, value_name = "DIR")]
+    programs: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum K8sCommand {
-    /// Build Kubernetes if necessary, start the cluster and load the image. Skips steps that are already done
-    Up {
-        /// Do not ask before changing this machine
-        #[arg(long)]
-        yes: bool,
-    },
-    /// Install the chart, operate it and inject failures
+    /// Run scenarios, each on a new cluster
     Test {
-        /// Run only these steps. `--only list` lists their names
-        #[arg(long, value_name = "STEPS", value_delimiter = ',')]
-        only: Vec<String>,
-        /// Additional values for the chart
-        #[arg(long, value_name = "FILE")]
-        values: Option<PathBuf>,
+        /// Names of files in tests/k8s/scenarios, without `.sh`
+        #[arg(default_value = "smoke", value_name = "SCENARIO")]
+        scenarios: Vec<String>,
     },
-    /// Show the running cluster
-    Status,
-    /// Stop the cluster and remove it
+    /// Start a new cluster with three machines, and load the images
+    Up,
+    /// Remove the cluster of `up` with its volumes
     Down,
 }
 
 /// `cargo xtask k8s ...`
 pub(crate) fn run(args: &K8sArgs) -> Result<u8> {
-    let missing = missing(&["docker", "kubectl", "python3", "openssl", "ip", "setsid"]);
-    if !missing.is_empty() {
-        eprintln!("error: missing tools: {}. Install them, then run this command again", missing.join(", "));
-        return Ok(CANNOT);
-    }
+    let programs = || args.programs.clone().map_or_else(|| workspace::programs(false), Ok);
     match &args.command {
-        K8sCommand::Up { yes } => up(*yes),
-        K8sCommand::Test { only, values } => test(only, values.as_deref()),
-        K8sCommand::Status => script("cluster.sh", &["status"]),
-        K8sCommand::Down => script("cluster.sh", &["down"]),
+        K8sCommand::Test { scenarios } => process::run(test_script(&programs()?)?.args(scenarios)),
+        K8sCommand::Up => process::run(test_script(&programs()?)?.arg("--up")),
+        K8sCommand::Down => process::run(script("cluster.sh").arg("down")),
     }
 }
 
-fn missing(programs: &[&'static str]) -> Vec<&'static str> {
-    let absent = |program: &&&str| on_path(program).is_none();
-    programs.iter().filter(absent).copied().collect()
+/// The command that starts a cluster with images of these programs. Its arguments select what runs there.
+pub(crate) fn test_script(programs: &Path) -> Result<Command> {
+    let mut command = script("test.sh");
+    command.env("PROGRAMS", programs).env(etcd::VARIABLE, etcd::required(root())?);
+    Ok(command)
 }
 
-fn cache() -> PathBuf {
-    root().join("target/k8s")
+/// Downloads helm and kubectl, and returns their folder. Prints the reason and returns `None` if that is not possible.
+pub(crate) fn download_clients() -> Result<Option<PathBuf>> {
+    Ok((process::run(script("install.sh").arg("client"))? == 0).then(|| folder().join("client/bin")))
 }
 
-fn folder() -> PathBuf {
-    root().join("tests/k8s/real")
-}
-
-fn up(yes: bool) -> Result<u8> {
-    let etcd = etcd::required(root())?;
-    let built = cache().join("bin/kube-proxy").is_file();
-    let lacking = missing(if built { &[] } else { &["apt-get", "dpkg", "make", "gcc"] });
-    if !lacking.is_empty() {
-        eprintln!("error: building Kubernetes needs {}. Install them, then run this command again", lacking.join(", "));
-        return Ok(CANNOT);
-    }
-    if !built {
-        println!("Kubernetes must first be built in target/k8s. This one-time build takes 30 minutes and 5 GB");
-    }
-    println!(
-        "this creates a docker network, volumes, images and 3 containers, all named fulcrum-k8s-*. The containers \
-         have extended privileges. The command also adds network routes to this machine"
-    );
-    if !yes && !agreed()? {
-        println!("nothing was changed");
-        return Ok(1);
-    }
-    succeeds(Command::new(folder().join("build.sh")).arg(cache()))?;
-    process::run(
-        Command::new(folder().join("cluster.sh")).arg("up").arg(cache()).env("ETCD", etcd).env("IMAGE", image()),
-    )
-}
-
-/// Asks for confirmation. Returns `true` without asking if standard input is not a terminal.
-fn agreed() -> Result<bool> {
-    let stdin = std::io::stdin();
-    if !stdin.is_terminal() {
-        return Ok(true);
-    }
-    print!("Continue? [y/N] ");
-    std::io::stdout().flush().context("cannot print the question")?;
-    let mut answer = String::new();
-    stdin.lock().read_line(&mut answer).context("cannot read the answer")?;
-    Ok(answer.trim().eq_ignore_ascii_case("y"))
-}
-
-fn test(only: &[String], values: Option<&Path>) -> Result<u8> {
-    let kubeconfig = cache().join("run/kubeconfig");
-    if !kubeconfig.is_file() {
-        bail!("no cluster is running: start one with `cargo xtask k8s up`");
-    }
-    let (folder_of_python, requirements) = ("target/deploy", "deploy/check/requirements.txt");
-    let Some(python) = python::ensure_or_say(&root().join(folder_of_python), &root().join(requirements))? else {
-        return Ok(CANNOT);
-    };
-    let mut command = Command::new(python);
+fn script(name: &str) -> Command {
+    let mut command = Command::new(root().join("tests/k8s").join(name));
+    command.env("K8S", folder());
     command
-        .arg(folder().join("test.py"))
-        .args(["--root".as_ref(), root().as_os_str()])
-        .args(["--image", &image()])
-        .args(["--fulcrum".as_ref(), command_line_tool()?.as_os_str()])
-        .args(["--prometheus".as_ref(), prometheus_program(root())?.as_os_str()])
-        .env("KUBECONFIG", kubeconfig)
-        .env("PYTHONDONTWRITEBYTECODE", "1");
-    if !only.is_empty() {
-        command.args(["--only", &only.join(",")]);
-    }
-    if let Some(values) = values {
-        command.arg("--values").arg(values);
-    }
-    process::run(&mut command)
 }
 
-fn script(name: &str, arguments: &[&str]) -> Result<u8> {
-    process::run(Command::new(folder().join(name)).args(arguments).arg(cache()))
-}
-
-fn image() -> String {
-    std::env::var("FULCRUM_IMAGE").unwrap_or_else(|_| format!("fulcrum:{}", env!("CARGO_PKG_VERSION")))
-}
-
-/// Returns the path of the `fulcrum` binary that generates the load. Prefers the release build, because it uses less
-/// CPU time, and the cluster runs on the same machine.
-fn command_line_tool() -> Result<PathBuf> {
-    let target = root().join("target");
-    let built = ["release", "debug"].map(|profile| target.join(profile).join("fulcrum"));
-    let found = built.iter().find(|path: &&PathBuf| Path::is_file(path)).cloned();
-    found.context("the workload's `fulcrum` binary is missing; run `cargo build --release -p fulcrum-cli`")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lists_missing_programs() {
-        assert_eq!(missing(&["sh", "no-such-program"]), ["no-such-program"]);
-    }
-
-    #[test]
-    fn all_scripts_exist() {
-        for name in ["build.sh", "cluster.sh", "test.py", "ground.py", "plain.py", "encrypted.py"] {
-            assert!(folder().join(name).is_file(), "{name}");
-        }
-    }
+/// The folder for the downloaded programs and the state of the clusters.
+fn folder() -> PathBuf {
+    root().join(std::env::var_os("K8S").unwrap_or_else(|| "target/k8s".into()))
 }

@@ -30,6 +30,7 @@ mod k8s;
 mod npm;
 mod packages;
 mod process;
+mod python;
 mod report;
 mod traces;
 mod workspace;
@@ -45,7 +46,7 @@ use clap::{Args, Parser, Subcommand};
     name = "cargo xtask",
     bin_name = "cargo xtask",
     after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
-                  `.ci/run` also runs `deploy check` and `clients` if their tools are installed.\n\
+                  `.ci/run` also runs `k8s test`, `deploy check` and `clients` if their tools are available.\n\
                   Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]
 struct Cli {
@@ -120,9 +121,9 @@ enum Command {
         cargo xtask cluster up                    a second time: restart killed processes\n  \
         cargo xtask cluster down                  stop all processes. Data and logs stay in target/cluster")]
     Cluster(cluster::ClusterArgs),
-    /// Run and test deploy/compose.yaml with local images. Needs docker
+    /// Start and test deploy/compose.yaml. Needs docker
     #[command(after_help = compose::HELP)]
-    Compose(compose::ComposeArgs),
+    Compose,
     /// Test the web console and the lab in a headless browser
     #[command(after_help = console::HELP)]
     Console(console::ConsoleArgs),
@@ -130,7 +131,7 @@ enum Command {
     #[command(after_help = "Example:\n  \
         cargo xtask dashboards check   start a cluster, add load, kill a node, and evaluate every query")]
     Dashboards(dashboards::DashboardsArgs),
-    /// Check the Helm chart and k8s/, or write the files that are generated from the chart
+    /// Check the Helm chart, k8s/ and the alert rules, or write the files that are generated from the chart
     #[command(after_help = deploy::HELP)]
     Deploy(deploy::DeployArgs),
     /// Check the traces of requests with third-party collectors
@@ -200,7 +201,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Bench(args) => bench::run(&args.flags),
         Command::Chaos(args) => chaos::run(&args.flags),
         Command::Cluster(args) => cluster::run(&args),
-        Command::Compose(args) => compose::run(&args),
+        Command::Compose => compose::run(),
         Command::Console(args) => console::run(&args),
         Command::Dashboards(args) => dashboards::run(&args),
         Command::Deploy(args) => deploy::run(&args),

@@ -7,9 +7,8 @@
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
-use crate::deploy::python;
-use crate::process;
 use crate::workspace::{cargo, programs, root};
+use crate::{process, python};
 
 /// Exit code if Python is missing.
 const NO_PYTHON: u8 = 3;

@@ -20,7 +20,7 @@ Examples:
   cargo xtask chaos --mode raft --scenario all               with raft keyspaces only
   cargo xtask chaos --mode leaderless --scenario scale       scales during random faults, also without a leader
   cargo xtask chaos --release --scenario all --runs 20       with an optimised build
-  cargo xtask chaos --backend kind --nodes 3 --scenario machine-pause  in the pods of an installed Helm release
+  cargo xtask chaos --backend kubernetes --scenario machine-pause  in pods, on a new Kubernetes cluster
 
 As root, the tool gives each member its own network namespace. Otherwise, all members run on loopback, and proxies between
 them block links. Reports are in target/chaos: report.md, report.json, and a directory in failed/ for every failed run.
@@ -53,10 +53,14 @@ pub struct Options {
     /// Where to run the cluster
     #[arg(long, value_enum, default_value_t = BackendKind::Process)]
     pub backend: BackendKind,
-    /// Namespace of the release, for `--backend kind`. kubectl's current context selects the Kubernetes cluster
+    /// Use an installed release in kubectl's current context instead of a new Kubernetes cluster. `COMMAND MACHINE
+    /// PROGRAM ARGUMENT...` must run a program on a machine as root, as `docker exec` does for kind
+    #[arg(long, value_name = "COMMAND")]
+    pub on_machine: Option<String>,
+    /// Namespace of the installed release
     #[arg(long, value_name = "NAME", default_value = "fulcrum")]
     pub namespace: String,
-    /// Name of the Helm release, for `--backend kind`
+    /// Name of the installed release
     #[arg(long, value_name = "NAME", default_value = "fulcrum")]
     pub release_name: String,
     /// How the members of the cluster are connected
@@ -91,9 +95,6 @@ pub enum Datagram {
     Hear {
         /// Local address
         at: SocketAddr,
-        /// Time limit in milliseconds
-        #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u64).range(1..))]
-        within_ms: u64,
     },
     /// Sends datagrams
     #[command(hide = true)]
@@ -108,7 +109,9 @@ pub enum Datagram {
 pub enum BackendKind {
     /// Processes on this machine
     Process,
-    /// Pods of an installed release, on a Kubernetes cluster whose machines are Docker containers on this host
+    /// Pods on the Kubernetes cluster of `cargo xtask k8s`, with 3 shard-nodes
+    Kubernetes,
+    /// Pods on a kind cluster, with 3 shard-nodes
     Kind,
 }
 
@@ -118,6 +121,7 @@ impl BackendKind {
     pub fn flag(self) -> &'static str {
         match self {
             BackendKind::Process => "",
+            BackendKind::Kubernetes => " --backend kubernetes",
             BackendKind::Kind => " --backend kind",
         }
     }
@@ -140,6 +144,7 @@ impl Options {
     pub fn folder(&self) -> PathBuf {
         match self.backend {
             BackendKind::Process => self.output.clone(),
+            BackendKind::Kubernetes => self.output.join("kubernetes"),
             BackendKind::Kind => self.output.join("kind"),
         }
     }

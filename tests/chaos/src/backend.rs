@@ -165,9 +165,9 @@ impl SupportedFaults {
 }
 
 /// Why the process backend cannot inject machine faults.
-pub(crate) const NO_MACHINES: &str = "all members run on this machine; use --backend kind";
+pub(crate) const NO_MACHINES: &str = "all members run on this machine; use --backend kubernetes";
 /// Why the process backend cannot replace members.
-pub(crate) const NO_ROLLOUTS: &str = "no orchestrator manages the members; use --backend kind";
+pub(crate) const NO_ROLLOUTS: &str = "no orchestrator manages the members; use --backend kubernetes";
 
 /// Returns all members of a cluster, in the order in which they start.
 pub(crate) fn all(nodes: u64, routers: u64) -> Vec<Member> {

@@ -32,7 +32,7 @@ fn begin(options: &Options) -> Result<u8> {
     options.scenarios()?;
     let site = match options.backend {
         BackendKind::Process => Site::Process(enclose(options)?),
-        BackendKind::Kind => Site::Kubernetes,
+        BackendKind::Kubernetes | BackendKind::Kind => Site::Kubernetes,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {

@@ -1,12 +1,10 @@
-//! `cargo xtask compose test`: tests the services of `deploy/compose.yaml`.
+//! Tests the services of `deploy/compose.yaml`.
 //!
 //! 1. Write through one router and read through the other. Run transactions through both. The client is `fulcrum` from
 //!    the image.
 //! 2. Check that Prometheus scrapes all targets, evaluates all rules, and has data for the recording rules.
-//! 3. Send a put with a trace, and check that the collector receives all of its spans.
-//! 4. Restart each service, then stop and start all of them. After each restart, read everything that was written.
+//! 3. Restart each service, then stop and start all of them. After each restart, read everything that was written.
 
-use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -15,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use fulcrum_test_support::wait::until;
 use serde_json::Value;
 
-use super::{COLLECTOR, Compose, IMAGE, traced};
+use super::{IMAGE, compose, up};
 use crate::dashboards::prometheus::Prometheus;
 use crate::image::docker;
 use crate::process::{self, succeeds};
@@ -23,7 +21,6 @@ use crate::workspace::root;
 
 const ROUTERS: [&str; 2] = ["127.0.0.1:7400", "127.0.0.1:7410"];
 const PROMETHEUS: &str = "127.0.0.1:9090";
-const TRACES: &str = "http://127.0.0.1:4317";
 const KEYSPACE: &str = "compose-test";
 const COPY: &str = "fulcrum-compose-copy";
 /// Number of targets in `deploy/prometheus/compose.yml`.
@@ -31,9 +28,6 @@ const TARGETS: usize = 7;
 /// How long to wait for Prometheus to have data. Rates need several scrapes, and the rules are evaluated after those
 /// scrapes.
 const SEEN_WITHIN: Duration = Duration::from_secs(120);
-/// How long to wait for the spans of a trace, allowing for a busy machine. Processes send their spans every few
-/// seconds.
-const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
 /// Recording rules without data in this test, because no request fails.
 const NEED_NOT_HAVE_DATA: [&str; 2] =
     ["keyspace_cause:fulcrum_errors:rate5m", "keyspace_cause:fulcrum_errors:ratio_rate5m"];
@@ -41,7 +35,7 @@ const NEED_NOT_HAVE_DATA: [&str; 2] =
 const DEADLINE: &str = "30s";
 
 /// Runs the test. The services keep running afterwards.
-pub(super) fn run(compose: &Compose, services: &[String]) -> Result<u8> {
+pub(super) fn run<'a>(services: impl Iterator<Item = &'a str>) -> Result<u8> {
     let user = User::take_from_image()?;
     user.begin()?;
     for (number, router) in ROUTERS.iter().enumerate() {
@@ -54,47 +48,19 @@ pub(super) fn run(compose: &Compose, services: &[String]) -> Result<u8> {
     if prometheus.check_rules()? != 0 {
         bail!("Prometheus has no rules, or cannot evaluate some of them");
     }
-    if services.iter().any(|service| service == COLLECTOR) {
-        followed(compose, &user)?
-    } else {
-        println!("NOT RUN: the check of a trace, because {COLLECTOR} is missing")
-    }
     for service in services {
-        compose.run(&["restart", service])?;
-        compose.until_healthy(services)?;
+        succeeds(&mut compose(&["restart", service]))?;
+        up()?;
         user.finds_everything().with_context(|| format!("the check after a restart of {service} failed"))?;
         println!("passed: all data is there after a restart of {service}");
     }
-    compose.run(&["down"])?;
-    let mut words = vec!["up", "--detach"];
-    words.extend(services.iter().map(String::as_str));
-    compose.run(&words)?;
-    compose.until_healthy(services)?;
+    succeeds(&mut compose(&["down"]))?;
+    up()?;
     user.finds_everything().context("the check after a restart of all services failed")?;
     println!("passed: all data is there after a restart of all services");
     user.fulcrum(ROUTERS[0], &["keyspace", "drop", KEYSPACE, "--yes"])?;
-    println!("all checks passed. The services keep running: stop them with `cargo xtask compose down`");
+    println!("all checks passed. The services keep running: stop them with `docker compose down`");
     Ok(0)
-}
-
-/// Sends a put with a trace, and waits until the collector has all of its spans.
-fn followed(compose: &Compose, user: &User) -> Result<()> {
-    let trace = user.put_followed()?;
-    let mut lacking = Vec::new();
-    let arrived = until(ARRIVES_WITHIN, || {
-        lacking = match process::output_of(&mut compose.command(&["logs", "--no-color", "--no-log-prefix", COLLECTOR]))
-        {
-            Ok(log) => traced::lacks(&String::from_utf8_lossy(&log), &trace),
-            Err(error) => vec![format!("{error:#}")],
-        };
-        lacking.is_empty().then_some(())
-    });
-    arrived.with_context(|| {
-        let (seconds, lacking) = (ARRIVES_WITHIN.as_secs(), lacking.join(", "));
-        format!("trace {trace} is incomplete after {seconds} s, missing: {lacking}")
-    })?;
-    println!("passed: the collector has all spans of trace {trace}");
-    Ok(())
 }
 
 /// Waits until Prometheus scrapes all targets and has data for the recording rules.
@@ -195,22 +161,6 @@ impl User {
             self.fulcrum(router, &["put", KEYSPACE, &format!("key/{number}"), &format!("value {number}")])?;
         }
         Ok(())
-    }
-
-    /// Sends a put with a trace, and returns the id of the trace.
-    fn put_followed(&self) -> Result<String> {
-        let said = self.program.with_extension("said");
-        let file = File::create(&said).with_context(|| format!("cannot create {}", said.display()))?;
-        let mut command = Command::new(&self.program);
-        command
-            .args(["--router", ROUTERS[0], "--deadline", DEADLINE, "--trace", TRACES])
-            .args(["put", KEYSPACE, "followed", "yes"])
-            .stderr(file);
-        let done = process::output_of(&mut command);
-        let said = std::fs::read_to_string(&said).with_context(|| format!("cannot read {}", said.display()))?;
-        done.with_context(|| said.trim().to_owned())?;
-        let trace = traced::trace_id(&said).with_context(|| format!("`fulcrum` printed no trace id: {said}"))?;
-        Ok(trace.to_owned())
     }
 
     /// Runs a transaction that writes two keys. The transaction has a condition, which is expected to hold.

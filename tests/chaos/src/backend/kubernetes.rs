@@ -1,5 +1,5 @@
-//! Injects faults into a release of the Helm chart. The Kubernetes cluster must run on Docker containers, for example
-//! in kind or in the cluster of `tests/k8s/real`.
+//! Injects faults into a release of the Helm chart. The backend needs only `kubectl` and a command that runs a program on
+//! a machine (`command`). The machines need `bash`, `nft` and `nsenter`, and a supervisor that restarts the kubelet.
 //!
 //! The release must already be installed, and it stays installed. This backend finds the release's members (`pods`) and
 //! removes faults that a killed invocation of the chaos tool left behind. At the end, it removes its own faults. The
@@ -16,13 +16,13 @@
 //! | lost disk | delete everything in the volume's directory (`disks`) | the directory is empty |
 //! | failpoints | write a file to the volume, if the release's settings name it | status reported by the node |
 //! | replacement of all nodes or routers | `kubectl rollout restart` (`rollout`) | every pod is new and ready |
-//! | machine faults | `docker pause`, `docker kill`, `kubectl drain` (`machines`) | another machine gets no response |
+//! | machine faults | stop or kill the kubelet and all pods, `kubectl drain` (`machines`) | another machine gets no response |
 //!
 //! The taint prevents a restart until the fault is removed.
 //!
 //! Not supported:
 //!
-//! - Slow links: these kernels have no `netem`, and there is no proxy between pods.
+//! - Slow links: the kernel may lack `netem`, and there is no proxy between pods.
 //! - Full disks: volumes are directories on a disk that all machines share.
 //! - Killing a member while its links stay blocked: the network of a pod disappears with the pod.
 
@@ -42,19 +42,16 @@ use super::{
 };
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
-use command::{inside, output};
+use command::output;
 use disks::Volume;
 use fulcrum_lab::recorded::{nanos, now};
 use fulcrum_types::NodeId;
-use futures::future::try_join_all;
 use network::Network;
 use pods::{Pods, only, pods_of};
 use process_control::ProcessControl;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
-use tokio::process::Command;
 
 /// Time limit for a member to start. The kubelet restarts a container immediately, but waits longer after repeated
 /// crashes.
@@ -119,8 +116,7 @@ impl Kubernetes {
     /// the load generator.
     ///
     /// # Errors
-    /// The release is missing or has an unexpected number of nodes, or its machines are not containers of this Docker
-    /// engine.
+    /// The release is missing or has an unexpected number of nodes, or commands do not reach its machines.
     pub async fn new(setup: Setup) -> Result<Self> {
         let machines = machines::of(&setup.release).await?;
         let processes = ProcessControl::of(setup.release.clone());
@@ -155,7 +151,6 @@ impl Kubernetes {
         }
         let settings = made.release.kubectl(&["get", "configmaps", "--output", "jsonpath={.items[*].data}"]).await?;
         made.has_failpoints = settings.contains(FAILPOINTS_PATH);
-        made.bring_probe().await?;
         made.open_routers(&pods).await?;
         Ok(made)
     }
@@ -173,48 +168,21 @@ impl Kubernetes {
     /// and at the end.
     async fn heal_all(&mut self) -> Result<()> {
         for machine in self.machines.keys() {
-            machines::heal(machine).await?;
-        }
-        try_join_all(self.machines.keys().map(|machine| network::heal(machine))).await?;
-        let names: Vec<String> = self.machines.keys().cloned().collect();
-        for machine in names {
-            ProcessControl::untaint(&machine).await?;
-            output("kubectl", &["uncordon", &machine]).await?;
-        }
-        let pods = pods::list(&self.release).await?;
-        for pod in pods.values().flatten() {
-            if let Some(process) = pods::process(pod).await?.filter(|one| one.condition == Condition::Stopped) {
-                inside(pod.machine()?, "kill -CONT \"$1\"", &[&process.pid.to_string()]).await?;
-            }
+            machines::heal(&self.release, machine).await?;
+            network::reset(&self.release, machine).await?;
+            ProcessControl::untaint(machine).await?;
+            output("kubectl", &["uncordon", machine]).await?;
         }
         self.processes.forget();
         self.machine_of.clear();
         Ok(())
     }
 
-    /// Copies this program to all machines, where it sends and receives test datagrams.
-    async fn bring_probe(&self) -> Result<()> {
-        let own = std::env::current_exe().context("cannot determine the path of this program")?;
-        let line = format!("cat >{0}.new && chmod 755 {0}.new && mv {0}.new {0}", network::PROBE);
-        for machine in self.machines.keys() {
-            let program = std::fs::File::open(&own).with_context(|| format!("cannot open {}", own.display()))?;
-            let mut command = Command::new("docker");
-            command
-                .args(["exec", "--interactive", machine, "sh", "-c", &line])
-                .stdin(Stdio::from(program))
-                .kill_on_drop(true);
-            let status = command.status().await.context("cannot run docker")?;
-            if !status.success() {
-                bail!("cannot copy this program to {machine}: docker ended with {status}");
-            }
-        }
-        Ok(())
-    }
-
     async fn volume(&self, node: NodeId) -> Result<Volume> {
         let claim =
             self.claims.get(&node).with_context(|| format!("node-{} has no persistent volume claim", node.0))?;
-        Volume::of(&self.release, claim).await
+        let any_machine = self.machines.keys().next().context("the Kubernetes cluster has no machines")?;
+        Volume::of(&self.release, claim, any_machine).await
     }
 
     /// Returns the machine of a member. During a machine fault, returns the machine that hosted the member when the
@@ -234,7 +202,7 @@ impl Kubernetes {
             return Ok(false);
         };
         let other = self.machines.keys().find(|other| *other != machine);
-        machines::answers(other.context("the health check needs a second machine")?, &address).await
+        machines::answers(&self.release, other.context("the health check needs a second machine")?, &address).await
     }
 }
 
@@ -283,16 +251,11 @@ impl Backend for Kubernetes {
     }
 
     async fn condition(&mut self, member: Member) -> Result<Condition> {
-        if let Some(machine) = self.machine_of.get(&member) {
-            match machines::state(machine).await? {
-                machines::MachineState::Paused => return Ok(Condition::Stopped),
-                machines::MachineState::Down => return Ok(Condition::Gone),
-                machines::MachineState::Running => {}
-            }
-        }
         let mut seen = BTreeSet::new();
         for pod in pods_of(&self.release, member).await? {
-            seen.extend(pods::process(&pod).await?.map(|process| process.condition == Condition::Running));
+            seen.extend(
+                pods::process(&self.release, &pod).await?.map(|process| process.condition == Condition::Running),
+            );
         }
         Ok(match (seen.contains(&true), seen.contains(&false)) {
             (true, _) => Condition::Running,
@@ -314,15 +277,15 @@ impl Backend for Kubernetes {
 
     async fn partition_all(&mut self, links: &[Link]) -> Result<()> {
         let pods = pods::list(&self.release).await?;
-        self.network.partition(links, &pods).await
+        self.network.partition(&self.release, links, &pods).await
     }
 
     async fn mend(&mut self, link: Link) -> Result<()> {
-        self.network.mend(&[link]).await
+        self.network.mend(&self.release, &[link]).await
     }
 
     async fn mend_all(&mut self, links: &[Link]) -> Result<()> {
-        self.network.mend(links).await
+        self.network.mend(&self.release, links).await
     }
 
     async fn delay(&mut self, _: Link, _: Duration) -> Result<()> {
@@ -331,7 +294,7 @@ impl Backend for Kubernetes {
 
     async fn passage(&mut self, link: Link) -> Result<ObservedLink> {
         let pods = pods::list(&self.release).await?;
-        self.network.passage(link, &pods).await
+        network::passage(&self.release, link, &pods).await
     }
 
     async fn transit(&mut self, _: Link) -> Result<Duration> {
@@ -342,7 +305,7 @@ impl Backend for Kubernetes {
         if self.condition(Member::Node(node)).await? != Condition::Gone {
             bail!("cannot delete the data of node-{}: the node is running", node.0);
         }
-        self.volume(node).await?.empty().await
+        self.volume(node).await?.empty(&self.release).await
     }
 
     async fn fill(&mut self, node: NodeId) -> Result<()> {
@@ -363,11 +326,11 @@ impl Backend for Kubernetes {
                 "failpoints are disabled; install the release with failpoints = \"{FAILPOINTS_PATH}\" in [shard_node] of shardNode.config"
             );
         }
-        self.volume(node).await?.put(FAILPOINTS, lines).await
+        self.volume(node).await?.put(&self.release, FAILPOINTS, lines).await
     }
 
     async fn failpoints(&mut self, node: NodeId) -> Result<String> {
-        self.volume(node).await?.take(&format!("{FAILPOINTS}.seen")).await
+        self.volume(node).await?.take(&self.release, &format!("{FAILPOINTS}.seen")).await
     }
 
     async fn partitions(&mut self) -> Result<Vec<Link>> {
@@ -381,23 +344,20 @@ impl Backend for Kubernetes {
     async fn hurt_machine(&mut self, member: Member, how: MachineFault) -> Result<()> {
         let machine = self.machine(member).await?;
         self.machine_of.insert(member, machine.clone());
-        match how {
-            MachineFault::Drain => machines::empty(&machine).await,
-            _ => machines::hurt(&machine, how).await,
-        }
+        machines::hurt(&self.release, &machine, how).await
     }
 
     async fn heal_machine(&mut self, member: Member, how: MachineFault) -> Result<()> {
         let machine = self.machine(member).await?;
         match how {
             MachineFault::Drain => output("kubectl", &["uncordon", &machine]).await.map(drop),
-            _ => machines::heal(&machine).await,
+            _ => machines::heal(&self.release, &machine).await,
         }
     }
 
     async fn machine_condition(&mut self, member: Member, how: MachineFault) -> Result<MachineCondition> {
         let machine = self.machine(member).await?;
-        let state = machines::state(&machine).await?;
+        let state = machines::state(&self.release, &machine).await?;
         let answers = self.answers(member, &machine).await?;
         let hurt = match how {
             MachineFault::Pause => state == machines::MachineState::Paused,

@@ -1,13 +1,12 @@
-//! Runs the two command line tools of this backend: `kubectl` for the Kubernetes cluster, and `docker` for its
-//! machines.
+//! Runs `kubectl`, and shell scripts on the machines of the Kubernetes cluster.
 
 use anyhow::{Context, Result, bail};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Time limit for a command. A command that takes longer is considered hung, for example because a machine is paused or
-/// the API server is down.
+/// Time limit for a command. A command that takes longer is considered hung, for example because the API server is
+/// down.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 
 /// Runs a command and returns its output. If it fails, the error contains its error output.
@@ -34,6 +33,8 @@ pub struct Release {
     pub namespace: String,
     /// Name of the release.
     pub name: String,
+    /// The command that runs a program on a machine, such as `docker exec`. The machine and the program are appended.
+    pub on_machine: String,
 }
 
 impl Release {
@@ -43,11 +44,13 @@ impl Release {
         all.extend_from_slice(arguments);
         output("kubectl", &all).await
     }
-}
 
-/// Runs a shell script in a machine's container. The script receives `arguments` as `$1`, `$2` and so on.
-pub(super) async fn inside(machine: &str, line: &str, arguments: &[&str]) -> Result<String> {
-    let mut all = vec!["exec", machine, "sh", "-c", line, "sh"];
-    all.extend_from_slice(arguments);
-    output("docker", &all).await
+    /// Runs a shell script on a machine. The script receives `arguments` as `$1`, `$2` and so on.
+    pub(super) async fn on(&self, machine: &str, script: &str, arguments: &[&str]) -> Result<String> {
+        let mut words = self.on_machine.split_whitespace();
+        let program = words.next().context("the option --on-machine is empty")?;
+        let all: Vec<&str> =
+            words.chain([machine, "sh", "-c", script, "sh"]).chain(arguments.iter().copied()).collect();
+        output(program, &all).await
+    }
 }

@@ -1,6 +1,6 @@
 //! Accesses the persistent volume of a shard-node as a directory on the machine that hosts the volume.
 
-use super::command::{Release, inside};
+use super::command::Release;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
@@ -11,40 +11,40 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    /// Finds the volume of a persistent volume claim.
-    pub(super) async fn of(release: &Release, claim: &str) -> Result<Self> {
+    /// Finds the volume of a persistent volume claim. `any_machine` accesses a volume that all machines can mount.
+    pub(super) async fn of(release: &Release, claim: &str, any_machine: &str) -> Result<Self> {
         let volume = release.kubectl(&["get", "pvc", claim, "--output", "jsonpath={.spec.volumeName}"]).await?;
         let said = release.kubectl(&["get", "pv", volume.trim(), "--output", "json"]).await?;
-        read(&serde_json::from_str(&said).context("cannot parse the description of a volume")?)
+        read(&serde_json::from_str(&said).context("cannot parse the description of a volume")?, any_machine)
     }
 
     /// Deletes everything in the volume.
-    pub(super) async fn empty(&self) -> Result<()> {
+    pub(super) async fn empty(&self, release: &Release) -> Result<()> {
         let line = r#"find "$1" -mindepth 1 -delete && [ -z "$(ls -A "$1")" ]"#;
-        inside(&self.machine, line, &[&self.path]).await.map(drop)
+        release.on(&self.machine, line, &[&self.path]).await.map(drop)
     }
 
     /// Writes a file to the volume. An existing file is replaced atomically.
-    pub(super) async fn put(&self, name: &str, text: &str) -> Result<()> {
+    pub(super) async fn put(&self, release: &Release, name: &str, text: &str) -> Result<()> {
         let line = r#"printf '%s' "$3" >"$1/$2.new" && mv "$1/$2.new" "$1/$2""#;
-        inside(&self.machine, line, &[&self.path, name, text]).await.map(drop)
+        release.on(&self.machine, line, &[&self.path, name, text]).await.map(drop)
     }
 
     /// Reads a file from the volume.
-    pub(super) async fn take(&self, name: &str) -> Result<String> {
-        inside(&self.machine, r#"cat "$1/$2""#, &[&self.path, name]).await
+    pub(super) async fn take(&self, release: &Release, name: &str) -> Result<String> {
+        release.on(&self.machine, r#"cat "$1/$2""#, &[&self.path, name]).await
     }
 }
 
-/// Returns the machine and directory of a volume. Supports only directories on one machine: local volumes, and volumes
+/// Returns the machine and directory of a volume. Supports only directories: local volumes, and volumes
 /// from the provisioner of `kind`.
-fn read(volume: &Value) -> Result<Volume> {
+fn read(volume: &Value, any_machine: &str) -> Result<Volume> {
     let spec = &volume["spec"];
     let path = [&spec["local"]["path"], &spec["hostPath"]["path"]].into_iter().find_map(Value::as_str);
     let machine = spec["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"][0].as_str();
-    match (path, machine) {
-        (Some(path), Some(machine)) if path.len() > 1 => {
-            Ok(Volume { machine: machine.to_owned(), path: path.to_owned() })
+    match path {
+        Some(path) if path.len() > 1 => {
+            Ok(Volume { machine: machine.unwrap_or(any_machine).to_owned(), path: path.to_owned() })
         }
         _ => bail!(
             "the volume {} is not a directory on a machine; only such volumes are supported",
@@ -61,9 +61,10 @@ mod tests {
     #[test]
     fn only_volumes_in_directories_of_a_machine_are_accepted() {
         let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [{"values": ["m1"]}]}]}});
-        let volume = |spec: Value| read(&json!({"metadata": {"name": "v"}, "spec": spec}));
+        let volume = |spec: Value| read(&json!({"metadata": {"name": "v"}, "spec": spec}), "any");
         let local = volume(json!({"local": {"path": "/var/local/1"}, "nodeAffinity": affinity})).unwrap();
         assert_eq!((local.machine.as_str(), local.path.as_str()), ("m1", "/var/local/1"));
+        assert_eq!(volume(json!({"local": {"path": "/shared/1"}})).unwrap().machine, "any");
         assert!(volume(json!({"hostPath": {"path": "/var/1"}, "nodeAffinity": affinity})).is_ok());
         assert!(volume(json!({"local": {"path": "/"}, "nodeAffinity": affinity})).is_err());
         assert!(volume(json!({"csi": {"driver": "x"}})).is_err());

@@ -1,10 +1,11 @@
-//! Faults of the machines on which pods run: Docker containers that can be paused, restarted and drained.
+//! Faults of the machines on which pods run: pauses, crashes and drains.
 //!
-//! The backend does not rely only on the state that Docker reports. It also checks that a paused or stopped machine
-//! does not answer requests from another machine.
+//! A pause stops the kubelet and all processes in containers. A crash also drops all traffic of pods and kills their
+//! processes, so that peers receive no notice. After a crash, the machine's supervisor starts a new kubelet. The kernel
+//! keeps running, so a crash loses no unsynced data.
 
 use super::super::MachineFault;
-use super::command::{Release, inside, output};
+use super::command::Release;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -14,7 +15,22 @@ use tokio::process::Command;
 /// Time limit for draining a machine. It must cover the pods' termination grace period and the disruption budgets.
 const EMPTIED_WITHIN: Duration = Duration::from_secs(120);
 
-/// The state of a machine, as Docker reports it.
+/// Shell functions that list the kubelet, and all processes in the PID namespaces of containers.
+const LISTS: &str = r#"
+kubelet() { grep -lsx kubelet /proc/[0-9]*/comm | cut -d/ -f3; }
+contained() { grep -lsE '^NSpid:\s+[0-9]+\s+[0-9]' /proc/[0-9]*/status | cut -d/ -f3; }
+crashed() { nft list tables | grep -q fulcrum-crash; }
+"#;
+const PAUSE: &str = "kill -STOP $(kubelet) && for process in $(contained); do kill -STOP $process || true; done";
+const CRASH: &str = "
+nft 'table ip fulcrum-crash { chain pods { type filter hook forward priority -10; policy drop; }; }' &&
+kill -STOP $(kubelet) && for process in $(contained); do kill -KILL $process || true; done";
+const HEAL: &str = "
+if crashed; then kill -KILL $(kubelet); nft delete table ip fulcrum-crash; else kill -CONT $(kubelet) $(contained); true; fi";
+const STATE: &str = r#"
+if crashed; then echo down; elif grep -qs '^State:.T' "/proc/$(kubelet | head -n 1)/status"; then echo paused; fi"#;
+
+/// The observed state of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MachineState {
     Running,
@@ -22,46 +38,46 @@ pub(super) enum MachineState {
     Down,
 }
 
-pub(super) async fn state(machine: &str) -> Result<MachineState> {
-    let said = output("docker", &["container", "inspect", "--format", "{{.State.Status}}", machine]).await?;
-    Ok(match said.trim() {
-        "running" => MachineState::Running,
+pub(super) async fn state(release: &Release, machine: &str) -> Result<MachineState> {
+    Ok(match run(release, machine, STATE).await?.trim() {
+        "down" => MachineState::Down,
         "paused" => MachineState::Paused,
-        _ => MachineState::Down,
+        _ => MachineState::Running,
     })
 }
 
-/// Returns the machines of the Kubernetes cluster and their addresses. All must be containers of this Docker engine.
+async fn run(release: &Release, machine: &str, script: &str) -> Result<String> {
+    release.on(machine, &format!("{LISTS}{script}"), &[]).await
+}
+
+/// Returns the machines of the Kubernetes cluster and their addresses.
 pub(super) async fn of(release: &Release) -> Result<BTreeMap<String, String>> {
     let line = "jsonpath={range .items[*]}{.metadata.name} {.status.addresses[?(@.type==\"InternalIP\")].address}{\"\\n\"}{end}";
     let said = release.kubectl(&["get", "nodes", "--output", line]).await?;
     let mut machines = BTreeMap::new();
     for (machine, address) in said.lines().filter_map(|line| line.split_once(' ')) {
-        state(machine).await.with_context(|| {
-            format!("machine {machine} is not a container of the local Docker engine; this backend needs such machines")
-        })?;
+        // A command that runs elsewhere would stop the containers of another machine.
+        let name = release.on(machine, "uname -n", &[]).await?;
+        if name.trim() != machine {
+            bail!("a command for {machine} ran on {}; no fault was injected; check --on-machine", name.trim());
+        }
         machines.insert(machine.to_owned(), address.to_owned());
     }
     if machines.is_empty() { bail!("the Kubernetes cluster has no machines") } else { Ok(machines) }
 }
 
-/// Pauses or kills a machine. Drains go through Kubernetes instead of Docker.
-pub(super) async fn hurt(machine: &str, how: MachineFault) -> Result<()> {
-    let arguments: &[&str] = match how {
-        MachineFault::Pause => &["pause", machine],
-        MachineFault::Restart => &["kill", "--signal", "KILL", machine],
-        MachineFault::Drain => bail!("docker cannot drain {machine}; use kubectl"),
-    };
-    output("docker", arguments).await.map(drop)
+/// Injects a fault into a machine.
+pub(super) async fn hurt(release: &Release, machine: &str, how: MachineFault) -> Result<()> {
+    match how {
+        MachineFault::Pause => run(release, machine, PAUSE).await.map(drop),
+        MachineFault::Restart => run(release, machine, CRASH).await.map(drop),
+        MachineFault::Drain => drain(machine).await,
+    }
 }
 
-/// Resumes or starts a machine, depending on its state.
-pub(super) async fn heal(machine: &str) -> Result<()> {
-    match state(machine).await? {
-        MachineState::Running => Ok(()),
-        MachineState::Paused => output("docker", &["unpause", machine]).await.map(drop),
-        MachineState::Down => output("docker", &["start", machine]).await.map(drop),
-    }
+/// Restarts a crashed machine, or resumes all paused processes of a machine.
+pub(super) async fn heal(release: &Release, machine: &str) -> Result<()> {
+    run(release, machine, HEAL).await.map(drop)
 }
 
 /// Script that sends a health check to the pod at address `$1`. It runs on a machine other than the pod's. The pod
@@ -70,12 +86,12 @@ const ASK: &str = r#"
 timeout 1 bash -c 'exec 3<>"/dev/tcp/$0/9400" && printf "GET /healthz HTTP/1.0\r\n\r\n" >&3 && head -c 5 <&3' "$1" 2>/dev/null; true"#;
 
 /// Whether a pod answers a request from another machine.
-pub(super) async fn answers(from: &str, address: &str) -> Result<bool> {
-    Ok(inside(from, ASK, &[address]).await?.starts_with("HTTP/"))
+pub(super) async fn answers(release: &Release, from: &str, address: &str) -> Result<bool> {
+    Ok(release.on(from, ASK, &[address]).await?.starts_with("HTTP/"))
 }
 
 /// Drains a machine with `kubectl drain`, which respects disruption budgets.
-pub(super) async fn empty(machine: &str) -> Result<()> {
+async fn drain(machine: &str) -> Result<()> {
     let mut command = Command::new("kubectl");
     let within = format!("--timeout={}s", EMPTIED_WITHIN.as_secs());
     command

@@ -1,35 +1,31 @@
 //! Blocks links between pods with packet filter rules on their machines.
 //!
-//! Traffic between pods is routed, even on the same machine, because kindnet and the cluster of `tests/k8s/real` create
-//! point-to-point links. All traffic between two pods therefore passes the FORWARD chain of both machines. To block a
-//! link, the tool inserts a rule at the start of both chains, before the rules that accept established connections. The
-//! rule affects one direction of one pair of addresses. A `NetworkPolicy` is not suitable, because some networks do not
-//! apply it to existing connections.
+//! Traffic between pods is routed, even on the same machine, because kind and the cluster of `tests/k8s` create
+//! point-to-point links. All traffic between two pods therefore passes the forward hook of both machines. There, an
+//! nftables table drops the packets of a set of address pairs, each in one direction. A `NetworkPolicy` is not
+//! suitable, because some networks do not apply it to existing connections.
 //!
-//! The rules carry a comment, so that the next invocation of the chaos tool finds the rules that a killed invocation
-//! left behind. A replaced pod gets a new address. To restore a link, the tool therefore removes the rules that it
-//! recorded, regardless of where the pods are now.
+//! A replaced pod gets a new address. To restore a link, the tool therefore removes the pairs that it recorded,
+//! regardless of where the pods are now.
 
-use super::super::process::datagrams::{self, PROBE_PORT};
 use super::super::{Link, Member, ObservedLink};
-use super::command::inside;
+use super::command::Release;
 use super::pods::{Pod, Pods, in_network};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-/// Time limit for a datagram to arrive. Starting the sender or receiver is slow, because the command runs through
-/// Docker, a shell and `nsenter`.
-const HEARD_WITHIN: Duration = Duration::from_secs(2);
-/// Path of this program on the machines.
-pub(super) const PROBE: &str = "/usr/local/bin/fulcrum-chaos";
-
-/// Removes all rules with the comment `$1`.
-const REMOVE_ALL: &str = r#"
-iptables -w -S FORWARD | grep -e "--comment $1 " | sed 's/^-A/-D/' | while read -r rule; do iptables -w $rule || exit 1; done"#;
-const RULES: &str = r#"iptables -w -S FORWARD | grep -c -e "--comment $1 " || true"#;
-const COMMENT: &str = "fulcrum-chaos";
+/// Replaces the table of a machine with one that blocks no link.
+const RESET: &str = "nft 'add table ip fulcrum-chaos; delete table ip fulcrum-chaos; table ip fulcrum-chaos {
+    set blocked { type ipv4_addr . ipv4_addr; }
+    chain links { type filter hook forward priority -10; ip saddr . ip daddr @blocked drop; }
+}'";
+/// Starts to count the test datagrams that arrive in a pod.
+const COUNT: &str = "nft 'add table ip probe; delete table ip probe; table ip probe {
+    chain arrivals { type filter hook input priority 0; udp dport 7900 counter drop; }
+}'";
+/// Sends three test datagrams to the address `$0`.
+const SEND: &str = "for _ in 1 2 3; do echo >/dev/udp/$0/7900 || exit; sleep 0.04; done";
 
 /// A rule that drops packets, and the machine that holds the rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +43,7 @@ pub(super) struct Network {
 
 impl Network {
     /// Blocks links, on all machines concurrently.
-    pub(super) async fn partition(&mut self, links: &[Link], pods: &Pods) -> Result<()> {
+    pub(super) async fn partition(&mut self, release: &Release, links: &[Link], pods: &Pods) -> Result<()> {
         let mut added = BTreeSet::new();
         for link in links {
             if self.partitioned.contains_key(link) {
@@ -57,30 +53,32 @@ impl Network {
             added.extend(rules.iter().cloned());
             self.partitioned.insert(*link, rules);
         }
-        change("-I", &added).await
+        change(release, "add", &added).await
     }
 
     /// Restores links, on all machines concurrently.
-    pub(super) async fn mend(&mut self, links: &[Link]) -> Result<()> {
+    pub(super) async fn mend(&mut self, release: &Release, links: &[Link]) -> Result<()> {
         let rules: BTreeSet<Rule> = links.iter().filter_map(|link| self.partitioned.remove(link)).flatten().collect();
-        change("-D", &rules).await
-    }
-
-    /// Tests a link with datagrams between the networks of two pods. If a member has several pods, only the first is
-    /// tested.
-    pub(super) async fn passage(&self, link: Link, pods: &Pods) -> Result<ObservedLink> {
-        let first = |member: Member| {
-            let pod = pods.get(&member).and_then(|all: &Vec<Pod>| all.first());
-            pod.with_context(|| format!("{member} has no pod"))
-        };
-        let (from, to) = (first(link.from)?, first(link.to)?);
-        let at = format!("{}:{PROBE_PORT}", to.address()?);
-        datagrams::passage_by(PROBE.as_ref(), &in_network(from)?, &in_network(to)?, &at, HEARD_WITHIN).await
+        change(release, "delete", &rules).await
     }
 
     pub(super) fn partitions(&self) -> Vec<Link> {
         self.partitioned.keys().copied().collect()
     }
+}
+
+/// Tests a link with datagrams between the networks of two pods. If a member has several pods, only the first is tested.
+pub(super) async fn passage(release: &Release, link: Link, pods: &Pods) -> Result<ObservedLink> {
+    let first = |member: Member| {
+        let pod = pods.get(&member).and_then(|all: &Vec<Pod>| all.first());
+        pod.with_context(|| format!("{member} has no pod"))
+    };
+    let (from, to) = (first(link.from)?, first(link.to)?);
+    in_network(release, to, &["sh", "-c", COUNT]).await?;
+    in_network(release, from, &["bash", "-c", SEND, to.address()?]).await?;
+    let counted =
+        in_network(release, to, &["sh", "-c", "nft list table ip probe && nft delete table ip probe"]).await?;
+    Ok(if counted.contains("packets 0 ") { ObservedLink::Closed } else { ObservedLink::Open })
 }
 
 /// Returns the rules that block a link. There are two for each pair of pods: one on each machine.
@@ -102,24 +100,19 @@ fn rules(link: Link, pods: &Pods) -> Result<BTreeSet<Rule>> {
 }
 
 /// Adds or removes rules, with one command per machine.
-async fn change(how: &str, rules: &BTreeSet<Rule>) -> Result<()> {
-    let mut lines: BTreeMap<&str, String> = BTreeMap::new();
+async fn change(release: &Release, verb: &str, rules: &BTreeSet<Rule>) -> Result<()> {
+    let mut changes: BTreeMap<&str, String> = BTreeMap::new();
     for Rule { machine, from, to } in rules {
-        let line = format!("iptables -w {how} FORWARD -s {from} -d {to} -m comment --comment {COMMENT} -j DROP\n");
-        lines.entry(machine).or_insert_with(|| "set -e\n".to_owned()).push_str(&line);
+        *changes.entry(machine).or_default() +=
+            &format!("{verb} element ip fulcrum-chaos blocked {{ {from} . {to} }};");
     }
-    let all = lines.iter().map(|(machine, lines)| inside(machine, lines, &[]));
+    let all = changes.iter().map(|(machine, change)| async move { release.on(machine, "nft \"$1\"", &[change]).await });
     try_join_all(all).await.map(drop)
 }
 
-/// Removes all rules of this tool from a machine, and checks that none is left.
-pub(super) async fn heal(machine: &str) -> Result<()> {
-    inside(machine, REMOVE_ALL, &[COMMENT]).await?;
-    let left = inside(machine, RULES, &[COMMENT]).await?;
-    match left.trim() {
-        "0" => Ok(()),
-        left => bail!("{machine} still has {left} rules with the comment {COMMENT}; remove them"),
-    }
+/// Restores all links of a machine, including those that a killed invocation left blocked.
+pub(super) async fn reset(release: &Release, machine: &str) -> Result<()> {
+    release.on(machine, RESET, &[]).await.map(drop)
 }
 
 #[cfg(test)]

@@ -2,12 +2,12 @@
 //!
 //! The chart defines the pod names: `NAME-shard-node-0` is node 1.
 //!
-//! The search for a pod's processes works with every container runtime, because it relies on only two facts:
-//! - The names of the machine's cgroups include the pod's uid and the container's id.
+//! The search for a pod's processes needs no cgroups or container runtime, because it relies on only two facts:
+//! - The kubelet mounts a file from `pods/UID/containers/NAME` into each container.
 //! - The main process of a container has process id 1 in its own namespace.
 
 use super::super::{Condition, Member};
-use super::command::{Release, inside};
+use super::command::Release;
 use anyhow::{Context, Result, bail};
 use fulcrum_types::NodeId;
 use serde::Deserialize;
@@ -62,8 +62,7 @@ struct PodCondition {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Container {
-    #[serde(rename = "containerID")]
-    container_id: Option<String>,
+    name: Option<String>,
     state: BTreeMap<String, serde_json::Value>,
 }
 
@@ -75,7 +74,7 @@ pub(super) struct Pod {
     /// The machine on which the pod runs. `None` if the pod is not scheduled yet.
     pub(super) machine: Option<String>,
     pub(super) address: Option<String>,
-    /// Container id without the prefix of the runtime. `None` if the container has never started.
+    /// Name of the container. `None` until the kubelet reports on the pod.
     pub(super) container: Option<String>,
     pub(super) ready: bool,
     /// Whether the pod is in crash loop backoff: Kubernetes delays its restart after repeated crashes.
@@ -142,7 +141,7 @@ fn pod(raw: RawPod) -> Pod {
         uid: raw.metadata.uid,
         machine: raw.spec.node_name,
         address: raw.status.pod_ip,
-        container: container.container_id.and_then(|id| id.rsplit_once("//").map(|(_, id)| id.to_owned())),
+        container: container.name,
         ready: raw.status.conditions.iter().any(ready),
         backs_off: waits.is_some_and(|reason| reason == "CrashLoopBackOff"),
         leaves: raw.metadata.deletion_timestamp.is_some(),
@@ -155,12 +154,11 @@ fn number(name: &str) -> Result<NodeId> {
     Ok(NodeId(ordinal + 1))
 }
 
-/// Prints the process id and the state of a container's main process.
+/// Prints the process id and the state of the main process of container `$2` in the pod with the uid `$1`.
 const FIRST_PROCESS: &str = r#"
-for group in $(grep -ls "$1" /proc/[0-9]*/cgroup); do
-    process=${group%/cgroup}
-    [ "$(sed -n 's/^NSpid:.*[[:space:]]//p' "$process/status" 2>/dev/null)" = 1 ] || continue
-    echo "${process#/proc/} $(sed -n 's/^State:[[:space:]]*\(.\).*/\1/p' "$process/status")"
+for process in $(grep -ls "/pods/$1/containers/$2/" /proc/[0-9]*/mountinfo | cut -d/ -f3); do
+    grep -qs '^NSpid:.*[[:space:]]1$' "/proc/$process/status" || continue
+    echo "$process $(sed -n 's/^State:[[:space:]]*\(.\).*/\1/p' "/proc/$process/status")"
 done"#;
 
 /// The main process of a container.
@@ -171,11 +169,11 @@ pub(super) struct Process {
 }
 
 /// Returns the main process of a pod. Returns `None` if it does not run.
-pub(super) async fn process(pod: &Pod) -> Result<Option<Process>> {
+pub(super) async fn process(release: &Release, pod: &Pod) -> Result<Option<Process>> {
     let (Some(machine), Some(container)) = (&pod.machine, &pod.container) else {
         return Ok(None);
     };
-    first_of(&inside(machine, FIRST_PROCESS, &[container]).await?)
+    first_of(&release.on(machine, FIRST_PROCESS, &[&pod.uid, container]).await?)
 }
 
 fn first_of(said: &str) -> Result<Option<Process>> {
@@ -192,36 +190,17 @@ fn first_of(said: &str) -> Result<Option<Process>> {
     Ok(Some(Process { pid, condition }))
 }
 
-/// Script that runs a command in the network namespace of a pod. `$1` is the pod's uid, and the remaining arguments are
-/// the command.
-const IN_ITS_NETWORK: &str = r#"
-under=$(echo "$1" | tr - _)
-group=$(grep -ls -e "$1" -e "$under" /proc/[0-9]*/cgroup | head -n 1)
-[ -n "$group" ] || { echo "the pod has no process" >&2; exit 9; }
-process=${group%/cgroup}
-shift
-exec nsenter --target "${process#/proc/}" --net "$@""#;
-
-/// Returns the command prefix that runs a command in the network namespace of a pod.
-pub(super) fn in_network(pod: &Pod) -> Result<Vec<String>> {
-    let words = ["docker", "exec", pod.machine()?, "sh", "-c", IN_ITS_NETWORK, "sh", &pod.uid];
-    Ok(words.map(str::to_owned).to_vec())
+/// Runs a program of the pod's machine in the network namespace of the pod.
+pub(super) async fn in_network(release: &Release, pod: &Pod, command: &[&str]) -> Result<String> {
+    let process = process(release, pod).await?.with_context(|| format!("{} has no running process", pod.name))?;
+    let script = format!("exec nsenter --target {} --net \"$@\"", process.pid);
+    release.on(pod.machine()?, &script, command).await
 }
 
-/// Script that kills all processes of a pod with SIGKILL. It makes three passes, because the kubelet may restart a
-/// process in the meantime.
-const KILL_ALL: &str = r#"
-under=$(echo "$1" | tr - _)
-for _ in 1 2 3; do
-    for group in $(grep -ls -e "$1" -e "$under" /proc/[0-9]*/cgroup); do
-        process=${group%/cgroup}
-        kill -9 "${process#/proc/}" 2>/dev/null
-    done
-done
-exit 0"#;
-
-pub(super) async fn kill_all(pod: &Pod) -> Result<()> {
-    inside(pod.machine()?, KILL_ALL, &[&pod.uid]).await.map(drop)
+/// Kills all processes in the containers of a pod with SIGKILL.
+pub(super) async fn kill_all(release: &Release, pod: &Pod) -> Result<()> {
+    let script = r#"kill -KILL $(grep -ls "/pods/$1/containers/" /proc/[0-9]*/mountinfo | cut -d/ -f3); true"#;
+    release.on(pod.machine()?, script, &[&pod.uid]).await.map(drop)
 }
 
 /// Returns the pod of a member. Fails unless the member has exactly one pod.
@@ -240,7 +219,7 @@ mod tests {
     const PODS_JSON: &str = r#"{"items": [
         {"metadata": {"name": "f-router-b", "uid": "u2", "labels": {"app.kubernetes.io/component": "router"}},
          "spec": {"nodeName": "m2"}, "status": {"podIP": "10.0.0.2", "conditions": [{"type": "Ready", "status": "True"}],
-            "containerStatuses": [{"containerID": "containerd://abc", "state": {"running": {}}}]}},
+            "containerStatuses": [{"name": "router", "state": {"running": {}}}]}},
         {"metadata": {"name": "f-router-a", "uid": "u1", "labels": {"app.kubernetes.io/component": "router"}}, "spec": {}},
         {"metadata": {"name": "f-router-0", "uid": "u0", "labels": {"app.kubernetes.io/component": "router"}, "deletionTimestamp": "now"}, "spec": {}},
         {"metadata": {"name": "f-etcd-1", "uid": "u3", "labels": {"app.kubernetes.io/component": "etcd"}}, "spec": {}},
@@ -255,7 +234,7 @@ mod tests {
         let router = only(&pods, Member::Router(2)).unwrap();
         assert_eq!(
             (router.name.as_str(), router.container.as_deref(), router.ready),
-            ("f-router-b", Some("abc"), true)
+            ("f-router-b", Some("router"), true)
         );
         assert_eq!(only(&pods, Member::Router(1)).unwrap().name, "f-router-a", "a terminating pod is ignored");
         let node = only(&pods, Member::Node(NodeId(3))).unwrap();

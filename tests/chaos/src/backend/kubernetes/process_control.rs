@@ -1,13 +1,13 @@
 //! Kills and terminates pods, and prevents them from restarting until the scenario allows it.
 //!
-//! A `StatefulSet` immediately replaces a deleted pod, on the machine that has the pod's volume. A taint on that
-//! machine keeps the new pod pending. The taint does not affect running pods.
+//! A `StatefulSet` immediately replaces a deleted pod, on the same machine, because each other machine has a pod of
+//! that component. A taint on the machine keeps the new pod pending. The taint does not affect running pods.
 //!
 //! A taint cannot keep a router down, because its new pod could start on another machine. To kill a router, the tool
 //! therefore kills the process and does not delete the pod. The kubelet then restarts the container in the same pod.
 
 use super::super::Member;
-use super::command::{Release, inside, output};
+use super::command::{Release, output};
 use super::pods::{self, Pod, pods_of};
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
@@ -81,11 +81,11 @@ impl ProcessControl {
             return self.to_process(member, "KILL").await;
         }
         let pods = self.hold(member).await?;
-        try_join_all(pods.iter().map(pods::kill_all)).await?;
+        try_join_all(pods.iter().map(|pod| pods::kill_all(&self.release, pod))).await?;
         let deleted = pods.iter().map(|pod| self.delete(pod, &["--grace-period=0", "--force"]));
         try_join_all(deleted).await?;
         // Kill the processes again. The kubelet may have restarted them before it noticed that the pod was deleted.
-        try_join_all(pods.iter().map(pods::kill_all)).await.map(drop)
+        try_join_all(pods.iter().map(|pod| pods::kill_all(&self.release, pod))).await.map(drop)
     }
 
     async fn delete(&self, pod: &Pod, how: &[&str]) -> Result<()> {
@@ -97,10 +97,10 @@ impl ProcessControl {
     /// Sends a signal to the main process of each pod.
     pub(super) async fn to_process(&self, member: Member, signal: &str) -> Result<()> {
         for pod in pods_of(&self.release, member).await? {
-            let process = pods::process(&pod).await?;
+            let process = pods::process(&self.release, &pod).await?;
             let process = process.with_context(|| format!("{} has no running process", pod.name))?;
             let line = format!("kill -{signal} \"$1\"");
-            inside(pod.machine()?, &line, &[&process.pid.to_string()]).await?;
+            self.release.on(pod.machine()?, &line, &[&process.pid.to_string()]).await?;
         }
         Ok(())
     }
@@ -111,7 +111,7 @@ impl ProcessControl {
         let pods = pods_of(&self.release, member).await?;
         let mut running = 0;
         for pod in pods.iter().filter(|pod| !pod.leaves) {
-            match pods::process(pod).await? {
+            match pods::process(&self.release, pod).await? {
                 Some(_) => running += 1,
                 None if pod.backs_off => self.delete(pod, &[]).await?,
                 None => {}

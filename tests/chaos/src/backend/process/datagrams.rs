@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 /// Port on which test datagrams are received.
-pub(in crate::backend) const PROBE_PORT: u16 = 7900;
+pub(super) const PROBE_PORT: u16 = 7900;
 
 /// Number of datagrams to send, in case some are lost.
 const TIMES: u32 = 3;
@@ -25,7 +25,7 @@ const WORD: &[u8] = b"fulcrum chaos";
 #[must_use]
 pub fn run(end: &Datagram) -> u8 {
     let done = match end {
-        Datagram::Hear { at, within_ms } => hear(*at, Duration::from_millis(*within_ms)),
+        Datagram::Hear { at } => hear(*at),
         Datagram::Say { to } => say(*to),
     };
     u8::from(done.is_err())
@@ -33,29 +33,15 @@ pub fn run(end: &Datagram) -> u8 {
 
 /// Sends datagrams from one namespace to another. `from` and `to` are the command prefixes that run a program in these
 /// namespaces.
-pub(in crate::backend) async fn passage(from: &[String], to: &[String], at: &str) -> Result<ObservedLink> {
+pub(super) async fn passage(from: &[String], to: &[String], at: &str) -> Result<ObservedLink> {
     let own = std::env::current_exe().context("cannot determine the path of this program")?;
-    passage_by(&own, from, to, at, HEARD_WITHIN).await
-}
-
-/// Same as [`passage`], but the caller chooses the path of the program and the receiver's time limit.
-pub(in crate::backend) async fn passage_by(
-    program: &Path,
-    from: &[String],
-    to: &[String],
-    at: &str,
-    within: Duration,
-) -> Result<ObservedLink> {
-    let within = within.as_millis().to_string();
-    let mut hears = inside(program, to, &["hear", at, "--within-ms", &within])?
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("cannot start the receiver")?;
+    let mut hears =
+        inside(&own, to, &["hear", at])?.stdout(Stdio::piped()).spawn().context("cannot start the receiver")?;
     let mut said = BufReader::new(hears.stdout.take().context("the receiver has no standard output")?).lines();
     if said.next_line().await?.is_none() {
         bail!("the receiver at {at} stopped before it was ready");
     }
-    let mut says = inside(program, from, &["say", at])?;
+    let mut says = inside(&own, from, &["say", at])?;
     let (heard, said) = tokio::try_join!(hears.wait(), says.status())?;
     match (heard.code(), said.code()) {
         (Some(0), Some(0)) => Ok(ObservedLink::Open),
@@ -73,9 +59,9 @@ fn inside(program: &Path, wrapped: &[String], arguments: &[&str]) -> Result<Comm
     Ok(command)
 }
 
-fn hear(at: SocketAddr, within: Duration) -> std::io::Result<()> {
+fn hear(at: SocketAddr) -> std::io::Result<()> {
     let socket = UdpSocket::bind(at)?;
-    socket.set_read_timeout(Some(within))?;
+    socket.set_read_timeout(Some(HEARD_WITHIN))?;
     // Signal that the receiver is ready. The sender is started only after this line is printed.
     println!("listening");
     std::io::stdout().flush()?;

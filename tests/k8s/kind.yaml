@@ -1,7 +1,5 @@
 # A kind cluster for fault injection. Three workers in three zones keep the replicas of a group apart. Faults do not affect the
 # control plane.
-#
-#   kind create cluster --name fulcrum --config tests/chaos/kind/kind.yaml
 kind: Cluster
 apiVersion: kind.x-k8s.io/v1alpha4
 nodes:

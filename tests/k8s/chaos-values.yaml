@@ -1,0 +1,11 @@
+# Additional values for `cargo xtask chaos` on Kubernetes. They place the pods of a component on different machines,
+# enable failpoints, and allow clients outside the cluster. Do not use them for a release with valuable data.
+shardNode:
+  replicas: 3
+  spread: hard
+  config: |
+    [shard_node]
+    failpoints = "/var/lib/fulcrum/failpoints"
+router: {replicas: 2, spread: hard}
+etcd: {replicas: 3, spread: hard}
+networkPolicy: {enabled: false}

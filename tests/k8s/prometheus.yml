@@ -1,0 +1,13 @@
+# Finds and labels targets as the chart's ServiceMonitor does. `start_prometheus` of lib.sh uses this file.
+global: {scrape_interval: 5s, evaluation_interval: 5s}
+rule_files: [rules/*.yml]
+scrape_configs:
+  - job_name: fulcrum
+    kubernetes_sd_configs: [{role: endpoints, kubeconfig_file: kubeconfig, namespaces: {names: [fulcrum]}}]
+    relabel_configs:
+      - {source_labels: [__meta_kubernetes_endpoint_port_name], regex: metrics, action: keep}
+      - {source_labels: [__meta_kubernetes_pod_name], target_label: pod}
+      - {source_labels: [__meta_kubernetes_namespace], target_label: namespace}
+      - {source_labels: [__meta_kubernetes_service_label_app_kubernetes_io_component], target_label: service}
+      - {source_labels: [service], regex: etcd, target_label: service, replacement: metadata}
+      - {target_label: cluster, replacement: fulcrum}

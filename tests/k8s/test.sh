@@ -1,0 +1,70 @@
+#!/bin/bash
+# Runs scenarios of the folder scenarios/, each on a new cluster: test.sh NAME...
+#   test.sh --up                     only starts a cluster with the images, which keeps running
+#   test.sh --chaos kubernetes|kind FLAG...  installs the chart on a new cluster, and runs fulcrum-chaos with the flags
+# $PROGRAMS is the folder with Fulcrum's programs. Exit code 3: this machine cannot run the cluster.
+set -euo pipefail
+PROGRAMS=$(realpath "${PROGRAMS:?set PROGRAMS to the folder with the programs}")
+cd "$(dirname "$(realpath "$0")")/../.."
+export PROGRAMS K8S=${K8S:-$PWD/target/k8s}
+cluster=$PWD/tests/k8s/cluster.sh images=$(mktemp -d) stop=true
+trap '$stop; rm -rf "$images"' EXIT
+trap 'exit 130' INT TERM
+
+build_images() {
+    [ ! -e "$images/fulcrum.tar" ] || return 0
+    tests/k8s/image.sh etcd:local "$(type -P "${FULCRUM_ETCD:-etcd}")" >"$images/etcd.tar"
+    tests/k8s/image.sh fulcrum:local "$PROGRAMS"/fulcrum{,-shard-node,-router,-coordinator} >"$images/fulcrum.tar"
+}
+
+stop_local() { "$cluster" down; }
+start_local() {
+    stop=stop_local
+    "$cluster" up
+    build_images
+    for image in "$images"/*.tar; do "$cluster" run "$cluster" load "$image"; done
+}
+
+stop_kind() { kind export logs --name fulcrum-chaos target/chaos/kind/cluster || true; kind delete cluster --name fulcrum-chaos; }
+start_kind() {
+    for tool in docker kind kubectl helm; do type -P $tool >/dev/null || { echo "$tool is missing; install it" >&2 && exit 3; }; done
+    export KUBECONFIG=$images/kubeconfig
+    stop=stop_kind
+    kind create cluster --name fulcrum-chaos --config tests/k8s/kind.yaml --wait 5m
+    kubectl create namespace fulcrum && kubectl config set-context --current --namespace fulcrum
+    build_images
+    for image in "$images"/*.tar; do kind load image-archive --name fulcrum-chaos "$image"; done
+}
+
+chaos() {
+    local inside=() on_machine="docker exec"
+    if [ "$1" = kind ]; then start_kind; else
+        export K8S_RUN=$K8S/chaos
+        inside=("$cluster" run) on_machine="tests/k8s/cluster.sh on"
+        start_local
+    fi
+    "${inside[@]}" helm install fulcrum deploy/helm/fulcrum -f tests/k8s/values.yaml -f tests/k8s/chaos-values.yaml --wait >/dev/null
+    "${inside[@]}" "$PROGRAMS/fulcrum-chaos" --on-machine "$on_machine" --nodes 3 "${@:2}"
+}
+
+scenarios() {
+    export K8S_RUN=$K8S/test
+    for name; do
+        [ -f "tests/k8s/scenarios/$name.sh" ] && continue
+        echo "unknown scenario '$name'; choose from:" >&2
+        (cd tests/k8s/scenarios && grep -m 1 '' -- *.sh | sed 's/\.sh:#/:/; s/^/  /' >&2) && exit 2
+    done
+    for name; do
+        SECONDS=0
+        start_local
+        echo "$name: the cluster is ready after $SECONDS s"
+        "$cluster" run bash -c 'source tests/k8s/lib.sh; source "$0"' "tests/k8s/scenarios/$name.sh"
+        echo "$name: passed in $SECONDS s"
+    done
+}
+
+case ${1:-} in
+--up) start_local; stop=true ;;
+--chaos) chaos "${@:2}" ;;
+*) scenarios "${@:-smoke}" ;;
+esac
