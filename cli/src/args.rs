@@ -228,6 +228,13 @@ pub enum Command {
     /// Create, list, show, alter, scale and drop keyspaces
     #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
     Keyspace(KeyspaceCommand),
+    /// Create and change keyspaces to match a file
+    ///
+    /// The options in the file are the flags of `fulcrum keyspace create`, with _ for -. The command shows the
+    /// difference first. It never drops a keyspace. If a change is impossible or weakens durability, nothing is applied.
+    #[command(after_help = "Examples:\n  fulcrum apply -f keyspaces.toml --dry-run\n  \
+                            fulcrum apply -f keyspaces.toml --yes")]
+    Apply(ApplyArgs),
     /// Read a key
     ///
     /// A key of a leaderless keyspace can have siblings: several values that were written concurrently. The command
@@ -423,6 +430,7 @@ mod tests {
             "fulcrum outcome k --client 1 --sequence 1 --issued-at 1",
             "fulcrum keyspace scale k",
             "fulcrum keyspace scale k --groups 2 --cancel",
+            "fulcrum apply -f k --dry-run --yes",
             "fulcrum node drain",
             "fulcrum placement set",
             "fulcrum placement set --rebuild-after 0s",

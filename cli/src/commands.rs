@@ -1,5 +1,6 @@
 //! The commands of `fulcrum`, one module for each.
 
+pub mod apply;
 pub mod bench;
 pub mod budget;
 pub mod cert;

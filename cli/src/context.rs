@@ -164,6 +164,15 @@ pub fn note(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
+/// Asks a question on standard error. Returns whether the answer on standard input is yes.
+pub fn confirm(question: &str) -> Result<bool, CliError> {
+    let what = "cannot ask for confirmation";
+    write!(io::stderr(), "{question} [y/N] ").or_fail(what)?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).or_fail(what)?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+}
+
 /// Applies the consistency levels from the command line to a read.
 pub fn at_levels<'a>(get: Get<'a>, read: &ReadArgs) -> Get<'a> {
     let get = read.level.into_iter().fold(get, Get::at);

@@ -115,6 +115,7 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Export(args) => commands::export::run(&context, &args).await,
         Command::Backup(command) => commands::backup::run(&context, &command).await,
         Command::Keyspace(command) => commands::keyspace::run(&context, &command).await,
+        Command::Apply(args) => commands::apply::run(&context, &args).await,
         Command::Move(command) => commands::scale::moves(&context, &command).await,
         Command::Status(args) => commands::status::run(&context, &args).await,
         Command::Node(command) => commands::node::run(&context, &command).await,

@@ -1,7 +1,9 @@
-//! Arguments of the operator commands `keyspace`, `move`, `metadata`, `status` and `failover`.
+//! Arguments of the operator commands `keyspace`, `apply`, `move`, `metadata`, `status` and `failover`.
 
 use super::positive;
 use clap::{Args, Subcommand};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Subcommands of `fulcrum keyspace`.
@@ -80,6 +82,15 @@ pub enum MetadataCommand {
 pub struct KeyspaceCreateArgs {
     /// Name of the keyspace: lower-case letters, digits, - and _
     pub name: String,
+    /// The options.
+    #[command(flatten)]
+    pub options: KeyspaceOptionArgs,
+}
+
+/// The options of a keyspace, as flags of `fulcrum keyspace create` and as keys in the file of `fulcrum apply`.
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct KeyspaceOptionArgs {
     /// Replication mode: sync, async, raft, paxos or leaderless. Writes are acknowledged when durable on all in-sync
     /// replicas (sync), on the primary (async), on a majority (raft, paxos) or on the write quorum (leaderless). In
     /// raft and paxos keyspaces, groups fail over without the metadata store. In leaderless keyspaces, every replica
@@ -120,18 +131,23 @@ pub struct KeyspaceCreateArgs {
     pub delimiter: Option<String>,
     /// How long the outcomes of writes are kept for retries [default: 10m]
     #[arg(long, value_parser = positive, value_name = "TIME")]
+    #[serde(deserialize_with = "positive_time")]
     pub idempotency_retention: Option<Duration>,
     /// How long tombstones of deleted keys are kept [default: 10m]
     #[arg(long, value_parser = positive, value_name = "TIME")]
+    #[serde(deserialize_with = "positive_time")]
     pub tombstone_retention: Option<Duration>,
     /// Interval between heartbeats of a primary [default: 100ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
+    #[serde(deserialize_with = "positive_time")]
     pub heartbeat: Option<Duration>,
     /// Longest lease of a primary, and how long a backup may be silent [default: 1s]
     #[arg(long, value_parser = positive, value_name = "TIME")]
+    #[serde(deserialize_with = "positive_time")]
     pub lease: Option<Duration>,
     /// How long a primary may be silent before a backup takes over [default: 1300ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
+    #[serde(deserialize_with = "positive_time")]
     pub grace: Option<Duration>,
     /// A restarted replica takes part in an election, or in a leaderless read, only after the other members have
     /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
@@ -141,6 +157,30 @@ pub struct KeyspaceCreateArgs {
     /// Zone in which the primaries are kept, and to which they return after a failure [default: any zone]
     #[arg(long, value_name = "ZONE")]
     pub primary_zone: Option<String>,
+}
+
+fn positive_time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    positive(&String::deserialize(from)?).map(Some).map_err(de::Error::custom)
+}
+
+/// Arguments of `fulcrum apply`.
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    /// TOML or JSON file with the table `keyspaces`, or - for standard input
+    #[arg(short, long, value_name = "FILE")]
+    pub file: PathBuf,
+    /// Only show the difference
+    #[arg(long, conflicts_with = "yes")]
+    pub dry_run: bool,
+    /// Apply the difference without asking. Required without a terminal
+    #[arg(long)]
+    pub yes: bool,
+    /// How long to wait until all changes are complete. The cluster continues those that have begun
+    #[arg(long, value_parser = positive, value_name = "TIME", default_value = "10m")]
+    pub wait: Duration,
+    /// Only start the last change of each keyspace. The command still waits for changes that must end before it
+    #[arg(long)]
+    pub no_wait: bool,
 }
 
 /// Arguments of `fulcrum keyspace alter`.

@@ -1,7 +1,7 @@
 //! `fulcrum keyspace`: creates, changes, lists, shows and drops keyspaces.
 
 use super::scale;
-use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
+use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, OrFail, OrFailChange};
 use crate::render::{Table, keyspace_json, number_of, words};
@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 pub(super) const NO_KEYSPACES: &str = "no keyspaces; create one with `fulcrum keyspace create NAME`\n";
-const LIST: &str = "fulcrum keyspace list";
+pub(super) const LIST: &str = "fulcrum keyspace list";
 /// Interval between checks for the completion of a keyspace change.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a `fulcrum keyspace` subcommand.
 pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult {
@@ -30,7 +30,7 @@ pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult 
 }
 
 async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
-    let spec = spec(args);
+    let spec = spec(&args.options);
     // Validate the options on the client too, so that conflicting options are reported without contacting the cluster.
     spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
     let admin = context.admin().await?;
@@ -40,7 +40,7 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
         .show(keyspace_json(&created), format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))
 }
 
-fn spec(args: &KeyspaceCreateArgs) -> KeyspaceSpec {
+pub(super) fn spec(args: &KeyspaceOptionArgs) -> KeyspaceSpec {
     KeyspaceSpec {
         mode: args.mode.clone(),
         replication_factor: args.replication_factor,
@@ -77,7 +77,9 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
     let mut keyspace = admin.alter_keyspace(name, spec).await.or_fail_change(&what, LIST)?;
-    warn_of(&before, keyspace.becoming.as_ref().unwrap_or(&keyspace.options));
+    for weakening in weakenings(&before, target_of(&keyspace)) {
+        note(format!("warning: {weakening}"));
+    }
     if let Some(target) = keyspace.becoming.take() {
         let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
         let changed = changed.map_err(|_| unfinished(name, args.wait))?;
@@ -86,20 +88,26 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     context.show(keyspace_json(&keyspace), format!("changed keyspace '{name}': {}\n", changeable(&keyspace.options)))
 }
 
-fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
+/// Returns the options that apply when the change in progress is complete. Without a change, the current options.
+pub(super) fn target_of(keyspace: &KeyspaceInfo) -> &KeyspaceOptions {
+    keyspace.becoming.as_ref().unwrap_or(&keyspace.options)
+}
+
+/// Describes each way in which a change of options weakens the durability of writes.
+pub(super) fn weakenings(before: &KeyspaceOptions, after: &KeyspaceOptions) -> Vec<String> {
     let numbers = [
         ("replication_factor", before.replication_factor, after.replication_factor),
         ("min_in_sync", before.min_in_sync, after.min_in_sync),
     ];
+    let mut found = Vec::new();
     for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
-        note(format!("warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"));
+        found.push(format!("{option} drops from {old} to {new}, so writes may be stored on fewer replicas"));
     }
-    let (from, to) = (before.mode, after.mode);
-    if to.may_lose_writes() && !from.may_lose_writes() {
-        note(
-            "warning: an async keyspace can lose writes in a failover, and rejects transactions and linearizable reads",
-        );
+    if after.mode.may_lose_writes() && !before.mode.may_lose_writes() {
+        let text = "an async keyspace can lose writes in a failover, and rejects transactions and linearizable reads";
+        found.push(text.to_owned());
     }
+    found
 }
 
 /// Waits until the keyspace has these options. Ignores outages, because the change continues without this client.
@@ -150,8 +158,10 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     let admin = context.admin().await?;
     let keyspace = admin.show_keyspace(name).await.or_fail(format!("cannot show keyspace '{name}'"))?;
     let mut table = Table::new(&["option", "value"]);
-    for (option, value) in options_of(&keyspace) {
-        table.row([option.to_owned(), value]);
+    table.row(["name".to_owned(), keyspace.name.clone()]);
+    table.row(["id".to_owned(), keyspace.id.to_string()]);
+    for (option, value) in options_of(&keyspace.options) {
+        table.row([option.to_owned(), if option == "groups" { words(&keyspace.groups) } else { value }]);
     }
     if let Some(target) = &keyspace.becoming {
         table.row(["changing to".to_owned(), changeable(target)]);
@@ -176,7 +186,7 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
     context.show(json!({"dropped": name}), format!("dropped keyspace '{name}'\n"))
 }
 
-fn state(keyspace: &KeyspaceInfo) -> String {
+pub(super) fn state(keyspace: &KeyspaceInfo) -> String {
     match &keyspace.becoming {
         _ if keyspace.dropping => "dropping".to_owned(),
         Some(target) if target.mode != keyspace.options.mode => format!("changing to {}", target.mode),
@@ -213,7 +223,7 @@ fn leaderless_rules(options: &KeyspaceOptions) -> String {
     )
 }
 
-fn summary(options: &KeyspaceOptions) -> String {
+pub(super) fn summary(options: &KeyspaceOptions) -> String {
     let rules = if options.mode.is_ordered() { String::new() } else { format!(", {}", leaderless_rules(options)) };
     format!(
         "{}, {} of {}{rules}, default level {}, fsync {}{}",
@@ -226,14 +236,12 @@ fn summary(options: &KeyspaceOptions) -> String {
     )
 }
 
-fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
-    let options = &keyspace.options;
+/// Returns the name and the value of each option that has an effect in the mode.
+pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String)> {
     let mut rows = vec![
-        ("name", keyspace.name.clone()),
-        ("id", keyspace.id.to_string()),
         ("mode", options.mode.to_string()),
         ("replication_factor", options.replication_factor.to_string()),
-        ("groups", words(&keyspace.groups)),
+        ("groups", options.groups.to_string()),
         ("default_level", options.default_level.to_string()),
         ("fsync", options.fsync.to_string()),
         ("delimiter", options.delimiter.map_or("none".to_owned(), |c| c.to_string())),

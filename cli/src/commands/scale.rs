@@ -72,7 +72,7 @@ fn stopped_waiting(name: &str) -> CliError {
 }
 
 /// Polls until the scale `id` has ended. Ignores outages, because the scale continues without this client.
-async fn wait_for_end(
+pub(super) async fn wait_for_end(
     context: &Context,
     admin: &Admin,
     name: &str,

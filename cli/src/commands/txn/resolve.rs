@@ -2,11 +2,11 @@
 
 use super::{outcome_in_words, outcome_json};
 use crate::args::TxnResolveArgs;
-use crate::context::{CommandResult, Context, note};
+use crate::context::{CommandResult, Context, confirm, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::group_id;
 use fulcrum_client::{Client, GroupId, ListInDoubt, TransactionId, TransactionOutcome};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 /// Maximum number of transactions to list when looking for the home group.
@@ -93,11 +93,6 @@ async fn decided(client: &Client, id: TransactionId) -> Option<TransactionOutcom
 }
 
 fn confirmed(args: &TxnResolveArgs, home: GroupId) -> Result<bool, CliError> {
-    let what = "cannot ask for confirmation";
     let (verdict, id) = (if args.commit { "Commit" } else { "Abort" }, args.id);
-    let question = format!("{verdict} transaction {id} (home group {home})? This is final. [y/N] ");
-    io::stderr().write_all(question.as_bytes()).or_fail(what)?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).or_fail(what)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    confirm(&format!("{verdict} transaction {id} (home group {home})? This is final."))
 }

@@ -1,0 +1,148 @@
+//! `fulcrum apply`: creates and changes keyspaces to match a file.
+//!
+//! The command keeps no state. Each run compares the file with what the keyspaces are changing to, so a repeated run
+//! continues an interrupted one.
+
+mod file;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use super::keyspace::{LIST, POLL_INTERVAL};
+use super::scale;
+use crate::args::ApplyArgs;
+use crate::context::{CommandResult, Context, confirm, note, print};
+use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::stop_signals::StopSignals;
+use file::Declaration;
+use fulcrum_api::config::duration;
+use fulcrum_client::{Admin, Error, KeyspaceInfo};
+use fulcrum_types::RequestError;
+use plan::{Action, Plan, Step};
+use serde_json::json;
+use std::io::{self, IsTerminal};
+
+const REPEAT: &str = "repeat the command; it applies only what is missing";
+
+/// Shows the difference between the file and the cluster, and applies it after a confirmation.
+pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
+    let declarations = file::read(&args.file)?;
+    let admin = context.admin().await?;
+    let answers = tokio::try_join!(admin.list_keyspaces(), admin.status(None));
+    let (keyspaces, status) = answers.or_fail("cannot read the keyspaces")?;
+    let plan = Plan::new(&declarations, &keyspaces, &status).map_err(|reasons| {
+        CliError::new(Exit::Failed, "REFUSED", "nothing was applied", format!("\n  {}", reasons.join("\n  ")))
+    })?;
+    if !context.json() {
+        print(plan.to_string())?;
+    }
+    let show = |applied: bool, text: &str| {
+        context.show(json!({"keyspaces": plan.steps, "not_in_file": plan.not_in_file, "applied": applied}), text)
+    };
+    if plan.steps.iter().all(|step| step.action == Action::Keep) {
+        return show(false, "the keyspaces match the file; nothing was changed\n");
+    }
+    if args.dry_run {
+        return show(false, "dry run; nothing was changed\n");
+    }
+    if !args.yes && plan.steps.iter().any(|step| matches!(step.action, Action::Create | Action::Change)) {
+        ask(context, &plan)?;
+    }
+    let mut stopping = StopSignals::listen()?;
+    tokio::select! {
+        applied = apply(context, &admin, &plan, args.no_wait) => applied?,
+        () = tokio::time::sleep(args.wait) => return Err(unfinished(args)),
+        () = stopping.asked() => {
+            let why = "the cluster continues the changes that have begun";
+            return Err(CliError::interrupted("stopped applying the file", why).remedy(REPEAT));
+        }
+    }
+    if args.no_wait {
+        return show(true, &format!("all changes have begun; see `{LIST}`\n"));
+    }
+    show(true, "the keyspaces match the file\n")
+}
+
+fn ask(context: &Context, plan: &Plan) -> Result<(), CliError> {
+    let unconfirmed = || CliError::usage("nothing was applied", "the changes were not confirmed");
+    if !io::stdin().is_terminal() {
+        return Err(unconfirmed().remedy("confirm with --yes"));
+    }
+    if context.json() {
+        note(plan);
+    }
+    if confirm("Apply these changes?")? { Ok(()) } else { Err(CliError { exit: Exit::Failed, ..unconfirmed() }) }
+}
+
+fn unfinished(args: &ApplyArgs) -> CliError {
+    let what = format!("the keyspaces do not match the file after {}", duration::format(args.wait));
+    let why = "the cluster continues the changes that have begun (see `fulcrum status`)";
+    CliError::new(Exit::Unknown, "UNFINISHED", what, why).remedy(REPEAT)
+}
+
+/// Creates the new keyspaces first, because a change of another keyspace can take long.
+async fn apply(context: &Context, admin: &Admin, plan: &Plan<'_>, no_wait: bool) -> Result<(), CliError> {
+    let (new, existing): (Vec<_>, Vec<_>) = plan.steps.iter().partition(|step| step.action == Action::Create);
+    for step in new.into_iter().chain(existing).filter(|step| step.action != Action::Keep) {
+        let what = format!("stopped at keyspace '{}'; earlier changes stay applied", step.name);
+        converge(context, admin, step, no_wait).await.or_fail_change(what, LIST)?;
+    }
+    Ok(())
+}
+
+/// Brings one keyspace to its declared options. The cluster allows either an alter or a scale at a time, so each waits
+/// for the change before it. The alter comes first, so that new groups start with the new options.
+async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bool) -> Result<(), Error> {
+    let (name, declaration) = (step.name, step.declaration);
+    let mut keyspace = match step.action {
+        Action::Create => admin.ensure_keyspace(name, declaration.spec.clone()).await?,
+        _ => admin.show_keyspace(name).await?,
+    };
+    // Another client may have created or changed the keyspace since the plan was made.
+    if compare(declaration, &keyspace)?.needs_alter() {
+        if keyspace.scaling.is_some() {
+            compare(declaration, &settle(context, admin, keyspace).await?)?;
+        }
+        keyspace = admin.alter_keyspace(name, declaration.alteration()).await?;
+    }
+    if let Some(groups) = declaration.spec.groups.filter(|groups| plan::target_groups(&keyspace) != Some(*groups)) {
+        keyspace = settle(context, admin, keyspace).await?;
+        if keyspace.options.groups != groups {
+            keyspace = admin.scale_keyspace(name, groups).await?;
+        }
+    }
+    if no_wait || compare(declaration, &keyspace)?.action == Action::Keep {
+        return Ok(());
+    }
+    match compare(declaration, &settle(context, admin, keyspace).await?)?.action {
+        Action::Create | Action::Change => Err(invalid(format!("another command has changed the keyspace; {REPEAT}"))),
+        Action::Wait | Action::Keep => Ok(()),
+    }
+}
+
+fn compare<'a>(declaration: &'a Declaration, keyspace: &KeyspaceInfo) -> Result<Step<'a>, Error> {
+    Step::change(declaration, keyspace).map_err(invalid)
+}
+
+fn invalid(reason: String) -> Error {
+    Error::Request(RequestError::Invalid { reason })
+}
+
+/// Waits until no scale and no alter is in progress. Ignores outages, because both continue without this client.
+async fn settle(context: &Context, admin: &Admin, mut keyspace: KeyspaceInfo) -> Result<KeyspaceInfo, Error> {
+    loop {
+        if let Some(scale) = keyspace.scaling {
+            keyspace = scale::wait_for_end(context, admin, &keyspace.name, scale.id).await?.0;
+            continue;
+        }
+        if keyspace.becoming.is_none() {
+            return Ok(keyspace);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match admin.show_keyspace(&keyspace.name).await {
+            Ok(newer) => keyspace = newer,
+            Err(dropped @ Error::Request(RequestError::UnknownKeyspace { .. })) => return Err(dropped),
+            Err(_) => {}
+        }
+    }
+}
