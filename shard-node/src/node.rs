@@ -32,6 +32,7 @@ mod restart;
 mod status;
 #[cfg(test)]
 mod tests;
+mod verification;
 
 pub use crate::context::NodeSettings;
 pub use crate::disk::DiskSpace;
@@ -78,6 +79,7 @@ pub struct Node {
     retained: BTreeSet<GroupId>,
     /// Replicas with an unreadable table.
     damaged: BTreeMap<GroupId, damage::Damage>,
+    verifications: BTreeMap<GroupId, verification::Verification>,
     parked: parked::Parked,
     cores: Cores,
     entropy: Box<dyn FnMut() -> u64 + Send>,
@@ -128,6 +130,7 @@ impl Node {
             certified,
             retained: BTreeSet::new(),
             damaged: BTreeMap::new(),
+            verifications: BTreeMap::new(),
             parked: Default::default(),
             cores,
             entropy: Box::new(entropy),
@@ -259,6 +262,7 @@ impl Node {
         match message.body {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
             Body::Damaged => return self.note_damaged_peer(now.mono, group, from),
+            Body::Intact => return self.note_intact_peer(now.mono, group),
             Body::DiskFull => return self.note_full_peer(now.mono, from),
             _ => {}
         }

@@ -99,6 +99,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Fetch { last, .. } => at(Kind::Fetch, *last),
         Body::TakeOver { last, .. } => at(Kind::TakeOver, *last),
         Body::Damaged => content(Kind::Heartbeat, "damaged"),
+        Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::DiskFull => content(Kind::Heartbeat, "disk full"),
         Body::MoveProbe(_) => content(Kind::Move, "confirm"),
         _ => content(Kind::Other, ""),

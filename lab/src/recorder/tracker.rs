@@ -101,7 +101,12 @@ impl Tracker {
         let is_exempt = matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
             || matches!(
                 message.body,
-                Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_) | Body::DiskFull | Body::Damaged
+                Body::NodeHeartbeat(_)
+                    | Body::Leaderless(_)
+                    | Body::MoveProbe(_)
+                    | Body::DiskFull
+                    | Body::Damaged
+                    | Body::Intact
             );
         let is_rejected = !is_exempt && message.header.epoch < epoch;
         if let (Pairing::Awaits(number), false) = (pairing, is_rejected) {

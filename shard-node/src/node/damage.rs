@@ -1,13 +1,13 @@
 //! Rebuilds a replica that has an unreadable table, once its group can spare it.
 //!
-//! **Guarantees.** The replica keeps its data, and serves its intact keys, until the group has proved that it works
-//! without the replica. Replicas that find damage at the same time therefore cannot all give up their data.
+//! **Guarantees.** The replica keeps its data, and serves its intact keys, until a peer has read a whole copy, and the
+//! group has proved that it works without the replica. Damaged replicas therefore cannot all give up their data.
 //!
 //! **Protocol.**
-//! 1. The replica tells its peers about the damage. If all of them are damaged too, it takes no further step, because
-//!    none could send a whole copy. Otherwise a primary hands its role to an intact peer.
-//! 2. The replica waits until all other members are in sync. Then the node *isolates* it: it passes no message and no
-//!    request. To the group, this is a network partition.
+//! 1. The replica tells its peers about the damage. A primary hands its role to a peer that has reported none.
+//!    Each peer [verifies](super::verification) its data.
+//! 2. The replica waits until a peer is intact, and all other members are in sync. Then the node *isolates* it: it
+//!    passes no message and no request. To the group, this is a network partition.
 //! 3. When all promises of the replica have ended, the node asks the group for a read that needs a quorum.
 //! 4. If the group answers, the node rebuilds the replica. Otherwise it ends the isolation, and tries again later.
 
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval at which the node checks whether it can isolate a damaged replica.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+pub(super) const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Interval at which a damaged replica tells its peers. They count it as damaged for [`CHECK_EVERY`].
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -47,6 +47,8 @@ pub(super) struct Damage {
     next_announcement: Mono,
     /// The peers that are damaged too, each with the time at which its report expires.
     peers: BTreeMap<NodeId, Mono>,
+    /// When the latest report of an intact peer expires.
+    intact_until: Mono,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,14 +64,23 @@ impl Node {
         if !self.damaged.contains_key(&group) {
             self.context.observe(Observation::Damaged { group, reason: reason.clone() });
             let (stage, due, peers) = (Stage::Serving, now + CHECK_EVERY, BTreeMap::new());
-            self.damaged.insert(group, Damage { reason, stage, due, next_announcement: now, peers });
+            self.damaged.insert(group, Damage { reason, stage, due, next_announcement: now, peers, intact_until: now });
         }
     }
 
     pub(super) fn note_damaged_peer(&mut self, now: Mono, group: GroupId, peer: NodeId) {
-        if let Some(damage) = self.damaged.get_mut(&group) {
-            damage.peers.insert(peer, now + CHECK_EVERY);
+        match self.damaged.get_mut(&group) {
+            Some(damage) => drop(damage.peers.insert(peer, now + CHECK_EVERY)),
+            None => self.verify_for(now, group, peer),
         }
+    }
+
+    pub(super) fn note_intact_peer(&mut self, now: Mono, group: GroupId) {
+        self.damaged.entry(group).and_modify(|damage| damage.intact_until = now + CHECK_EVERY);
+    }
+
+    fn has_intact_peer(&self, now: Mono, group: GroupId) -> bool {
+        self.damaged.get(&group).is_some_and(|damage| now < damage.intact_until)
     }
 
     fn announce_damage(&mut self, now: Mono) {
@@ -81,13 +92,6 @@ impl Node {
             let peers = self.context.map.iter().flat_map(|map| map.replicas(group)).filter(|peer| **peer != me);
             self.context.io.out.extend(peers.map(|&to| Output::Send { to, group, message: message.clone() }));
         }
-    }
-
-    /// Returns the other replicas of a group that have reported no damage.
-    fn intact_peers(&self, group: GroupId) -> Vec<NodeId> {
-        let is_damaged = |peer: &NodeId| self.damaged.get(&group).is_some_and(|damage| damage.peers.contains_key(peer));
-        let replicas = self.context.map.iter().flat_map(|map| map.replicas(group)).copied();
-        replicas.filter(|node| *node != self.context.settings.node && !is_damaged(node)).collect()
     }
 
     pub(super) fn is_isolated(&self, group: GroupId) -> bool {
@@ -116,6 +120,7 @@ impl Node {
         }
         self.damaged.retain(|group, _| self.replicas.contains_key(group) || self.stopped.contains_key(group));
         self.announce_damage(now.mono);
+        self.tick_verifications(now.mono);
         let due = self.damaged.iter().filter(|(_, damage)| damage.due <= now.mono);
         for (group, stage) in due.map(|(group, damage)| (*group, damage.stage)).collect::<Vec<_>>() {
             let Some(keyspace) = self.context.map.as_ref().and_then(|map| map.keyspace_of(group)).cloned() else {
@@ -140,26 +145,26 @@ impl Node {
 
     /// Whether the group will probably work without this replica. Makes a primary hand its role over.
     fn can_be_isolated(&mut self, now: Now, group: GroupId, keyspace: &Keyspace) -> bool {
-        let intact = self.intact_peers(group);
-        if intact.is_empty() {
-            return false;
-        }
+        let has_intact_peer = self.has_intact_peer(now.mono, group);
+        let damaged: Vec<NodeId> =
+            self.damaged.get(&group).iter().flat_map(|damage| damage.peers.keys().copied()).collect();
         let Some(status) = self.replicas.get(&group).map(|replica| replica.status(now)) else {
             // The replica has stopped, so it cannot tell which writes its peers have.
-            return !keyspace.is_leaderless() || quorums_overlap(keyspace);
+            return has_intact_peer && (!keyspace.is_leaderless() || quorums_overlap(keyspace));
         };
         let (me, configuration) = (self.context.settings.node, &status.core.configuration);
         let mut others = configuration.replicas.iter().filter(|node| **node != me);
         if status.core.role == Role::Primary {
-            let to = intact.into_iter().find(|peer| configuration.is_in_sync(*peer));
+            let to = others.find(|peer| configuration.is_in_sync(**peer) && !damaged.contains(peer)).copied();
             to.into_iter().for_each(|to| self.control(now, group, Input::HandOver { to: Some(to) }));
             return false;
         }
         let needs_majority = keyspace.is_leaderless() || status.mode.is_voting();
         let needed = if needs_majority { configuration.replicas.len() / 2 + 1 } else { 1 };
         // Two replicas that isolate themselves at once would stop the group, so the lower node goes first.
-        let has_turn = self.damaged.get(&group).is_some_and(|damage| damage.peers.keys().all(|peer| *peer > me));
+        let has_turn = damaged.iter().all(|peer| *peer > me);
         has_turn
+            && has_intact_peer
             && others.clone().count() >= needed
             && others.all(|node| configuration.is_in_sync(*node))
             && status.missing_voters.is_empty()
@@ -184,7 +189,7 @@ impl Node {
         };
         match keyspace
             .filter(is_spared)
-            .filter(|_| !self.intact_peers(group).is_empty())
+            .filter(|_| self.has_intact_peer(now.mono, group))
             .and_then(|keyspace| Some((keyspace, self.damaged.remove(&group)?)))
         {
             Some((keyspace, Damage { reason, .. })) => {

@@ -56,7 +56,7 @@ impl Fetch {
     }
 
     /// Forgets the misses of earlier attempts, after a read has advanced beyond them.
-    pub(super) fn forget_earlier(&mut self) {
+    pub(crate) fn forget_earlier(&mut self) {
         self.0.iter_mut().for_each(|misses| misses.earlier.clear());
     }
 

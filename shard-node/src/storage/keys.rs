@@ -120,7 +120,7 @@ pub(super) fn generation_range(group: GroupId, generation: Generation) -> KeyRan
 }
 
 /// Returns the key range of a group. It is valid in every space, because all keys begin with the group id.
-pub(super) fn group_range(group: GroupId) -> KeyRange {
+pub(crate) fn group_range(group: GroupId) -> KeyRange {
     KeyRange::prefix(&group.0.to_be_bytes())
 }
 

@@ -6,6 +6,7 @@
 
 use super::backend::{Backend, BatchDone, BatchId, Notifier};
 use super::batch::Batch;
+use super::changes::group_of;
 use super::error::StorageError;
 use super::fetch::{self, PendingRead};
 use super::health::Fullness;
@@ -169,11 +170,11 @@ impl MemoryDisk {
         std::mem::take(&mut disk.blocking_reads)
     }
 
-    /// Makes a key of a group's state unreadable until it is cleared, and reports that like a scrub.
-    pub fn damage(&self, group: GroupId, key: Bytes) {
+    /// Makes a key of a group's state unreadable until it is cleared. Reports that if a scrub `has_found` it.
+    pub fn damage(&self, group: GroupId, key: Bytes, has_found: bool) {
         let mut disk = self.lock();
         disk.unreadable.push(key);
-        disk.unreported.push(unreadable(group));
+        disk.unreported.extend(has_found.then(|| unreadable(group)));
     }
 
     /// Flips a bit in the record of a log entry. Returns whether the record exists.
@@ -283,7 +284,7 @@ impl Disk {
             self.blocking_reads += 1;
         }
         let is_damaged = self.unreadable.iter().any(|damaged| damaged == key);
-        if is_damaged { Err(unreadable(GroupId(super::changes::group_of(key)))) } else { Ok(()) }
+        if is_damaged { Err(unreadable(GroupId(group_of(key)))) } else { Ok(()) }
     }
 
     fn roll_back(&mut self) {
@@ -327,10 +328,16 @@ impl Reader for MemoryBackend {
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         let mut disk = self.disk.lock();
-        match disk.check_read(space, start) {
-            Ok(()) => Box::new(MapRange::new(disk.spaces[space as usize].clone(), start, end, direction)),
-            Err(error) => Box::new(std::iter::once(Err(error))),
+        if let Err(error) = disk.check_read(space, start) {
+            return Box::new(std::iter::once(Err(error)));
         }
+        let damaged = disk.unreadable.clone();
+        let check = move |record: Record| {
+            let is_damaged = space == Space::State && damaged.contains(&record.key);
+            if is_damaged { Err(unreadable(GroupId(group_of(&record.key)))) } else { Ok(record) }
+        };
+        let records = MapRange::new(disk.spaces[space as usize].clone(), start, end, direction);
+        Box::new(records.map(move |record| record.and_then(&check)))
     }
 }
 

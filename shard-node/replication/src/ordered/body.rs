@@ -212,4 +212,6 @@ pub enum Body {
     DiskFull,
     /// The sender's replica has an unreadable table, so it cannot rebuild another. The runner handles this message.
     Damaged,
+    /// Answers [`Body::Damaged`]: the sender has read all data of its replica. The runner handles this message.
+    Intact,
 }

@@ -207,7 +207,12 @@ impl OrderedReplica {
             Body::Vote { last } => self.on_vote(now, from, header, last, effects),
             Body::Fetch { last, epoch_starts } => self.on_fetch(now, from, last, &epoch_starts, effects),
             Body::Fetched { previous, entries } => self.on_fetched(now, from, header, previous, &entries, effects),
-            Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_) | Body::DiskFull | Body::Damaged => {}
+            Body::NodeHeartbeat(_)
+            | Body::Leaderless(_)
+            | Body::MoveProbe(_)
+            | Body::DiskFull
+            | Body::Damaged
+            | Body::Intact => {}
         }
     }
 

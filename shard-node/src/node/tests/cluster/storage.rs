@@ -28,8 +28,12 @@ impl World {
     }
 
     fn damage(&self, node: NodeId, key: &str) {
+        self.damage_table(node, key, true);
+    }
+
+    fn damage_table(&self, node: NodeId, key: &str, is_found: bool) {
         let kind = if self.options.mode == Mode::Leaderless { StateKind::Object } else { StateKind::Value };
-        self.disks[&node].damage(GROUP, state_key(GROUP, Generation(0), kind, key.as_bytes()));
+        self.disks[&node].damage(GROUP, state_key(GROUP, Generation(0), kind, key.as_bytes()), is_found);
     }
 
     /// Lets time pass, and answers each call of a damaged replica like a router: with the first replica that succeeds.
@@ -104,6 +108,19 @@ fn damaged_replicas_give_up_their_data_one_at_a_time_and_only_beside_an_intact_o
         let node = world.writer();
         let found = world.ask(node, get("b", Level::Session, vec![])).unwrap().answer;
         assert!(format!("{found:?}").contains("b\"2\""), "{mode}: {found:?}");
+    }
+}
+
+#[test]
+fn a_replica_keeps_its_data_if_its_peers_have_damage_that_no_scrub_has_found() {
+    for mode in MODES {
+        let (mut world, _) = stored(mode);
+        world.damage(NodeId(1), "a");
+        (2..=3).for_each(|node| world.damage_table(NodeId(node), "b", false));
+        world.pass_with_calls(60_000);
+        assert_eq!(world.rebuilt(), [], "{mode}");
+        assert!(world.nodes.values().all(|node| node.status().damaged.len() == 1), "{mode}");
+        world.ask(NodeId(1), get("b", Level::Eventual, vec![])).unwrap();
     }
 }
 
