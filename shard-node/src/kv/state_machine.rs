@@ -369,14 +369,17 @@ impl StateMachine {
                 Some(Command::decode(bytes).map_err(|error| ApplyError::Command { index, error })?)
             }
         };
-        if fetch
-            .is_some_and(|fetch| fetch.attempt(|| self.prefetch_entry(store, command.as_ref(), entry.time)).is_none())
-        {
-            return Ok(None);
-        }
-        if let Some(command) = &command
-            && !self.walk_ranges(store, entry, command)?
-        {
+        let is_ready = match fetch {
+            None => self.walk_ranges(store, entry, command.as_ref()),
+            Some(fetch) => {
+                let attempt = fetch.attempt(|| {
+                    self.prefetch_entry(store, command.as_ref(), entry.time);
+                    self.walk_ranges(store, entry, command.as_ref())
+                });
+                attempt.unwrap_or(Ok(false))
+            }
+        };
+        if !is_ready? {
             return Ok(None);
         }
         Ok(Some(store.deferring(|store| self.change(store, entry, command.as_ref()))?))

@@ -122,6 +122,9 @@ impl LeaderlessService {
         node: &mut NodeContext,
         operation: &Operation,
     ) -> Result<(), ReplicaFault> {
+        if let Operation::Move(operation) = operation {
+            return self.prefetch_move(node, &operation.request);
+        }
         let mut bounded = None;
         if let Operation::Read(request @ ReadRequest { query: Query::Scan(_), .. }) = operation {
             let mut request = request.clone();

@@ -27,9 +27,12 @@ use barrier::{Barrier, HeldProbe};
 use bytes::Bytes;
 use destination::Incoming;
 use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::leaderless::Table;
 use fulcrum_types::{
     MapVersion, Mono, MoveAnswer, MoveId, MoveOperation, MoveRequest, MoveState, MoveStep, Now, RequestError, SlotMove,
+    SlotSet,
 };
+use page::{Budget, content};
 use source::Outgoing;
 use std::sync::Arc;
 
@@ -88,6 +91,26 @@ fn rejected(reason: String) -> Outcome {
 }
 
 impl LeaderlessService {
+    /// Reads the records that a request of a driver will need.
+    pub(super) fn prefetch_move(&mut self, node: &mut NodeContext, request: &MoveRequest) -> Result<(), ReplicaFault> {
+        match (request, &self.moves.task) {
+            (MoveRequest::Pull { pull, budget }, Some((_, Task::Source(_)))) => {
+                let moving = self.keyspace.scaling.current.as_ref().map(|record| record.remaining);
+                self.select_page(node, moving.unwrap_or_default(), pull, &mut Budget::new(*budget)).map(drop)
+            }
+            (MoveRequest::Step(MoveStep::Purge { budget }), Some((_, Task::Purge(Some(start))))) => {
+                self.select_keys(node, SlotSet::ALL - self.mapped_slots, start, *budget).map(drop)
+            }
+            (MoveRequest::Step(MoveStep::Import { page, .. }), Some((_, Task::Destination(_)))) => {
+                let objects = content(page.records.clone()).map(|content| content.objects).unwrap_or_default();
+                self.with_core(node, |_, store| {
+                    objects.iter().try_for_each(|(key, _)| store.get(Table::Objects, key).map(drop))
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Performs a request of a driver.
     pub(super) fn admit_move(
         &mut self,

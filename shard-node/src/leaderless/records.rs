@@ -135,6 +135,9 @@ fn unreadable(cause: &mut Option<StorageError>, error: StorageError) -> Fault {
 
 impl leaderless::Store for Tables<'_> {
     fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        if table == Table::Objects {
+            self.records.touched.prefetch(self.store, self.keyspace, key);
+        }
         let found = self.records.get(self.store, table, key);
         if let Ok(Some(record)) = &found
             && record.len() >= LARGE_RECORD_BYTES

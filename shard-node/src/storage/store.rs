@@ -36,6 +36,8 @@ pub struct Store {
     /// Ranges of the state that hold no record which [`Store::visible`] returns.
     hidden: RefCell<Gaps>,
     work: Cell<usize>,
+    #[cfg(test)]
+    accesses: RefCell<Option<Vec<(Bytes, bool)>>>,
 }
 
 impl Store {
@@ -55,6 +57,8 @@ impl Store {
             deleted: RefCell::default(),
             hidden: RefCell::default(),
             work: Cell::default(),
+            #[cfg(test)]
+            accesses: RefCell::default(),
         }
     }
 
@@ -71,6 +75,8 @@ impl Store {
 
     /// Returns the batch for a change of this key.
     fn target(&mut self, space: Space, key: &[u8]) -> &mut Batch {
+        #[cfg(test)]
+        self.note_access(key, true);
         debug_assert!(
             self.is_deferring || self.deferred.change(space, key).is_none(),
             "a deferred change hides {key:?}"
@@ -130,6 +136,8 @@ impl Store {
     }
 
     fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        #[cfg(test)]
+        self.note_access(&start[..start.len().min(super::STATE_PREFIX)], false);
         let records = records_through(self.layers(), &*self.backend, space, start, end, direction);
         self.count(SEEK_WORK);
         Box::new(records.inspect(|record| self.count(record.as_ref().map_or(0, Record::work))))
@@ -150,7 +158,10 @@ impl Store {
     /// Sets the value of a key that must not exist yet. If the key is deleted before this change is written to disk,
     /// the backend never sees the key.
     pub fn put_new(&mut self, space: Space, key: Bytes, value: Bytes) {
-        debug_assert!(!matches!(self.get(space, &key), Ok(Some(_))), "`put_new` was called for a key that has a value");
+        debug_assert!(
+            !matches!(get_through(self.layers(), &*self.backend, space, &key), Ok(Some(_))),
+            "`put_new` was called for a key that has a value"
+        );
         self.before_put(space, &key, &value);
         self.target(space, &key).set_new(space, key, value);
     }
@@ -269,6 +280,18 @@ impl Store {
         StoreSnapshot { layers: self.layers().cloned().collect(), backend: self.backend.snapshot(None) }
     }
 
+    /// Returns the keys that were accessed since the last call, and whether each access was a write. A walk counts with
+    /// the prefix of its kind.
+    #[cfg(test)]
+    pub(crate) fn take_accesses(&self) -> Vec<(Bytes, bool)> {
+        self.accesses.replace(Some(Vec::new())).unwrap_or_default()
+    }
+
+    #[cfg(test)]
+    fn note_access(&self, key: &[u8], is_write: bool) {
+        self.accesses.borrow_mut().iter_mut().for_each(|all| all.push((Bytes::copy_from_slice(key), is_write)));
+    }
+
     /// Submits the open batch with a sync and a checkpoint. No batch may be in flight.
     #[cfg(test)]
     pub(crate) fn checkpoint(&mut self) -> BatchId {
@@ -288,6 +311,8 @@ impl Store {
 
 impl Reader for Store {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        #[cfg(test)]
+        self.note_access(key, false);
         let value = get_through(self.layers(), &*self.backend, space, key)?;
         self.count(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_WORK);
         Ok(value)

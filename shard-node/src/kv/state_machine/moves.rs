@@ -183,13 +183,20 @@ impl StateMachine {
     /// Like [`StateMachine::touch`], for a renewal by the entry with `version`. The record keeps its older version, so
     /// the index itself must store where the previous renewal is listed.
     pub(super) fn touch_renewed(&self, store: &mut Store, key: &[u8], version: Version) -> Result<(), StorageError> {
+        if let Some((last, previous)) = self.last_renewal(store, key)? {
+            self.touch(store, key, Some(previous), version);
+            store.put(Space::State, last, codec::encode(&version));
+        }
+        Ok(())
+    }
+
+    /// Returns where the index stores the previous renewal of a key that is moving away, and its version.
+    pub(super) fn last_renewal(&self, store: &Store, key: &[u8]) -> Result<Option<(Bytes, Version)>, StorageError> {
         if !matches!(self.ownership.task, Task::Source(_)) || !self.is_moving(key) {
-            return Ok(());
+            return Ok(None);
         }
         let last = self.place().key(StateKind::Touched, &[&RENEWED[..], key].concat());
-        let previous = read_decoded(&*store, &last, "renewed key")?;
-        self.touch(store, key, Some(previous.unwrap_or_default()), version);
-        store.put(Space::State, last, codec::encode(&version));
-        Ok(())
+        let previous = read_decoded(store, &last, "renewed key")?;
+        Ok(Some((last, previous.unwrap_or_default())))
     }
 }

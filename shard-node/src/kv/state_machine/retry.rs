@@ -30,7 +30,7 @@ use super::{ApplyRejection, StateMachine, read_decoded};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store};
 use bytes::Bytes;
 use fulcrum_types::codec;
-use fulcrum_types::{ClientId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome};
+use fulcrum_types::{ClientId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome, WriteRequest};
 use record::slot_bit;
 use std::collections::BTreeMap;
 
@@ -166,6 +166,22 @@ impl StateMachine {
         Ok(())
     }
 
+    /// Reads the records that the requests of an entry with replicated time `now` need.
+    pub(super) fn prefetch_retries(&self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
+        let mut clients = BTreeMap::new();
+        for key in requests.iter().filter_map(|request| request.idempotency.as_ref()) {
+            let load = || self.client(store, key.client).ok().flatten().unwrap_or_default();
+            let client: &mut Client = clients.entry(key.client).or_insert_with(load);
+            drop(self.recorded(store, key.client, client, key.sequence.0));
+            client.note_stored(key.sequence.0);
+            (client.low_water, client.since_trim) = (client.low_water.max(key.low_water.0), client.since_trim + 1);
+        }
+        let is_due = |client: &Client| (1..=self.retries.clock(now)).contains(&client.due_ms);
+        for (id, client) in clients.iter().filter(|(_, client)| client.since_trim >= TRIM_EVERY || is_due(client)) {
+            self.prefetch_outcomes(store, *id, client, 0, 2 * TRIM_EVERY as usize);
+        }
+    }
+
     fn client(&self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
         if let Some(client) = self.retries.changed.get(&id) {
             return Ok(Some(client.clone()));
@@ -204,13 +220,7 @@ impl StateMachine {
             is_moving |= self.is_leaving(*slot);
         });
         let record = codec::encode(&(index, outcomes.collect::<Recorded>()));
-        let end = sequence.saturating_add(1);
-        client.stored = if client.stored.is_empty() {
-            sequence..end
-        } else {
-            client.stored.start.min(sequence)..client.stored.end.max(end)
-        };
-        // With `put_new`, a record that is deleted before its batch is written never reaches the disk.
+        client.note_stored(sequence);
         let put = if is_new { Store::put_new } else { Store::put };
         put(store, Space::State, self.place().outcome(id, sequence), record);
         if is_moving && let Some(listed) = self.listed_key(index, Listed::Outcome(id, sequence)) {

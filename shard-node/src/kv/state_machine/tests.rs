@@ -44,7 +44,7 @@ impl Bench {
     fn apply(&mut self, time: u64, payload: Payload) -> Result<ApplyOutcome, ApplyError> {
         let index = self.machine.applied().position.index.next();
         let entry = Entry { position: LogPosition { epoch: Epoch(1), index }, time: ReplicatedTime(time), payload };
-        let outcome = self.machine.apply(&mut self.store, &entry);
+        let outcome = self.apply_prefetched(&entry);
         let (start, end) = crate::storage::state_range(GROUP, self.machine.generation, StateKind::Value);
         let (mut counted, mut large) = (DataSize::default(), 0);
         for (key, stored) in self.store.range(Space::State, &start, &end).map(Result::unwrap) {
@@ -54,6 +54,24 @@ impl Bench {
         }
         assert_eq!(self.count(StateKind::LargeValue), large, "after {entry:?}");
         assert_eq!(self.machine.applied().size, counted, "wrong data size after {entry:?}");
+        outcome
+    }
+
+    /// Applies an entry, and checks that its prefetch has read everything that the entry reads from the disk.
+    fn apply_prefetched(&mut self, entry: &Entry) -> Result<ApplyOutcome, ApplyError> {
+        let command = match &entry.payload {
+            Payload::Command(bytes) => Command::decode(bytes).ok(),
+            Payload::Noop => None,
+        };
+        self.store.take_accesses();
+        self.machine.prefetch_entry(&self.store, command.as_ref(), entry.time);
+        while !self.machine.walk_ranges(&self.store, entry, command.as_ref())? {}
+        let mut in_memory =
+            std::collections::BTreeSet::from_iter(self.store.take_accesses().into_iter().map(|(key, _)| key));
+        let outcome = self.machine.apply(&mut self.store, entry);
+        for (key, is_write) in self.store.take_accesses() {
+            assert!(!in_memory.insert(key.clone()) || is_write, "{command:?} would wait for the disk at {key:?}");
+        }
         outcome
     }
 

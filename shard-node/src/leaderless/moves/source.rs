@@ -25,7 +25,7 @@ pub(super) struct Outgoing {
 
 /// The keys of one page with their stored objects, its marks, and the start of the next page.
 #[derive(Default)]
-struct Selection {
+pub(super) struct Selection {
     objects: Vec<(Bytes, Option<Bytes>)>,
     marks: Vec<Request>,
     examined: u32,
@@ -100,13 +100,7 @@ impl LeaderlessService {
         pull: &Pull,
         mut budget: Budget,
     ) -> Result<Outcome, ReplicaFault> {
-        let moving = attempt.record.remaining;
-        let selection = match pull {
-            Pull::Copy { start } => self.select_copy(node, moving, start, &mut budget)?,
-            Pull::Changes { slots, keys_after, keys_through, resume, .. } => {
-                self.select_changes(node, *slots & moving, (*keys_after, *keys_through), resume, &mut budget)?
-            }
-        };
+        let selection = self.select_page(node, attempt.record.remaining, pull, &mut budget)?;
         let (mut records, changes) = (BytesMut::new(), self.records.touched.changes);
         let keys = selection.objects.len() as u32;
         for (key, stored) in selection.objects {
@@ -125,6 +119,22 @@ impl LeaderlessService {
             next: selection.next,
             shift_ms: 0,
         })))
+    }
+
+    /// Selects the records of a page.
+    pub(super) fn select_page(
+        &mut self,
+        node: &NodeContext,
+        moving: SlotSet,
+        pull: &Pull,
+        budget: &mut Budget,
+    ) -> Result<Selection, ReplicaFault> {
+        match pull {
+            Pull::Copy { start } => self.select_copy(node, moving, start, budget),
+            Pull::Changes { slots, keys_after, keys_through, resume, .. } => {
+                self.select_changes(node, *slots & moving, (*keys_after, *keys_through), resume, budget)
+            }
+        }
     }
 
     /// Selects the objects of `slots` in key order. Returns the keys of one step, and the key at which the next starts.

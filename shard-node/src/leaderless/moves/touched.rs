@@ -2,7 +2,9 @@
 
 use super::page::{position, slot_of, split_position};
 use crate::kv::state_machine::{TOUCHED_PREFIX, touched_end, touched_key};
-use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use crate::storage::{
+    Fetch, Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
+};
 use bytes::{Buf, Bytes};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::Table;
@@ -21,6 +23,7 @@ pub(in crate::leaderless) struct TouchedKeys {
     pub(super) changes: u64,
     /// Where the deletion of an old index continues. `None` if the store has no entries.
     leftovers: Option<Bytes>,
+    fetch: Fetch,
 }
 
 /// An entry of the index.
@@ -33,7 +36,7 @@ pub(super) struct Touched {
 
 impl TouchedKeys {
     pub(in crate::leaderless) fn new(group: GroupId, generation: Generation) -> Self {
-        Self { group, generation, slots: None, changes: 0, leftovers: Some(Bytes::new()) }
+        Self { group, generation, slots: None, changes: 0, leftovers: Some(Bytes::new()), fetch: Fetch::default() }
     }
 
     /// Starts to list the changes of `slots`, with numbers above `floor`. Entries of an earlier move may remain. They
@@ -59,6 +62,16 @@ impl TouchedKeys {
         let (listed, change) = (touched_key(slot, Version(self.changes), key), self.changes.to_be_bytes());
         store.put(Space::State, self.key(&listed), Bytes::new());
         store.put(Space::State, self.key(&[BY_KEY, key].concat()), Bytes::copy_from_slice(&change));
+    }
+
+    /// Reads the entry that a change of this object will replace, so that an attempt covers it.
+    pub(in crate::leaderless) fn prefetch(&self, store: &Store, keyspace: &Keyspace, key: &[u8]) {
+        if let Some(slots) = &self.slots
+            && let slot = slot_of(keyspace, Table::Objects, key)
+            && slots.contains(slot)
+        {
+            drop(self.entry_of(store, slot, &position(Table::Objects, key)));
+        }
     }
 
     /// Where the last change of `key` was listed.
@@ -97,12 +110,17 @@ impl TouchedKeys {
     /// Stops listing changes, and deletes at most `most` entries.
     pub(super) fn tidy(&mut self, store: &mut Store, most: usize) -> Result<(), StorageError> {
         self.slots = None;
-        let Some(start) = self.leftovers.take() else {
+        let Some(start) = self.leftovers.as_ref().filter(|_| !self.fetch.is_pending()).map(|start| self.key(start))
+        else {
             return Ok(());
         };
         let (_, end) = state_range(self.group, self.generation, StateKind::Touched);
-        let records = store.range(Space::State, &self.key(&start), &end).take(most);
-        for (listed, _) in records.collect::<Result<Vec<_>, _>>()? {
+        let read = || store.range(Space::State, &start, &end).take(most).collect::<Result<Vec<_>, _>>();
+        let Some(records) = self.fetch.attempt(read) else {
+            return Ok(());
+        };
+        self.leftovers = None;
+        for (listed, _) in records? {
             self.leftovers = Some(listed.slice(STATE_PREFIX..));
             store.delete(Space::State, listed);
         }

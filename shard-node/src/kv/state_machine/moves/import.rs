@@ -11,7 +11,7 @@ use crate::kv::state_machine::{Moment, StateMachine, damaged};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{Index, MovePage};
+use fulcrum_types::{Condition, Index, MovePage};
 use serde::{Deserialize, Serialize};
 
 /// A record in a page.
@@ -35,6 +35,19 @@ pub(in crate::kv) fn check_records(page: &MovePage) -> Result<(), Malformed> {
 }
 
 impl StateMachine {
+    /// Reads the records that the import of a page needs.
+    pub(in crate::kv::state_machine) fn prefetch_page(&mut self, store: &Store, page: &MovePage, is_copy: bool) {
+        let mut rest = page.records.clone();
+        while let Ok(record) = codec::take(&mut rest) {
+            match record {
+                MovedRecord::Key(..) if is_copy => {}
+                MovedRecord::Key(key, _) => self.prefetch_key(store, &key, &Condition::None),
+                MovedRecord::Client(client) => self.prefetch_client(store, &client),
+                MovedRecord::Marker(marker) => self.prefetch_marker(store, &marker),
+            }
+        }
+    }
+
     /// Stores a page unless it is out of order. Returns whether it was stored.
     pub(super) fn import(
         &mut self,

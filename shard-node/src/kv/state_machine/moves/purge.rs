@@ -12,44 +12,47 @@ use bytes::Bytes;
 /// Estimated work to delete a record, in the unit of `MovePage::cost`.
 const DELETE_COST: usize = 64;
 
+/// The records that one step of a purge deletes, and the key at which the next step starts.
+type PurgeStep = (Vec<(Bytes, Bytes)>, Option<Bytes>);
+
 impl StateMachine {
     /// Reads the records that the next step of the purge will examine.
     pub(in crate::kv::state_machine) fn prefetch_purge(&self, store: &Store, budget: usize) {
-        if let Task::Purge(PurgeCursor { in_values: true, key }) = &self.ownership.task {
-            let (_, end) = state_range(self.group, self.generation, StateKind::Value);
-            let (records, mut cost) = (store.range(Space::State, &self.value_key(key), &end), 0);
-            let exceeds_budget = |(key, value): (Bytes, Bytes)| {
-                cost += skip_cost(&key, &value);
-                cost > budget
-            };
-            records.map_while(Result::ok).any(exceeds_budget);
+        if let Task::Purge(cursor) = &self.ownership.task {
+            drop(self.select_doomed(store, cursor, budget));
         }
     }
 
-    /// Continues the purge, if there is one.
-    pub(super) fn purge(&mut self, store: &mut Store, budget: usize) -> Result<(), StorageError> {
-        let Task::Purge(PurgeCursor { in_values, key }) = &self.ownership.task else {
-            return Ok(());
+    fn select_doomed(&self, store: &Store, cursor: &PurgeCursor, budget: usize) -> Result<PurgeStep, StorageError> {
+        let (kind, budget) = if cursor.in_values {
+            (StateKind::Value, budget)
+        } else {
+            (StateKind::Touched, budget.max(LIST_BUDGET_MIN))
         };
-        let in_values = *in_values;
-        let (kind, budget) =
-            if in_values { (StateKind::Value, budget) } else { (StateKind::Touched, budget.max(LIST_BUDGET_MIN)) };
-        let start = state_key(self.group, self.generation, kind, key);
+        let start = state_key(self.group, self.generation, kind, &cursor.key);
         let (_, end) = state_range(self.group, self.generation, kind);
-        let (mut doomed, mut doomed_cost, mut cost, mut next) = (Vec::new(), 0, 0, None);
+        let (mut doomed, mut doomed_cost, mut cost) = (Vec::new(), 0, 0);
         for record in store.range(Space::State, &start, &end) {
             let (key, value) = record?;
             if cost > budget || doomed_cost > STEP_BYTES_MAX {
-                next = Some(Bytes::copy_from_slice(&key[STATE_PREFIX..]));
-                break;
+                return Ok((doomed, Some(Bytes::copy_from_slice(&key[STATE_PREFIX..]))));
             }
             cost += skip_cost(&key, &value);
-            if !in_values || !self.serves(self.slot_of(&key[STATE_PREFIX..])) {
+            if !cursor.in_values || !self.serves(self.slot_of(&key[STATE_PREFIX..])) {
                 cost += DELETE_COST;
                 doomed_cost += DELETE_COST + skip_cost(&key, &value);
                 doomed.push((key, value));
             }
         }
+        Ok((doomed, None))
+    }
+
+    /// Continues the purge, if there is one.
+    pub(super) fn purge(&mut self, store: &mut Store, budget: usize) -> Result<(), StorageError> {
+        let Task::Purge(cursor) = &self.ownership.task else {
+            return Ok(());
+        };
+        let (in_values, (doomed, next)) = (cursor.in_values, self.select_doomed(store, cursor, budget)?);
         for (key, value) in doomed {
             if in_values {
                 self.delete_record(store, &key[STATE_PREFIX..], &Summary::decode(value)?)

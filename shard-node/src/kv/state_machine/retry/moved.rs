@@ -62,6 +62,13 @@ impl StateMachine {
         }))
     }
 
+    /// Reads the records that [`StateMachine::import_client`] needs.
+    pub(in crate::kv::state_machine) fn prefetch_client(&self, store: &Store, moved: &MovedClient) {
+        if let (Ok(Some(client)), Some((sequence, _))) = (self.client(store, moved.id), &moved.request) {
+            drop(self.recorded(store, moved.id, &client, *sequence));
+        }
+    }
+
     /// Merges a client's mark and outcomes into the table. Ignores outcomes of slots outside `moving`.
     pub(in crate::kv::state_machine) fn import_client(
         &mut self,

@@ -28,6 +28,14 @@ pub(in crate::kv::state_machine) struct Client {
     pub(super) raised_at: Index,
 }
 
+impl Client {
+    /// Extends [`Client::stored`] to a sequence number.
+    pub(super) fn note_stored(&mut self, sequence: u64) {
+        let (Range { start, end }, after) = (self.stored.clone(), sequence.saturating_add(1));
+        self.stored = if start >= end { sequence..after } else { start.min(sequence)..end.max(after) };
+    }
+}
+
 /// Returns one bit that stands for 16 neighbouring slots.
 pub(super) fn slot_bit(slot: Slot) -> u64 {
     1 << (slot.0 / 16 % 64)

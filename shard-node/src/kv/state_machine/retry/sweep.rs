@@ -68,6 +68,37 @@ impl StateMachine {
         Ok(())
     }
 
+    /// Reads the records that [`StateMachine::sweep_retries`] needs.
+    pub(in crate::kv::state_machine) fn prefetch_due_clients(&self, store: &Store, time: ReplicatedTime, most: usize) {
+        let (from_ms, now, mut left) = (self.retries.next_due_ms, ReplicatedTime(self.retries.clock(time)), most);
+        if from_ms <= now.0
+            && let Ok(due) = due(store, self.place(), StateKind::ClientDue, from_ms, now, most)
+        {
+            for id in due.entries.iter().filter_map(|entry| key_numbers(&entry.own).ok()).map(|[id]| ClientId(id)) {
+                let Ok(Some(client)) = self.client(store, id) else { continue };
+                left -= self.prefetch_outcomes(store, id, &client, client.next_low_water.unwrap_or(0), left);
+            }
+        }
+    }
+
+    /// Reads the outcomes that [`StateMachine::trim`] deletes once the mark has reached `low_water`. Returns their
+    /// number.
+    pub(super) fn prefetch_outcomes(
+        &self,
+        store: &Store,
+        id: ClientId,
+        client: &Client,
+        low_water: u64,
+        most: usize,
+    ) -> usize {
+        let end = client.low_water.max(low_water).min(client.stored.end);
+        if client.stored.start >= end {
+            return 0;
+        }
+        let [first, last] = [client.stored.start, end].map(|sequence| self.place().outcome(id, sequence));
+        store.range(Space::State, &first, &last).take(most).map_while(Result::ok).count()
+    }
+
     /// Handles the index entry of a client. Returns false if the next log entry must continue the visit.
     fn visit(
         &mut self,

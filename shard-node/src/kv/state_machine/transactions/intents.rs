@@ -14,8 +14,8 @@ use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{
-    AbortCause, Direction, Fingerprint, KeyRange, KeyWrite, Mutation, Observed, Part, Participant, ReadCheck,
-    ReplicatedTime, TransactionId, Versioned, WriteOutcome,
+    AbortCause, Condition, Direction, Fingerprint, KeyRange, KeyWrite, Mutation, Observed, Part, Participant,
+    ReadCheck, ReplicatedTime, TransactionId, Versioned, WriteOutcome,
 };
 
 /// An intent that a read has found.
@@ -83,6 +83,22 @@ impl StateMachine {
         // an intent that is resolved before its batch is written never reaches the disk.
         store.put_new(Space::State, key, intent);
         Ok(())
+    }
+
+    /// Reads the records that a step of a transaction needs, including those that settle its intents.
+    pub(in crate::kv::state_machine) fn prefetch_transaction(
+        &mut self,
+        store: &Store,
+        id: TransactionId,
+        now: ReplicatedTime,
+    ) {
+        drop(self.as_home(store, id));
+        self.prefetch_overdue(store, id, now);
+        let prepared = self.transactions.prepared.get(&id).cloned();
+        for key in prepared.iter().flat_map(|prepared| &prepared.exclusive) {
+            drop(store.get(Space::State, &self.intent_key(key)));
+            self.prefetch_key(store, key, &Condition::None);
+        }
     }
 
     /// Turns the intents of a prepared transaction into values, or deletes them.

@@ -43,11 +43,16 @@ fn rank(record: &TransactionRecord) -> u8 {
 }
 
 impl StateMachine {
+    /// Reads the record that [`StateMachine::import_marker`] needs.
+    pub(in crate::kv::state_machine) fn prefetch_marker(&self, store: &Store, marker: &Marker) {
+        drop(self.imported(store, marker.id));
+    }
+
     fn imported_key(&self, id: TransactionId) -> Bytes {
         state_key(self.group, self.generation, StateKind::ImportedMarker, &id_key(id))
     }
 
-    fn imported(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
+    pub(super) fn imported(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
         if !self.has_moved() {
             return Ok(None);
         }

@@ -200,11 +200,11 @@ impl StateMachine {
         &mut self,
         store: &Store,
         entry: &Entry,
-        command: &Command,
+        command: Option<&Command>,
     ) -> Result<bool, StorageError> {
         let checks = match command {
-            Command::Transact { request, .. } => &request.part.ranges,
-            Command::Prepare { request, .. } => &request.part.ranges,
+            Some(Command::Transact { request, .. }) => &request.part.ranges,
+            Some(Command::Prepare { request, .. }) => &request.part.ranges,
             _ => return Ok(true),
         };
         let mut ranges = std::mem::take(&mut self.transactions.entry_ranges);
@@ -212,41 +212,35 @@ impl StateMachine {
             let walks = checks.iter().map(|check| (Tally::default(), check.range.clone())).collect();
             ranges = EntryRanges { entry: entry.position, walks, finished: 0 };
         }
-        let mut work = 0;
-        while work < WORK_MAX
-            && let Some((tally, rest)) = ranges.walks.get_mut(ranges.finished)
-        {
-            match self.continue_walk(store, rest, entry.time, tally, &mut work)? {
-                Some(next) => rest.start = next,
-                None => ranges.finished += 1,
-            }
-        }
-        let is_complete = ranges.finished == ranges.walks.len();
+        let is_complete = self.continue_walks(store, &mut ranges, entry.time);
         self.transactions.entry_ranges = ranges;
-        Ok(is_complete)
+        is_complete
     }
 
-    /// Adds records to `tally` until `work` reaches its limit. Returns the key at which the walk continues, if any.
-    fn continue_walk(
+    /// Adds records to the tallies until the work reaches its limit. A failed read keeps the progress before it.
+    fn continue_walks(
         &self,
         store: &Store,
-        range: &KeyRange,
+        ranges: &mut EntryRanges,
         at: ReplicatedTime,
-        tally: &mut Tally,
-        work: &mut usize,
-    ) -> Result<Option<Bytes>, StorageError> {
-        for record in self.range_records(store, range, Direction::Forward, at) {
-            let record = record?;
-            tally.add(&record);
-            *work += record.work;
-            if tally.is_overfull() {
-                break;
+    ) -> Result<bool, StorageError> {
+        let mut work = 0;
+        while let Some((tally, rest)) = ranges.walks.get_mut(ranges.finished) {
+            for record in self.range_records(store, rest, Direction::Forward, at) {
+                let record = record?;
+                tally.add(&record);
+                rest.start = Direction::Forward.after(&record.key);
+                work += record.work;
+                if tally.is_overfull() {
+                    break;
+                }
+                if work >= WORK_MAX {
+                    return Ok(false);
+                }
             }
-            if *work >= WORK_MAX {
-                return Ok(Some(Direction::Forward.after(&record.key)));
-            }
+            ranges.finished += 1;
         }
-        Ok(None)
+        Ok(true)
     }
 
     /// Returns the position of the first range of the current entry whose rows have changed since the read.

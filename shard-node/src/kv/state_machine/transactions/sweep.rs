@@ -59,6 +59,31 @@ impl StateMachine {
         Ok(())
     }
 
+    /// Reads the records that [`StateMachine::sweep_transactions`] needs.
+    pub(in crate::kv::state_machine) fn prefetch_due_transactions(
+        &self,
+        store: &Store,
+        now: ReplicatedTime,
+        most: usize,
+    ) {
+        self.prefetch_due_from(store, self.transactions.next_due_ms, now, most);
+    }
+
+    /// Reads the records that the sweep needs if an entry schedules an old transaction, which is due at once.
+    pub(in crate::kv::state_machine) fn prefetch_overdue(&self, store: &Store, id: TransactionId, now: ReplicatedTime) {
+        self.prefetch_due_from(store, self.past_at(id), now, 1);
+    }
+
+    fn prefetch_due_from(&self, store: &Store, from_ms: u64, now: ReplicatedTime, most: usize) {
+        if from_ms <= now.0
+            && let Ok(due) = due(store, self.place(), StateKind::TransactionDue, from_ms, now, most)
+        {
+            for id in due.entries.iter().filter_map(|entry| id_from_key(entry.own.get(..ID_BYTES)?).ok()) {
+                drop((self.transaction(store, id), self.imported(store, id)));
+            }
+        }
+    }
+
     fn sweep_due_transactions(
         &mut self,
         store: &mut Store,
