@@ -11,7 +11,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use fulcrum_test_support::process::search_path;
 
@@ -21,10 +21,11 @@ use crate::npm;
 use crate::process::{run_silently, succeeds};
 use crate::python::{self, Python};
 use crate::report::Report;
-use crate::workspace::{self, cargo, root};
+use crate::workspace::{self, VERSION, cargo, root};
 
 /// Exit code if a tool is missing.
 const MISSING: u8 = 3;
+const OUT: &str = "target/clients";
 const PYTHON: &str = "clients/python";
 const TYPESCRIPT: &str = "clients/typescript";
 const INTEROP: &str = "tests/interop";
@@ -42,7 +43,7 @@ go into target/clients and clients/typescript/node_modules. If etcd is missing, 
 
 Exit codes: 0 success, 1 a check failed, 3 a tool is missing or its packages cannot be installed.";
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(crate) struct ClientsArgs {
     /// The parts to run [default: all]
     #[arg(value_enum, value_name = "PART")]
@@ -131,7 +132,7 @@ impl Shell {
 /// # Errors
 /// A folder cannot be written, or the programs cannot be built.
 pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
-    let out = root().join("target/clients");
+    let out = root().join(OUT);
     if let Some(missing) = install_tools(args, &out)? {
         eprintln!("error: {missing}");
         return Ok(MISSING);
@@ -148,6 +149,20 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
             .step("survival", || survival::run(&shell, cluster, Duration::from_secs(args.survive_for)).map(|()| 0))?;
     }
     Ok(report.finish())
+}
+
+/// Builds the wheel and the npm package, and returns their paths.
+pub(crate) fn packages() -> Result<[PathBuf; 2]> {
+    let out = root().join(OUT);
+    let args = ClientsArgs { parts: vec![Part::Python, Part::Typescript], ..ClientsArgs::default() };
+    if let Some(missing) = install_tools(&args, &out)? {
+        bail!(missing);
+    }
+    let mut report = Report::new("clients");
+    Shell::new(out.clone(), &workspace::target())?.run(&mut report, &builds(&args))?;
+    ensure!(report.finish() == 0, "cannot build the client packages; see the output above");
+    let names = [format!("wheel/fulcrum_client-{VERSION}-py3-none-any.whl"), format!("fulcrum-client-{VERSION}.tgz")];
+    Ok(names.map(|name| out.join(name)))
 }
 
 const NEED_PYTHON: [Part; 3] = [Part::Python, Part::Documents, Part::Survival];

@@ -14,7 +14,7 @@ use fulcrum_test_support::process::on_path;
 
 use crate::debian_fetch::{self, Package, Tools};
 use crate::process::{self, succeeds};
-use crate::workspace::root;
+use crate::workspace::{VERSION, root};
 
 pub(crate) const HELP: &str = "\
 Examples:
@@ -42,11 +42,16 @@ pub(crate) struct ImageArgs {
 
 /// `cargo xtask image`
 pub(crate) fn run(args: &ImageArgs) -> Result<u8> {
+    build(&args.repository, args.binaries.as_deref())
+}
+
+/// Builds the image, and returns the exit code of docker. Without `binaries`, docker compiles the programs.
+pub(crate) fn build(repository: &str, binaries: Option<&Path>) -> Result<u8> {
     let folder = root().join("target/deploy");
     ensure_docker()?;
     ensure_runtime(&folder)?;
-    let (version, revision) = (env!("CARGO_PKG_VERSION"), revision()?);
-    let tags = tags(&args.repository, version, &revision);
+    let (version, revision) = (VERSION, revision()?);
+    let tags = tags(repository, version, &revision);
     let mut build = docker(&["build", "--file"]);
     build.arg(root().join("deploy/Dockerfile"));
     for (name, value) in [("VERSION", version), ("REVISION", &revision), ("RUNTIME", RUNTIME)] {
@@ -55,7 +60,7 @@ pub(crate) fn run(args: &ImageArgs) -> Result<u8> {
     tags.iter().for_each(|tag| {
         build.arg("--tag").arg(tag);
     });
-    match &args.binaries {
+    match binaries {
         Some(binaries) => {
             let context = folder.join("context");
             lay_out(&context, binaries)?;

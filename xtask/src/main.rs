@@ -31,6 +31,7 @@ mod npm;
 mod packages;
 mod process;
 mod python;
+mod release;
 mod report;
 mod traces;
 mod workspace;
@@ -69,8 +70,13 @@ enum Command {
         after_help = "`cargo xtask fix` fixes format and some clippy warnings. The dependency policy is in deny.toml."
     )]
     Verify,
-    /// Check module docs, file length, unfinished work, wording, and links in documents
+    /// Check module docs, file length, unfinished work, version numbers, and links in documents
     Tidy,
+    /// Check the Rust dependencies for known vulnerabilities. Needs cargo-deny and access to GitHub
+    #[command(after_help = "deny.toml has the exceptions. Further flags go to `cargo deny check`.")]
+    Audit(PassThrough),
+    /// Check the workflows in .github. Needs actionlint
+    Workflows,
     /// Format the sources and apply the fixes that clippy suggests
     Fix,
     /// Run the deterministic simulation, or replay one seed
@@ -143,6 +149,9 @@ enum Command {
     /// Make an archive and a Debian package of the programs
     #[command(after_help = packages::HELP)]
     Package(packages::PackageArgs),
+    /// Check a tag, build the files of a release, or publish them
+    #[command(after_help = release::HELP)]
+    Release(release::ReleaseArgs),
     /// Build and test the client packages, the examples and the tutorial
     #[command(after_help = clients::HELP)]
     Clients(clients::ClientsArgs),
@@ -194,6 +203,8 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Test(args) => tasks::test(args.seeds),
         Command::Verify => tasks::verify(),
         Command::Tidy => tasks::tidy(),
+        Command::Audit(args) => tasks::audit(&args.flags),
+        Command::Workflows => tasks::run_tool("actionlint", &[], &[]),
         Command::Fix => tasks::fix(),
         Command::Sim(args) => tasks::sim(args.flags),
         Command::Conformance(args) => tasks::run_binary(&tasks::CONFORMANCE, &args.flags),
@@ -208,6 +219,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Traces(args) => traces::run(&args),
         Command::Image(args) => image::run(&args),
         Command::Package(args) => packages::run(&args),
+        Command::Release(args) => release::run(&args),
         Command::Clients(args) => clients::run(&args),
         Command::K8s(args) => k8s::run(&args),
         Command::Dataset(args) => dataset::rebuild(&args.table, args.output.as_deref()),
@@ -216,10 +228,25 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
+    use clap::{CommandFactory, Parser};
+
+    use crate::workspace::{entries_of, root};
 
     #[test]
     fn the_command_line_definition_is_valid() {
         super::Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_workflows_call_only_commands_that_exist() {
+        for path in entries_of(&root().join(".github/workflows")).unwrap() {
+            let text = std::fs::read_to_string(&path).unwrap();
+            let steps = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+            let calls: Vec<&str> = steps.filter_map(|line| line.get(line.find("xtask ")?..)).collect();
+            assert!(!calls.is_empty(), "{}", path.display());
+            for call in calls {
+                super::Cli::try_parse_from(call.split(' ')).unwrap_or_else(|error| panic!("{call}: {error}"));
+            }
+        }
     }
 }

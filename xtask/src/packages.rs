@@ -17,10 +17,11 @@ use fulcrum_test_support::process::on_path;
 
 use crate::image::PROGRAMS;
 use crate::process::{output_of, succeeds};
-use crate::workspace::{self, Metadata, remove_folder, root};
+use crate::workspace::{self, Metadata, VERSION, remove_folder, root};
 
 /// Exit code if a tool is missing.
 const MISSING: u8 = 3;
+const FOLDER: &str = "target/packages";
 const MAINTAINER: &str = "Fulcrum maintainers <maintainers@fulcrum.invalid>";
 const SERVICES: [&str; 3] = ["shard-node", "router", "coordinator"];
 /// Shells, and the files in which they look for completions.
@@ -64,20 +65,25 @@ pub(crate) fn run(args: &PackageArgs) -> Result<u8> {
         Some(folder) => folder.clone(),
         None => workspace::programs(true)?,
     };
-    let folder = root().join("target/packages");
-    let (version, target) = (env!("CARGO_PKG_VERSION"), target()?);
-    let name = format!("fulcrum-{version}-{target}");
+    let [archive, package] = build(&programs)?;
+    println!("{}\n{}", archive.display(), package.display());
+    if args.test { test::run(&root().join(FOLDER), &archive, &package) } else { Ok(0) }
+}
+
+/// Makes the archive and the Debian package, and returns their paths.
+pub(crate) fn build(programs: &Path) -> Result<[PathBuf; 2]> {
+    let folder = root().join(FOLDER);
+    let name = format!("fulcrum-{VERSION}-{}", target()?);
     let tree = folder.join(&name);
     remove_folder(&tree)?;
-    lay_out(&tree, &programs)?;
+    lay_out(&tree, programs)?;
     let archive = folder.join(format!("{name}.tar.gz"));
     let mut tar = Command::new("tar");
     tar.current_dir(&folder).args(["--owner=0", "--group=0", "-czf"]);
     succeeds(tar.arg(&archive).arg(&name))?;
-    let package = debian(&folder, &tree, version)?;
+    let package = debian(&folder, &tree, VERSION)?;
     remove_folder(&tree)?;
-    println!("{}\n{}", archive.display(), package.display());
-    if args.test { test::run(&folder, &archive, &package) } else { Ok(0) }
+    Ok([archive, package])
 }
 
 /// The target triple of this machine.

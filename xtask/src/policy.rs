@@ -2,8 +2,7 @@
 //!
 //! The checks read `cargo metadata`, which contains the dependencies for all platforms. [`licences`] checks licences,
 //! [`manifests`] checks that the root manifest sets all versions and lints, and [`layering`] checks the dependencies
-//! between our own crates. Known vulnerabilities are not checked, because that needs a database from the network.
-//! `cargo deny` checks for vulnerabilities and also reads `deny.toml`.
+//! between our own crates. `cargo xtask audit` checks for known vulnerabilities, which needs the network.
 
 mod layering;
 mod licences;

@@ -1,10 +1,11 @@
-//! The commands `test`, `verify`, `tidy` and `fix`, and the commands that run another program of the workspace.
+//! The commands `test`, `verify`, `tidy`, `audit` and `fix`, and the commands that run another program of the workspace.
 
 use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 
 use anyhow::{Result, bail};
+use fulcrum_test_support::process::on_path;
 
 use crate::etcd::{self, Etcd};
 use crate::report::Report;
@@ -147,6 +148,20 @@ pub(crate) fn verify() -> Result<u8> {
 pub(crate) fn tidy() -> Result<u8> {
     let tree = tidy::Tree::load(root())?;
     Ok(print_findings(&tidy::check(&tree)))
+}
+
+/// `cargo xtask audit`
+pub(crate) fn audit(flags: &[String]) -> Result<u8> {
+    run_tool("cargo-deny", &["--locked", "--all-features", "check", "--show-stats", "advisories"], flags)
+}
+
+/// Runs an installed program in the root of the workspace. Returns exit code 3 if it is missing.
+pub(crate) fn run_tool(tool: &str, arguments: &[&str], flags: &[String]) -> Result<u8> {
+    let Some(program) = on_path(tool) else {
+        eprintln!("error: {tool} is missing: install it, for example from conda-forge, then run this command again");
+        return Ok(3);
+    };
+    process::run(Command::new(program).current_dir(root()).args(arguments).args(flags))
 }
 
 /// `cargo xtask fix`

@@ -42,6 +42,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::module_docs,
         rules::file_length,
         rules::leftovers,
+        rules::version_numbers,
         rules::crates_in_architecture,
         links::relative_links,
     ];
@@ -103,7 +104,7 @@ fn walk(root: &Path, folder: &str, files: &mut Vec<String>) -> Result<()> {
         let path = if folder.is_empty() { name.clone() } else { format!("{folder}/{name}") };
         let is_folder = entry.file_type().with_context(|| format!("cannot read the type of {path}"))?.is_dir();
         match is_folder {
-            true if name.starts_with('.') && name != ".ci" && name != ".cargo" => {}
+            true if name.starts_with('.') && ![".ci", ".cargo", ".github"].contains(&name.as_str()) => {}
             true if folder.is_empty() && name.starts_with("target") => {}
             true if ["node_modules", "__pycache__", "dist"].contains(&name.as_str()) => {}
             true => walk(root, &path, files)?,

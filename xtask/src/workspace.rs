@@ -9,6 +9,9 @@ use serde::Deserialize;
 
 use crate::process;
 
+/// The version of Fulcrum.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// The folder of the root manifest.
 pub(crate) fn root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();

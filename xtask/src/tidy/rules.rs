@@ -1,11 +1,25 @@
 //! Rules for all files. The table splits each forbidden word with `concat!`, so that this file passes its own rules.
 
 use super::{Finding, Tree};
+use crate::workspace::VERSION;
 
 const MAX_LINES: usize = 700;
 
 /// Markers of unfinished work.
 const LEFTOVERS: [&str; 4] = [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("to", "do!")];
+
+/// The files that repeat the version of the workspace, each with the text that precedes the number.
+const VERSIONS: [(&str, &str); 9] = [
+    ("clients/python/pyproject.toml", "\nversion = \""),
+    ("clients/typescript/package.json", "\n  \"version\": \""),
+    ("clients/typescript/package-lock.json", "\n  \"version\": \""),
+    ("deploy/helm/fulcrum/Chart.yaml", "\nversion: "),
+    ("deploy/helm/fulcrum/Chart.yaml", "\nappVersion: "),
+    ("deploy/compose.yaml", ":-fulcrum:"),
+    ("deploy/compose.tls.yaml", ":-fulcrum:"),
+    ("k8s/base/shard-node.yaml", "image: fulcrum:"),
+    ("k8s/overlays/production/router-scaling.yaml", "app.kubernetes.io/version: "),
+];
 
 /// Every Rust file must start with module docs.
 pub(super) fn module_docs(tree: &Tree) -> Vec<Finding> {
@@ -38,6 +52,18 @@ pub(super) fn leftovers(tree: &Tree) -> Vec<Finding> {
         let word = LEFTOVERS.iter().find(|word| contains_word(line, word))?;
         Some(format!("`{word}`: finish the work, or move it to the issue tracker"))
     })
+}
+
+/// The packages, the chart and the manifests must have the version of the workspace.
+pub(super) fn version_numbers(tree: &Tree) -> Vec<Finding> {
+    let check = |(path, before): (&str, &str)| {
+        let text = tree.texts.get(path)?;
+        let (head, rest) = text.split_once(before).unwrap_or_default();
+        let found = rest.split(['"', '}', '\n']).next().unwrap_or_default();
+        let line = 1 + head.matches('\n').count() + before.matches('\n').count();
+        (found != VERSION).then(|| finding(path, line, &format!("version `{found}`: use {VERSION}, as in Cargo.toml")))
+    };
+    VERSIONS.into_iter().filter_map(check).collect()
 }
 
 /// ARCHITECTURE.md must name every crate.
@@ -109,6 +135,14 @@ mod tests {
                 Tree::of(&[("a.rs", &format!("fine\n// {word}: later\n")), ("b.rs", &format!("fn a{word}s() {{}}"))]);
             assert_eq!(lines(&leftovers(&tree)), [("a.rs", 2)], "{word}");
         }
+    }
+
+    #[test]
+    fn finds_a_version_that_differs_or_is_missing() {
+        let (chart, python) = ("deploy/helm/fulcrum/Chart.yaml", "clients/python/pyproject.toml");
+        let text = format!("name: fulcrum\nversion: {VERSION}\nappVersion: {VERSION}1\n");
+        assert_eq!(lines(&version_numbers(&Tree::of(&[(chart, &text), (python, "")]))), [(python, 2), (chart, 3)]);
+        assert!(VERSIONS.iter().all(|(path, _)| crate::workspace::root().join(path).exists()));
     }
 
     #[test]

@@ -1,0 +1,22 @@
+name: Set up the tools
+description: Installs the Rust version of Cargo.toml, and puts programs from conda-forge on the PATH
+inputs:
+  tools:
+    description: Packages of conda-forge, separated by spaces
+    default: ""
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      run: |
+        version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+        rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
+        rustup default "$version"
+    - if: inputs.tools != ''
+      shell: bash
+      env:
+        TOOLS: ${{ inputs.tools }}
+      run: |
+        read -ra tools <<<"$TOOLS"
+        "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/tools" --override-channels --channel conda-forge "${tools[@]}"
+        echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"

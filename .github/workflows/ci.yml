@@ -1,0 +1,30 @@
+# The checks that every change must pass. The workflow `release` also runs them for a tag.
+name: ci
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  checks:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: actionlint kubernetes-client=1.34 kubernetes-helm=4
+      - run: cargo xtask workflows
+      # This skips `cargo xtask k8s test`, which needs root on Debian 12. The workflow `nightly` installs the chart.
+      - run: .ci/run

@@ -1,0 +1,68 @@
+# The checks that take too long for every change, or whose result changes without a commit.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  simulation:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        kind:
+          - --profile mixed
+          - --mode raft
+          - --mode paxos
+          - --mode leaderless
+          - --transactions
+          - --moves
+          - --applications
+          - --distant
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      # Each run has its own 10,000 seeds. The output names the command that replays a failed one.
+      - run: cargo xtask sim --release ${{ matrix.kind }} --seeds 10000 --start ${{ github.run_number }}0000
+
+  chaos:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        mode: [sync, raft]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: kubernetes-client=1.34 kubernetes-helm=4 kubernetes-kind=0.31
+      - run: cargo xtask chaos --release --backend kind --scenario all --runs 3 --mode ${{ matrix.mode }}
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v5
+        with:
+          name: chaos-${{ matrix.mode }}
+          path: target/chaos/kind
+          retention-days: 14
+
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: cargo-deny=0.19
+      - run: cargo xtask audit
