@@ -7,5 +7,6 @@ shardNode:
     [shard_node]
     failpoints = "/var/lib/fulcrum/failpoints"
 router: {replicas: 2, spread: hard}
+coordinator: {enabled: false}
 etcd: {replicas: 3, spread: hard}
 networkPolicy: {enabled: false}

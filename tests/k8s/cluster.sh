@@ -7,7 +7,7 @@
 #   cluster.sh stop MACHINE | start MACHINE cuts the power of a machine, or starts it again
 #   cluster.sh load FILE                    loads an image archive into all machines
 set -euo pipefail
-self=$(realpath "$0") here=$(dirname "$(realpath "$0")")
+self=$(realpath "$0") && here=${self%/*}
 export K8S=${K8S:-$(realpath -m "$here/../../target/k8s")}
 export K8S_RUN=${K8S_RUN:-$K8S/run}
 export PATH=$K8S_RUN/bin:$K8S/client/bin:$K8S/server/bin:$K8S/debian/usr/bin:$PATH:/usr/sbin

@@ -59,6 +59,7 @@ impl Site {
                 release: kubernetes::Release {
                     namespace: options.namespace.clone(),
                     name: options.release_name.clone(),
+                    proxy: Default::default(),
                     on_machine: options.on_machine.clone().context("the option --on-machine is required")?,
                 },
                 nodes: options.nodes,

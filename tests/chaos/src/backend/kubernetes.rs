@@ -33,6 +33,7 @@ mod network;
 mod node_port;
 mod pods;
 mod process_control;
+mod proxy;
 mod rollout;
 
 pub use command::Release;
@@ -170,9 +171,9 @@ impl Kubernetes {
         for machine in self.machines.keys() {
             machines::heal(&self.release, machine).await?;
             network::reset(&self.release, machine).await?;
-            ProcessControl::untaint(machine).await?;
-            output("kubectl", &["uncordon", machine]).await?;
+            ProcessControl::untaint(&self.release, machine).await?;
         }
+        output("kubectl", &["uncordon", "--selector", "kubernetes.io/hostname"]).await?;
         self.processes.forget();
         self.machine_of.clear();
         Ok(())

@@ -1,9 +1,12 @@
 //! Runs `kubectl`, and shell scripts on the machines of the Kubernetes cluster.
 
+use super::proxy::Proxy;
 use anyhow::{Context, Result, bail};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
+use tokio::sync::OnceCell;
 
 /// Time limit for a command. A command that takes longer is considered hung, for example because the API server is
 /// down.
@@ -35,6 +38,8 @@ pub struct Release {
     pub name: String,
     /// The command that runs a program on a machine, such as `docker exec`. The machine and the program are appended.
     pub on_machine: String,
+    /// The connection to the API server. It starts with the first request.
+    pub proxy: Arc<OnceCell<Proxy>>,
 }
 
 impl Release {
@@ -43,6 +48,16 @@ impl Release {
         let mut all = vec!["--namespace", &self.namespace, "--request-timeout=15s"];
         all.extend_from_slice(arguments);
         output("kubectl", &all).await
+    }
+
+    /// Reads an object or a list below `/api/v1`, as JSON.
+    pub(super) async fn get(&self, path: &str) -> Result<String> {
+        let path = format!("/api/v1/{path}");
+        let response = async { self.proxy.get_or_try_init(Proxy::start).await?.get(&path).await };
+        tokio::time::timeout(ENDS_WITHIN, response)
+            .await
+            .unwrap_or_else(|late| Err(late.into()))
+            .with_context(|| format!("cannot read {path}"))
     }
 
     /// Runs a shell script on a machine. The script receives `arguments` as `$1`, `$2` and so on.

@@ -13,8 +13,10 @@ pub(super) struct Volume {
 impl Volume {
     /// Finds the volume of a persistent volume claim. `any_machine` accesses a volume that all machines can mount.
     pub(super) async fn of(release: &Release, claim: &str, any_machine: &str) -> Result<Self> {
-        let volume = release.kubectl(&["get", "pvc", claim, "--output", "jsonpath={.spec.volumeName}"]).await?;
-        let said = release.kubectl(&["get", "pv", volume.trim(), "--output", "json"]).await?;
+        let claim = release.get(&format!("namespaces/{}/persistentvolumeclaims/{claim}", release.namespace)).await?;
+        let claim: Value = serde_json::from_str(&claim).context("cannot parse the description of a claim")?;
+        let volume = claim["spec"]["volumeName"].as_str().context("the claim has no volume")?;
+        let said = release.get(&format!("persistentvolumes/{volume}")).await?;
         read(&serde_json::from_str(&said).context("cannot parse the description of a volume")?, any_machine)
     }
 

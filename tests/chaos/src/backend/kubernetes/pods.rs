@@ -11,7 +11,7 @@ use super::command::Release;
 use anyhow::{Context, Result, bail};
 use fulcrum_types::NodeId;
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Deserialize)]
 struct List {
@@ -99,8 +99,17 @@ pub(super) type Pods = BTreeMap<Member, Vec<Pod>>;
 /// Queries all pods of a release.
 pub(super) async fn list(release: &Release) -> Result<Pods> {
     let selector = format!("app.kubernetes.io/instance={}", release.name);
-    let said = release.kubectl(&["get", "pods", "--selector", &selector, "--output", "json"]).await?;
-    read(&said)
+    read(raw(release, &selector).await?)
+}
+
+/// Returns the uids of all pods with these labels, including terminating ones.
+pub(super) async fn uids(release: &Release, selector: &str) -> Result<BTreeSet<String>> {
+    Ok(raw(release, selector).await?.items.into_iter().map(|pod| pod.metadata.uid).collect())
+}
+
+async fn raw(release: &Release, selector: &str) -> Result<List> {
+    let said = release.get(&format!("namespaces/{}/pods?labelSelector={selector}", release.namespace)).await?;
+    serde_json::from_str(&said).context("cannot parse the list of pods")
 }
 
 /// Queries the pods of one member.
@@ -108,8 +117,7 @@ pub(super) async fn pods_of(release: &Release, member: Member) -> Result<Vec<Pod
     Ok(list(release).await?.remove(&member).unwrap_or_default())
 }
 
-fn read(said: &str) -> Result<Pods> {
-    let list: List = serde_json::from_str(said).context("cannot parse the list of pods")?;
+fn read(list: List) -> Result<Pods> {
     let mut pods = Pods::new();
     let mut routers = Vec::new();
     for raw in list.items {
@@ -229,7 +237,7 @@ mod tests {
 
     #[test]
     fn pods_are_assigned_to_members_by_component_and_name() {
-        let pods = read(PODS_JSON).unwrap();
+        let pods = read(serde_json::from_str(PODS_JSON).unwrap()).unwrap();
         assert_eq!(pods[&Member::Etcd].len(), 2);
         let router = only(&pods, Member::Router(2)).unwrap();
         assert_eq!(

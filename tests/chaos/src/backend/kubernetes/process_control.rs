@@ -44,7 +44,7 @@ impl ProcessControl {
         let machines = self.killed.remove(&member).unwrap_or_default();
         let still: BTreeSet<String> = self.killed.values().flatten().cloned().collect();
         for machine in machines.difference(&still) {
-            Self::untaint(machine).await?;
+            Self::untaint(&self.release, machine).await?;
         }
         Ok(())
     }
@@ -67,9 +67,8 @@ impl ProcessControl {
         Ok(pods)
     }
 
-    pub(super) async fn untaint(machine: &str) -> Result<()> {
-        let keys = output("kubectl", &["get", "node", machine, "--output", "jsonpath={.spec.taints[*].key}"]).await?;
-        if keys.split_whitespace().any(|key| key == TAINT) {
+    pub(super) async fn untaint(release: &Release, machine: &str) -> Result<()> {
+        if release.get(&format!("nodes/{machine}")).await?.contains(TAINT) {
             output("kubectl", &["taint", "node", machine, &format!("{TAINT}-")]).await?;
         }
         Ok(())

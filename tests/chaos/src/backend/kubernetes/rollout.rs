@@ -5,7 +5,7 @@
 
 use super::super::Member;
 use super::command::Release;
-use super::pods::{self, Pods};
+use super::pods::{self, Pods, uids};
 use super::{LOOK_EVERY, nanos, now};
 use anyhow::{Result, bail};
 use std::collections::BTreeSet;
@@ -44,13 +44,6 @@ pub(super) async fn run(release: &Release, like: Member) -> Result<()> {
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
-}
-
-/// Returns the uids of all pods, including terminating ones.
-async fn uids(release: &Release, selector: &str) -> Result<BTreeSet<String>> {
-    let line = "jsonpath={range .items[*]}{.metadata.uid}{\"\\n\"}{end}";
-    let said = release.kubectl(&["get", "pods", "--selector", selector, "--output", line]).await?;
-    Ok(said.lines().map(str::to_owned).collect())
 }
 
 fn all_ready(pods: &Pods, uids: &BTreeSet<String>) -> bool {
