@@ -66,10 +66,12 @@ pod_ids() {
 
 # Replaces all pods of Fulcrum's services by an upgrade.
 replace_pods() {
-    local before && before=$(pod_ids)
+    local before after
+    before=$(pod_ids)
     upgrade_release --set-string={shardNode,router,coordinator}".podAnnotations.upgrade=$SECONDS"
     settled
-    equal '' "$(pod_ids | grep -Fx "$before")"
+    after=$(pod_ids)
+    ! grep -Fx "$before" <<<"$after" || fail "the upgrade did not replace these pods"
 }
 
 # under_load COMMAND...: sends reads and writes while the command runs. No request may fail.

@@ -8,7 +8,7 @@ step "upgrade"
 under_load replace_pods
 
 step "drain a machine"
-drain() { kubectl drain "$1" >/dev/null && settled && kubectl uncordon "$1" >/dev/null; }
+drain() { kubectl drain "$1" >/dev/null; kubectl uncordon "$1" >/dev/null; settled; }
 under_load drain node-2
 
 step "scale to 4 shard-nodes and back"
