@@ -302,7 +302,7 @@ pub enum Command {
     /// Show the progress of the slot moves that `keyspace scale` started
     #[command(subcommand, after_help = "Example:\n  fulcrum move list")]
     Move(MoveCommand),
-    /// Drain or remove a node
+    /// Drain or remove a node, or check that it can stop
     #[command(subcommand, after_help = "Example:\n  fulcrum node drain n2")]
     Node(NodeCommand),
     /// Show or change when replicas are rebuilt on other nodes and when primaries are rebalanced

@@ -17,7 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let arguments = CoordinatorArguments::parse();
     let settings = load::<CoordinatorSettings>(arguments.common.config.as_deref(), &arguments.overrides());
-    run("fulcrum-coordinator", settings, |settings| settings.telemetry.clone(), serve)
+    run("fulcrum-coordinator", settings, arguments.common.check, |settings| settings.telemetry.clone(), serve)
 }
 
 /// Serves until a signal stops the process or the coordinator fails.

@@ -19,7 +19,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let arguments = RouterArguments::parse();
     let settings = load::<RouterSettings>(arguments.common.config.as_deref(), &arguments.overrides());
-    run("fulcrum-router", settings, |settings| settings.telemetry.clone(), serve)
+    run("fulcrum-router", settings, arguments.common.check, |settings| settings.telemetry.clone(), serve)
 }
 
 /// Serves until a signal stops the process or the router fails.

@@ -24,7 +24,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let arguments = ShardNodeArguments::parse();
     let settings = load::<ShardNodeSettings>(arguments.common.config.as_deref(), &arguments.overrides());
-    run("fulcrum-shard-node", settings, telemetry, serve)
+    run("fulcrum-shard-node", settings, arguments.common.check, telemetry, serve)
 }
 
 /// Returns the telemetry settings. Traces name a node by its number, unless the settings give another name.

@@ -21,6 +21,13 @@ pub enum NodeCommand {
         #[arg(long, default_value = "10m", value_parser = positive, value_name = "TIME")]
         within: Duration,
     },
+    /// Check that the cluster can spare a node: all other replicas of its groups respond and are in sync. Exits with 4
+    /// if they are not
+    #[command(after_help = "Example:\n  fulcrum node can-stop n2")]
+    CanStop {
+        /// The node, for example n2 [default: each node, one at a time]
+        node: Option<String>,
+    },
     /// Remove a node from the cluster map. The node must be drained and stopped
     #[command(after_help = "Example:\n  fulcrum node remove n2")]
     Remove {

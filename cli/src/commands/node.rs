@@ -1,4 +1,6 @@
-//! `fulcrum node`: drains nodes, shows the progress, and removes an empty node.
+//! `fulcrum node`: drains nodes, removes an empty node, and checks that a node can stop.
+
+mod can_stop;
 
 use crate::args::NodeCommand;
 use crate::context::{CommandResult, Context, note};
@@ -17,30 +19,35 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs a `fulcrum node` subcommand.
 pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
-    let names = match command {
-        NodeCommand::Drain { nodes, .. } => nodes.as_slice(),
-        NodeCommand::Remove { node } => std::slice::from_ref(node),
-    };
+    match command {
+        NodeCommand::CanStop { node } => can_stop::run(context, node.as_deref().map(node_id).transpose()?).await,
+        NodeCommand::Remove { node } => remove(context, node_id(node)?).await,
+        NodeCommand::Drain { nodes, abort, within } => drain(context, nodes, *abort, *within).await,
+    }
+}
+
+async fn drain(context: &Context, names: &[String], abort: bool, within: Duration) -> CommandResult {
     let nodes = names.iter().map(|name| node_id(name)).collect::<Result<Vec<_>, _>>()?;
     let admin = context.admin().await?;
-    // Start all drains before waiting for one. A dead node keeps a replica until its whole group is rebuilt.
-    if matches!(command, NodeCommand::Drain { abort: false, .. }) {
-        for node in &nodes {
-            admin.drain_node(*node).await.or_fail_change(format!("cannot drain {node}"), STATUS)?;
+    if abort {
+        for node in nodes {
+            cancel_drain(context, &admin, node).await?;
         }
+        return Ok(Exit::Ok);
+    }
+    // Start all drains before waiting for one. A dead node keeps a replica until its whole group is rebuilt.
+    for node in &nodes {
+        admin.drain_node(*node).await.or_fail_change(format!("cannot drain {node}"), STATUS)?;
     }
     let began = Instant::now();
     for node in nodes {
-        match command {
-            NodeCommand::Remove { .. } => remove(context, &admin, node).await,
-            NodeCommand::Drain { abort: true, .. } => cancel_drain(context, &admin, node).await,
-            NodeCommand::Drain { within, .. } => await_drain(context, &admin, node, began, *within).await,
-        }?;
+        await_drain(context, &admin, node, began, within).await?;
     }
     Ok(Exit::Ok)
 }
 
-async fn remove(context: &Context, admin: &Admin, node: NodeId) -> CommandResult {
+async fn remove(context: &Context, node: NodeId) -> CommandResult {
+    let admin = context.admin().await?;
     admin.remove_node(node).await.or_fail_change(format!("cannot remove {node}"), STATUS)?;
     context.show(json!({"node": node.0, "removed": true}), format!("removed {node} from the cluster map\n"))
 }

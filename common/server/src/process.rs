@@ -59,12 +59,14 @@ impl ExitReason {
     }
 }
 
-/// Runs a service until it ends, and returns the exit code. Sets up the runtime and telemetry.
+/// Runs a service until it ends, and returns the exit code. Sets up the runtime and telemetry. With `check_only`, it
+/// only reports whether the settings are valid.
 ///
 /// A single-threaded runtime suffices, because services have their own threads. Only the etcd client uses this runtime.
 pub fn run<S, F>(
     name: &'static str,
     settings: Result<S, ConfigError>,
+    check_only: bool,
     telemetry: fn(&S) -> TelemetryConfig,
     serve: fn(S, Signals) -> F,
 ) -> ExitCode
@@ -72,6 +74,9 @@ where
     F: Future<Output = Result<(), ExitReason>>,
 {
     let ended = settings.map_err(ExitReason::from).and_then(|settings| {
+        if check_only {
+            return Ok(());
+        }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime =
             runtime.map_err(|error| ExitReason::Service(format!("cannot start the async runtime: {error}")))?;

@@ -17,7 +17,7 @@ When the process is ready, it prints one line of JSON to standard output. Logs g
 SIGTERM or Ctrl-C starts an orderly shutdown. A second signal stops the process immediately.
 
 Exit codes:
-  0  orderly shutdown
+  0  orderly shutdown, or valid settings with --check
   1  cannot start or continue; the last line gives the reason
   2  invalid arguments or settings";
 
@@ -33,6 +33,9 @@ pub struct CommonArgs {
     /// Configuration file (TOML)
     #[arg(long, env = "FULCRUM_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// Check the settings and exit, without reading certificates or data and without connecting
+    #[arg(long)]
+    pub check: bool,
     /// Name of the cluster; the first process that uses a name creates the cluster [default: fulcrum]
     #[arg(long, value_name = "NAME")]
     pub cluster_id: Option<String>,

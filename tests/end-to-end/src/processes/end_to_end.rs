@@ -307,12 +307,14 @@ fn invalid_settings_stop_a_process_with_exit_code_2() {
         (node, vec!["--node", "1", "--log-format", "yaml"], "telemetry.format"),
         (router, vec!["--listen", "0.0.0.0:7400"], "insecure_listen"),
         (router, vec!["--etcd", "https://127.0.0.1:2379"], "etcd.ca_file"),
+        (router, vec!["--check", "--listen", "0.0.0.0:7400"], "insecure_listen"),
     ];
     for (program, arguments, named) in cases {
         let (code, said) = run(program, &arguments);
         assert_eq!(code, Some(2), "{said}");
         assert!(said.contains(named), "the output lacks '{named}': {said}");
     }
+    assert_eq!(run(router, &["--check"]), (Some(0), String::new()));
     // An invalid environment variable also stops the process. Here the router gets a variable for a shard-node setting.
     let reported = program(router).env("FULCRUM__SHARD_NODE__NODE", "1").output().unwrap();
     assert_eq!(reported.status.code(), Some(2));
