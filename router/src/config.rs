@@ -1,6 +1,6 @@
 //! Configuration of a router.
 
-use fulcrum_api::config::{ConfigError, Validate, duration};
+use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_server::auth::AuthConfig;
 use fulcrum_server::config::{check_listen, check_most};
@@ -34,6 +34,8 @@ pub struct RouterConfig {
     /// DNS names under which browsers reach the console, separated by commas. The console always accepts IP addresses
     /// and `localhost`.
     pub console_hosts: String,
+    /// Path prefix of the console, such as `/fulcrum`, for a reverse proxy that does not remove it.
+    pub console_prefix: String,
     /// Allows unencrypted connections on addresses that other machines can reach.
     pub insecure_listen: bool,
     /// Deadline of requests that specify none, for example `5s`.
@@ -76,6 +78,7 @@ impl Default for RouterConfig {
             console_listen: None,
             console_values: true,
             console_hosts: String::new(),
+            console_prefix: String::new(),
             insecure_listen: false,
             default_deadline: Duration::from_secs(5),
             latency_goal: DEFAULT_LATENCY_GOAL,
@@ -111,11 +114,21 @@ impl RouterConfig {
     }
 }
 
+/// Whether the text is empty, or consists of segments that each start with `/`.
+fn is_path_prefix(text: &str) -> bool {
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let mut segments = text.split('/');
+    segments.next() == Some("") && segments.all(is_name)
+}
+
 impl Validate for RouterConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         self.server().validate()?;
         if let Some(console) = self.console_listen {
             check_listen("console_listen", console, self.insecure_listen || self.tls.is_on())?;
+        }
+        if !is_path_prefix(&self.console_prefix) {
+            return Err(invalid("console_prefix", "use a path such as /fulcrum, of letters, digits, - and _"));
         }
         check_most("requests_max", self.requests_max, "request")
     }

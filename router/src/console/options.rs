@@ -16,6 +16,8 @@ pub struct ConsoleOptions {
     pub values: bool,
     /// DNS names that the `Host` header may have. IP addresses and `localhost` are always accepted.
     pub hosts: Vec<String>,
+    /// Path below which the console serves, such as `/fulcrum`. Default: empty.
+    pub prefix: String,
     /// Time between two polls. Default: 1 s.
     pub interval: Duration,
     /// Serves the paths below `lab/`. Without an extension, these paths do not exist.
@@ -26,7 +28,8 @@ impl ConsoleOptions {
     /// The default options for a console at `listen`.
     #[must_use]
     pub fn new(listen: SocketAddr) -> Self {
-        Self { listen, values: true, hosts: Vec::new(), interval: Duration::from_secs(1), extension: None }
+        let interval = Duration::from_secs(1);
+        Self { listen, values: true, hosts: Vec::new(), prefix: String::new(), interval, extension: None }
     }
 
     /// The options in a router's configuration, or `None` if it enables no console.
@@ -36,6 +39,7 @@ impl ConsoleOptions {
         Some(Self {
             values: config.console_values,
             hosts: hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect(),
+            prefix: config.console_prefix.clone(),
             ..Self::new(config.console_listen?)
         })
     }

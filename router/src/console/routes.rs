@@ -71,7 +71,11 @@ impl Routes {
             let message = "the console does not know this host name; add it to router.console_hosts";
             return whole(reply::error(StatusCode::MISDIRECTED_REQUEST, "UNKNOWN_HOST", message));
         }
-        let path = request.uri().path();
+        let path = match request.uri().path().strip_prefix(&self.options.prefix) {
+            Some(path) if path.starts_with('/') => path,
+            Some("") => return whole(redirect_to_page(&self.options.prefix)),
+            _ => return whole(not_found()),
+        };
         if path.starts_with("/lab/") {
             return whole(match &self.options.extension {
                 Some(extension) => extend(extension.as_ref(), request).await,
@@ -121,7 +125,10 @@ impl Routes {
             Ok(Frame::data(events))
         });
         let body = StreamBody::new(frames).boxed_unsync();
-        reply::typed(StatusCode::OK, "text/event-stream", body)
+        let mut response = reply::typed(StatusCode::OK, "text/event-stream", body);
+        // Without this header, nginx holds events back until its buffer is full.
+        response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+        response
     }
 
     async fn read(&self, caller: Caller, name: &str, query: Query<'_>) -> Response<Bytes> {
@@ -161,6 +168,12 @@ fn public_file(path: &str) -> Response<Bytes> {
         Some((_, content_type, content)) => reply::typed(StatusCode::OK, content_type, Bytes::from_static(content)),
         None => not_found(),
     }
+}
+
+/// The links of the page are relative, so its address must end with `/`.
+fn redirect_to_page(prefix: &str) -> Response<Bytes> {
+    let response = Response::builder().status(StatusCode::FOUND).header(header::LOCATION, format!("{prefix}/"));
+    response.body(Bytes::new()).unwrap_or_else(|_| not_found())
 }
 
 fn not_found() -> Response<Bytes> {

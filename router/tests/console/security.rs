@@ -37,6 +37,20 @@ async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
 }
 
 #[tokio::test]
+async fn a_console_with_a_prefix_serves_only_below_it() {
+    let cluster = support::cluster(1).await;
+    let console = support::console(&cluster, |options| options.prefix = "/db/a".to_owned()).await;
+    for (path, status) in [("/db/a/", 200), ("/db/a/main.js", 200), ("/", 404), ("/db/amain.js", 404), (API[0], 404)] {
+        assert_eq!(get(&console, path).await.status, status, "{path}");
+    }
+    let redirect = get(&console, "/db/a").await;
+    assert!(redirect.status == 302 && redirect.headers.contains("location: /db/a/\r\n"), "{}", redirect.headers);
+    let events = get(&console, "/db/a/api/events").await;
+    assert!(events.headers.contains("x-accel-buffering: no"), "{}", events.headers);
+    Page::of(events).until("a state", |_| true).await;
+}
+
+#[tokio::test]
 async fn other_hosts_and_sites_are_rejected_and_every_response_has_the_policy() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.hosts = vec!["db.example.com".to_owned()]).await;
