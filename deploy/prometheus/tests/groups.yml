@@ -24,6 +24,46 @@ tests:
               summary: shard-node n1 of c does not respond
               runbook_url: docs/runbooks/process-down.md
 
+  - name: fires if all targets of a service disappear or never appear, but not if one is left
+    interval: 15s
+    input_series:
+      - series: up{cluster="c",service="shard-node",instance="n1"}
+        values: "1x4 stale"
+      - series: up{cluster="c",service="router",instance="r1"}
+        values: "1x4 stale"
+      - series: up{cluster="c",service="router",instance="r2"}
+        values: "1x80"
+      - series: service:expected{cluster="d",service="router"}
+        values: "_x20 1x60"
+    alert_rule_test:
+      - { eval_time: 2m, alertname: FulcrumServiceDown }
+      - eval_time: 20m
+        alertname: FulcrumServiceDown
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, service: shard-node }
+            exp_annotations:
+              summary: "no shard-node of c responds: the cluster does not serve its clients"
+              runbook_url: docs/runbooks/process-down.md
+          - exp_labels: { severity: page, cluster: d, service: router }
+            exp_annotations:
+              summary: "no router of d responds: the cluster does not serve its clients"
+              runbook_url: docs/runbooks/process-down.md
+
+  - name: fires if replicas keep sharing a zone, but not if placement separates them
+    interval: 1m
+    input_series:
+      - series: fulcrum_placement_concentrated_groups{cluster="c",instance="n1"}
+        values: "4x10 0x5 2x20"
+    alert_rule_test:
+      - { eval_time: 20m, alertname: FulcrumReplicasShareZone }
+      - eval_time: 35m
+        alertname: FulcrumReplicasShareZone
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: 2 groups of c have at least half of their replicas in one zone
+              runbook_url: docs/runbooks/replicas-share-zone.md
+
   - name: fires if a group stays without a primary, but not after a failover
     interval: 15s
     input_series:

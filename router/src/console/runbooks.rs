@@ -9,6 +9,7 @@ macro_rules! runbooks {
 const RUNBOOKS: &[(&str, &str)] = runbooks![
     "acknowledged-writes-lost",
     "all-members-lost-data",
+    "backup-too-old",
     "calls-rejected",
     "certificate-expires",
     "concurrent-writes-dropped",
@@ -32,6 +33,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "receipt-violated",
     "repair-backlog",
     "replication-lag",
+    "replicas-share-zone",
     "request-errors",
     "scrub-differences",
     "siblings-pile-up",

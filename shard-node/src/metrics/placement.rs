@@ -8,6 +8,8 @@ fulcrum_server::declare_metrics! {
         active: IntGauge = "1 on the node where placement is active, otherwise 0.",
         under_replicated_groups: IntGauge =
             "Groups with fewer live in-sync replicas than the replication factor of their keyspace.",
+        concentrated_groups: IntGauge =
+            "Groups with two or more replicas in one zone, if these are at least half of their replicas.",
         rebuilds_running: IntGauge = "Replicas that are being built to replace others.",
         draining_nodes: IntGauge = "Draining nodes that still hold replicas.",
         rebuild_blocked: IntGauge =
@@ -27,6 +29,7 @@ impl PlacementMetrics {
         let gauges = [
             &self.active,
             &self.under_replicated_groups,
+            &self.concentrated_groups,
             &self.rebuilds_running,
             &self.draining_nodes,
             &self.rebuild_blocked,
@@ -38,6 +41,7 @@ impl PlacementMetrics {
     pub(crate) fn looked(&self, assessment: &Assessment, placement: &Placement) {
         self.active.set(1);
         self.under_replicated_groups.set(gauge(assessment.under_replicated.len()));
+        self.concentrated_groups.set(gauge(assessment.concentrated.len()));
         self.rebuilds_running.set(gauge(assessment.rebuilds.len()));
         let draining = assessment.draining.values().filter(|left| left.replicas > 0);
         self.draining_nodes.set(gauge(draining.count()));

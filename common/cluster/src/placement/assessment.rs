@@ -1,5 +1,6 @@
 //! Summarises a [`ClusterState`] for status and metrics.
 
+use crate::placement::choose::zone_counts;
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,8 @@ pub struct Assessment {
     pub rebuilds: Vec<Rebuild>,
     /// Groups whose replicas are spread over fewer zones than they could be.
     pub narrow: Vec<GroupId>,
+    /// Groups with two or more replicas in one zone, if these are at least half of their replicas.
+    pub concentrated: Vec<GroupId>,
     /// Groups whose primary is not in their primary zone.
     pub outside_primary_zone: Vec<GroupId>,
     /// Number of distinct zones among the nodes.
@@ -61,6 +64,9 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
         if is_narrow(cluster_state, group, zones.len()) {
             found.narrow.push(*id);
         }
+        if is_concentrated(cluster_state, group) {
+            found.concentrated.push(*id);
+        }
         if cluster_state.misplaced_primary(group).is_some() {
             found.outside_primary_zone.push(*id);
         }
@@ -97,4 +103,11 @@ fn is_narrow(cluster_state: &ClusterState, group: &GroupEntry, zones: usize) -> 
     let used: BTreeSet<&str> = named.iter().copied().collect();
     // Each node without a zone counts as a zone of its own.
     used.len() + (replicas.len() - named.len()) < zones.min(replicas.len())
+}
+
+/// A group with a surplus replica does not count, because a replacement often shares the zone of the old replica.
+fn is_concentrated(cluster_state: &ClusterState, group: &GroupEntry) -> bool {
+    let replicas = &group.configuration.replicas;
+    let counts = zone_counts(replicas.iter().filter_map(|node| cluster_state.zone(*node)));
+    replicas.len() <= group.wanted && counts.values().any(|count| *count > 1 && count * 2 >= replicas.len())
 }

@@ -211,3 +211,11 @@ fn random_clusters_converge_and_then_stay_still() {
         assert!(world.relocations as u64 <= 4 * groups, "seed {seed}: {}", world.relocations);
     }
 }
+
+#[test]
+fn a_group_is_concentrated_if_the_loss_of_one_zone_takes_its_majority() {
+    for (zones, wanted, concentrated) in [(3, 3, 0), (2, 3, 4), (0, 3, 0), (3, 5, 0), (2, 4, 4), (2, 2, 0), (1, 1, 0)] {
+        let world = World::new(6, zones, 4, wanted);
+        assert_eq!(assess(&world.cluster_state).concentrated.len(), concentrated, "{zones} zones, {wanted} replicas");
+    }
+}
