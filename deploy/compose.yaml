@@ -123,7 +123,7 @@ services:
       FULCRUM_PROMETHEUS_URL: http://prometheus:9090
     volumes:
       - ./grafana/provisioning:/etc/grafana/provisioning:ro
-      - ./grafana/dashboards:/etc/grafana/dashboards/fulcrum:ro
+      - ./helm/fulcrum/dashboards:/etc/grafana/dashboards/fulcrum:ro
       - grafana:/var/lib/grafana
     depends_on: [prometheus]
     healthcheck:

@@ -30,9 +30,33 @@ spec:
           app.kubernetes.io/name: fulcrum
           app.kubernetes.io/instance: fulcrum
           app.kubernetes.io/component: test
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/name: fulcrum
+          app.kubernetes.io/instance: fulcrum
+          app.kubernetes.io/component: shard-node
   - ports:
     - port: metrics
       protocol: TCP
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: fulcrum-router
+  namespace: fulcrum
+  labels:
+    app.kubernetes.io/name: fulcrum
+    app.kubernetes.io/instance: fulcrum
+    app.kubernetes.io/component: router
+    app.kubernetes.io/part-of: fulcrum
+    app.kubernetes.io/version: 0.1.0
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: fulcrum
+      app.kubernetes.io/instance: fulcrum
+      app.kubernetes.io/component: router
 ---
 apiVersion: v1
 kind: Service
@@ -82,6 +106,28 @@ spec:
   - name: metrics
     port: 9400
     targetPort: metrics
+    protocol: TCP
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: fulcrum-router-can-stop
+  namespace: fulcrum
+  labels:
+    app.kubernetes.io/name: fulcrum
+    app.kubernetes.io/instance: fulcrum
+    app.kubernetes.io/component: router
+    app.kubernetes.io/part-of: fulcrum
+    app.kubernetes.io/version: 0.1.0
+spec:
+  selector:
+    app.kubernetes.io/name: fulcrum
+    app.kubernetes.io/instance: fulcrum
+    app.kubernetes.io/component: router
+  ports:
+  - name: grpc
+    port: 7400
+    targetPort: grpc
     protocol: TCP
 ---
 apiVersion: apps/v1
@@ -217,22 +263,3 @@ spec:
           capabilities:
             drop:
             - ALL
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: fulcrum-router
-  namespace: fulcrum
-  labels:
-    app.kubernetes.io/name: fulcrum
-    app.kubernetes.io/instance: fulcrum
-    app.kubernetes.io/component: router
-    app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.1.0
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: fulcrum
-      app.kubernetes.io/instance: fulcrum
-      app.kubernetes.io/component: router

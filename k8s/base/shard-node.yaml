@@ -43,6 +43,25 @@ spec:
     - port: metrics
       protocol: TCP
 ---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: fulcrum-shard-node
+  namespace: fulcrum
+  labels:
+    app.kubernetes.io/name: fulcrum
+    app.kubernetes.io/instance: fulcrum
+    app.kubernetes.io/component: shard-node
+    app.kubernetes.io/part-of: fulcrum
+    app.kubernetes.io/version: 0.1.0
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: fulcrum
+      app.kubernetes.io/instance: fulcrum
+      app.kubernetes.io/component: shard-node
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -124,6 +143,18 @@ spec:
             app.kubernetes.io/name: fulcrum
             app.kubernetes.io/instance: fulcrum
             app.kubernetes.io/component: shard-node
+      - maxSkew: 1
+        minDomains: 3
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: DoNotSchedule
+        labelSelector:
+          matchExpressions:
+          - key: statefulset.kubernetes.io/pod-name
+            operator: In
+            values:
+            - fulcrum-shard-node-0
+            - fulcrum-shard-node-1
+            - fulcrum-shard-node-2
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -135,7 +166,7 @@ spec:
                   app.kubernetes.io/name: fulcrum
                   app.kubernetes.io/instance: fulcrum
                   app.kubernetes.io/component: shard-node
-      terminationGracePeriodSeconds: 33
+      terminationGracePeriodSeconds: 86433
       containers:
       - name: shard-node
         image: fulcrum:0.1.0
@@ -198,6 +229,20 @@ spec:
           periodSeconds: 2
           timeoutSeconds: 2
           failureThreshold: 2
+        lifecycle:
+          preStop:
+            exec:
+              command:
+              - /bin/sh
+              - -c
+              - "# Waits until the cluster can spare this node. Kubernetes itself ignores pods with lower numbers during a rollout.\n# The node stops anyway after 3 failed questions in a row, for example\
+                \ if the routers or their Service are gone.\nif [ -n \"${FULCRUM__TLS__CA:-}\" ]; then\n  export FULCRUM_TLS_CA=\"$FULCRUM__TLS__CA\" FULCRUM_TLS_CERT=\"$FULCRUM__TLS__CERT\" FULCRUM_TLS_KEY=\"\
+                $FULCRUM__TLS__KEY\"\n  export FULCRUM_TLS_SERVER_NAME=\"$FULCRUM__TLS__SERVER_NAME\"\nfi\nif [ -f /etc/fulcrum/token/token ]; then export FULCRUM_TOKEN_FILE=/etc/fulcrum/token/token; fi\n\
+                \nfailures=0 before=\"\"\nwhile [ \"$failures\" -lt 3 ]; do\n  answer=$(fulcrum --router \"$1\" --token-in-clear node can-stop \"n$((${POD_NAME##*-} + 1))\" 2>&1) && exit 0\n  if [ $? =\
+                \ 4 ]; then failures=0; else failures=$((failures + 1)); fi\n  # Kubernetes discards the output of this script, so write to the log of the node.\n  [ \"$answer\" = \"$before\" ] || echo\
+                \ \"before the stop: $answer\" >/proc/1/fd/2\n  before=$answer\n  sleep 1\ndone\n"
+              - can-stop
+              - fulcrum-router-can-stop:7400
         resources:
           limits:
             memory: 2Gi
@@ -228,22 +273,3 @@ spec:
       resources:
         requests:
           storage: 20Gi
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: fulcrum-shard-node
-  namespace: fulcrum
-  labels:
-    app.kubernetes.io/name: fulcrum
-    app.kubernetes.io/instance: fulcrum
-    app.kubernetes.io/component: shard-node
-    app.kubernetes.io/part-of: fulcrum
-    app.kubernetes.io/version: 0.1.0
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: fulcrum
-      app.kubernetes.io/instance: fulcrum
-      app.kubernetes.io/component: shard-node

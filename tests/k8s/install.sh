@@ -1,5 +1,5 @@
 #!/bin/bash
-# Unpacks programs into $K8S, without installing them: install.sh client | cluster | prometheus ...
+# Unpacks programs into $K8S, without installing them: install.sh client | cluster | prometheus | seaweedfs ...
 # Exit code 3: this machine cannot get the programs.
 set -euo pipefail
 mkdir -p "${K8S:?set K8S to the folder for the programs}" && cd "$K8S"
@@ -33,6 +33,7 @@ for part; do
         ;;
     # Debian's Prometheus cannot discover targets in Kubernetes.
     prometheus) unpack prometheus conda prometheus ;;
+    seaweedfs) unpack seaweedfs conda seaweedfs ;;
     *) sed -n '2s/^# //p' "$0" >&2 && exit 2 ;;
     esac
 done

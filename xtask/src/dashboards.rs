@@ -1,7 +1,7 @@
 //! `cargo xtask dashboards check`: evaluates the queries of the Grafana dashboards against a real cluster.
 //!
-//! The JSON files in `deploy/grafana/dashboards` are the source of the dashboards. The unit tests of this module check
-//! them without a cluster: every metric that a panel, a rule or a runbook names must exist in the code of the services.
+//! The JSON files in `deploy/helm/fulcrum/dashboards` are their source. The unit tests of this module check them
+//! without a cluster: every metric that a panel, a rule or a runbook names must exist in the code of the services.
 //!
 //! The command starts a cluster and a Prometheus with the committed configuration. It puts load on the cluster, kills a
 //! node ([`scenario`]), and evaluates every query of every panel ([`verdict`]). A query without a number in its result

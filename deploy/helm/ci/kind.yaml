@@ -1,4 +1,5 @@
 # A cluster on one machine, as in k8s/overlays/kind, with a preloaded image and little memory.
+distinctMachines: 1
 image: {pullPolicy: Never}
 shardNode:
   zoneFrom: nodeName

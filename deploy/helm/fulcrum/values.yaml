@@ -5,14 +5,16 @@
 nameOverride: ""
 # -- Replaces the names of release and chart in object names
 fullnameOverride: ""
-# -- Version of Kubernetes to render manifests for, for example `1.27.0`. Empty: the version that Helm detects
-kubeVersionOverride: ""
 # -- DNS domain of the Kubernetes cluster
 clusterDomain: cluster.local
 # -- Name of the Fulcrum cluster. It is created when the first node starts
 clusterId: fulcrum
 # -- Listen address of all processes: `0.0.0.0`, or `[::]` in clusters with IPv6
 listenAddress: 0.0.0.0
+# -- The first this many pods of shard-nodes never share a machine, and stay pending instead. The same holds for etcd. Use 1 on a single machine
+distinctMachines: 3
+# -- Keyspaces by name, with the options of `fulcrum apply`, for example `{orders: {mode: raft, groups: 4}}`. Removing an entry drops nothing
+keyspaces: {}
 
 image:
   # -- Image with all programs, without its tag. `cargo xtask image` builds it
@@ -83,7 +85,7 @@ audit:
   required: true
 
 serviceAccount:
-  # -- Creates a service account without permissions. No pod receives its token
+  # -- Creates a service account. It has no permissions, except to read machines for `shardNode.zoneFrom=nodeLabel`
   create: true
   # -- Name of the service account. Empty: the name of the release
   name: ""
@@ -100,10 +102,17 @@ shardNode:
     drainSeconds: 3600
     # -- Number of shard-nodes before this upgrade, for tools that render the chart without access to the cluster. Ignored if Helm can read the StatefulSet
     from: 0
-  # -- Zone of shard-nodes and routers: `nodeName` (its machine), `podLabel` (see `shardNode.zoneLabel`) or `none`
+  rollout:
+    # -- How long a shard-node waits to stop while other replicas of its groups are missing, in seconds. After that, it stops anyway
+    waitSeconds: 86400
+    # -- Stops shard-nodes without waiting, including those that already wait. Groups can lose their majority
+    force: false
+  # -- Zone of shard-nodes and routers: `nodeName` (their machine), `nodeLabel` (a label of the machine), `podLabel` (a label of the pod) or `none`
   zoneFrom: nodeName
-  # -- Pod label with the zone, for `podLabel`. Since Kubernetes 1.35, pods inherit the default label from their machine
+  # -- Label with the zone. Since Kubernetes 1.35, pods inherit the default label from their machine
   zoneLabel: topology.kubernetes.io/zone
+  # -- Image with `sh` and `curl` that reads the label of the machine, for `nodeLabel`
+  zoneImage: quay.io/curl/curl:8.11.1
   # -- Maximum time in seconds for a stopping node to transfer its primaries. The pod's termination grace period is 30 s longer
   handOverSeconds: 3
   # -- How long a pod must be ready before a rolling upgrade continues, in seconds
@@ -117,9 +126,9 @@ shardNode:
     size: 20Gi
     # -- Storage class. Empty: the cluster's default
     storageClass: ""
-    # -- What happens to the volumes of removed nodes: `Retain` or `Delete` (since Kubernetes 1.27)
+    # -- What happens to the volumes of removed nodes: `Retain` or `Delete`
     whenScaled: Retain
-    # -- What happens to the volumes when the StatefulSet is deleted: `Retain` or `Delete` (since Kubernetes 1.27)
+    # -- What happens to the volumes when the StatefulSet is deleted: `Retain` or `Delete`
     whenDeleted: Retain
   # -- Resource requests and limits. Set the memory request equal to the memory limit, and set no CPU limit
   resources:
@@ -227,7 +236,7 @@ coordinator:
 etcd:
   # -- Runs an etcd for this release. `false`: use `externalEtcd`
   enabled: true
-  # -- Number of members: 1, 3 or 5. Cannot be changed later
+  # -- Number of members: 1, 3 or 5. An upgrade that changes it fails
   replicas: 3
   image:
     # -- Image of etcd 3.5 or later, without its tag
@@ -303,6 +312,58 @@ monitoring:
     enabled: false
     # -- Additional labels, by which Prometheus selects the object
     labels: {}
+  dashboards:
+    # -- Creates a ConfigMap for each Grafana dashboard
+    enabled: false
+    # -- Additional labels, by which Grafana's sidecar selects the objects
+    labels: {grafana_dashboard: "1"}
+
+backup:
+  # -- Where a CronJob writes verified backups, for example `s3://BUCKET/PREFIX`. Empty: no backups
+  target: ""
+  # -- Schedule in cron format, in UTC
+  schedule: "0 3 * * *"
+  # -- Number of backups to keep. Older ones are deleted after a new one is verified
+  keep: 7
+  # -- Age of the last verified backup at which an alert fires, in hours. Needs `monitoring.prometheusRule`
+  maxAgeHours: 26
+  # -- Time limit of one backup with its retries, in seconds
+  deadlineSeconds: 21600
+  # -- Secret with environment variables, such as `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`
+  existingSecret: ""
+  # -- Further environment variables by name, such as `AWS_REGION` and `AWS_ENDPOINT`
+  env: {}
+  # -- Further arguments of `fulcrum backup create`, such as `--rate=50000000`
+  extraArgs: []
+  auth:
+    # -- Secret with `token`, which needs the right `*:admin`. Empty: that of `helm test`
+    existingSecret: ""
+  # -- Resource requests and limits
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+    limits: {memory: 512Mi}
+
+console:
+  # -- Serves the read-only web console on the routers, behind a Service with port 7480
+  enabled: false
+  # -- Shows keys and values. Without `auth`, every visitor can then read all data
+  values: false
+  # -- Host names under which browsers reach the console, in addition to those of the Service
+  hosts: []
+  # -- Path prefix, such as `/fulcrum`, for a reverse proxy that does not remove it
+  prefix: ""
+  # -- Peers that can connect to the console, as in a NetworkPolicy. Add the pods of the reverse proxy
+  clientsFrom:
+    - podSelector: {}
+  ingress:
+    # -- Creates an Ingress for `console.hosts` and `console.prefix`
+    enabled: false
+    # -- Class of the Ingress. Empty: the cluster's default
+    className: ""
+    # -- Annotations of the Ingress
+    annotations: {}
+    # -- Secret with the certificate of the Ingress. Empty: no encryption
+    tlsSecret: ""
 
 test:
   # -- Replication factor of the keyspace that `helm test` creates. At most the number of shard-nodes
@@ -311,5 +372,5 @@ test:
     # -- Secret with `tls.crt`, `tls.key` and `ca.crt` of a client. Needed if `tls.existingSecret` is set and clients need a certificate
     existingSecret: ""
   auth:
-    # -- Secret with `token`, which needs the right `*:admin`. Needed if tokens are required. You can create it after the installation
+    # -- Secret with `token`, which needs the right `*:admin`. Hooks and stopping shard-nodes also use it. Needed if tokens are required. You can create it after the installation
     existingSecret: ""

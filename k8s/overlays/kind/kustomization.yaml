@@ -11,3 +11,4 @@ patches:
   - target: {kind: StatefulSet}
     patch: |-
       - {op: replace, path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage, value: 1Gi}
+      - {op: remove, path: /spec/template/spec/topologySpreadConstraints/1}

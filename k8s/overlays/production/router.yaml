@@ -2,6 +2,8 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: fulcrum-router}
 spec:
+  strategy:
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
   template:
     spec:
       containers:

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use crate::workspace::entries_of;
 
 /// The folder with the dashboards, one JSON file each.
-pub(super) const FOLDER: &str = "deploy/grafana/dashboards";
+pub(super) const FOLDER: &str = "deploy/helm/fulcrum/dashboards";
 /// The value of a dashboard variable that selects all series, including series that lack the variable's label.
 pub(super) const ALL: &str = ".*";
 

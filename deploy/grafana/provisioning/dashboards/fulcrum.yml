@@ -1,4 +1,4 @@
-# Loads the dashboards. Mount deploy/grafana/dashboards at the path below.
+# Loads the dashboards. Mount deploy/helm/fulcrum/dashboards at the path below.
 apiVersion: 1
 providers:
   - name: fulcrum

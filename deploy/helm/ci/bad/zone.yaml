@@ -1,2 +1,2 @@
 # refused: zoneFrom
-shardNode: {zoneFrom: nodeLabel}
+shardNode: {zoneFrom: machine}

@@ -13,6 +13,18 @@ groups:
           summary: "{{ $labels.service }} {{ $labels.instance }} of {{ $labels.cluster }} does not respond"
           runbook_url: docs/runbooks/process-down.md
 
+      # Pending and deleted pods are no scrape targets, so they have no `up`. The rule expects a service for a day after
+      # its last scrape, or while the Helm chart records it.
+      - alert: FulcrumServiceDown
+        expr: >-
+          max by (cluster, service) (last_over_time(up{service=~"shard-node|router"}[1d]) or service:expected)
+          unless on (cluster, service) up == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "no {{ $labels.service }} of {{ $labels.cluster }} responds: the cluster does not serve its clients"
+          runbook_url: docs/runbooks/process-down.md
+
       # Every replica reports the epoch of its group. Only the primary reports that the group is ready. Leaderless
       # groups report neither metric.
       - alert: FulcrumGroupWithoutPrimary
@@ -63,6 +75,39 @@ groups:
         annotations:
           summary: "groups of {{ $labels.cluster }} are under-replicated and cannot be rebuilt"
           runbook_url: docs/runbooks/under-replicated.md
+
+      - alert: FulcrumReplicasShareZone
+        expr: max by (cluster) (fulcrum_placement_concentrated_groups) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $value }} groups of {{ $labels.cluster }} have at least half of their replicas in one zone"
+          runbook_url: docs/runbooks/replicas-share-zone.md
+
+      # The limit is 26 hours, unless the Helm chart records another one. The range covers restarts of the routers.
+      - alert: FulcrumBackupTooOld
+        expr: >-
+          time() - max by (cluster) (max_over_time(fulcrum_router_last_verified_backup_timestamp_seconds[1h]) > 0)
+          > on (cluster) (
+            max by (cluster) (cluster:backup_age_limit:seconds)
+            or 26 * 3600 * group by (cluster) (max_over_time(fulcrum_router_last_verified_backup_timestamp_seconds[1h]))
+          )
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "the last verified backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
+          runbook_url: docs/runbooks/backup-too-old.md
+
+      # Only a cluster with a recorded limit is expected to have backups.
+      - alert: FulcrumBackupMissing
+        expr: >-
+          max by (cluster) (cluster:backup_age_limit:seconds)
+          unless on (cluster) fulcrum_router_last_verified_backup_timestamp_seconds > 0
+        for: 26h
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }} has scheduled backups, but no verified backup"
+          runbook_url: docs/runbooks/backup-too-old.md
 
       - alert: FulcrumNodesUnbalanced
         expr: >-

@@ -1,7 +1,4 @@
 # Runs one STEP for the shard-nodes in NODES. The shell runs with -e. Every step can be repeated.
-fulcrum() {
-  command fulcrum ${TOKEN_IN_CLEAR:+--token-in-clear} "$@"
-}
 
 # Runs `fulcrum node`. Skips a node that is not in the cluster map, for example because its pod never started.
 node() {

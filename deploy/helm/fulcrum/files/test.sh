@@ -1,9 +1,4 @@
-# The shell runs with -e, so the first failed command ends the test. `fulcrum` sends a token over an unencrypted
-# connection only with --token-in-clear.
-fulcrum() {
-  command fulcrum ${TOKEN_IN_CLEAR:+--token-in-clear} "$@"
-}
-
+# The shell runs with -e, so the first failed command ends the test.
 keyspace="helm-test-$(date +%s)"
 fulcrum keyspace create "$keyspace" --groups 2 --replication-factor "$REPLICATION_FACTOR"
 trap 'fulcrum keyspace drop "$keyspace" --yes' EXIT

@@ -16,6 +16,11 @@
 {{- if and .root.Values.audit.volume (ne .component "shard-node") }}yes{{ end -}}
 {{- end -}}
 
+{{/* A stopping shard-node uses the token of `helm test` to ask a router whether the cluster can spare it. */}}
+{{- define "fulcrum.hasToken" -}}
+{{- if and (eq .component "shard-node") .root.Values.auth.enabled .root.Values.test.auth.existingSecret }}yes{{ end -}}
+{{- end -}}
+
 {{/* Each pod writes its own file, because pods can share the volume. */}}
 {{- define "fulcrum.authEnv" -}}
 {{- with .root.Values.auth }}

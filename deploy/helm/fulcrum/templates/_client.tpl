@@ -1,80 +1,97 @@
 {{/*
-A hook that runs a script with the `fulcrum` tool. Takes a dict with root, name, hook, seconds, script and env. All such
-pods belong to the component `test`, so they share its certificate, its token and its access in the NetworkPolicies.
+Pods that run the `fulcrum` tool. Hooks belong to the component `test`, so they share its certificate, its token and its
+access in the NetworkPolicies. They run on the same machines as routers.
 */}}
-{{- define "fulcrum.clientPod" -}}
-{{- $pod := . -}}
-{{- with .root -}}
-{{- $own := dict "root" . "component" "test" -}}
-{{- $hasToken := and .Values.auth.enabled .Values.test.auth.existingSecret -}}
+
+{{/* Metadata and common settings of a hook. Takes a dict with root, name, hook, seconds and optionally weight. */}}
+{{- define "fulcrum.hookPod" -}}
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ $pod.name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "fulcrum.fullname" .root }}-{{ .name }}
+  namespace: {{ .root.Release.Namespace }}
   labels:
-    {{- include "fulcrum.labels" $own | nindent 4 }}
+    {{- include "fulcrum.labels" (dict "root" .root "component" "test") | nindent 4 }}
   annotations:
-    helm.sh/hook: {{ $pod.hook }}
+    helm.sh/hook: {{ .hook }}
+    helm.sh/hook-weight: {{ .weight | default 0 | quote }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    {{- with .annotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   restartPolicy: Never
-  activeDeadlineSeconds: {{ $pod.seconds }}
-  serviceAccountName: {{ include "fulcrum.serviceAccountName" . }}
-  automountServiceAccountToken: false
-  enableServiceLinks: false
-  {{- with .Values.image.pullSecrets }}
-  imagePullSecrets:
-    {{- range . }}
-    - {name: {{ . }}}
-    {{- end }}
-  {{- end }}
-  securityContext:
-    {{- include "fulcrum.podSecurity" $own | nindent 4 }}
+  activeDeadlineSeconds: {{ .seconds }}
+  terminationGracePeriodSeconds: 1
+  {{- include "fulcrum.podSpec" (dict "root" .root "values" .root.Values.router) | nindent 2 }}
+{{- end -}}
+
+{{/* A hook that runs a script. Takes the dict of fulcrum.hookPod, with script and env. */}}
+{{- define "fulcrum.clientPod" -}}
+{{ include "fulcrum.hookPod" . }}
   containers:
     - name: client
-      image: {{ include "fulcrum.image" (dict "image" .Values.image "tag" .Chart.AppVersion) }}
-      imagePullPolicy: {{ .Values.image.pullPolicy }}
       command: [/bin/sh, -ceu]
       args:
         - |
-          {{- .Files.Get $pod.script | nindent 10 }}
-      env:
-        - {name: FULCRUM_ROUTER, value: "{{ include "fulcrum.fullname" . }}-router:7400"}
-        {{- if .Values.tls.enabled }}
-        - {name: FULCRUM_TLS_CA, value: /etc/fulcrum/tls/ca.crt}
-        {{- if include "fulcrum.testHasCertificate" . }}
-        - {name: FULCRUM_TLS_CERT, value: /etc/fulcrum/tls/tls.crt}
-        - {name: FULCRUM_TLS_KEY, value: /etc/fulcrum/tls/tls.key}
-        {{- end }}
-        {{- end }}
-        {{- if $hasToken }}
-        - name: FULCRUM_TOKEN
-          valueFrom: {secretKeyRef: {name: {{ .Values.test.auth.existingSecret }}, key: token}}
-        {{- if not .Values.tls.enabled }}
-        - {name: TOKEN_IN_CLEAR, value: "yes"}
-        {{- end }}
-        {{- end }}
-        {{- range $name, $value := $pod.env }}
-        - {name: {{ $name }}, value: {{ $value | quote }}}
-        {{- end }}
-      resources:
-        requests: {cpu: 50m, memory: 64Mi}
-        limits: {memory: 64Mi}
-      securityContext:
-        {{- include "fulcrum.containerSecurity" $own | nindent 8 }}
-      {{- if .Values.tls.enabled }}
-      volumeMounts:
-        - {name: tls, mountPath: /etc/fulcrum/tls, readOnly: true}
-  volumes:
-    - name: tls
-      secret:
-        secretName: {{ include "fulcrum.testTlsSecret" $own }}
-        defaultMode: 0440
-        {{- if not (include "fulcrum.testHasCertificate" .) }}
-        # This client has no certificate. It needs the authority, but must not receive the key of the processes.
-        items: [{key: ca.crt, path: ca.crt}]
-        {{- end }}
-      {{- end }}
+          {{- if and .root.Values.auth.enabled (not .root.Values.tls.enabled) }}
+          fulcrum() { command fulcrum --token-in-clear "$@"; }
+          {{- end }}
+          {{- .root.Files.Get .script | trim | nindent 10 }}
+      {{- include "fulcrum.hookResources" . | nindent 6 }}
+      {{- include "fulcrum.client" (dict "root" .root "tokenSecret" .root.Values.test.auth.existingSecret "env" .env) | nindent 6 }}
+  {{- with include "fulcrum.clientVolumes" .root }}
+  {{- . | trim | nindent 2 }}
+  {{- end }}
 {{- end -}}
+
+{{- define "fulcrum.hookResources" -}}
+resources:
+  requests: {cpu: 50m, memory: 64Mi}
+  limits: {memory: 64Mi}
+{{- end -}}
+
+{{/* Image, address and credentials of a container with the tool. Takes a dict with root, tokenSecret and env. */}}
+{{- define "fulcrum.client" -}}
+{{- $values := .root.Values -}}
+image: {{ include "fulcrum.image" (dict "image" $values.image "tag" .root.Chart.AppVersion) }}
+imagePullPolicy: {{ $values.image.pullPolicy }}
+env:
+  - {name: FULCRUM_ROUTER, value: "{{ include "fulcrum.fullname" .root }}-router:7400"}
+  {{- if $values.tls.enabled }}
+  - {name: FULCRUM_TLS_CA, value: /etc/fulcrum/tls/ca.crt}
+  {{- if include "fulcrum.testHasCertificate" .root }}
+  - {name: FULCRUM_TLS_CERT, value: /etc/fulcrum/tls/tls.crt}
+  - {name: FULCRUM_TLS_KEY, value: /etc/fulcrum/tls/tls.key}
+  {{- end }}
+  {{- end }}
+  {{- if and $values.auth.enabled .tokenSecret }}
+  # The secret is optional, because only a running cluster can create its token.
+  - name: FULCRUM_TOKEN
+    valueFrom: {secretKeyRef: {name: {{ .tokenSecret }}, key: token, optional: true}}
+  {{- end }}
+  {{- range $name, $value := .env }}
+  - {name: {{ $name }}, value: {{ $value | quote }}}
+  {{- end }}
+securityContext:
+  {{- include "fulcrum.containerSecurity" . | nindent 2 }}
+{{- if $values.tls.enabled }}
+volumeMounts:
+  - {name: tls, mountPath: /etc/fulcrum/tls, readOnly: true}
+{{- end }}
+{{- end -}}
+
+{{- define "fulcrum.clientVolumes" -}}
+{{- if .Values.tls.enabled }}
+volumes:
+  - name: tls
+    secret:
+      secretName: {{ include "fulcrum.testTlsSecret" (dict "root" . "component" "test") }}
+      defaultMode: 0440
+      {{- if not (include "fulcrum.testHasCertificate" .) }}
+      # This client has no certificate. It needs the authority, but must not receive the key of the processes.
+      items: [{key: ca.crt, path: ca.crt}]
+      {{- end }}
+{{- end }}
 {{- end -}}

@@ -37,6 +37,15 @@ labels:
   {{- include "fulcrum.labels" . | nindent 2 }}
 {{- end -}}
 
+{{/* The values of each enabled service, by its component, as JSON. */}}
+{{- define "fulcrum.services" -}}
+{{- $services := dict "shard-node" .Values.shardNode "router" .Values.router -}}
+{{- if .Values.coordinator.enabled -}}
+{{- $services = set $services "coordinator" .Values.coordinator -}}
+{{- end -}}
+{{- toJson $services -}}
+{{- end -}}
+
 {{/* Checks of values that the schema cannot express. */}}
 {{- define "fulcrum.checkValues" -}}
 {{- if gt (int .Values.test.replicationFactor) (int .Values.shardNode.replicas) -}}
@@ -50,10 +59,6 @@ labels:
 {{- end -}}
 {{- include "fulcrum.checkTls" . -}}
 {{- include "fulcrum.checkAuth" . -}}
-{{- end -}}
-
-{{- define "fulcrum.kubeVersion" -}}
-{{- default .Capabilities.KubeVersion.Version .Values.kubeVersionOverride -}}
 {{- end -}}
 
 {{- define "fulcrum.serviceAccountName" -}}
@@ -140,6 +145,17 @@ labels:
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if and (eq .component "router") .root.Values.console.enabled }}
+{{- $service := dict "root" .root "name" (printf "%s-console" (include "fulcrum.fullname" .root)) }}
+{{- with .root.Values.console }}
+- {name: FULCRUM__ROUTER__CONSOLE_LISTEN, value: "{{ $.root.Values.listenAddress }}:7480"}
+- {name: FULCRUM__ROUTER__CONSOLE_HOSTS, value: {{ include "fulcrum.serviceNames" $service | fromYamlArray | concat .hosts | join "," | quote }}}
+- {name: FULCRUM__ROUTER__CONSOLE_VALUES, value: {{ .values | quote }}}
+{{- with .prefix }}
+- {name: FULCRUM__ROUTER__CONSOLE_PREFIX, value: {{ . | quote }}}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- include "fulcrum.tlsEnv" . }}
 {{- include "fulcrum.authEnv" . }}
 {{- with .values.extraEnv }}
@@ -164,6 +180,12 @@ labels:
 {{- if .root.Values.auth.enabled }}
 - {name: auth, mountPath: /etc/fulcrum/auth, readOnly: true}
 {{- end }}
+{{- if include "fulcrum.hasToken" . }}
+- {name: token, mountPath: /etc/fulcrum/token, readOnly: true}
+{{- end }}
+{{- if include "fulcrum.readsZone" . }}
+- {name: zone, mountPath: /etc/fulcrum/zone, readOnly: true}
+{{- end }}
 {{- if include "fulcrum.hasAuditFile" . }}
 - {name: audit, mountPath: /var/log/fulcrum}
 {{- end }}
@@ -184,6 +206,13 @@ labels:
 {{- end }}
 {{- if .root.Values.auth.enabled }}
 {{- include "fulcrum.authVolume" . }}
+{{- end }}
+{{- if include "fulcrum.hasToken" . }}
+- name: token
+  secret: {secretName: {{ .root.Values.test.auth.existingSecret }}, defaultMode: 0440, optional: true}
+{{- end }}
+{{- if include "fulcrum.readsZone" . }}
+{{- include "fulcrum.zoneVolumes" . }}
 {{- end }}
 {{- if include "fulcrum.hasAuditFile" . }}
 - name: audit
@@ -221,7 +250,7 @@ capabilities: {drop: [ALL]}
 {{- end -}}
 
 {{/*
-Service account, security and scheduling of all pods. Kubernetes' environment variables for Services are disabled, because
+Service account, security and machines of all pods. Kubernetes' environment variables for Services are disabled, because
 their names can begin with FULCRUM_, like settings.
 */}}
 {{- define "fulcrum.podSpec" -}}
@@ -247,7 +276,6 @@ nodeSelector:
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{ include "fulcrum.spread" . }}
 {{- end -}}
 
 {{/* Distributes pods evenly over zones, with one pod per machine. `hard` requires this, `soft` only prefers it. */}}
@@ -260,6 +288,22 @@ topologySpreadConstraints:
     labelSelector:
       matchLabels:
         {{- include "fulcrum.selectorLabels" . | nindent 8 }}
+  {{- $machines := int .root.Values.distinctMachines }}
+  {{- if and (has .component (list "shard-node" "etcd")) (gt $machines 1) }}
+  # The first pods never share a machine, because Kubernetes would not separate them again. Further pods can run anywhere.
+  - maxSkew: 1
+    minDomains: {{ $machines }}
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: DoNotSchedule
+    labelSelector:
+      matchExpressions:
+        - key: statefulset.kubernetes.io/pod-name
+          operator: In
+          values:
+            {{- range until $machines }}
+            - {{ include "fulcrum.fullname" $.root }}-{{ $.component }}-{{ . }}
+            {{- end }}
+  {{- end }}
 affinity:
   podAntiAffinity:
     {{- if $hard }}
@@ -306,17 +350,7 @@ readinessProbe:
 {{- define "fulcrum.ports" -}}
 - {name: grpc, containerPort: {{ .port }}, protocol: TCP}
 - {name: metrics, containerPort: 9400, protocol: TCP}
-{{- end -}}
-
-{{- define "fulcrum.pdbVersion" -}}
-{{- ternary "policy/v1" "policy/v1beta1" (semverCompare ">=1.21-0" (include "fulcrum.kubeVersion" .)) -}}
-{{- end -}}
-
-{{/* The field of a pod that names its zone. Empty without zones. Routers and shard-nodes must use the same one. */}}
-{{- define "fulcrum.zoneField" -}}
-{{- if eq .Values.shardNode.zoneFrom "nodeName" -}}
-spec.nodeName
-{{- else if eq .Values.shardNode.zoneFrom "podLabel" -}}
-metadata.labels['{{ .Values.shardNode.zoneLabel }}']
-{{- end -}}
+{{- if and (eq .component "router") .root.Values.console.enabled }}
+- {name: console, containerPort: 7480, protocol: TCP}
+{{- end }}
 {{- end -}}

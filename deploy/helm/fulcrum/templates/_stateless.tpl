@@ -40,7 +40,12 @@ spec:
   minReadySeconds: {{ .values.minReadySeconds }}
   strategy:
     type: RollingUpdate
+    {{- if eq .values.spread "hard" }}
+    # An additional pod may find no free machine, so an old pod stops first.
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+    {{- else }}
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+    {{- end }}
   selector:
     matchLabels:
       {{- include "fulcrum.selectorLabels" . | nindent 6 }}
@@ -49,12 +54,20 @@ spec:
       {{- include "fulcrum.podMetadata" . | nindent 6 }}
     spec:
       {{- include "fulcrum.podSpec" . | nindent 6 }}
+      {{- include "fulcrum.spread" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add .values.preStopSeconds 15 }}
+      {{- if include "fulcrum.readsZone" . }}
+      {{- include "fulcrum.zoneReader" .root | trim | nindent 6 }}
+      {{- end }}
       containers:
         - name: {{ .component }}
           image: {{ include "fulcrum.image" (dict "image" .root.Values.image "tag" .root.Chart.AppVersion) }}
           imagePullPolicy: {{ .root.Values.image.pullPolicy }}
+          {{- if include "fulcrum.readsZone" . }}
+          command: [/bin/sh, -c, 'exec fulcrum-router --zone "$(cat /etc/fulcrum/zone/name)" "$@"', fulcrum-router]
+          {{- else }}
           command: [fulcrum-{{ .component }}]
+          {{- end }}
           args:
             {{- include "fulcrum.flags" . | nindent 12 }}
             {{- /* For a start without etcd. The list is fixed, so that a change of the number of nodes restarts no pod. */}}
@@ -90,7 +103,7 @@ spec:
       {{- end }}
 {{- if gt (int .fewest) 1 }}
 ---
-apiVersion: {{ include "fulcrum.pdbVersion" .root }}
+apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   {{- include "fulcrum.metadata" . | nindent 2 }}

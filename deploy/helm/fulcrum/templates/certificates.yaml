@@ -35,6 +35,9 @@ spec:
     - "*.{{ $name }}-shard-node.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}"
     {{- else }}
     {{- include "fulcrum.serviceNames" (dict "root" $ "name" (printf "%s-%s-pods" $name $component)) | nindent 4 }}
+    {{- if and (eq $component "router") $.Values.console.enabled }}
+    {{- include "fulcrum.serviceNames" (dict "root" $ "name" (printf "%s-console" $name)) | nindent 4 }}
+    {{- end }}
     {{- with $tls.certManager.dnsNames }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

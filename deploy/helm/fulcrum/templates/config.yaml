@@ -1,8 +1,4 @@
-{{- $components := dict "shard-node" .Values.shardNode "router" .Values.router -}}
-{{- if .Values.coordinator.enabled -}}
-{{- $components = set $components "coordinator" .Values.coordinator -}}
-{{- end -}}
-{{- range $component, $values := $components }}
+{{- range $component, $values := include "fulcrum.services" . | fromJson }}
 {{- with $values.config }}
 ---
 apiVersion: v1

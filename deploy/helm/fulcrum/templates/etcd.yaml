@@ -6,6 +6,12 @@
 {{- range $member := until (int .Values.etcd.replicas) -}}
 {{- $members = append $members (printf "%s-%d=http://%s-%d.%s:2380" $name $member $name $member $domain) -}}
 {{- end -}}
+{{- /* New members would found a second cluster. The claim also knows the number after `helm uninstall`. */ -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) -}}
+{{- $founded := int (dig "metadata" "annotations" "fulcrum/etcd-members" .Values.etcd.replicas $claim) -}}
+{{- if ne $founded (int .Values.etcd.replicas) -}}
+{{- fail (printf "etcd.replicas cannot change, because the claim data-%s-0 belongs to an etcd with etcd.replicas=%d; nothing was changed; keep that number, or restore a backup into a new release" $name $founded) -}}
+{{- end -}}
 # Members must find each other before they are ready.
 apiVersion: v1
 kind: Service
@@ -38,6 +44,7 @@ spec:
       {{- include "fulcrum.podMetadata" $own | nindent 6 }}
     spec:
       {{- include "fulcrum.podSpec" $own | nindent 6 }}
+      {{- include "fulcrum.spread" $own | nindent 6 }}
       terminationGracePeriodSeconds: 30
       containers:
         - name: etcd
@@ -94,6 +101,8 @@ spec:
       kind: PersistentVolumeClaim
       metadata:
         name: data
+        # This template is immutable, so Kubernetes also rejects another number from tools other than Helm.
+        annotations: {fulcrum/etcd-members: {{ .Values.etcd.replicas | quote }}}
         labels:
           {{- include "fulcrum.selectorLabels" $own | nindent 10 }}
       spec:
@@ -104,7 +113,7 @@ spec:
         resources: {requests: {storage: {{ .Values.etcd.persistence.size }}}}
 {{- if gt (int .Values.etcd.replicas) 1 }}
 ---
-apiVersion: {{ include "fulcrum.pdbVersion" . }}
+apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   {{- include "fulcrum.metadata" $own | nindent 2 }}

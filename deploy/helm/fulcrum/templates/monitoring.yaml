@@ -49,8 +49,36 @@ metadata:
     {{- end }}
 spec:
   groups:
+    # Tells the alerts what this release should have, even if Prometheus has never seen it.
+    - name: release
+      rules:
+        {{- range list "shard-node" "router" }}
+        - {record: "service:expected", expr: vector(1), labels: {cluster: {{ $.Values.clusterId | quote }}, service: {{ . }}}}
+        {{- end }}
+        {{- if $.Values.backup.target }}
+        - record: cluster:backup_age_limit:seconds
+          expr: vector({{ mul $.Values.backup.maxAgeHours 3600 }})
+          labels: {cluster: {{ $.Values.clusterId | quote }}}
+        {{- end }}
     {{- range list "files/recording.yml" "files/alerts.yml" }}
     {{- ($.Files.Get . | fromYaml).groups | toYaml | nindent 4 }}
     {{- end }}
+{{- end }}
+{{- end }}
+{{- with .Values.monitoring.dashboards }}
+{{- if .enabled }}
+{{- range $path, $_ := $.Files.Glob "dashboards/*.json" }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- $suffix := base $path | trimPrefix "fulcrum" | trimSuffix ".json" }}
+  {{- include "fulcrum.metadata" (dict "root" $ "component" "dashboard" "suffix" $suffix) | nindent 2 }}
+    {{- with $.Values.monitoring.dashboards.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+data:
+  {{ base $path }}: {{ $.Files.Get $path | mustFromJson | toRawJson | quote }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -59,6 +59,18 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
         {{- include "fulcrum.peer" (dict "root" $ "component" "test") | nindent 8 }}
+        {{- if eq . "router" }}
+        {{- include "fulcrum.peer" $shardNode | nindent 8 }}
+        {{- if $.Values.backup.target }}
+        {{- include "fulcrum.peer" (dict "root" $ "component" "backup") | nindent 8 }}
+        {{- end }}
+        {{- end }}
+    {{- if and (eq . "router") $.Values.console.enabled }}
+    - ports:
+        - {port: console, protocol: TCP}
+      from:
+        {{- toYaml $.Values.console.clientsFrom | nindent 8 }}
+    {{- end }}
     {{- include "fulcrum.metricsRule" $ | nindent 4 }}
 {{- end }}
 {{- if .Values.etcd.enabled }}

@@ -19,6 +19,6 @@ do not depend on a working cluster.
 {{- range $steps }}
 {{- $env := dict "STEP" .step "NODES" (join " " $nodes) "WITHIN" (printf "%ds" $drain) }}
 ---
-{{ include "fulcrum.clientPod" (dict "root" $ "name" (printf "%s-%s-nodes" $name .step) "hook" .hook "seconds" .seconds "script" "files/resize.sh" "env" $env) }}
+{{ include "fulcrum.clientPod" (dict "root" $ "name" (printf "%s-nodes" .step) "hook" .hook "seconds" .seconds "script" "files/resize.sh" "env" $env) }}
 {{- end }}
 {{- end }}

@@ -2,9 +2,23 @@
 {{- $fewest := ternary .Values.router.autoscaling.minReplicas .Values.router.replicas $scaled -}}
 {{- $own := dict "root" $ "component" "router" "port" 7400 "values" .Values.router "scaled" $scaled "fewest" $fewest -}}
 {{ include "fulcrum.stateless" $own }}
+{{- if not .Values.shardNode.rollout.force }}
+---
+# Stopping shard-nodes ask through this Service whether the cluster can spare them. Its deletion also releases the pods
+# that already wait, which a new setting could not reach.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "fulcrum.metadata" (dict "root" $ "component" "router" "suffix" "-can-stop") | nindent 2 }}
+spec:
+  selector:
+    {{- include "fulcrum.selectorLabels" $own | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7400, targetPort: grpc, protocol: TCP}
+{{- end }}
 {{- if $scaled }}
 ---
-apiVersion: {{ ternary "autoscaling/v2" "autoscaling/v2beta2" (semverCompare ">=1.23-0" (include "fulcrum.kubeVersion" .)) }}
+apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
   {{- include "fulcrum.metadata" $own | nindent 2 }}

@@ -1,6 +1,5 @@
 {{- include "fulcrum.checkValues" . -}}
 {{- $own := dict "root" $ "component" "shard-node" "port" 7401 "values" .Values.shardNode -}}
-{{- $version := include "fulcrum.kubeVersion" . -}}
 # Nodes must find each other before they are ready, so their names are published at once.
 apiVersion: v1
 kind: Service
@@ -25,14 +24,10 @@ spec:
   # After an outage of all nodes, each waits for others. If they started one by one, the first would wait forever.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  {{- if semverCompare ">=1.25-0" $version }}
   minReadySeconds: {{ .Values.shardNode.minReadySeconds }}
-  {{- end }}
-  {{- if semverCompare ">=1.27-0" $version }}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: {{ .Values.shardNode.persistence.whenDeleted }}
     whenScaled: {{ .Values.shardNode.persistence.whenScaled }}
-  {{- end }}
   selector:
     matchLabels:
       {{- include "fulcrum.selectorLabels" $own | nindent 6 }}
@@ -41,8 +36,13 @@ spec:
       {{- include "fulcrum.podMetadata" $own | nindent 6 }}
     spec:
       {{- include "fulcrum.podSpec" $own | nindent 6 }}
-      # After SIGTERM, the node transfers its primaries and leaves the in-sync sets. It keeps its replicas.
-      terminationGracePeriodSeconds: {{ add .Values.shardNode.handOverSeconds 30 }}
+      {{- include "fulcrum.spread" $own | nindent 6 }}
+      # The node first waits until the cluster can spare it. After SIGTERM, it transfers its primaries and leaves the
+      # in-sync sets. It keeps its replicas.
+      terminationGracePeriodSeconds: {{ add .Values.shardNode.rollout.waitSeconds .Values.shardNode.handOverSeconds 30 }}
+      {{- with include "fulcrum.zoneReader" . }}
+      {{- . | trim | nindent 6 }}
+      {{- end }}
       containers:
         - name: shard-node
           image: {{ include "fulcrum.image" (dict "image" .Values.image "tag" .Chart.AppVersion) }}
@@ -52,7 +52,9 @@ spec:
             - /bin/sh
             - -c
             {{- $zone := "" }}
-            {{- if ne .Values.shardNode.zoneFrom "none" }}
+            {{- if include "fulcrum.readsZone" $own }}
+            {{- $zone = ` --zone "$(cat /etc/fulcrum/zone/name)"` }}
+            {{- else if ne .Values.shardNode.zoneFrom "none" }}
             {{- $zone = ` --zone "${ZONE:?is empty; add the label shardNode.zoneLabel to the pod, or change shardNode.zoneFrom}"` }}
             {{- end }}
             - exec fulcrum-shard-node --node "$((${POD_NAME##*-} + 1))"{{ $zone }} "$@"
@@ -76,6 +78,16 @@ spec:
           ports:
             {{- include "fulcrum.ports" $own | nindent 12 }}
           {{- include "fulcrum.probes" $own | nindent 10 }}
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - /bin/sh
+                  - -c
+                  - |
+                    {{- .Files.Get "files/can-stop.sh" | trim | nindent 20 }}
+                  - can-stop
+                  - {{ include "fulcrum.fullname" . }}-router-can-stop:7400
           resources:
             {{- toYaml .Values.shardNode.resources | nindent 12 }}
           securityContext:
@@ -105,7 +117,7 @@ spec:
         resources: {requests: {storage: {{ .Values.shardNode.persistence.size }}}}
 {{- if gt (int .Values.shardNode.replicas) 1 }}
 ---
-apiVersion: {{ include "fulcrum.pdbVersion" . }}
+apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   {{- include "fulcrum.metadata" $own | nindent 2 }}

@@ -1,0 +1,2 @@
+# refused: console.hosts is missing
+console: {enabled: true, ingress: {enabled: true}}

@@ -1,0 +1,73 @@
+{{- /*
+Checks before an upgrade. Helm applies nothing if one of them fails. The hooks exist only if Helm can read the cluster,
+because tools that use `helm template` would also run them before the installation.
+*/ -}}
+{{- $name := include "fulcrum.fullname" . -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-shard-node" $name) -}}
+{{- if and .Release.IsUpgrade $running }}
+{{- $services := include "fulcrum.services" . | fromJson }}
+{{- $settings := dict }}
+{{- range $component, $values := $services }}
+{{- $_ := set $settings (printf "fulcrum/%s" $component) $values.config }}
+{{- if not (dig "autoscaling" "enabled" false $values) }}
+{{- $kind := ternary "StatefulSet" "Deployment" (eq $component "shard-node") }}
+{{- include "fulcrum.checkScaleOwner" (dict "root" $ "kind" $kind "name" (printf "%s-%s" $name $component) "replicas" $values.replicas) }}
+{{- end }}
+{{- end }}
+# The ConfigMaps still have the old settings, so the new ones come from annotations.
+{{ include "fulcrum.hookPod" (dict "root" $ "name" "check-settings" "hook" "pre-upgrade" "weight" -2 "seconds" 600 "annotations" $settings) }}
+  containers:
+    {{- range $component, $values := $services }}
+    {{- $own := dict "root" $ "component" $component "port" 7400 "values" $values }}
+    - name: {{ $component }}
+      image: {{ include "fulcrum.image" (dict "image" $.Values.image "tag" $.Chart.AppVersion) }}
+      imagePullPolicy: {{ $.Values.image.pullPolicy }}
+      command: [fulcrum-{{ $component }}, --check]
+      args:
+        {{- if eq $component "shard-node" }}
+        - --node=1
+        - --data-dir=/var/lib/fulcrum/data
+        - --advertise=localhost:7400
+        {{- end }}
+        {{- include "fulcrum.flags" $own | nindent 8 }}
+      env:
+        {{- include "fulcrum.env" $own | nindent 8 }}
+      {{- include "fulcrum.hookResources" . | nindent 6 }}
+      securityContext:
+        {{- include "fulcrum.containerSecurity" . | nindent 8 }}
+      volumeMounts:
+        - {name: {{ $component }}, mountPath: /etc/fulcrum/config, readOnly: true}
+    {{- end }}
+  volumes:
+    {{- range $component, $values := $services }}
+    - name: {{ $component }}
+      downwardAPI:
+        items: [{path: settings.toml, fieldRef: {fieldPath: "metadata.annotations['fulcrum/{{ $component }}']"}}]
+    {{- end }}
+{{- /* A change of the number of nodes may be the replacement of the node that is down. */}}
+{{- if and (not .Values.shardNode.rollout.force) (eq (int $running.spec.replicas) (int .Values.shardNode.replicas)) }}
+---
+{{ include "fulcrum.clientPod" (dict "root" $ "name" "await-nodes" "hook" "pre-upgrade" "weight" -1 "seconds" .Values.shardNode.rollout.waitSeconds "script" "files/await-nodes.sh") }}
+{{- end }}
+{{- end }}
+
+{{- /*
+Helm 4 cannot change a number of pods that `kubectl scale` or an autoscaler has set. It would notice that only after the
+hooks have drained nodes.
+*/ -}}
+{{- define "fulcrum.checkScaleOwner" -}}
+{{- $running := lookup "apps/v1" .kind .root.Release.Namespace .name -}}
+{{- $owners := dig "metadata" "managedFields" list $running -}}
+{{- $isServerSide := false -}}
+{{- range $owners -}}
+{{- $isServerSide = or $isServerSide (and (eq .manager "helm") (eq .operation "Apply")) -}}
+{{- end -}}
+{{- range $at, $owner := $owners -}}
+{{- $ownsScale := and (ne $owner.manager "helm") (hasKey (dig "fieldsV1" "f:spec" dict $owner) "f:replicas") -}}
+{{- if and $isServerSide $ownsScale (ne (int $running.spec.replicas) (int $.replicas)) -}}
+{{- $path := printf "/metadata/managedFields/%d" $at -}}
+{{- $patch := list (dict "op" "test" "path" (print $path "/fieldsV1/f:spec/f:replicas") "value" dict) (dict "op" "remove" "path" $path) -}}
+{{- fail (printf "%s has scaled %s to %v pods, so Helm cannot set %v; nothing was changed; run this command and repeat the upgrade:\nkubectl -n %s patch %s %s --type json -p '%s'" $owner.manager $.name $running.spec.replicas $.replicas $.root.Release.Namespace (lower $.kind) $.name (toJson $patch)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}

@@ -1,0 +1,50 @@
+# Installs declared keyspaces, zones from labels, dashboards, the console with a prefix, and scheduled backups.
+
+tests/k8s/image.sh curl:local "$(type -P curl)" >"$K8S_RUN/curl.tar"
+machine load "$K8S_RUN/curl.tar"
+tests/k8s/install.sh seaweedfs
+mkdir "$K8S_RUN/s3"
+AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret setsid --fork "$K8S/seaweedfs/bin/weed" server -s3 -ip 172.30.0.1 \
+    -dir "$K8S_RUN/s3" -master.{telemetry=false,raftHashicorp,electionTimeout=1s,volumeSizeLimitMB=64} -volume.max 32 >"$K8S_RUN/s3.log" 2>&1
+kubectl create secret generic fulcrum-s3 --from-literal={AWS_ACCESS_KEY_ID=backup,AWS_SECRET_ACCESS_KEY=secret} >/dev/null
+install_release --values deploy/helm/ci/unattended.yaml --set shardNode.zoneImage=curl:local,backup.keep=2 \
+    --set backup.env.AWS_ENDPOINT=http://172.30.0.1:8333,backup.env.AWS_ALLOW_HTTP=true \
+    --set monitoring.prometheusRule.enabled=false,monitoring.dashboards.enabled=true,coordinator.enabled=false
+
+step "keyspaces"
+keyspaces() { client status -o json | jq -c '[.keyspaces[].name]'; }
+equal '["carts","orders"]' "$(keyspaces)"
+client put orders key value >/dev/null
+upgrade_release --set-json 'keyspaces={"orders": null, "users": {"groups": 1}}'
+equal '["carts","orders","users"]' "$(keyspaces)"
+
+step "zones"
+equal '["zone-1","zone-2","zone-3"]' "$(client status -o json | jq -c '[.nodes[].zone] | sort')"
+kubectl exec deployment/fulcrum-router --container router -- grep -qa zone-[123] /proc/1/cmdline
+
+step "dashboards"
+equal "$(jq -S . $CHART/dashboards/*.json)" \
+    "$(kubectl get configmaps --selector grafana_dashboard=1 --output json | jq -S '.items[].data[] | fromjson')"
+
+step "console"
+console=$(kubectl get service fulcrum-console --output 'jsonpath={.spec.clusterIP}'):7480
+browse() { curl --silent --fail --location --max-time 5 --connect-to "::$console" "http://$1"; }
+[[ $(browse tools.example.com/fulcrum) == *"<title>Fulcrum console"* ]] || fail "the console does not serve its page"
+[[ $(browse tools.example.com/fulcrum/api/events) == *orders* ]] || fail "the console does not send its events"
+refused '' browse other.example.com/fulcrum/
+
+step "backups"
+eventually 90 curl --silent --fail --aws-sigv4 aws:amz:eu-west-1:s3 --user backup:secret --request PUT \
+    --header x-amz-content-sha256:UNSIGNED-PAYLOAD http://172.30.0.1:8333/backups
+for job in first second third; do
+    kubectl create job $job --from cronjob/fulcrum-backup >/dev/null
+    kubectl wait job/$job --for condition=Complete --timeout 120s >/dev/null
+done
+export AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret AWS_ENDPOINT=http://172.30.0.1:8333 AWS_ALLOW_HTTP=true
+equal 2 "$(client backup list s3://backups/fulcrum/ -o json | jq '.backups | length')"
+
+step "the chart's rules report an old backup"
+helm template fulcrum $CHART --values deploy/helm/ci/unattended.yaml --show-only templates/monitoring.yaml |
+    sed '1,/^spec:/d; s/vector(93600)/vector(1)/; s/for: 5m/for: 1s/' >"$K8S_RUN/chart.yml"
+start_prometheus "$K8S_RUN/chart.yml"
+eventually 120 alert_fires FulcrumBackupTooOld
