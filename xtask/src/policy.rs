@@ -40,6 +40,9 @@ struct Ban {
     #[serde(rename = "crate")]
     name: String,
     reason: String,
+    /// The only crates that may depend on the banned crate.
+    #[serde(default)]
+    wrappers: Vec<String>,
 }
 
 /// The violations of the policy, and notes that do not fail the check.
@@ -65,6 +68,11 @@ fn banned(bans: &[Ban], metadata: &Metadata) -> Vec<String> {
         let Some(ban) = bans.iter().find(|ban| ban.name == package.name) else {
             continue;
         };
+        let users = metadata.resolve.nodes.iter().filter(|node| node.deps.iter().any(|used| used.pkg == package.id));
+        let mut users = users.filter_map(|node| metadata.packages.iter().find(|user| user.id == node.id));
+        if !ban.wrappers.is_empty() && users.all(|user| ban.wrappers.contains(&user.name)) {
+            continue;
+        }
         found.push(format!("{} {} is banned: {}", package.name, package.version, ban.reason));
     }
     found
@@ -126,9 +134,18 @@ mod tests {
 
     #[test]
     fn finds_banned_crates() {
-        let bans = [Ban { name: "openssl-sys".into(), reason: "needs a system library".into() }];
+        let bans = [Ban { name: "openssl-sys".into(), reason: "needs a system library".into(), wrappers: Vec::new() }];
         let packages = vec![package("openssl-sys", None, Some(DEFAULT_REGISTRY)), package("bytes", None, None)];
         assert_eq!(banned(&bans, &tree(packages, &[])), ["openssl-sys 1.0.0 is banned: needs a system library"]);
+    }
+
+    #[test]
+    fn only_its_wrappers_may_use_a_banned_crate() {
+        let bans = [Ban { name: "chrono".into(), reason: "no".into(), wrappers: vec!["store".into()] }];
+        let packages = ["chrono", "store", "cli"].map(|name| package(name, None, None)).to_vec();
+        let edges = [("store", "chrono", None), ("cli", "store", None), ("cli", "chrono", Some("dev"))];
+        assert_eq!(banned(&bans, &tree(packages.clone(), &edges[..2])), [""; 0]);
+        assert_eq!(banned(&bans, &tree(packages, &edges)), ["chrono 1.0.0 is banned: no"]);
     }
 
     #[test]
