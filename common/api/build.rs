@@ -94,8 +94,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     for (field, attribute) in JSON_FIELDS {
         build = build.field_attribute(format!(".fulcrum.v1.{field}"), format!("#[serde({attribute})]"));
     }
-    // The manifest of a backup stores the options of each keyspace in this form.
-    build = build.message_attribute(".fulcrum.v1.KeyspaceSpec", "#[derive(serde::Deserialize)]");
+    // The manifest of a backup stores these messages.
+    for message in ["KeyspaceSpec", "PlacementSettings"] {
+        build = build.message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Deserialize)]");
+    }
+    for message in ["BackupMetadata", "SavedToken"] {
+        build = build
+            .message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Serialize, serde::Deserialize)]");
+    }
     build.compile_fds(descriptors)?;
     Ok(())
 }

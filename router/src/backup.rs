@@ -12,10 +12,14 @@
 //!
 //! Leaderless keyspaces have no log that a cut could pause. The response lists them, and the client scans them.
 
+mod metadata;
 mod reader;
+
+pub(crate) use metadata::follow_verified;
 
 use crate::admin::{invalid, store_error};
 use crate::service::{GROUP_BYTES, charge_call, unexpected};
+use fulcrum_api::Clock;
 use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RoutingTable;
@@ -61,6 +65,7 @@ pub(crate) struct BackupService {
     pub(crate) table: Arc<RoutingTable>,
     pub(crate) store: ClusterStore,
     pub(crate) audit: Audit,
+    pub(crate) clock: Arc<dyn Clock>,
 }
 
 type CutPageSender = mpsc::Sender<Result<v1::CutPage, Status>>;
@@ -256,6 +261,36 @@ impl v1::backup_server::Backup for BackupService {
             Ok(Response::new(v1::EndCutResponse {}))
         };
         self.audit.verb(&request, Verb::EndBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
+    }
+
+    async fn get_metadata(
+        &self,
+        request: Request<v1::GetBackupMetadataRequest>,
+    ) -> Result<Response<v1::BackupMetadata>, Status> {
+        self.audit.verb(&request, Verb::ReadBackupMetadata, json!({}), None, self.metadata()).await.map(Response::new)
+    }
+
+    async fn restore_tokens(
+        &self,
+        request: Request<v1::RestoreTokensRequest>,
+    ) -> Result<Response<v1::RestoreTokensResponse>, Status> {
+        let tokens = &request.get_ref().tokens;
+        // The audit log gets no hashes.
+        let logged = tokens.iter().map(|token| json!({"id": token.id, "name": token.name, "rights": token.rights}));
+        let arguments = json!({"tokens": logged.collect::<Vec<_>>()});
+        self.audit
+            .verb(&request, Verb::RestoreTokens, arguments, None, self.add_tokens(tokens))
+            .await
+            .map(Response::new)
+    }
+
+    async fn record_verified(
+        &self,
+        request: Request<v1::RecordVerifiedRequest>,
+    ) -> Result<Response<v1::RecordVerifiedResponse>, Status> {
+        let age_ms = request.get_ref().age_ms;
+        let work = self.record(age_ms);
+        self.audit.verb(&request, Verb::RecordBackup, json!({"age_ms": age_ms}), None, work).await.map(Response::new)
     }
 }
 

@@ -55,6 +55,8 @@ fulcrum_server::declare_metrics! {
         pub(crate) lock_turns_total: IntCounter = "Wake-ups of clients whose lock was free. Each causes one put.",
         pub(crate) lock_turns_expired_total: IntCounter = "Woken clients that did not finish their put within 1 s.",
         pub(crate) requests_in_flight: IntGauge = "In-flight requests from this router to shard groups.",
+        pub(crate) last_verified_backup_timestamp_seconds: IntGauge =
+            "Start of the last verified backup of all keyspaces, in Unix time. 0 before the first one.",
         map_version: IntGauge = "Version of the cluster map that this router uses.",
         lost_writes: IntGaugeVec[keyspace, group] =
             "Writes that the loss certificates list as lost, and that were or may have been acknowledged.",

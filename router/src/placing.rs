@@ -70,7 +70,7 @@ impl AdminService {
     }
 }
 
-fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSettings {
+pub(crate) fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSettings {
     v1::PlacementSettings {
         rebuild_after_ms: millis(settings.rebuild_after),
         rebuilds: count(settings.rebuilds),

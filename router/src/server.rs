@@ -68,8 +68,14 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
     context.follow_metadata(move |map| metrics.follow(map));
 
     let ServerContext { store, clock, cluster_clock, table, groups, guard, audit, lifecycle, tls, .. } = context;
-    let backup =
-        BackupService { groups: groups.clone(), table: table.clone(), store: store.clone(), audit: audit.clone() };
+    let backup = BackupService {
+        groups: groups.clone(),
+        table: table.clone(),
+        store: store.clone(),
+        audit: audit.clone(),
+        clock: clock.clone(),
+    };
+    tokio::spawn(crate::backup::follow_verified(store.clone(), dispatch.metrics.clone()));
     let drops = KeyspaceDrops { groups, table: table.clone(), store: store.clone() };
     tokio::spawn(drops.clone().follow());
     let losses = Arc::new(LossLedger::new(store.clone()));

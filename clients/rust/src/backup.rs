@@ -3,7 +3,7 @@
 //! A cut is created once. Replicas keep the cut for 60 s after its creation or after the last [`Cut::keep`]. Any router
 //! can read the cut's pages, starting at any key. If a stream breaks, the client opens a new one and continues.
 
-use crate::admin::{KeyspaceInfo, keyspace};
+use crate::admin::{Admin, KeyspaceInfo, keyspace};
 use crate::client::Client;
 use crate::error::Error;
 use crate::pages::Pages;
@@ -12,8 +12,10 @@ use crate::rpc;
 use crate::scan::Row;
 use bytes::Bytes;
 use fulcrum_api::entropy::random_u64;
+use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_types::{CutId, GroupId, KeyspaceId, LogPosition, MapVersion};
+use std::time::Duration;
 
 /// A consistent cut through all groups. Each transaction is either completely included or completely excluded. Created
 /// by [`Client::cut`].
@@ -94,6 +96,32 @@ impl Client {
     pub async fn end_cut(&self, name: CutId) -> Result<(), Error> {
         let cut = Some(v1::Cut { id: name.0, ..v1::Cut::default() });
         self.admin().call(v1::EndCutRequest { cut }).await.map(drop)
+    }
+}
+
+impl Admin {
+    /// Returns the metadata that a backup saves beside its keyspaces. It includes the hashes of all tokens.
+    ///
+    /// # Errors
+    /// The caller lacks the right `admin` in all keyspaces, or the metadata store is unavailable.
+    pub async fn backup_metadata(&self) -> Result<v1::BackupMetadata, Error> {
+        self.call(v1::GetBackupMetadataRequest {}).await
+    }
+
+    /// Adds the tokens of a backup. Existing tokens do not change.
+    ///
+    /// # Errors
+    /// A token is malformed, or the cluster would have too many.
+    pub async fn restore_tokens(&self, tokens: Vec<v1::SavedToken>) -> Result<v1::RestoreTokensResponse, Error> {
+        self.call(v1::RestoreTokensRequest { tokens }).await
+    }
+
+    /// Records that a backup of all keyspaces was verified. `age` is the time since its start.
+    ///
+    /// # Errors
+    /// The metadata store is unavailable.
+    pub async fn record_verified_backup(&self, age: Duration) -> Result<(), Error> {
+        self.call(v1::RecordVerifiedRequest { age_ms: millis(age) }).await.map(drop)
     }
 }
 

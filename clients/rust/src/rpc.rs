@@ -213,6 +213,10 @@ unary!(admin.placement(PlacementRequest) -> PlacementSettings, write: true,
 unary!(backup.begin(BeginCutRequest) -> Cut, write: false);
 unary!(backup.keep(KeepCutRequest) -> KeepCutResponse, write: false);
 unary!(backup.end(EndCutRequest) -> EndCutResponse, write: false);
+unary!(backup.get_metadata(GetBackupMetadataRequest) -> BackupMetadata, write: false);
+// The next two requests can be repeated after an unknown outcome, because a repetition has the same effect.
+unary!(backup.restore_tokens(RestoreTokensRequest) -> RestoreTokensResponse, write: false);
+unary!(backup.record_verified(RecordVerifiedRequest) -> RecordVerifiedResponse, write: false);
 
 /// Converts the status of a failed attempt. The status comes from the server or from tonic.
 pub(crate) fn failure(status: &Status) -> AttemptError {

@@ -6,6 +6,7 @@
 //! - `nodes/<id>`: exists while the node's lease is valid.
 //! - `disks/<id>`: the disk version of a node.
 //! - `placement/...` (module `placing`), `tokens` (module `tokens`), `founding` and `directories/<id>` (`shard-node/src/own_cluster.rs`).
+//! - `backups/verified`: the time of the last verified backup (module `backups`).
 //! - `losses/<id>`: the acknowledged writes that a group has lost (module `losses`).
 //! - `witnesses/<id>`, `repairs` and `rollback/...`: detection and repair of rollbacks (`rollback`).
 //!

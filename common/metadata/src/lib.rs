@@ -19,6 +19,7 @@
 //! and users.
 
 mod altering;
+mod backups;
 mod checked_file;
 mod cluster_store;
 #[cfg(test)]

@@ -49,6 +49,30 @@ impl ClusterStore {
         Ok(self.change_tokens(change).await?.1)
     }
 
+    /// Adds the tokens of a backup, and returns all tokens. Skips a token that has expired at `wall_ms`, or whose id or
+    /// name is in use. Existing tokens do not change.
+    ///
+    /// # Errors
+    /// A token is invalid, or the cluster would exceed the maximum number of tokens. No token is added then. Also fails
+    /// if the store cannot be changed.
+    pub async fn restore_tokens(
+        &self,
+        saved: &[(TokenId, TokenRecord)],
+        wall_ms: u64,
+    ) -> Result<Arc<TokenTable>, StoreError> {
+        let change = |table: &mut TokenTable| {
+            table.forget_expired(wall_ms);
+            for (id, record) in saved {
+                let is_taken = table.tokens.iter().any(|(other_id, other)| other_id == id || other.name == record.name);
+                if !is_taken && !record.is_expired(wall_ms) {
+                    table.add(*id, record.clone())?;
+                }
+            }
+            Ok(())
+        };
+        Ok(self.change_tokens(change).await?.1)
+    }
+
     /// Replaces the rights of a token, which is given by id or name. Returns its id and all tokens.
     ///
     /// # Errors

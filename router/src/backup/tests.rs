@@ -129,6 +129,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         table: Arc::new(RoutingTable::new(store.load_map().await.unwrap())),
         store,
         audit: Audit::open(&AuditConfig::default(), Arc::new(SystemClock)).unwrap(),
+        clock: Arc::new(SystemClock),
     };
     (service, groups)
 }

@@ -357,6 +357,9 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert_eq!(needs(calls.backup.keep(keep).await).unwrap(), "*:admin");
     let end = v1::EndCutRequest::default();
     assert_eq!(needs(calls.backup.end(end).await).unwrap(), "*:admin");
+    assert_eq!(needs(calls.backup.get_metadata(v1::GetBackupMetadataRequest {}).await).unwrap(), "*:admin");
+    assert_eq!(needs(calls.backup.restore_tokens(v1::RestoreTokensRequest::default()).await).unwrap(), "*:admin");
+    assert_eq!(needs(calls.backup.record_verified(v1::RecordVerifiedRequest::default()).await).unwrap(), "*:admin");
     let make = v1::CreateTokenRequest { name: name(), ..v1::CreateTokenRequest::default() };
     assert_eq!(needs(calls.admin.create_token(make).await).unwrap(), "*:admin");
     assert_eq!(needs(calls.admin.list_tokens(v1::ListTokensRequest {}).await).unwrap(), "*:admin");

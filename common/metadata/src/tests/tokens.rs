@@ -117,3 +117,23 @@ async fn the_secret_is_not_in_the_store() {
         assert!(!value.contains(digits), "{}", entry.key);
     }
 }
+
+#[tokio::test]
+async fn a_restore_adds_only_tokens_that_are_valid_and_free() {
+    let (_, store) = open().await;
+    let existing = record("alice", &["orders:read"], None);
+    store.create_token(TokenId(1), existing.clone(), 10).await.unwrap();
+    let saved = [
+        (TokenId(1), record("same-id", &["*:admin"], None)),
+        (TokenId(2), record("alice", &["*:admin"], None)),
+        (TokenId(3), record("expired", &["*:admin"], Some(10))),
+        (TokenId(4), record("shop", &["orders:write"], Some(11))),
+    ];
+    let with_invalid = [saved[3].clone(), (TokenId(5), record("no rights", &[], None))];
+    assert!(store.restore_tokens(&with_invalid, 10).await.is_err());
+    assert_eq!(store.tokens().await.unwrap().tokens.len(), 1);
+    for _ in 0..2 {
+        let table = store.restore_tokens(&saved, 10).await.unwrap();
+        assert_eq!(table.tokens, [(TokenId(1), existing.clone()), saved[3].clone()].into());
+    }
+}

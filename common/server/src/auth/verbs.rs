@@ -35,6 +35,12 @@ pub enum Verb {
     KeepBackup,
     /// Releases a backup's consistent cut.
     EndBackup,
+    /// Reads the metadata for a backup, including the hashes of the tokens.
+    ReadBackupMetadata,
+    /// Records that a backup was verified.
+    RecordBackup,
+    /// Adds the tokens of a backup.
+    RestoreTokens,
     /// Creates a token.
     CreateToken,
     /// Lists the tokens.
@@ -47,7 +53,7 @@ pub enum Verb {
 
 impl Verb {
     /// All operator actions.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 23] = [
         Self::CreateKeyspace,
         Self::AlterKeyspace,
         Self::ScaleKeyspace,
@@ -64,6 +70,9 @@ impl Verb {
         Self::ReadBackup,
         Self::KeepBackup,
         Self::EndBackup,
+        Self::ReadBackupMetadata,
+        Self::RecordBackup,
+        Self::RestoreTokens,
         Self::CreateToken,
         Self::ListTokens,
         Self::SetTokenRights,
@@ -90,6 +99,9 @@ impl Verb {
             Verb::ReadBackup => "backup.read",
             Verb::KeepBackup => "backup.keep",
             Verb::EndBackup => "backup.end",
+            Verb::ReadBackupMetadata => "backup.metadata",
+            Verb::RecordBackup => "backup.record",
+            Verb::RestoreTokens => "token.restore",
             Verb::CreateToken => "token.create",
             Verb::ListTokens => "token.list",
             Verb::SetTokenRights => "token.rights",
@@ -119,6 +131,9 @@ impl Verb {
             | Verb::ReadBackup
             | Verb::KeepBackup
             | Verb::EndBackup
+            | Verb::ReadBackupMetadata
+            | Verb::RecordBackup
+            | Verb::RestoreTokens
             | Verb::CreateToken
             | Verb::ListTokens
             | Verb::SetTokenRights
