@@ -20,6 +20,10 @@ RUN if [ -d prebuilt ]; then cp -r prebuilt /programs; else \
            cp "target/release/$program" /programs/ || exit 1; \
          done; \
     fi
+# Backups to object storage need certificate authorities, which slim images lack.
+RUN mkdir /certs && for file in /etc/ssl/certs/ca-certificates.crt ca-certificates.crt; do \
+      if [ -f "$file" ]; then cp "$file" /certs/; fi; \
+    done
 
 FROM ${RUNTIME}
 ARG VERSION=unknown
@@ -31,6 +35,7 @@ LABEL org.opencontainers.image.title="Fulcrum" \
 # New volumes inherit the owner of the data folder. The rest of the file system can be read-only.
 RUN mkdir -p /var/lib/fulcrum && chown 10001:10001 /var/lib/fulcrum
 COPY --from=build /programs/ /usr/local/bin/
+COPY --from=build /certs/ /etc/ssl/certs/
 USER 10001:10001
 EXPOSE 7400 7401 7450 9400
 CMD ["fulcrum", "--help"]

@@ -27,6 +27,7 @@ builds it, which needs root.";
 
 pub(crate) const PROGRAMS: [&str; 4] = ["fulcrum", "fulcrum-shard-node", "fulcrum-router", "fulcrum-coordinator"];
 const RUNTIME: &str = "debian:bookworm-slim";
+const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 const RELEASE: &str = "bookworm";
 const DEBOOTSTRAP: Package = Package { name: "debootstrap", program: "usr/sbin/debootstrap" };
 
@@ -112,13 +113,17 @@ fn revision() -> Result<String> {
     Ok(String::from_utf8_lossy(&revision).trim().to_owned())
 }
 
-/// Makes a build context that contains only the programs, so that docker does not copy the whole repository.
+/// Makes a build context that contains only the programs, so that docker does not copy the whole repository. It adds
+/// the certificate authorities of this machine, because no builder image provides them then.
 fn lay_out(context: &Path, binaries: &Path) -> Result<()> {
     let prebuilt = context.join("prebuilt");
     std::fs::create_dir_all(&prebuilt).with_context(|| format!("cannot create {}", prebuilt.display()))?;
     for program in PROGRAMS {
         let from = binaries.join(program);
         std::fs::copy(&from, prebuilt.join(program)).with_context(|| format!("cannot copy {}", from.display()))?;
+    }
+    if let Err(error) = std::fs::copy(AUTHORITIES, context.join("ca-certificates.crt")) {
+        println!("warning: cannot copy {AUTHORITIES} ({error}); backups to object storage will need SSL_CERT_FILE");
     }
     Ok(())
 }

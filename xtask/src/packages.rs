@@ -157,7 +157,7 @@ fn debian(folder: &Path, tree: &Path, version: &str) -> Result<PathBuf> {
 fn control_fields(version: &str, architecture: &str, libc: u32) -> String {
     format!(
         "Package: fulcrum\nVersion: {version}\nArchitecture: {architecture}\nSection: database\nPriority: optional\n\
-         Maintainer: {MAINTAINER}\nDepends: libc6 (>= 2.{libc}), libgcc-s1, passwd\n\
+         Maintainer: {MAINTAINER}\nDepends: libc6 (>= 2.{libc}), libgcc-s1, passwd\nRecommends: ca-certificates\n\
          Description: sharded, replicated, transactional key-value store\n"
     )
 }
