@@ -443,6 +443,7 @@ mod tests {
             "fulcrum backup",
             "fulcrum backup create",
             "fulcrum backup create d --rate 0",
+            "fulcrum backup create d/ --keep 0",
             "fulcrum backup restore d --as orders",
             "fulcrum backup restore d --as =new",
         ] {

@@ -1,8 +1,8 @@
-//! Backups on disk: format, writing, reading and checking.
+//! Backups on a disk or in object storage ([`storage`]): format, writing, reading, checking and retention ([`series`]).
 //!
-//! **Guarantee.** A backup directory without `.partial` in its name is complete and synced to disk. [`check()`] detects
-//! every later change and names the affected file. It detects changed bits, and files that are missing, unlisted,
-//! truncated or swapped.
+//! **Guarantee.** A backup is complete and durable if it has the file `MANIFEST.sum`, and its name does not end in
+//! `.partial`. [`Backup::check`] detects every later change and names the affected file. It detects changed bits, and
+//! files that are missing, unlisted, truncated or swapped.
 //!
 //! **Format.** `MANIFEST.json` ([`manifest`]) describes the cut and lists every data file with its size, number of keys
 //! and checksum. `MANIFEST.sum` contains the checksum of the manifest. A data file ([`mod@file`]) belongs to one shard
@@ -15,12 +15,17 @@
 
 pub mod check;
 pub mod file;
+pub mod local;
 pub mod manifest;
 pub mod reader;
+#[cfg(feature = "s3")]
+mod s3;
+pub mod series;
+pub mod storage;
 pub mod writer;
 
 pub use crate::records::KeyValueRecord;
-pub use check::{Problem, check};
+pub use check::{Backup, Problem};
 pub use manifest::Manifest;
 
 #[cfg(test)]

@@ -5,20 +5,25 @@ use std::path::PathBuf;
 
 /// End of `fulcrum backup create --help`.
 const CREATE_HELP: &str = "\
-The command writes to DIRECTORY.partial and renames it when the backup is complete. If Ctrl-C, SIGTERM
-or a full disk stops the command, it removes DIRECTORY.partial and releases the snapshots in the
-cluster. After SIGKILL, DIRECTORY.partial remains. It is not a backup: remove it by hand.
+A backup is complete when its last file, MANIFEST.sum, exists. If Ctrl-C, SIGTERM or an error stops
+the command earlier, it removes its files and releases the snapshots in the cluster. After SIGKILL, an
+unfinished backup remains. It cannot be restored, and --keep removes it after a day.
 
-Example:
-  fulcrum backup create ./backup";
+Object storage is configured with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. Other
+servers than Amazon's also need AWS_ENDPOINT, and AWS_ALLOW_HTTP=true if they have no TLS.
+
+Examples:
+  fulcrum backup create ./backup
+  fulcrum backup create s3://backups/shop/ --verify --keep 14";
 
 /// End of `fulcrum backup restore --help`.
 const RESTORE_HELP: &str = "\
 The command first checks the whole backup. If Ctrl-C or SIGTERM stops it, it prints how far it got.
 Repeat the command with --over-existing to continue.
 
-Example:
-  fulcrum backup restore ./backup --as users=users-restored";
+Examples:
+  fulcrum backup restore ./backup --as users=users-restored
+  fulcrum backup restore s3://backups/shop/20261228T031500.250Z --metadata";
 
 /// Subcommands of `fulcrum backup`.
 #[derive(Debug, Subcommand)]
@@ -27,6 +32,9 @@ pub enum BackupCommand {
     /// all. Leaderless keyspaces are read key by key, not as of one moment
     #[command(after_help = CREATE_HELP)]
     Create(BackupCreateArgs),
+    /// List the backups in a directory, and show which are complete. Needs no cluster
+    #[command(after_help = "Example:\n  fulcrum backup list s3://backups/shop/")]
+    List(BackupListArgs),
     /// Check every file of a backup. Needs no cluster
     #[command(after_help = "Example:\n  fulcrum backup verify ./backup")]
     Verify(BackupVerifyArgs),
@@ -38,7 +46,7 @@ pub enum BackupCommand {
 /// Arguments of `fulcrum backup create`.
 #[derive(Debug, Args)]
 pub struct BackupCreateArgs {
-    /// Directory to create. It gets this name only when the backup is complete
+    /// New directory, or s3://BUCKET/PREFIX. If it ends with /, the backup gets a subdirectory named after the time
     pub directory: PathBuf,
     /// Back up only this keyspace (may be repeated)
     #[arg(long, value_name = "NAME")]
@@ -46,19 +54,33 @@ pub struct BackupCreateArgs {
     /// Read at most this many bytes of keys and values per second [default: unlimited]
     #[arg(long, value_name = "BYTES", value_parser = value_parser!(u64).range(1..))]
     pub rate: Option<u64>,
+    /// Read the backup back and check it. For a backup of all keyspaces, routers then export its time as a metric
+    #[arg(long)]
+    pub verify: bool,
+    /// After a successful backup, remove all but the newest N complete backups of this cluster. DIRECTORY must
+    /// end with /
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
+    pub keep: Option<u64>,
+}
+
+/// Arguments of `fulcrum backup list`.
+#[derive(Debug, Args)]
+pub struct BackupListArgs {
+    /// Directory that contains backups, or s3://BUCKET/PREFIX
+    pub directory: PathBuf,
 }
 
 /// Arguments of `fulcrum backup verify`.
 #[derive(Debug, Args)]
 pub struct BackupVerifyArgs {
-    /// Directory of the backup
+    /// Directory of the backup, or s3://BUCKET/PREFIX
     pub directory: PathBuf,
 }
 
 /// Arguments of `fulcrum backup restore`.
 #[derive(Debug, Args)]
 pub struct BackupRestoreArgs {
-    /// Directory of the backup
+    /// Directory of the backup, or s3://BUCKET/PREFIX
     pub directory: PathBuf,
     /// Restore only this keyspace (may be repeated)
     #[arg(long, value_name = "NAME")]
@@ -76,6 +98,10 @@ pub struct BackupRestoreArgs {
     /// continue an interrupted restore
     #[arg(long)]
     pub over_existing: bool,
+    /// After the data, also restore the tokens and the placement timeouts. Tokens that were revoked after the backup
+    /// become valid again
+    #[arg(long)]
+    pub metadata: bool,
     /// Skip the comparison of the restored keys with the backup
     #[arg(long)]
     pub no_verify: bool,

@@ -1,17 +1,22 @@
 //! Checks a backup without a cluster. All files must match the manifest, and the directory must contain no other files.
 
 use super::file::{self, Damage};
+use super::local::PARTIAL;
 use super::manifest::{FORMAT, FileEntry, GroupEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
-use super::reader::DataFile;
-use super::writer::{is_unfinished, unfinished};
+use super::reader::{DataFile, FileReader};
+use super::storage::{CLAIM, Directory, Entry, Listing};
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
+use std::io::{ErrorKind, Read};
 
-/// A defect in a backup.
+/// Maximum size of a manifest. It is sufficient for about 40 TB of data files.
+const MANIFEST_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+
+/// A reason why a backup cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
+    /// The class of the problem.
+    pub kind: ProblemKind,
     /// Name of the affected file.
     pub file: String,
     /// What is wrong.
@@ -20,105 +25,137 @@ pub struct Problem {
     pub remedy: &'static str,
 }
 
-const ANOTHER_COPY: &str = "take this file from another copy of the backup, or restore from another backup";
-const REMOVE: &str = "remove the file; it is not part of this backup";
-
-fn problem(file: &str, reason: impl ToString, remedy: &'static str) -> Problem {
-    Problem { file: file.to_owned(), reason: reason.to_string(), remedy }
+/// The class of a [`Problem`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// The directory does not exist.
+    Absent,
+    /// The backup is being written or removed, or one of both was interrupted.
+    Unfinished,
+    /// The backup was changed after it was complete, or has another format.
+    Damaged,
+    /// The storage has failed. The backup may be intact.
+    Unreadable,
 }
 
-/// Reads the manifest and checks it against its checksum.
-///
-/// # Errors
-/// The defect, if the manifest is missing, damaged or written in another format.
-pub fn manifest(folder: &Path) -> Result<Manifest, Problem> {
-    let read = |name: &str| {
-        let path = folder.join(name);
-        plain_size(&path)
-            .and_then(|_| fs::read(path).map_err(cannot_be_read))
-            .map_err(|reason| problem(name, reason, ANOTHER_COPY))
-    };
-    if is_unfinished(folder) {
-        let reason = "the backup was never finished and cannot be restored";
-        return Err(problem(MANIFEST, reason, "remove the directory and create a new backup"));
+const ANOTHER_COPY: &str = "take this file from another copy of the backup, or restore from another backup";
+const REMOVE: &str = "remove the file; it is not part of this backup";
+const ANOTHER_BACKUP: &str = "use a complete backup; `fulcrum backup list` shows those in a directory";
+
+fn problem(file: &str, reason: impl ToString, remedy: &'static str) -> Problem {
+    Problem { kind: ProblemKind::Damaged, file: file.to_owned(), reason: reason.to_string(), remedy }
+}
+
+fn unreadable(file: &str, reason: impl ToString) -> Problem {
+    Problem { kind: ProblemKind::Unreadable, ..problem(file, reason, "check the storage, and repeat the command") }
+}
+
+fn damaged(file: &str, damage: Damage) -> Problem {
+    match damage {
+        Damage::Io(reason) => unreadable(file, reason),
+        damage => problem(file, damage, ANOTHER_COPY),
     }
-    if !folder.exists() {
-        return Err(nothing_there(folder));
+}
+
+/// A finished backup with an intact manifest.
+#[derive(Debug)]
+pub struct Backup {
+    directory: Directory,
+    listing: Listing,
+    /// The manifest.
+    pub manifest: Manifest,
+}
+
+impl Backup {
+    /// Reads the manifest and checks it against its checksum.
+    ///
+    /// # Errors
+    /// The backup is absent or unfinished, or its manifest is damaged or written in another format.
+    pub fn open(directory: &Directory) -> Result<Self, Problem> {
+        let listing = directory.list().map_err(|error| match error.kind() {
+            ErrorKind::NotFound => Problem { kind: ProblemKind::Absent, ..problem(MANIFEST, error, ANOTHER_BACKUP) },
+            _ => unreadable(MANIFEST, error),
+        })?;
+        if !listing.contains_key(MANIFEST_SUM) || directory.to_string().ends_with(PARTIAL) {
+            let reason = "the directory is no backup, or the backup was never finished";
+            return Err(Problem { kind: ProblemKind::Unfinished, ..problem(MANIFEST_SUM, reason, ANOTHER_BACKUP) });
+        }
+        let read = |name: &str| {
+            let (size, mut content) = (size_in(&listing, name)?.min(MANIFEST_BYTES_MAX), Vec::new());
+            let read = FileReader::new(directory, name, size).read_to_end(&mut content);
+            read.map(|_| content).map_err(|error| damaged(name, error.into()))
+        };
+        let manifest = decode(&read(MANIFEST)?, &read(MANIFEST_SUM)?)?;
+        Ok(Self { directory: directory.clone(), listing, manifest })
     }
-    let text = read(MANIFEST)?;
-    let sum = read(MANIFEST_SUM)?;
-    if sum != format!("{}\n", checksum(&text)).as_bytes() {
+
+    /// Compares the names and sizes of the files with the manifest, without reading the files.
+    #[must_use]
+    pub fn first_problem_of_listing(&self) -> Option<Problem> {
+        let mut wrong = self.manifest.files().filter_map(|(_, _, file)| match size_in(&self.listing, &file.name) {
+            Ok(size) if size == file.size => None,
+            Ok(size) => Some(problem(&file.name, format!("{size} bytes instead of {}", file.size), ANOTHER_COPY)),
+            Err(problem) => Some(problem),
+        });
+        wrong.next().or_else(|| self.unlisted_files().into_iter().next())
+    }
+
+    /// Checks all data files against the manifest, and returns all problems. Stops when the storage fails. Calls `seen`
+    /// with the number of keys in each block.
+    pub fn check(&self, mut seen: impl FnMut(u64)) -> Vec<Problem> {
+        let mut problems = sums(&self.manifest);
+        if self.manifest.files().any(|(group, number, entry)| entry.name != file::name(group.id, number)) {
+            // Stop before opening any file, because an invalid name can point outside the backup.
+            problems.push(problem(MANIFEST, "the manifest contains an invalid file name", ANOTHER_COPY));
+            return problems;
+        }
+        for keyspace in &self.manifest.keyspaces {
+            for group in &keyspace.groups {
+                problems.extend(check_group(self, group, keyspace.is_leaderless(), &mut seen));
+                if problems.last().is_some_and(|last| last.kind == ProblemKind::Unreadable) {
+                    return problems;
+                }
+            }
+        }
+        problems.extend(self.unlisted_files());
+        problems
+    }
+
+    /// Reports files that the manifest does not list.
+    fn unlisted_files(&self) -> Vec<Problem> {
+        let files = self.manifest.files().map(|(_, _, file)| file.name.as_str());
+        let listed: BTreeSet<&str> = files.chain([MANIFEST, MANIFEST_SUM]).collect();
+        let unlisted = self.listing.keys().filter(|name| !listed.contains(name.as_str()) && !name.starts_with(CLAIM));
+        unlisted.map(|name| problem(name, "the manifest does not list it", REMOVE)).collect()
+    }
+}
+
+fn decode(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
+    if sum != format!("{}\n", checksum(text)).as_bytes() {
         let reason =
             format!("the manifest does not match its checksum in {MANIFEST_SUM}; one of the two files was changed");
         return Err(problem(MANIFEST, reason, ANOTHER_COPY));
     }
-    let manifest: Manifest = serde_json::from_slice(&text).map_err(|error| {
-        problem(
-            MANIFEST,
-            format!("cannot decode the manifest: {error}"),
-            "use the release of fulcrum that wrote it, or a newer one",
-        )
-    })?;
+    let remedy = "use the release of fulcrum that wrote it";
+    let manifest: Manifest = serde_json::from_slice(text)
+        .map_err(|error| problem(MANIFEST, format!("cannot decode the manifest: {error}"), remedy))?;
     if manifest.format != FORMAT {
         let reason = format!("the backup has format {}, but this program reads format {FORMAT}", manifest.format);
-        return Err(problem(MANIFEST, reason, "use the release of fulcrum that wrote it"));
+        return Err(problem(MANIFEST, reason, remedy));
     }
     Ok(manifest)
 }
 
-/// Returns the problem to report when the backup directory does not exist. The message names the `.partial` directory
-/// of an unfinished backup, if there is one.
-fn nothing_there(folder: &Path) -> Problem {
-    let reason = "no such directory";
-    match unfinished(folder).filter(|partial| partial.exists()) {
-        Some(partial) => problem(
-            MANIFEST,
-            format!("{reason}, but {} exists: the backup was never finished", partial.display()),
-            "if no backup is running, remove that directory and create a new backup",
-        ),
-        None => problem(MANIFEST, reason, "specify the directory of a backup"),
-    }
-}
-
 /// Returns the size of a regular file. Rejects links and special files without opening them: a link can lead out of the
 /// backup, and reading a device may never end.
-fn plain_size(path: &Path) -> Result<u64, String> {
-    let found = fs::symlink_metadata(path).map_err(cannot_be_read)?;
-    if found.is_symlink() {
-        return Err("the file is a symbolic link, and its target may be outside the backup".to_owned());
-    }
-    if !found.is_file() {
-        return Err("not a regular file".to_owned());
-    }
-    Ok(found.len())
-}
-
-fn cannot_be_read(error: std::io::Error) -> String {
-    match error.kind() {
-        std::io::ErrorKind::NotFound => "the file is missing".to_owned(),
-        _ => format!("cannot read the file: {error}"),
-    }
-}
-
-/// Checks all data files of a backup against its manifest. Calls `seen` with the number of keys in each block it reads.
-///
-/// # Errors
-/// All defects found.
-pub fn check(folder: &Path, manifest: Manifest, mut seen: impl FnMut(u64)) -> Result<Manifest, Vec<Problem>> {
-    let mut problems = sums(&manifest);
-    if manifest.files().any(|(group, number, entry)| entry.name != file::name(group.id, number)) {
-        // Stop before opening any file, because an invalid name can point outside the backup.
-        let reason = "the manifest contains an invalid file name";
-        problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
-        return Err(problems);
-    }
-    for keyspace in &manifest.keyspaces {
-        for group in &keyspace.groups {
-            problems.extend(check_group(folder, group, keyspace.is_leaderless(), &mut seen));
-        }
-    }
-    problems.extend(unlisted_files(folder, &manifest));
-    if problems.is_empty() { Ok(manifest) } else { Err(problems) }
+fn size_in(listing: &Listing, name: &str) -> Result<u64, Problem> {
+    let reason = match listing.get(name) {
+        Some(Entry::File(size)) => return Ok(*size),
+        Some(Entry::Link) => "the file is a symbolic link, and its target may be outside the backup",
+        Some(Entry::Directory | Entry::Special) => "not a regular file",
+        None => return Err(damaged(name, Damage::Missing)),
+    };
+    Err(problem(name, reason, ANOTHER_COPY))
 }
 
 /// Checks that the manifest's totals add up and that it lists no file twice.
@@ -144,12 +181,13 @@ fn sums(manifest: &Manifest) -> Vec<Problem> {
     problems
 }
 
-fn check_group(folder: &Path, group: &GroupEntry, has_siblings: bool, seen: &mut impl FnMut(u64)) -> Vec<Problem> {
+fn check_group(backup: &Backup, group: &GroupEntry, has_siblings: bool, seen: &mut impl FnMut(u64)) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut state = GroupCheckState { last: None, bytes: 0, has_siblings };
     for (number, entry) in (1..).zip(&group.files) {
-        if let Err(reason) = check_file(folder, group.id, number, entry, &mut state, seen) {
-            problems.push(problem(&entry.name, reason, ANOTHER_COPY));
+        problems.extend(check_file(backup, group.id, number, entry, &mut state, seen).err());
+        if problems.last().is_some_and(|last: &Problem| last.kind == ProblemKind::Unreadable) {
+            break;
         }
     }
     let bytes = state.bytes;
@@ -170,25 +208,26 @@ struct GroupCheckState {
 }
 
 fn check_file(
-    folder: &Path,
+    backup: &Backup,
     group: u64,
     number: u32,
     entry: &FileEntry,
     state: &mut GroupCheckState,
     seen: &mut impl FnMut(u64),
-) -> Result<(), String> {
-    let path = folder.join(&entry.name);
-    let size = plain_size(&path)?;
+) -> Result<(), Problem> {
+    let size = size_in(&backup.listing, &entry.name)?;
+    let wrong = |reason: String| problem(&entry.name, reason, ANOTHER_COPY);
     let damaged = |damage: Damage| match size.cmp(&entry.size) {
-        std::cmp::Ordering::Equal => damage.to_string(),
-        _ => format!("{damage} ({size} bytes instead of {})", entry.size),
+        std::cmp::Ordering::Equal => damaged(&entry.name, damage),
+        _ => wrong(format!("{damage} ({size} bytes instead of {})", entry.size)),
     };
-    let mut file = DataFile::open(&path, group, number).map_err(damaged)?;
+    let input = FileReader::new(&backup.directory, &entry.name, size);
+    let mut file = DataFile::open(input, group, number).map_err(damaged)?;
     while let Some(records) = file.next_block().map_err(damaged)? {
         for record in &records {
             let is_misplaced = |last: &Bytes| *last > record.key || (*last == record.key && !state.has_siblings);
             if state.last.as_ref().is_some_and(is_misplaced) {
-                return Err(format!("the keys are out of order at '{}'", record.key.escape_ascii()));
+                return Err(wrong(format!("the keys are out of order at '{}'", record.key.escape_ascii())));
             }
             state.last = Some(record.key.clone());
             state.bytes += record.bytes();
@@ -196,26 +235,10 @@ fn check_file(
         seen(records.len() as u64);
     }
     if file.keys() != entry.keys {
-        return Err(format!("the file has {} keys, not {}", file.keys(), entry.keys));
+        return Err(wrong(format!("the file has {} keys, not {}", file.keys(), entry.keys)));
     }
     if size != entry.size || file.checksum() != entry.checksum {
-        return Err("the file does not match its checksum in the manifest".to_owned());
+        return Err(wrong("the file does not match its checksum in the manifest".to_owned()));
     }
     Ok(())
-}
-
-/// Reports files that the manifest does not list.
-fn unlisted_files(folder: &Path, manifest: &Manifest) -> Vec<Problem> {
-    let listed: BTreeSet<&str> = manifest.files().map(|(_, _, file)| file.name.as_str()).collect();
-    let entries = match fs::read_dir(folder) {
-        Ok(entries) => entries,
-        Err(error) => return vec![problem(".", error, ANOTHER_COPY)],
-    };
-    let names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let mut unlisted: Vec<String> = names
-        .filter(|name| ![MANIFEST, MANIFEST_SUM].contains(&name.as_str()) && !listed.contains(name.as_str()))
-        .collect();
-    unlisted.sort();
-    let problems = unlisted.iter().map(|name| problem(name, "the manifest does not list it", REMOVE));
-    problems.collect()
 }

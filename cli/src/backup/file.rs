@@ -61,7 +61,10 @@ pub enum Damage {
     /// The content of a block cannot be decoded.
     #[error("block {0} cannot be decoded")]
     Content(u64),
-    /// The file cannot be read.
+    /// The file does not exist.
+    #[error("the file is missing")]
+    Missing,
+    /// The storage has failed. The file itself may be intact.
     #[error("cannot read the file: {0}")]
     Io(String),
 }
@@ -181,6 +184,7 @@ impl From<io::Error> for Damage {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Damage::Short,
+            io::ErrorKind::NotFound => Damage::Missing,
             _ => Damage::Io(error.to_string()),
         }
     }

@@ -10,10 +10,10 @@ pub const MANIFEST: &str = "MANIFEST.json";
 /// File name of the manifest's checksum.
 pub const MANIFEST_SUM: &str = "MANIFEST.sum";
 /// Version of the backup format that this program reads and writes.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 
 /// Description of a backup, stored as JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
     /// Version of the backup format.
@@ -30,6 +30,10 @@ pub struct Manifest {
     pub begun_at_ms: u64,
     /// When all data had been read, in milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
+    /// Whether the backup was made without `--keyspace`.
+    pub all_keyspaces: bool,
+    /// The cluster instance. A backup of all keyspaces also has the tokens and the placement timeouts.
+    pub metadata: v1::BackupMetadata,
     /// The keyspaces in the backup.
     pub keyspaces: Vec<KeyspaceEntry>,
 }
@@ -123,6 +127,23 @@ impl Manifest {
     pub fn files(&self) -> impl Iterator<Item = (&GroupEntry, u32, &FileEntry)> {
         let groups = self.keyspaces.iter().flat_map(|keyspace| &keyspace.groups);
         groups.flat_map(|group| (1..).zip(&group.files).map(move |(number, file)| (group, number, file)))
+    }
+
+    /// Whether both backups are from the same cluster instance, and either of all keyspaces or of the same selection.
+    #[must_use]
+    pub fn has_source_of(&self, other: &Self) -> bool {
+        self.source() == other.source()
+    }
+
+    fn source(&self) -> (&str, &str, Option<Vec<&str>>) {
+        let names = || self.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect();
+        (&self.cluster_id, &self.metadata.instance, (!self.all_keyspaces).then(names))
+    }
+
+    /// Total size of the data files in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.files().map(|(_, _, file)| file.size).sum()
     }
 
     /// Total number of keys.

@@ -3,51 +3,62 @@
 use super::KeyValueRecord;
 use super::file::{self, Block, Damage, HEAD};
 use super::manifest::{FileEntry, KeyspaceEntry};
-use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
+use super::storage::Directory;
+use bytes::Bytes;
+use std::io::{self, Read};
 use xxhash_rust::xxh3::Xxh3;
 
-const BUFFER: usize = 256 * 1024;
+/// Maximum number of bytes per request to the storage. One request covers a whole data file.
+const CHUNK_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum size of the chunks that the readers of all groups of a keyspace hold together.
+const KEYSPACE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A data file that is being read.
 pub struct DataFile {
-    input: ChecksummedReader,
+    input: FileReader,
     block: u64,
     keys: u64,
     ended: bool,
 }
 
-/// Reads the file and computes its checksum. If the file is closed, the next read reopens it at the same position.
-struct ChecksummedReader {
-    path: PathBuf,
-    file: Option<BufReader<File>>,
-    /// Number of bytes read so far.
-    read: u64,
+/// Reads a file in chunks, and computes its checksum. It holds no descriptor or connection between two chunks.
+pub struct FileReader {
+    directory: Directory,
+    name: String,
+    size: u64,
+    chunk_bytes: u64,
+    /// The unread rest of the last chunk, and the position of its end in the file.
+    chunk: Bytes,
+    fetched: u64,
     hasher: Xxh3,
 }
 
-impl Read for ChecksummedReader {
+impl FileReader {
+    /// Creates a reader for the first `size` bytes of a file.
+    #[must_use]
+    pub fn new(directory: &Directory, name: &str, size: u64) -> Self {
+        let (directory, name) = (directory.clone(), name.to_owned());
+        Self { directory, name, size, chunk_bytes: CHUNK_BYTES, chunk: Bytes::new(), fetched: 0, hasher: Xxh3::new() }
+    }
+}
+
+impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let file = match &mut self.file {
-            Some(file) => file,
-            closed => {
-                let mut file = File::open(&self.path)?;
-                file.seek(SeekFrom::Start(self.read))?;
-                closed.insert(BufReader::with_capacity(BUFFER, file))
-            }
-        };
-        let read = file.read(buffer)?;
-        self.hasher.update(&buffer[..read]);
-        self.read += read as u64;
-        Ok(read)
+        if self.chunk.is_empty() && self.fetched < self.size {
+            self.chunk =
+                self.directory.read(&self.name, self.fetched..self.size.min(self.fetched + self.chunk_bytes))?;
+            self.hasher.update(&self.chunk);
+            self.fetched += self.chunk.len() as u64;
+        }
+        let read = self.chunk.split_to(buffer.len().min(self.chunk.len()));
+        buffer[..read.len()].copy_from_slice(&read);
+        Ok(read.len())
     }
 }
 
 impl DataFile {
     /// Opens a data file and checks that its header names this group and file number.
-    pub fn open(path: &Path, group: u64, number: u32) -> Result<Self, Damage> {
-        let mut input = ChecksummedReader { path: path.to_owned(), file: None, read: 0, hasher: Xxh3::new() };
+    pub fn open(mut input: FileReader, group: u64, number: u32) -> Result<Self, Damage> {
         let mut head = [0; HEAD];
         input.read_exact(&mut head)?;
         file::check_head(&head, group, number)?;
@@ -79,19 +90,20 @@ impl DataFile {
         self.keys
     }
 
-    /// Checksum of the bytes read so far. After the last block, it covers the whole file.
+    /// Checksum of the file. It is valid after the last block.
     #[must_use]
     pub fn checksum(&self) -> String {
         format!("{:032x}", self.input.hasher.digest128())
     }
 }
 
-/// Reads the records of one group in key order. No file stays open between two blocks, because the number of groups
-/// can exceed the open file limit.
+/// Reads the records of one group in key order.
 pub struct GroupRecords {
+    directory: Directory,
     group: u64,
+    chunk_bytes: u64,
     /// The remaining files, each with its number.
-    files: std::vec::IntoIter<(u32, PathBuf)>,
+    files: std::vec::IntoIter<(u32, FileEntry)>,
     open: Option<DataFile>,
     block: std::vec::IntoIter<KeyValueRecord>,
 }
@@ -99,31 +111,41 @@ pub struct GroupRecords {
 impl GroupRecords {
     /// Returns a reader for each group of a keyspace.
     #[must_use]
-    pub fn of(folder: &Path, keyspace: &KeyspaceEntry) -> Vec<Self> {
-        keyspace.groups.iter().map(|group| Self::new(folder, group.id, &group.files)).collect()
+    pub fn of(directory: &Directory, keyspace: &KeyspaceEntry) -> Vec<Self> {
+        let chunk_bytes = (KEYSPACE_BYTES / keyspace.groups.len().max(1) as u64).clamp(1, CHUNK_BYTES);
+        let groups = keyspace.groups.iter();
+        groups.map(|group| Self { chunk_bytes, ..Self::new(directory, group.id, &group.files) }).collect()
     }
 
-    pub(crate) fn new(folder: &Path, group: u64, files: &[FileEntry]) -> Self {
-        let files: Vec<_> = (1..).zip(files.iter().map(|file| folder.join(&file.name))).collect();
-        Self { group, files: files.into_iter(), open: None, block: Default::default() }
+    pub(crate) fn new(directory: &Directory, group: u64, files: &[FileEntry]) -> Self {
+        let files = Vec::from_iter((1..).zip(files.iter().cloned())).into_iter();
+        Self {
+            directory: directory.clone(),
+            group,
+            chunk_bytes: CHUNK_BYTES,
+            files,
+            open: None,
+            block: Default::default(),
+        }
     }
 
     /// Returns the next record, or `None` after the last one. An error names the damaged file.
     pub fn next_record(&mut self) -> Result<Option<KeyValueRecord>, String> {
-        let damaged = |path: &Path, damage: Damage| format!("{}: {damage}", path.display());
+        let damaged = |name: &str, damage: Damage| format!("{}/{name}: {damage}", self.directory);
         loop {
             if let Some(record) = self.block.next() {
                 return Ok(Some(record));
             }
             if let Some(file) = &mut self.open {
-                let next = file.next_block().map_err(|damage| damaged(&file.input.path, damage))?;
-                file.input.file = None;
-                match next {
+                match file.next_block().map_err(|damage| damaged(&file.input.name, damage))? {
                     Some(records) => self.block = records.into_iter(),
                     None => self.open = None,
                 }
-            } else if let Some((number, path)) = self.files.next() {
-                self.open = Some(DataFile::open(&path, self.group, number).map_err(|damage| damaged(&path, damage))?);
+            } else if let Some((number, file)) = self.files.next() {
+                let input = FileReader::new(&self.directory, &file.name, file.size);
+                let input = FileReader { chunk_bytes: self.chunk_bytes, ..input };
+                self.open =
+                    Some(DataFile::open(input, self.group, number).map_err(|damage| damaged(&file.name, damage))?);
             } else {
                 return Ok(None);
             }

@@ -1,9 +1,13 @@
 //! Tests that a backup reads back as written, and that the check detects every later change and names the affected
 //! file.
 
-use super::check::{self, Problem};
+mod series;
+
+use super::check::{Backup, Problem, ProblemKind};
+use super::local::LocalDirectory;
 use super::manifest::{FORMAT, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
-use super::reader::DataFile;
+use super::reader::GroupRecords;
+use super::storage::Directory;
 use super::writer::{BackupWriter, GroupWriter};
 use super::{KeyValueRecord, file};
 use bytes::Bytes;
@@ -13,7 +17,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Data file size limit for the tests. It is small, so that each group needs several files.
-const FILE_BYTES: u64 = 300;
+const FILE_BYTES: usize = 300;
 
 fn record(number: u64) -> KeyValueRecord {
     // Use incompressible values. Otherwise a file would have one short block and few bytes to damage.
@@ -27,7 +31,19 @@ fn record(number: u64) -> KeyValueRecord {
     }
 }
 
-fn group(folder: &Path, id: u64, keys: std::ops::Range<u64>) -> GroupEntry {
+fn create(path: &Path) -> std::io::Result<BackupWriter> {
+    BackupWriter::create(&LocalDirectory::at(path))
+}
+
+fn partial(target: &BackupWriter) -> PathBuf {
+    target.directory().to_string().into()
+}
+
+fn finish(target: &BackupWriter, manifest: &Manifest) -> std::io::Result<()> {
+    target.complete(manifest).and_then(|()| target.publish())
+}
+
+fn group(folder: &Directory, id: u64, keys: std::ops::Range<u64>) -> GroupEntry {
     let mut entry =
         GroupEntry { id, epoch: 1, index: 7, time_ms: 9, highest_version: 0, keys: 0, bytes: 0, files: Vec::new() };
     let mut writer = GroupWriter::with_blocks(folder, id, FILE_BYTES, 200);
@@ -57,6 +73,8 @@ fn manifest(groups: Vec<GroupEntry>) -> Manifest {
         cut: "cut-1".into(),
         begun_at_ms: 1,
         ended_at_ms: 2,
+        all_keyspaces: true,
+        metadata: Default::default(),
         keyspaces: vec![keyspace],
     }
 }
@@ -64,11 +82,14 @@ fn manifest(groups: Vec<GroupEntry>) -> Manifest {
 /// Creates a backup of two groups with several files each and one group without keys.
 fn backup(parent: &Path) -> (PathBuf, Manifest) {
     let folder = parent.join("backup");
-    let target = BackupWriter::create(&folder).unwrap();
-    let groups =
-        vec![group(target.folder(), 4, 0..14), group(target.folder(), 5, 14..20), group(target.folder(), 6, 0..0)];
+    let target = create(&folder).unwrap();
+    let groups = vec![
+        group(target.directory(), 4, 0..14),
+        group(target.directory(), 5, 14..20),
+        group(target.directory(), 6, 0..0),
+    ];
     let manifest = manifest(groups);
-    target.finish(&manifest).unwrap();
+    finish(&target, &manifest).unwrap();
     (folder, manifest)
 }
 
@@ -80,8 +101,9 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 fn check(folder: &Path, seen: impl FnMut(u64)) -> Result<Manifest, Vec<Problem>> {
-    let manifest = check::manifest(folder).map_err(|problem| vec![problem])?;
-    check::check(folder, manifest, seen)
+    let backup = Backup::open(&LocalDirectory::at(folder)).map_err(|problem| vec![problem])?;
+    let problems = backup.check(seen);
+    if problems.is_empty() { Ok(backup.manifest) } else { Err(problems) }
 }
 
 fn problems(folder: &Path) -> Vec<Problem> {
@@ -121,11 +143,8 @@ fn a_backup_reads_back_and_passes_the_check() {
     let files: Vec<_> = manifest.files().collect();
     assert!(files.len() >= 4, "{} files", files.len());
     let mut read = Vec::new();
-    for (group, number, entry) in files {
-        let mut file = DataFile::open(&folder.join(&entry.name), group.id, number).unwrap();
-        while let Some(records) = file.next_block().unwrap() {
-            read.extend(records);
-        }
+    for mut group in GroupRecords::of(&LocalDirectory::at(&folder), &manifest.keyspaces[0]) {
+        read.extend(std::iter::from_fn(|| group.next_record().unwrap()));
     }
     assert_eq!(read, (0..20).map(record).collect::<Vec<_>>());
 }
@@ -134,65 +153,67 @@ fn a_backup_reads_back_and_passes_the_check() {
 fn an_existing_directory_is_not_overwritten() {
     let parent = tempfile::tempdir().unwrap();
     let (folder, _) = backup(parent.path());
-    assert!(BackupWriter::create(&folder).unwrap_err().to_string().contains("already exists"));
+    assert!(create(&folder).unwrap_err().to_string().contains("already exists"));
     let other = parent.path().join("other");
-    let target = BackupWriter::create(&other).unwrap();
-    assert!(BackupWriter::create(&other).is_err(), "another backup is in progress");
-    let partial = target.folder().to_owned();
+    let target = create(&other).unwrap();
+    assert!(create(&other).is_err(), "another backup is in progress");
+    let partial = partial(&target);
     assert!(problems(&partial)[0].reason.contains("never finished"));
-    assert_eq!(target.abandon(), "the unfinished backup was removed");
+    target.abandon().unwrap();
     assert!(!partial.exists() && !other.exists());
 }
 
 #[test]
 fn a_trailing_slash_is_ignored() {
     let parent = tempfile::tempdir().unwrap();
-    let target = BackupWriter::create(&parent.path().join("backup/")).unwrap();
-    assert_eq!(target.folder(), parent.path().join("backup.partial"));
-    target.finish(&manifest(Vec::new())).unwrap();
+    let target = create(&parent.path().join("backup/")).unwrap();
+    assert_eq!(partial(&target), parent.path().join("backup.partial"));
+    finish(&target, &manifest(Vec::new())).unwrap();
     assert!(check(&parent.path().join("backup"), |_| {}).is_ok());
 }
 
 #[test]
 fn unusable_directory_names_are_rejected_at_the_start() {
     let parent = tempfile::tempdir().unwrap();
-    let unfinished = BackupWriter::create(&parent.path().join("backup.partial")).unwrap_err();
+    let unfinished = create(&parent.path().join("backup.partial")).unwrap_err();
     assert!(unfinished.to_string().contains("unfinished backup"), "{unfinished}");
     let link = parent.path().join("link");
     std::os::unix::fs::symlink("nowhere", &link).unwrap();
-    let taken = BackupWriter::create(&link).unwrap_err();
+    let taken = create(&link).unwrap_err();
     assert!(taken.to_string().contains("already exists"), "{taken}");
-    let above = BackupWriter::create(&parent.path().join("none/..")).unwrap_err();
+    let above = create(&parent.path().join("none/..")).unwrap_err();
     assert!(above.to_string().contains("has no directory name"), "{above}");
     assert_eq!(names(parent.path()), ["link"]);
 }
 
 #[test]
-fn a_failed_backup_is_removed_unless_only_the_renaming_failed() {
+fn a_failed_step_is_reported_and_the_backup_can_be_abandoned() {
     let parent = tempfile::tempdir().unwrap();
     let folder = parent.path().join("backup");
-    let target = BackupWriter::create(&folder).unwrap();
+    let target = create(&folder).unwrap();
     // Create a directory at the manifest's path. Writing the manifest then fails, as it would on a full disk.
-    fs::create_dir(target.folder().join(MANIFEST)).unwrap();
-    let reported = target.finish(&manifest(Vec::new())).unwrap_err().to_string();
-    assert!(reported.contains(MANIFEST) && reported.contains("was removed"), "{reported}");
+    fs::create_dir(partial(&target).join(MANIFEST)).unwrap();
+    let reported = finish(&target, &manifest(Vec::new())).unwrap_err().to_string();
+    assert!(reported.contains(MANIFEST), "{reported}");
+    target.abandon().unwrap();
     assert_eq!(names(parent.path()), [""; 0]);
 
     // A listed data file is removed or replaced before the backup is finished.
     for spoil in [|path: &Path| fs::remove_file(path).unwrap(), |path: &Path| fs::write(path, "").unwrap()] {
-        let target = BackupWriter::create(&folder).unwrap();
-        let group = group(target.folder(), 4, 0..14);
-        spoil(&target.folder().join(&group.files[1].name));
+        let target = create(&folder).unwrap();
+        let group = group(target.directory(), 4, 0..14);
+        spoil(&partial(&target).join(&group.files[1].name));
         let name = group.files[1].name.clone();
-        let reported = target.finish(&manifest(vec![group])).unwrap_err().to_string();
+        let reported = finish(&target, &manifest(vec![group])).unwrap_err().to_string();
         assert!(reported.contains(&name), "{reported}");
+        target.abandon().unwrap();
         assert_eq!(names(parent.path()), [""; 0]);
     }
 
-    let target = BackupWriter::create(&folder).unwrap();
-    let partial = target.folder().to_owned();
+    let target = create(&folder).unwrap();
+    let partial = partial(&target);
     fs::create_dir_all(folder.join("existing")).unwrap();
-    let reported = target.finish(&manifest(Vec::new())).unwrap_err().to_string();
+    let reported = finish(&target, &manifest(Vec::new())).unwrap_err().to_string();
     assert!(reported.contains("backup.partial is complete"), "{reported}");
     fs::rename(partial, parent.path().join("named")).unwrap();
     assert!(check(&parent.path().join("named"), |_| {}).is_ok());
@@ -234,10 +255,13 @@ fn a_missing_backup_is_distinguished_from_an_unfinished_one() {
     let parent = tempfile::tempdir().unwrap();
     let folder = parent.path().join("backup");
     assert_eq!(problems(&folder)[0].reason, "no such directory");
-    let target = BackupWriter::create(&folder).unwrap();
+    let target = create(&folder).unwrap();
     let found = problems(&folder);
     assert!(found[0].reason.contains("backup.partial exists: the backup was never finished"), "{found:?}");
-    drop(target);
+    // Object storage has no rename, so the checksum of the manifest must mark the end by itself.
+    finish(&target, &manifest(Vec::new())).unwrap();
+    fs::remove_file(folder.join(MANIFEST_SUM)).unwrap();
+    assert_eq!(problems(&folder)[0].kind, ProblemKind::Unfinished);
 }
 
 #[test]
@@ -354,8 +378,8 @@ fn a_manifest_that_does_not_match_its_files_is_detected() {
 fn keys_out_of_order_are_detected() {
     let parent = tempfile::tempdir().unwrap();
     let folder = parent.path().join("backup");
-    let target = BackupWriter::create(&folder).unwrap();
-    let mut writer = GroupWriter::new(target.folder(), 4);
+    let target = create(&folder).unwrap();
+    let mut writer = GroupWriter::new(target.directory(), 4);
     for number in [1, 3, 2] {
         writer.add(&record(number)).unwrap();
     }
@@ -370,7 +394,7 @@ fn keys_out_of_order_are_detected() {
         bytes,
         files: writer.finish().unwrap(),
     };
-    target.finish(&manifest(vec![group])).unwrap();
+    finish(&target, &manifest(vec![group])).unwrap();
     assert!(problems(&folder)[0].reason.contains("out of order at 'key 0002'"));
 }
 

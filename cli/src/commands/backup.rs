@@ -1,15 +1,19 @@
-//! `fulcrum backup`: creates, verifies and restores backups.
+//! `fulcrum backup`: creates, lists, verifies and restores backups.
 //!
 //! `create` makes a consistent cut through all shard groups and reads it. The module `crate::backup` defines the files
 //! in the directory. `docs/guides/backup.md` describes the guarantees of a backup.
 
 mod compare;
+mod conclude;
 mod create;
+mod list;
 mod restore;
 mod verify;
 mod versions;
 
 use crate::args::BackupCommand;
+use crate::backup::check::ProblemKind;
+use crate::backup::storage::{self, Directory};
 use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
@@ -21,14 +25,26 @@ use std::time::Duration;
 
 /// Maximum number of defects that are listed individually. The others are only counted.
 const NAMED: usize = 20;
+/// The error code for a backup that cannot be restored.
+const DAMAGED: &str = "DAMAGED";
 
 /// Runs a `fulcrum backup` subcommand.
 pub async fn run(context: &Context, command: &BackupCommand) -> CommandResult {
     match command {
         BackupCommand::Create(args) => create::run(context, args).await,
+        BackupCommand::List(args) => list::run(context, args).await,
         BackupCommand::Verify(args) => verify::run(context, args).await,
         BackupCommand::Restore(args) => restore::run(context, args).await,
     }
+}
+
+fn open(location: &Path) -> Result<Directory, CliError> {
+    storage::open(location).map_err(|why| CliError::usage(format!("cannot use {}", location.display()), why))
+}
+
+/// Runs operations on the storage in another thread, so that the command still handles signals.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// Reads all rows of a keyspace, page by page, in the order of a backup: by key, then by value and expiry time. In a
@@ -45,29 +61,31 @@ fn place_of(row: &Row) -> (&[u8], &[u8], u64) {
     (&row.key, &row.value.value, row.value.expires_at_ms)
 }
 
-/// Builds the error for a damaged backup, with its defects.
-fn damaged(folder: &Path, problems: &[Problem]) -> CliError {
+/// Builds the error for a backup that has failed its check.
+fn rejected(directory: &Directory, problems: &[Problem]) -> CliError {
+    if let [only @ Problem { kind: ProblemKind::Unreadable, .. }] = problems {
+        return CliError::file(format!("cannot read the backup {directory}"), &only.reason).remedy(only.remedy);
+    }
     let line = |problem: &Problem| format!("\n  {}: {}\n    try: {}", problem.file, problem.reason, problem.remedy);
     let mut why: String = problems.iter().take(NAMED).map(line).collect();
     if problems.len() > NAMED {
         why.push_str(&format!("\n  and {} more", problems.len() - NAMED));
     }
-    CliError::new(Exit::Failed, "DAMAGED", format!("{} is damaged or not a backup", folder.display()), why)
+    CliError::new(Exit::Failed, DAMAGED, format!("{directory} is damaged or not a backup"), why)
 }
 
-/// Prints a summary of a backup: `text`, or JSON that includes the duration `took`.
-fn print_summary(context: &Context, manifest: &Manifest, took: Duration, text: String) -> CommandResult {
+/// Describes a backup as JSON. `took` is the duration of the command.
+fn summary(directory: &Directory, manifest: &Manifest, took: Duration) -> Value {
     let keyspaces = manifest.keyspaces.iter().map(|keyspace| {
         json!({
             "name": keyspace.name, "keys": keyspace.keys, "bytes": keyspace.bytes,
             "groups": keyspace.groups.len(), "receipt": keyspace.receipt,
         })
     });
-    let size: u64 = manifest.files().map(|(_, _, file)| file.size).sum();
-    let summary = json!({
-        "cluster": manifest.cluster_id, "cut": manifest.cut, "begun_at_ms": manifest.begun_at_ms,
-        "keys": manifest.keys(), "bytes": manifest.bytes(), "size": size,
+    json!({
+        "directory": directory.to_string(), "cluster": manifest.cluster_id, "cut": manifest.cut,
+        "begun_at_ms": manifest.begun_at_ms, "keys": manifest.keys(), "bytes": manifest.bytes(),
+        "size": manifest.size(), "tokens": manifest.metadata.tokens.len(),
         "keyspaces": keyspaces.collect::<Vec<Value>>(), "seconds": took.as_secs_f64(),
-    });
-    context.show(summary, text)
+    })
 }

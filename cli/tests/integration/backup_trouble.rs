@@ -134,6 +134,9 @@ fn the_next_backup_succeeds(dev: &DevProcess, backup: &Path) {
 fn an_interrupted_backup_leaves_nothing_behind() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);
+    // A slow backup writes the file of this small keyspace at once, which shows that it has made its cut.
+    dev.ok(&["keyspace", "create", "first", "--groups", "1"]);
+    dev.ok(&["put", "first", "key", "value"]);
     let backup = folder.path().join("backup");
     for signal in [Signal::INT, Signal::TERM] {
         let stopped = signalled(creating(&dev, &backup), signal);

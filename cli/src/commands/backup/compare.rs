@@ -1,24 +1,26 @@
 //! Compares a restored keyspace with its backup. Both are read in lockstep, in key order.
 //!
 //! The restored keyspace can have different shard groups than the backup, so the comparison merges the records of the
-//! backup's groups. It keeps one block per group and one scan page in memory.
+//! backup's groups. It keeps a part of one file per group and one scan page in memory.
 
-use super::{place_of, sorted_pages};
+use super::{blocking, place_of, sorted_pages};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::GroupRecords;
+use crate::backup::storage::Directory;
 use crate::exit::CliError;
 use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
 use fulcrum_client::{Client, Keyspace, Versioned};
-use futures::{TryStreamExt, stream};
+use futures::{Stream, TryStreamExt, stream};
 use serde::Serialize;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 /// Maximum number of differences that are listed individually.
 const NAMED: usize = 20;
+/// The merge passes its records to the comparison in batches of about this size.
+const BATCH_BYTES: u64 = 256 * 1024;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Differences {
@@ -90,7 +92,7 @@ impl Differences {
 /// The restore skips records that had expired when it began (`began_ms`). If the keyspace contains such a key, the key
 /// counts as not in the backup.
 pub(super) async fn compare(
-    folder: &Path,
+    directory: &Directory,
     entry: &KeyspaceEntry,
     client: &Client,
     keyspace: &Keyspace,
@@ -101,12 +103,14 @@ pub(super) async fn compare(
     let refused =
         |error: fulcrum_client::Error| CliError::client(format!("cannot read keyspace '{name}' back"), &error);
     let progress = ProgressDisplay::start(&format!("read back '{name}'"), Some(entry.keys));
-    let mut merged = MergedRecords::open(GroupRecords::of(folder, entry)).map_err(damaged)?;
+    let groups = GroupRecords::of(directory, entry);
+    let merged = blocking(|| MergedRecords::open(groups)).await.map_err(damaged)?;
+    let mut merged = std::pin::pin!(merged.into_stream());
     let pages = sorted_pages(keyspace).map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
     let mut rows = std::pin::pin!(pages.try_flatten());
     let has_siblings = entry.is_leaderless();
     let mut differences = Differences::default();
-    let mut expected = merged.next().map_err(damaged)?;
+    let mut expected = merged.try_next().await.map_err(damaged)?;
     let mut found = rows.try_next().await.map_err(refused)?;
     loop {
         let order = match (&expected, &found) {
@@ -130,7 +134,7 @@ pub(super) async fn compare(
         }
         if order != Ordering::Greater {
             progress.add(1);
-            expected = merged.next().map_err(damaged)?;
+            expected = merged.try_next().await.map_err(damaged)?;
         }
         if order != Ordering::Less {
             found = rows.try_next().await.map_err(refused)?;
@@ -169,12 +173,33 @@ impl MergedRecords {
         self.advance(number)?;
         Ok(Some(record))
     }
+
+    fn next_batch(&mut self) -> Result<Vec<KeyValueRecord>, String> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH_BYTES
+            && let Some(record) = self.next()?
+        {
+            bytes += record.bytes();
+            batch.push(record);
+        }
+        Ok(batch)
+    }
+
+    /// Returns the records. Another thread reads them, because the storage blocks.
+    fn into_stream(self) -> impl Stream<Item = Result<KeyValueRecord, String>> {
+        let batches = stream::try_unfold(self, |mut merged| {
+            blocking(move || merged.next_batch().map(|batch| (!batch.is_empty()).then_some((batch, merged))))
+        });
+        batches.map_ok(|batch| stream::iter(batch.into_iter().map(Ok))).try_flatten()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::local::LocalDirectory;
     use crate::backup::writer::GroupWriter;
+    use std::path::Path;
 
     const GROUPS: u64 = 40;
     const KEYS: u64 = 400;
@@ -191,9 +216,9 @@ mod tests {
     fn merging_many_groups_keeps_at_most_one_file_open() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path().canonicalize().unwrap();
-        let mut groups = Vec::new();
+        let (directory, mut groups) = (LocalDirectory::at(&folder), Vec::new());
         for group in 0..GROUPS {
-            let mut writer = GroupWriter::new(&folder, group);
+            let mut writer = GroupWriter::new(&directory, group);
             for number in (0..KEYS).filter(|number| number % GROUPS == group) {
                 let record = KeyValueRecord {
                     key: format!("key {number:04}").into(),
@@ -203,7 +228,7 @@ mod tests {
                 };
                 writer.add(&record).unwrap();
             }
-            groups.push(GroupRecords::new(&folder, group, &writer.finish().unwrap()));
+            groups.push(GroupRecords::new(&directory, group, &writer.finish().unwrap()));
         }
         let mut merged = MergedRecords::open(groups).unwrap();
         for number in 0..KEYS {

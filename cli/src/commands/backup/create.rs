@@ -6,22 +6,22 @@
 //!
 //! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
-use super::{print_summary, sorted_pages};
+use super::{blocking, conclude, open, sorted_pages, summary};
 use crate::args::BackupCreateArgs;
 use crate::backup::manifest::{FORMAT, GroupEntry, KeyspaceEntry};
+use crate::backup::storage::Directory;
 use crate::backup::writer::{BackupWriter, GroupWriter};
-use crate::backup::{KeyValueRecord, Manifest};
+use crate::backup::{KeyValueRecord, Manifest, series};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{ProgressDisplay, number_of, span};
 use crate::stop_signals::StopSignals;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_api::entropy::random_u64;
-use fulcrum_client::{Client, Cut, CutGroup, Error, Keyspace, KeyspaceInfo, RequestError, Row};
-use fulcrum_types::{CutId, ErrorAction, LogPosition, Mode};
+use fulcrum_client::{Client, Cut, CutGroup, Error, Keyspace, KeyspaceInfo, RequestError, Row, v1};
+use fulcrum_types::{CutId, ErrorAction, LogPosition, Mode, Now};
 use futures::{Stream, TryStreamExt, stream};
 use std::io::{self, ErrorKind};
-use std::path::Path;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -39,7 +39,11 @@ const KEEP_EVERY: Duration = Duration::from_secs(15);
 /// Timeout for each of the two waits before the command exits. It first waits for the nodes to confirm the release of
 /// the cut, then for the file writers to finish.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for removing an unfinished backup. Kubernetes kills a process 30 s after SIGTERM.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(15);
 const PAGES_AHEAD: usize = 4;
+
+const INTERRUPTED: &str = "the command was interrupted";
 
 const CONSISTENT: &str = "consistent cut of all sync, raft and paxos keyspaces: contains every write that was \
     acknowledged before the backup started; contains each transaction completely or not at all";
@@ -51,38 +55,78 @@ const OF_LEADERLESS: &str = "not of one moment: each key was read from read_quor
 
 /// Creates a backup.
 pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
-    let what = format!("cannot create the backup {}", args.directory.display());
+    let is_series = args.directory.as_os_str().as_encoded_bytes().ends_with(b"/");
+    if args.keep.is_some() && !is_series {
+        let failure = CliError::usage("cannot use --keep", "it applies only to backups that are named after the time");
+        return Err(failure.remedy(format!("end the directory with a slash: {}/", args.directory.display())));
+    }
+    let (named, began) = (open(&args.directory)?, SystemClock.now());
+    let directory = if is_series { named.child(&series::name_at(began.wall_ms)) } else { named.clone() };
     let mut stopping = StopSignals::listen()?;
     let _limits = limits_are_errors()?;
-    let target = BackupWriter::create(&args.directory).map_err(|error| of_file(&what, &error))?;
-    let began = SystemClock.now();
+    let (client, manifest) = write_backup(context, args, &directory, began, &mut stopping).await?;
+    let took = SystemClock.now().mono.since(began.mono);
+    let last_steps = async {
+        if args.verify {
+            conclude::verify(&client, &directory, began.mono).await?;
+        }
+        conclude::prune(args, &named, &manifest).await
+    };
+    let removed = tokio::select! {
+        removed = last_steps => removed?,
+        () = stopping.asked() => {
+            let what = format!("{directory} is complete, but --verify or --keep has not finished");
+            return Err(CliError::interrupted(what, INTERRUPTED));
+        }
+    };
+    let mut text = format!(
+        "{directory} contains {} from {}; the backup took {}\n",
+        number_of(manifest.keys(), "key"),
+        number_of(manifest.keyspaces.len() as u64, "keyspace"),
+        span(took)
+    );
+    text += if args.verify { "verified: the backup is complete and undamaged\n" } else { "" };
+    text.extend(removed.iter().map(|name| format!("removed the old backup {name}\n")));
+    let mut result = summary(&directory, &manifest, took);
+    (result["verified"], result["removed"]) = (args.verify.into(), removed.into());
+    context.show(result, text)
+}
+
+/// Writes a complete backup, or removes what it has written.
+async fn write_backup(
+    context: &Context,
+    args: &BackupCreateArgs,
+    directory: &Directory,
+    began: Now,
+    stopping: &mut StopSignals,
+) -> Result<(Client, Manifest), CliError> {
+    let what = format!("cannot create the backup {directory}");
+    let whole = directory.clone();
+    let target = tokio::select! {
+        target = blocking(move || BackupWriter::create(&whole)) => target.map_err(|error| of_file(&what, &error))?,
+        () = stopping.asked() => return Err(CliError::interrupted(&what, INTERRUPTED)),
+    };
     let background = BackgroundTasks::default();
     let made = tokio::select! {
         made = make(context, args, &target, began.wall_ms, &background) => made,
-        () = stopping.asked() => Err(CliError::interrupted(&what, "the command was interrupted")),
+        () = stopping.asked() => Err(CliError::interrupted(&what, INTERRUPTED)),
     };
     background.wait().await;
-    let manifest = match made {
-        Ok(manifest) => manifest,
-        Err(mut failure) => {
-            failure.why = format!("{}; {}", failure.why, target.abandon());
-            return Err(failure);
-        }
+    match made {
+        Ok(made) => blocking(move || target.publish()).await.map(|()| made).map_err(|error| of_file(&what, &error)),
+        Err(failure) => Err(CliError { why: format!("{}; {}", failure.why, abandon(target).await), ..failure }),
+    }
+}
+
+/// Removes an unfinished backup. Returns a message that says what happened to it.
+async fn abandon(target: BackupWriter) -> String {
+    let directory = target.directory().clone();
+    let reason = match tokio::time::timeout(ABANDON_TIMEOUT, blocking(move || target.abandon())).await {
+        Ok(Ok(())) => return "the unfinished backup was removed".to_owned(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "the storage is not responding".to_owned(),
     };
-    target.finish(&manifest).map_err(|error| of_file(&what, &error))?;
-    let took = SystemClock.now().mono.since(began.mono);
-    print_summary(
-        context,
-        &manifest,
-        took,
-        format!(
-            "{} contains {} from {}; the backup took {}\n",
-            args.directory.display(),
-            number_of(manifest.keys(), "key"),
-            number_of(manifest.keyspaces.len() as u64, "keyspace"),
-            span(took)
-        ),
-    )
+    format!("the unfinished backup in {directory} could not be removed ({reason}): remove it")
 }
 
 /// Makes writes beyond the file size limit (`ulimit -f`) fail with an error, like writes to a full disk. Without a
@@ -113,22 +157,26 @@ async fn make(
     target: &BackupWriter,
     begun_at_ms: u64,
     background: &BackgroundTasks,
-) -> Result<Manifest, CliError> {
+) -> Result<(Client, Manifest), CliError> {
     let client = context.client().await?;
     let mut tried = 1;
-    loop {
-        match attempt(&client, args, target.folder(), begun_at_ms, background).await {
+    let manifest = loop {
+        match attempt(&client, args, target.directory(), begun_at_ms, background).await {
             Err(BackupError::Temporary(failure)) if tried < TRIES => {
                 note(format!("{failure}\nrestarting the backup with a new cut"));
                 tried += 1;
-                let cleared = target.clear();
+                let target = target.clone();
+                let cleared = background.write(move || target.clear()).await;
                 cleared.map_err(|error| of_file("cannot remove the files written so far", &error))?;
                 tokio::time::sleep(pause(random_u64())).await;
             }
             Err(BackupError::Temporary(failure) | BackupError::Permanent(failure)) => return Err(failure),
-            Ok(manifest) => return Ok(manifest),
+            Ok(manifest) => break manifest,
         }
-    }
+    };
+    let target = target.clone();
+    let completed = background.write(move || target.complete(&manifest).map(|()| manifest)).await;
+    Ok((client, completed.map_err(|error| of_file("cannot write the manifest", &error))?))
 }
 
 /// Returns the pause before another attempt. It is random, so that backups that blocked each other do not collide
@@ -171,9 +219,19 @@ struct BackgroundTasks {
 }
 
 impl BackgroundTasks {
+    /// Starts a file writer at once, and returns its result.
+    fn write<T, W>(&self, work: W) -> impl Future<Output = io::Result<T>> + use<T, W>
+    where
+        T: Send + 'static,
+        W: FnOnce() -> io::Result<T> + Send + 'static,
+    {
+        let writing = self.writers.spawn_blocking(work);
+        async { writing.await? }
+    }
+
     /// Waits for the requests that release the cut, then for the file writers. Each wait times out after
     /// `CLEANUP_TIMEOUT`. The first wait can give up because nodes release the cut after 60 s anyway. The second needs
-    /// a timeout because a disk can hang.
+    /// a timeout because the storage can hang.
     async fn wait(&self) {
         self.releases.close();
         self.writers.close();
@@ -181,7 +239,7 @@ impl BackgroundTasks {
             note("cannot notify the nodes that the backup has ended; they release its snapshots within 60 s");
         }
         if tokio::time::timeout(CLEANUP_TIMEOUT, self.writers.wait()).await.is_err() {
-            note("the disk is not responding; a backup file is still being written");
+            note("the storage is not responding; a backup file is still being written");
         }
     }
 }
@@ -274,12 +332,18 @@ fn not_cut(error: &Error) -> BackupError {
 async fn attempt(
     client: &Client,
     args: &BackupCreateArgs,
-    folder: &Path,
+    directory: &Directory,
     begun_at_ms: u64,
     background: &BackgroundTasks,
 ) -> Result<Manifest, BackupError> {
     let mut cut_guard = CutGuard::new(client, background);
     let cut = cut_guard.begin(&args.keyspace).await?;
+    let all_keyspaces = args.keyspace.is_empty();
+    let metadata = client.admin().backup_metadata().await;
+    let mut metadata = metadata.map_err(|error| BackupError::of("cannot read the tokens and settings", &error))?;
+    if !all_keyspaces {
+        metadata = v1::BackupMetadata { instance: metadata.instance, ..Default::default() };
+    }
     let parts_of = |keyspace: &KeyspaceInfo| {
         if keyspace.options.mode.is_ordered() {
             cut.groups.iter().filter(|group| group.keyspace == keyspace.id).count()
@@ -290,8 +354,8 @@ async fn attempt(
     let parts: usize = cut.keyspaces.iter().map(parts_of).sum();
     let mut copier = CutCopier {
         cut,
-        folder,
-        writers: &background.writers,
+        directory,
+        background,
         throttle: ReadThrottle::new(args.rate),
         progress: ProgressDisplay::of_parts("back up (groups)", parts as u64),
         done: 0,
@@ -314,6 +378,8 @@ async fn attempt(
         cut: cut.name(),
         begun_at_ms,
         ended_at_ms: SystemClock.now().wall_ms,
+        all_keyspaces,
+        metadata,
         keyspaces,
     })
 }
@@ -338,8 +404,8 @@ fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
 /// Copies the data of each shard group in a consistent cut to backup files.
 struct CutCopier<'a> {
     cut: &'a Cut,
-    folder: &'a Path,
-    writers: &'a TaskTracker,
+    directory: &'a Directory,
+    background: &'a BackgroundTasks,
     throttle: ReadThrottle,
     progress: ProgressDisplay,
     /// Number of groups written so far.
@@ -386,14 +452,12 @@ impl CutCopier<'_> {
         rows: impl Stream<Item = Result<Vec<Row>, Error>>,
     ) -> Result<GroupEntry, BackupError> {
         let (pages, source) = mpsc::channel(PAGES_AHEAD);
-        let writer = GroupWriter::new(self.folder, group.group.0);
-        let writing = self.writers.spawn_blocking(move || write(group, writer, source));
+        let writer = GroupWriter::new(self.directory, group.group.0);
+        let writing = self.background.write(move || write(group, writer, source));
         let read = self.read(what, rows, pages).await;
         let written = writing.await;
         read?;
-        let what = format!("cannot write to {}", self.folder.display());
-        let written = written.or_fail(&what)?;
-        let entry = written.map_err(|error| of_file(&what, &error))?;
+        let entry = written.map_err(|error| of_file(&format!("cannot write to {}", self.directory), &error))?;
         self.done += 1;
         self.progress.read_so_far(self.done);
         Ok(entry)

@@ -3,21 +3,24 @@
 //! The command checks the whole backup before it writes anything. It writes keys unconditionally, so an interrupted
 //! restore can be repeated with `--over-existing`. The target can have a different number of shard groups, because each
 //! key is routed again. If one keyspace fails, the command still restores the others.
+//!
+//! Tokens come last, so that applications cannot use the cluster before its data is complete.
 
 use super::compare::{Differences, compare};
 use super::verify::whole;
-use super::versions;
+use super::{open, versions};
 use crate::args::BackupRestoreArgs;
 use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::GroupRecords;
+use crate::backup::storage::Directory;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
-use crate::render::{ProgressDisplay, count, number_of, rate, span};
+use crate::render::{ProgressDisplay, count, number_of, rate, span, visible, words};
 use crate::stop_signals::StopSignals;
 use fulcrum_api::clock::{Clock, SystemClock};
-use fulcrum_client::{Admin, Client, Keyspace, Range, Session};
+use fulcrum_client::{Admin, Client, Keyspace, PlacementChange, Range, Session, v1};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::limits::MAX_VALUE_BYTES;
 use fulcrum_types::{Level, Mode, RequestError};
@@ -42,6 +45,12 @@ struct RestoreResult {
     over: u64,
     took: Duration,
     differences: Option<Differences>,
+}
+
+impl RestoreResult {
+    fn agrees(&self, args: &BackupRestoreArgs) -> bool {
+        self.differences.as_ref().is_none_or(|found| found.agree(args.over_existing))
+    }
 }
 
 /// Progress of the restore, reported if it is interrupted.
@@ -87,10 +96,14 @@ pub async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandResult {
 }
 
 async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCell<RestoreStage>) -> CommandResult {
-    let (manifest, _) = whole(&args.directory).await?;
+    let directory = open(&args.directory)?;
+    let (manifest, _) = whole(&directory).await?;
     let chosen = choose(&manifest, args)?;
     let client = context.client().await?;
     let admin = client.admin();
+    if args.metadata {
+        may_restore_metadata(&admin, &manifest).await?;
+    }
     let mut targets = Vec::new();
     for (entry, name) in &chosen {
         let options = make_ready(&admin, args, entry, name).await?;
@@ -109,14 +122,16 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
         // keyspace's default level.
         let session = Session::new();
         let keyspace = client.keyspace(name.as_str()).in_session(&session).at(Level::Session);
-        match restore(args, &client, entry, &keyspace, &options, stage).await {
+        match restore(args, &directory, &client, entry, &keyspace, &options, stage).await {
             Ok(result) => restored.push(result),
             Err(failure) => failures.push(failure),
         }
     }
     let mut failures = failures.into_iter();
     let Some(mut first) = failures.next() else {
-        print_result(context, &restored)?;
+        let is_due = args.metadata && restored.iter().all(|one| one.agrees(args));
+        let tokens = if is_due { Some(restore_metadata(&admin, &manifest.metadata).await?) } else { None };
+        print_result(context, &restored, tokens.as_ref())?;
         return judge(args, &restored);
     };
     // With `-o json`, the output must be one document: the error.
@@ -128,6 +143,33 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
     let left: Vec<&str> = names.filter(|name| restored.iter().all(|one| one.name != *name)).collect();
     first.why = format!("{}; keyspaces that are not restored: {}", first.why, left.join(", "));
     Err(first)
+}
+
+/// Fails before the first write if `--metadata` would fail after the last one.
+async fn may_restore_metadata(admin: &Admin, manifest: &Manifest) -> Result<(), CliError> {
+    let what = "cannot restore the tokens, and nothing was written";
+    if !manifest.all_keyspaces {
+        return Err(CliError::usage(what, "a backup with --keyspace has no tokens").remedy("omit --metadata"));
+    }
+    admin.backup_metadata().await.map(drop).or_fail(what)
+}
+
+async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v1::RestoreTokensResponse, CliError> {
+    let failed = |error| {
+        let failure = CliError::client("the data is restored, but the tokens may not be", &error);
+        failure.remedy("repeat the command with --over-existing, before applications write to the cluster")
+    };
+    if let Some(placement) = saved.placement {
+        let change = PlacementChange {
+            rebuild_after_ms: Some(placement.rebuild_after_ms),
+            rebuilds: Some(placement.rebuilds),
+            rebalance_interval_ms: Some(placement.rebalance_interval_ms),
+            failover_cooldown_ms: Some(placement.failover_cooldown_ms),
+            rebalance_after_ms: Some(placement.rebalance_after_ms),
+        };
+        admin.placement(change).await.map_err(failed)?;
+    }
+    admin.restore_tokens(saved.tokens.clone()).await.map_err(failed)
 }
 
 /// Selects the keyspaces to restore, with their new names.
@@ -241,6 +283,7 @@ async fn must_be_empty(keyspace: &Keyspace, name: &str) -> Result<(), CliError> 
 
 async fn restore(
     args: &BackupRestoreArgs,
+    directory: &Directory,
     client: &Client,
     entry: &KeyspaceEntry,
     keyspace: &Keyspace,
@@ -258,7 +301,7 @@ async fn restore(
         let what = format!("keyspace '{name}' is not restored, because its versions could not be raised");
         raised.map_err(|error| CliError::client(what, &error).remedy("repeat the command with --over-existing"))?;
     }
-    let (loaded, over) = write(args, entry, keyspace, LoadedValues::of(options), expired_ms).await?;
+    let (loaded, over) = write(args, directory, entry, keyspace, LoadedValues::of(options), expired_ms).await?;
     if let Some(first) = loaded.refused.first() {
         let what = format!(
             "keyspace '{name}' is only partly restored: {} could not be written",
@@ -270,12 +313,13 @@ async fn restore(
     let took = SystemClock.now().mono.since(began.mono);
     stage.replace(RestoreStage::ReadingBack(name.to_owned()));
     let differences =
-        if args.no_verify { None } else { Some(compare(&args.directory, entry, client, keyspace, expired_ms).await?) };
+        if args.no_verify { None } else { Some(compare(directory, entry, client, keyspace, expired_ms).await?) };
     Ok(RestoreResult { name: name.to_owned(), written: loaded.written, over, took, differences })
 }
 
 async fn write(
     args: &BackupRestoreArgs,
+    directory: &Directory,
     entry: &KeyspaceEntry,
     keyspace: &Keyspace,
     values: LoadedValues,
@@ -283,7 +327,7 @@ async fn write(
 ) -> Result<(LoadResult, u64), CliError> {
     let name = keyspace.name();
     let (sender, source) = mpsc::channel(READ_AHEAD);
-    let groups = GroupRecords::of(&args.directory, entry);
+    let groups = GroupRecords::of(directory, entry);
     let reading = tokio::task::spawn_blocking(move || read(groups, expired_ms, &sender));
     let progress = ProgressDisplay::start(&format!("restore '{name}'"), Some(entry.keys));
     let options = LoadOptions { batch: BATCH, parallel: usize::try_from(args.parallel).unwrap_or(1), values };
@@ -316,7 +360,11 @@ fn read(groups: Vec<GroupRecords>, expired_ms: u64, sender: &mpsc::Sender<Number
     Ok(over)
 }
 
-fn print_result(context: &Context, restored: &[RestoreResult]) -> Result<(), CliError> {
+fn print_result(
+    context: &Context,
+    restored: &[RestoreResult],
+    tokens: Option<&v1::RestoreTokensResponse>,
+) -> Result<(), CliError> {
     if context.json() {
         let one = |one: &RestoreResult| {
             json!({
@@ -325,19 +373,24 @@ fn print_result(context: &Context, restored: &[RestoreResult]) -> Result<(), Cli
             })
         };
         let keyspaces: Vec<Value> = restored.iter().map(one).collect();
-        context.print_json(&json!({"keyspaces": keyspaces}))
-    } else {
-        in_words(restored)
+        let tokens = tokens.map(|tokens| json!({"restored": tokens.restored, "skipped": tokens.skipped}));
+        return context.print_json(&json!({"keyspaces": keyspaces, "tokens": tokens}));
     }
+    in_words(restored)?;
+    let Some(tokens) = tokens else { return Ok(()) };
+    if !tokens.skipped.is_empty() {
+        let names = visible(words(&tokens.skipped).as_bytes());
+        note(format!(
+            "warning: these tokens are not restored, because they have expired or their names are taken: {names}"
+        ));
+    }
+    let names = if tokens.restored.is_empty() { "none".to_owned() } else { words(&tokens.restored) };
+    print(format!("restored the placement timeouts, and these tokens: {names}\n"))
 }
 
 /// Fails if a restored keyspace differs from its backup.
 fn judge(args: &BackupRestoreArgs, restored: &[RestoreResult]) -> CommandResult {
-    let wrong = |one: &&RestoreResult| {
-        let differences = one.differences.as_ref();
-        differences.is_some_and(|found| !found.agree(args.over_existing))
-    };
-    let Some(first) = restored.iter().find(wrong) else {
+    let Some(first) = restored.iter().find(|one| !one.agrees(args)) else {
         return Ok(Exit::Ok);
     };
     if let Some(found) = &first.differences {

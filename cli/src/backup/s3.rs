@@ -1,0 +1,162 @@
+//! Backups in S3 and compatible object storage.
+//!
+//! Each file is one object, which one request writes. An interrupted backup therefore leaves no multipart upload. The
+//! server needs no conditional writes, but its listings must include all completed writes.
+
+mod http;
+mod signing;
+
+use super::storage::{CLAIM, Directory, Entry, Listing, Storage, taken};
+use bytes::Bytes;
+use fulcrum_api::entropy::random_u64;
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path;
+use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, future, thread};
+use tokio::runtime::{Builder, Handle};
+
+/// The client repeats a failed request for this long, so that a backup survives a restart of the server.
+const RETRY_FOR: Duration = Duration::from_secs(60);
+/// Shortest and longest pause between two attempts.
+const PAUSES: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(4);
+/// Maximum number of concurrent deletes.
+const DELETES: usize = 16;
+
+/// A prefix in a bucket.
+#[derive(Clone)]
+struct Prefix {
+    store: AmazonS3,
+    runtime: Handle,
+    bucket: String,
+    path: Path,
+}
+
+/// Returns the directory for `BUCKET/PREFIX`. The `AWS_*` variables configure the client.
+pub(super) fn open(location: &str) -> Result<Directory, String> {
+    let (bucket, path) = location.split_once('/').unwrap_or((location, ""));
+    if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
+        return Err(format!("'{bucket}' is not the name of a bucket; use s3://BUCKET/PREFIX"));
+    }
+    let path = Path::parse(path).map_err(|error| error.to_string())?;
+    let backoff = BackoffConfig { init_backoff: PAUSES.start, max_backoff: PAUSES.end, base: 2.0 };
+    let builder = AmazonS3Builder::from_env();
+    let is_url = |endpoint: &String| endpoint.starts_with("https://") || endpoint.starts_with("http://");
+    if let Some(endpoint) = builder.get_config_value(&AmazonS3ConfigKey::Endpoint).filter(|one| !is_url(one)) {
+        return Err(format!("AWS_ENDPOINT is '{endpoint}', but must start with https:// or http://"));
+    }
+    let store = builder
+        .with_bucket_name(bucket)
+        .with_retry(RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_FOR })
+        .with_http_connector(http::Connector)
+        .with_crypto_provider(Arc::new(signing::Ring))
+        .build()
+        .map_err(|error| format!("{error}; check the AWS_* variables"))?;
+    let runtime = start_runtime().map_err(|error| format!("cannot start the S3 client: {error}"))?;
+    Ok(Arc::new(Prefix { store, runtime, bucket: bucket.to_owned(), path }))
+}
+
+/// Starts a runtime that runs until the process ends. A request can outlive the runtime of an interrupted command.
+fn start_runtime() -> io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    thread::Builder::new().name("s3".to_owned()).spawn(move || runtime.block_on(future::pending::<()>()))?;
+    Ok(handle)
+}
+
+impl Prefix {
+    fn object(&self, name: &str) -> Path {
+        self.path.clone().join(name)
+    }
+
+    /// Waits for requests. An error names this prefix and the object `name`.
+    fn wait<T>(&self, name: &str, requests: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        self.runtime.block_on(requests).map_err(|error| {
+            let is_missing = matches!(error, object_store::Error::NotFound { .. });
+            let kind = if is_missing { ErrorKind::NotFound } else { ErrorKind::Other };
+            io::Error::new(kind, format!("{self}/{name}: {error}"))
+        })
+    }
+
+    fn entries(&self) -> io::Result<Listing> {
+        let found = self.wait("", self.store.list_with_delimiter(Some(&self.path)))?;
+        let objects = found.objects.into_iter().map(|object| (object.location, Entry::File(object.size)));
+        let prefixes = found.common_prefixes.into_iter().map(|prefix| (prefix, Entry::Directory));
+        // Some tools create an object with the name of the prefix itself, to represent a directory.
+        let entries = prefixes.chain(objects).filter(|(path, _)| *path != self.path);
+        Ok(entries.filter_map(|(path, entry)| Some((path.filename()?.to_owned(), entry))).collect())
+    }
+}
+
+impl fmt::Display for Prefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let slash = if self.path.is_root() { "" } else { "/" };
+        write!(f, "s3://{}{slash}{}", self.bucket, self.path)
+    }
+}
+
+/// Omits the client, which holds the credentials.
+impl fmt::Debug for Prefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl Storage for Prefix {
+    fn child(&self, name: &str) -> Directory {
+        Arc::new(Self { path: self.object(name), ..self.clone() })
+    }
+
+    fn list(&self) -> io::Result<Listing> {
+        let entries = Some(self.entries()?).filter(|entries| !entries.is_empty());
+        entries.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "no object has this prefix"))
+    }
+
+    fn read(&self, name: &str, range: Range<u64>) -> io::Result<Bytes> {
+        // Servers reject an empty range.
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        self.wait(name, self.store.get_range(&self.object(name), range))
+    }
+
+    fn write(&self, name: &str, content: Bytes) -> io::Result<()> {
+        self.wait(name, self.store.put(&self.object(name), content.into())).map(drop)
+    }
+
+    fn remove(&self, names: Vec<String>) -> io::Result<()> {
+        let delete = async |name: String| match self.store.delete(&self.object(&name)).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            deleted => deleted,
+        };
+        self.wait("", stream::iter(names).map(delete).buffer_unordered(DELETES).try_collect())
+    }
+
+    fn remove_all(&self) -> io::Result<()> {
+        self.remove(self.entries()?.into_keys().collect())
+    }
+
+    /// Writes a claim with a random name, and then lists the prefix. Of two concurrent calls, at least one sees the
+    /// claim of the other.
+    fn reserve(&self) -> io::Result<Directory> {
+        if !self.entries()?.is_empty() {
+            return Err(taken(self));
+        }
+        let claim = format!("{CLAIM}{:016x}", random_u64());
+        self.write(&claim, Bytes::new())?;
+        if self.entries()?.keys().any(|name| *name != claim) {
+            self.remove(vec![claim])?;
+            return Err(taken(self));
+        }
+        Ok(Arc::new(self.clone()))
+    }
+
+    /// The objects have their final names already. The last one, `MANIFEST.sum`, has completed the backup.
+    fn publish(&self) -> io::Result<()> {
+        Ok(())
+    }
+}

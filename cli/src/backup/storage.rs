@@ -1,0 +1,81 @@
+//! The place that holds a backup: a directory on a disk, or a prefix in object storage.
+
+use super::local::LocalDirectory;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::fmt::{Debug, Display};
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+/// A directory on a disk, or a prefix in object storage.
+pub type Directory = Arc<dyn Storage>;
+
+/// The entries of a directory, by name.
+pub type Listing = BTreeMap<String, Entry>;
+
+/// Start of the name of the empty object that reserves a prefix for one backup. Readers ignore the object.
+pub const CLAIM: &str = "CLAIM-";
+
+/// An entry of a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entry {
+    /// A regular file or an object, with its size in bytes.
+    File(u64),
+    /// A directory or a prefix.
+    Directory,
+    /// A symbolic link.
+    Link,
+    /// A device, a pipe or a socket.
+    Special,
+}
+
+/// Operations on a [`Directory`]. All of them except [`Storage::child`] block, and their errors name the file.
+pub trait Storage: Debug + Display + Send + Sync {
+    /// Returns a subdirectory, which need not exist.
+    fn child(&self, name: &str) -> Directory;
+
+    /// Lists the entries. Fails with [`io::ErrorKind::NotFound`] if the directory does not exist.
+    fn list(&self) -> io::Result<Listing>;
+
+    /// Reads a range of a file. Returns fewer bytes if the file ends within the range.
+    fn read(&self, name: &str, range: Range<u64>) -> io::Result<Bytes>;
+
+    /// Writes a new file, and returns when its content is durable.
+    fn write(&self, name: &str, content: Bytes) -> io::Result<()>;
+
+    /// Removes files. A missing file is no error.
+    fn remove(&self, names: Vec<String>) -> io::Result<()>;
+
+    /// Removes the directory with its files.
+    fn remove_all(&self) -> io::Result<()>;
+
+    /// Reserves this directory for a new backup, and returns the directory that receives the files. Of several
+    /// concurrent calls, at most one succeeds.
+    fn reserve(&self) -> io::Result<Directory>;
+
+    /// Makes the files that were written since [`Storage::reserve`] appear in this directory.
+    fn publish(&self) -> io::Result<()>;
+}
+
+/// Returns the directory for a path or for `s3://BUCKET/PREFIX`, without accessing it.
+///
+/// # Errors
+/// The URL or the settings of the object storage are invalid.
+pub fn open(location: &Path) -> Result<Directory, String> {
+    match location.to_str().and_then(|text| text.split_once("://")) {
+        None => Ok(LocalDirectory::at(location)),
+        #[cfg(feature = "s3")]
+        Some(("s3", rest)) => super::s3::open(rest),
+        #[cfg(not(feature = "s3"))]
+        Some(("s3", _)) => Err("this build lacks the feature `s3`; use a build of `cargo build --release`".to_owned()),
+        Some((scheme, _)) => Err(format!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX")),
+    }
+}
+
+/// Returns the error for a directory that a new backup cannot use.
+pub(super) fn taken(directory: impl Display) -> io::Error {
+    let reason = format!("{directory} already exists: choose another directory, or remove it");
+    io::Error::new(io::ErrorKind::AlreadyExists, reason)
+}

@@ -1,0 +1,64 @@
+//! Tests which backups of a series `--keep` removes.
+
+use super::*;
+use crate::backup::series::{name_at, prune};
+
+const HOUR: u64 = 3_600_000;
+
+/// Writes a backup that starts at this hour. Returns its path and its manifest.
+fn backup_at(series: &Path, hour: u64, change: fn(&mut Manifest)) -> (PathBuf, Manifest) {
+    let folder = series.join(name_at(hour * HOUR));
+    let target = create(&folder).unwrap();
+    let mut manifest = Manifest { begun_at_ms: hour * HOUR, ..manifest(vec![group(target.directory(), 4, 0..2)]) };
+    change(&mut manifest);
+    finish(&target, &manifest).unwrap();
+    (folder, manifest)
+}
+
+fn at(hours: &[u64]) -> Vec<String> {
+    hours.iter().map(|hour| name_at(hour * HOUR)).collect()
+}
+
+#[test]
+fn a_name_is_the_time_in_utc() {
+    assert_eq!(name_at(1_709_210_096_007), "20240229T123456.007Z");
+}
+
+#[test]
+fn only_complete_backups_of_the_same_source_count_and_are_removed() {
+    let parent = tempfile::tempdir().unwrap();
+    let (series, data) = (parent.path(), file::name(4, 1));
+    backup_at(series, 1, |manifest| manifest.metadata.instance = "lost".into());
+    for hour in [2, 3, 4] {
+        backup_at(series, hour, |_| {});
+    }
+    backup_at(series, 5, |manifest| manifest.all_keyspaces = false);
+    fs::remove_file(backup_at(series, 6, |_| {}).0.join(&data)).unwrap();
+    fs::write(backup_at(series, 7, |_| {}).0.join(&data), "truncated").unwrap();
+    fs::remove_file(backup_at(series, 8, |_| {}).0.join(MANIFEST_SUM)).unwrap();
+    let (_, newest) = backup_at(series, 9, |_| {});
+    // A concurrent command has started later and finished earlier.
+    backup_at(series, 10, |_| {});
+    fs::rename(backup_at(series, 0, |_| {}).0, series.join("0-by-hand")).unwrap();
+
+    let pruned = prune(&LocalDirectory::at(series), &newest, 2).unwrap();
+    assert_eq!(pruned.removed, at(&[3, 2]));
+    assert_eq!(Vec::from_iter(pruned.ignored.into_iter().map(|(name, _)| name)), at(&[7, 6, 5, 1]));
+    assert_eq!(names(series), [vec!["0-by-hand".to_owned()], at(&[1, 4, 5, 6, 7, 8, 9, 10])].concat());
+}
+
+#[test]
+fn an_unfinished_backup_is_removed_after_a_day() {
+    let parent = tempfile::tempdir().unwrap();
+    let series = parent.path();
+    for hour in [1, 2] {
+        fs::remove_file(backup_at(series, hour, |_| {}).0.join(MANIFEST_SUM)).unwrap();
+    }
+    fs::write(series.join(name_at(HOUR)).join("notes.txt"), "precious").unwrap();
+    for hour in [3, 5] {
+        group(create(&series.join(name_at(hour * HOUR))).unwrap().directory(), 4, 0..2);
+    }
+    let (_, newest) = backup_at(series, 28, |_| {});
+    prune(&LocalDirectory::at(series), &newest, 5).unwrap();
+    assert_eq!(names(series), [name_at(HOUR), name_at(5 * HOUR) + ".partial", name_at(28 * HOUR)]);
+}

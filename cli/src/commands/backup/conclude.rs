@@ -1,0 +1,52 @@
+//! The last steps of `fulcrum backup create`: `--verify` and `--keep`. The backup is complete before they start.
+
+use super::{blocking, verify};
+use crate::args::BackupCreateArgs;
+use crate::backup::storage::Directory;
+use crate::backup::{Manifest, series, writer};
+use crate::context::note;
+use crate::exit::{CliError, OrFail};
+use fulcrum_api::clock::{Clock, SystemClock};
+use fulcrum_client::Client;
+use fulcrum_types::Mono;
+
+/// Reads a new backup back, and records it in the cluster if it has all keyspaces. `began` is its start.
+pub(super) async fn verify(client: &Client, directory: &Directory, began: Mono) -> Result<(), CliError> {
+    let manifest = match verify::whole(directory).await {
+        Ok((manifest, _)) => manifest,
+        Err(failure) if failure.code == super::DAMAGED => return Err(discard(directory, failure).await),
+        Err(failure) => return Err(CliError { what: format!("{directory} is complete, but not verified"), ..failure }),
+    };
+    if !manifest.all_keyspaces {
+        return Ok(());
+    }
+    let recorded = client.admin().record_verified_backup(SystemClock.now().mono.since(began)).await;
+    recorded.or_fail(format!("{directory} is complete and verified, but the cluster has not recorded it"))
+}
+
+/// Removes a new backup that is damaged. `--keep` reads no data files, so it would later count the backup.
+async fn discard(directory: &Directory, mut failure: CliError) -> CliError {
+    let damaged = directory.clone();
+    failure.what = match blocking(move || writer::remove(&damaged)).await {
+        Ok(()) => format!("{directory} was damaged when it was read back, and was removed"),
+        Err(error) => format!("{directory} was damaged when it was read back, and could not be removed ({error})"),
+    };
+    failure.remedy("check the storage, and repeat the command")
+}
+
+/// Applies `--keep` to a series after its backup `newest`. Returns the names of the removed backups.
+pub(super) async fn prune(
+    args: &BackupCreateArgs,
+    directory: &Directory,
+    newest: &Manifest,
+) -> Result<Vec<String>, CliError> {
+    let Some(keep) = args.keep else { return Ok(Vec::new()) };
+    let what = format!("the new backup is complete, but old backups in {directory} could not be removed");
+    let (directory, newest) = (directory.clone(), newest.clone());
+    let pruned = blocking(move || series::prune(&directory, &newest, keep)).await;
+    let pruned = pruned.map_err(|error| CliError::file(what, error))?;
+    for (name, reason) in &pruned.ignored {
+        note(format!("warning: --keep neither counts nor removes {name}: {reason}"));
+    }
+    Ok(pruned.removed)
+}
