@@ -1,0 +1,284 @@
+"""Backups in object storage, with real processes. `run.sh` starts these tests."""
+
+import base64
+import os
+import random
+import re
+import signal
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+from processes import BUCKET, Cluster, ObjectStorage, until
+
+RUNBOOK = Path(__file__).parents[2] / "docs/guides/lost-cluster.md"
+VERIFIED = "fulcrum_router_last_verified_backup_timestamp_seconds"
+MIB = 1024 * 1024
+
+
+def noise(keys, size):
+    """Returns records whose values do not compress."""
+    for number in range(keys):
+        yield {"key": f"key/{number:07}", "value_base64": base64.b64encode(random.randbytes(size)).decode()}
+
+
+class WithCluster(unittest.TestCase):
+    """Gives the tests of a class one cluster and one S3 server. Each test has its own series of backups."""
+
+    maxDiff = 2000
+
+    @classmethod
+    def setUpClass(cls):
+        cls.folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.storage = ObjectStorage(cls.folder / "s3")
+        cls.addClassCleanup(cls.storage.destroy)
+        cls.storage.launch()
+        cls.cluster = cls.new_cluster("first")
+        cls.storage.wait()
+
+    @classmethod
+    def new_cluster(cls, name):
+        cluster = Cluster(cls.folder / name)
+        cls.addClassCleanup(cluster.destroy)
+        cluster.launch(cls.storage.client_env)
+        return cluster
+
+    def setUp(self):
+        self.prefix = self.id().rsplit(".", 1)[1]
+        self.series = f"s3://{BUCKET}/{self.prefix}/"
+
+    def states(self):
+        """Returns the state of each backup of the series, by name."""
+        return {backup["name"]: backup["state"] for backup in self.cluster.json(f"backup list {self.series}")}
+
+    def create(self, flags=""):
+        """Creates a backup, and returns its name."""
+        return self.cluster.json(f"backup create {self.series} {flags}")["directory"].rsplit("/", 1)[1]
+
+    def data_files(self, name):
+        return [file for file in self.storage.names(f"{self.prefix}/{name}") if file.endswith(".data")]
+
+    def begin_slowly(self, rate, flags=""):
+        """Starts a backup, and returns its process and its name after its first data file."""
+        self.storage.call(f"{self.prefix}/not-a-backup", "PUT", b"text")
+        before = set(self.storage.names(self.prefix))
+        process = self.cluster.begin(f"backup create {self.series} --rate {rate} {flags}")
+        name = until("the backup starts", lambda: set(self.storage.names(self.prefix)) - before).pop()
+        until("a data file exists", lambda: self.data_files(name))
+        self.assertIsNone(process.poll())
+        return process, name
+
+
+class Recovery(WithCluster):
+    def test_a_lost_cluster_is_restored_by_the_runbook(self):
+        self.fill()
+        self.assertEqual(self.cluster.metric("r1", VERIFIED), 0)
+        first = self.create()
+        killed, unfinished = self.begin_slowly(rate=20_000)
+        killed.kill()
+        self.cluster.finish(killed, -signal.SIGKILL)
+        self.assertIn("never finished", self.cluster.run(f"backup restore {self.series}{unfinished}", 1).stderr)
+        second = self.create("--keep 2")
+        self.assertEqual(self.states(), {first: "complete", unfinished: "unfinished", second: "complete"})
+        self.assertEqual(self.cluster.metric("r1", VERIFIED), 0)
+        began = int(time.time())
+        newest = self.create("--verify --keep 2")
+        self.assertEqual(self.states(), {unfinished: "unfinished", second: "complete", newest: "complete"})
+        self.every_router_exports_the_backup(began)
+        self.assertNotIn(self.token.split("_")[2], self.storage.call(f"{self.prefix}/{newest}/MANIFEST.json").decode())
+
+        before = self.contents()
+        self.cluster.destroy()
+        self.cluster = self.new_cluster("second")
+        refused = self.cluster.run("get texts empty -o json", 1, FULCRUM_TOKEN_FILE="../shop")
+        self.assertIn("UNAUTHENTICATED", refused.stderr)
+        self.follow_the_runbook(newest)
+        self.assertEqual(self.contents(), before)
+        self.cluster.run("get texts empty", FULCRUM_TOKEN_FILE="../shop")
+        self.cluster.run("put texts empty x", 1, FULCRUM_TOKEN_FILE="../shop")
+        rebuilt = self.create("--keep 1")
+        self.assertEqual(list(self.states()), [unfinished, second, newest, rebuilt])
+
+    def fill(self):
+        tomorrow = int(time.time() + 86_400) * 1000
+        self.cluster.load("accounts", "--mode raft --groups 2 --delimiter : --wait-after-restart", noise(200, 20))
+        self.cluster.load("blobs", "--groups 1 --min-in-sync 3 --primary-zone zone-2", noise(2, MIB))
+        self.cluster.load("carts", "--mode leaderless --groups 2 --write-quorum 3 --read-quorum 1",
+                          [{"key": "cart", "value": value} for value in ("apples", "pears")])
+        self.cluster.load("orders", "--mode paxos --groups 3 --idempotency-retention 7m --tombstone-retention 8m",
+                          noise(1000, 100))
+        self.cluster.load("texts", "--mode async --groups 1 --replication-factor 2 --fsync never --default-level "
+                          "bounded:2s --heartbeat 200ms --lease 2s --grace 3s",
+                          [{"key": "empty", "value": ""},
+                           {"key_base64": "AP8=", "value": "x", "expires_at_ms": tomorrow}])
+        self.cluster.run("keyspace create visits --mode leaderless --conflicts counter --groups 1")
+        self.cluster.run("increment visits home 41")
+        self.cluster.run("placement set --rebuild-after 17m --rebuilds 3")
+        self.cluster.run("token create alice --right *:admin")
+        self.token = self.cluster.json("token create shop --right orders:read --right texts:read --expires 9d")["text"]
+        (self.folder / "shop").write_text(self.token)
+
+    def contents(self):
+        keyspaces = self.cluster.json("keyspace list")
+        self.assertEqual(len(keyspaces), 6)
+        contents = {one["name"]: (one["options"], self.cluster.records(one["name"])) for one in keyspaces}
+        self.assertEqual([len(records) for _, records in contents.values()], [200, 2, 2, 1000, 2, 1])
+        return contents | {command: self.cluster.json(command) for command in ("token list", "placement show")}
+
+    def every_router_exports_the_backup(self, began):
+        verified = until("the router has the metric", lambda: self.cluster.metric("r1", VERIFIED))
+        self.assertTrue(began <= verified <= time.time())
+        self.cluster.kill("r1")
+        self.cluster.start("r1")
+        for router in ("r1", "r2"):
+            until("each router has the metric", lambda: self.cluster.metric(router, VERIFIED) == verified)
+
+    def follow_the_runbook(self, name):
+        commands = re.findall(r"^ *\$ fulcrum (.*)", RUNBOOK.read_text(), re.MULTILINE)
+        self.assertTrue(commands)
+        for command in commands:
+            self.cluster.run(command.replace("BUCKET", BUCKET).replace("PREFIX", self.prefix).replace("NAME", name))
+
+
+class Faults(WithCluster):
+    """Each backup has 1 MB in 4 groups. At `RATE`, it takes 10 s."""
+
+    RATE = 100_000
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.cluster.load("orders", "--groups 4", noise(1000, 1000))
+        cls.records = cls.cluster.records("orders")
+
+    def assert_restores(self, name):
+        self.cluster.run(f"backup restore {self.series}{name} --as orders=copy")
+        self.assertTrue(self.cluster.records("copy") == self.records)
+        self.cluster.run("keyspace drop copy --yes")
+
+    def test_sigterm_removes_the_backup(self):
+        process, _ = self.begin_slowly(self.RATE)
+        process.terminate()
+        self.assertIn("was removed", self.cluster.finish(process, 130).stderr)
+        self.assertEqual(self.states(), {})
+
+    def test_a_backup_survives_a_killed_router_and_node(self):
+        process, name = self.begin_slowly(self.RATE, "--verify")
+        self.cluster.kill("r1", "n2")
+        self.cluster.finish(process)
+        self.cluster.start("r1")
+        self.cluster.start("n2")
+        self.assert_restores(name)
+
+    def test_a_backup_survives_a_slot_move(self):
+        for groups in (7, 4):
+            process, name = self.begin_slowly(self.RATE, "--verify")
+            self.cluster.run(f"keyspace scale orders --groups {groups} --no-wait")
+            during = self.create("--verify")
+            self.cluster.finish(process)
+            self.cluster.run(f"keyspace scale orders --groups {groups}")
+            self.assert_restores(name)
+            self.assert_restores(during)
+
+    def test_a_backup_survives_a_restart_of_the_server(self):
+        process, name = self.begin_slowly(self.RATE, "--verify")
+        self.storage.kill("weed")
+        self.storage.start("weed")
+        self.cluster.finish(process)
+        self.assert_restores(name)
+
+    def test_a_backup_without_its_server_fails_and_removes_no_other(self):
+        older = self.create()
+        process, name = self.begin_slowly(self.RATE, "--keep 1")
+        self.storage.kill("weed")
+        try:
+            verifying = self.cluster.begin(f"backup verify {self.series}{older}")
+            self.assertIn("could not be removed", self.cluster.finish(process, 1).stderr)
+            self.assertNotIn("damaged", self.cluster.finish(verifying, 1).stderr)
+        finally:
+            self.storage.start("weed")
+            self.storage.wait()
+        self.assertEqual(self.states(), {older: "complete", name: "unfinished"})
+
+    def test_damage_during_a_backup_fails_it_and_removes_no_other(self):
+        older = self.create()
+        for damage in (lambda whole: whole[:-1], lambda whole: whole[:-1] + b"?"):
+            process, name = self.begin_slowly(self.RATE, "--verify --keep 1")
+            file = self.data_files(name)[0]
+            path = f"{self.prefix}/{name}/{file}"
+            self.storage.call(path, "PUT", damage(self.storage.call(path)))
+            self.assertIn(file, self.cluster.finish(process, 1).stderr)
+            self.assertEqual(self.states(), {older: "complete"})
+
+    def test_damaged_objects_are_named_and_nothing_is_restored(self):
+        name = self.create()
+        for file in ("MANIFEST.json", "MANIFEST.sum", self.data_files(name)[-1]):
+            path = f"{self.prefix}/{name}/{file}"
+            whole = self.storage.call(path)
+            middle = len(whole) // 2
+            flipped = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1:]
+            for damaged in (whole[:middle], b"", whole + b"x", flipped, None):
+                self.storage.call(path, "DELETE" if damaged is None else "PUT", damaged)
+                self.assertIn(file, self.cluster.run(f"backup restore {self.series}{name} --as orders=no", 1).stderr)
+            self.storage.call(path, "PUT", whole)
+        self.assertNotIn("no", [keyspace["name"] for keyspace in self.cluster.json("keyspace list")])
+        self.assert_restores(name)
+
+    def test_values_of_1_mib_fill_several_objects(self):
+        self.cluster.load("blobs", "--groups 1", noise(10, MIB))
+        name = self.create("--keyspace blobs")
+        self.assertEqual(len(self.data_files(name)), 2)
+        self.cluster.run(f"backup restore {self.series}{name} --as blobs=copy")
+        self.assertTrue(self.cluster.records("copy") == self.cluster.records("blobs"))
+        for keyspace in ("blobs", "copy"):
+            self.cluster.run(f"keyspace drop {keyspace} --yes")
+
+    def test_of_concurrent_backups_with_one_name_at_most_one_succeeds(self):
+        for number in range(5):
+            processes = [self.cluster.begin(f"backup create {self.series}{number}") for _ in range(3)]
+            failures = [errors for process in processes if "already exists" in (errors := process.communicate()[1])]
+            self.assertEqual(len(failures) + sum(process.returncode == 0 for process in processes), 3)
+            self.assertGreaterEqual(len(failures), 2)
+            self.cluster.run(f"backup verify {self.series}{number}", 0 if len(failures) == 2 else 1)
+
+    def test_wrong_settings_are_explained(self):
+        plain = f"http://127.0.0.1:{self.storage.ports['s3.port']}"
+        for env, words in [({"AWS_SECRET_ACCESS_KEY": "wrong"}, "403"),
+                           ({"SSL_CERT_FILE": os.devnull}, "SSL_CERT_FILE"),
+                           ({"AWS_ENDPOINT": plain}, "AWS_ALLOW_HTTP")]:
+            self.assertIn(words, self.cluster.run(f"backup create {self.series}", 1, **env).stderr)
+        without_scheme = self.cluster.run(f"backup list {self.series}", 2, AWS_ENDPOINT="localhost:1")
+        self.assertIn("AWS_ENDPOINT", without_scheme.stderr)
+        self.assertIn("slash", self.cluster.run(f"backup create {self.series}name --keep 1", 2).stderr)
+        self.assertIn("NoSuchBucket", self.cluster.run("backup list s3://missing/", 1).stderr)
+        self.cluster.run(f"backup create {self.series}", AWS_ENDPOINT=plain, AWS_ALLOW_HTTP="true")
+
+
+class Rates(WithCluster):
+    def test_rates(self):
+        """Prints the rates in MB of keys and values. A restore includes its verification and its comparison."""
+        scale = float(os.environ.get("SCALE", "1"))
+        print(f"\n{'keyspace':10}{'command':10}{'s':>7}{'MB/s':>8}{'keys/s':>10}{'MiB of memory':>15}")
+        for keyspace, keys, size in (("small", int(500_000 * scale), 100), ("large", int(200 * scale), MIB)):
+            self.cluster.load(keyspace, "--groups 8", noise(keys, size))
+            backup = f"{self.series}{keyspace}"
+            commands = {"create": f"--keyspace {keyspace}", "verify": "", "restore": f"--as {keyspace}=copy"}
+            for command, flags in commands.items():
+                seconds, memory = self.measure(f"backup {command} {backup} {flags}")
+                rate = keys * (size + len("key/0000000")) / 1e6 / seconds
+                print(f"{keyspace:10}{command:10}{seconds:7.1f}{rate:8.1f}{keys / seconds:10.0f}{memory:15}")
+            for name in (keyspace, "copy"):
+                self.cluster.run(f"keyspace drop {name} --yes")
+
+    def measure(self, arguments):
+        """Returns the duration of a command, and its peak memory in MiB."""
+        began, process = time.monotonic(), self.cluster.begin(arguments)
+        _, status, usage = os.wait4(process.pid, 0)
+        process.returncode = os.waitstatus_to_exitcode(status)
+        self.cluster.finish(process)
+        return time.monotonic() - began, usage.ru_maxrss // 1024
+
+
+if __name__ == "__main__":
+    unittest.main()
