@@ -314,6 +314,9 @@ pub enum Command {
     /// Repair the metadata store after it was restored from a snapshot
     #[command(subcommand, after_help = "Example:\n  fulcrum metadata repair")]
     Metadata(MetadataCommand),
+    /// Complete an upgrade to a newer release
+    #[command(subcommand, after_help = "Example:\n  fulcrum upgrade finalize")]
+    Upgrade(UpgradeCommand),
     /// Create, list, change and revoke authentication tokens
     #[command(subcommand, after_help = "Example:\n  fulcrum token create app --right users:write")]
     Token(TokenCommand),

@@ -25,6 +25,7 @@ pub mod lock;
 pub mod outcome;
 pub mod scan;
 pub mod txn;
+pub mod upgrade;
 pub mod watch;
 
 pub mod backup;

@@ -119,6 +119,7 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Move(command) => commands::scale::moves(&context, &command).await,
         Command::Status(args) => commands::status::run(&context, &args).await,
         Command::Node(command) => commands::node::run(&context, &command).await,
+        Command::Upgrade(command) => commands::upgrade::run(&context, &command).await,
         Command::Metadata(command) => commands::metadata::run(context, &command).await,
         Command::Placement(command) => commands::placement::run(&context, &command).await,
         Command::Token(command) => commands::token::run(&context, &command).await,

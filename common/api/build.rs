@@ -34,7 +34,7 @@ const BOXED: [&str; 3] = [
 
 /// Messages of `fulcrum.v1` that the command line, the web console or the audit log print as JSON. An entry includes
 /// the nested messages.
-const JSON: [&str; 27] = [
+const JSON: &[&str] = &[
     "AlterKeyspaceRequest",
     "CreateKeyspaceRequest",
     "CreateTokenRequest",
@@ -44,6 +44,8 @@ const JSON: [&str; 27] = [
     "Failover",
     "FailoverPauses",
     "FailoverReportResponse.Certificate",
+    "FinalizeUpgradeRequest",
+    "FinalizeUpgradeResponse",
     "ForceStartRequest",
     "KeyspaceSpec",
     "ListMovesResponse",
@@ -52,6 +54,7 @@ const JSON: [&str; 27] = [
     "PlacementRequest",
     "PlacementSettings",
     "PromoteRequest",
+    "Release",
     "RemoveNodeRequest",
     "RepairMetadataRequest",
     "RepairMetadataResponse",

@@ -373,7 +373,8 @@ impl v1::admin_server::Admin for AdminService {
         let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
         let answers = join_all(asked).await.into_iter().collect();
         let mut response = status_response(&view, only.as_deref(), &answers);
-        response.placement = self.placement_status(&mut response.nodes).await;
+        (response.placement, response.processes) =
+            tokio::join!(self.placement_status(&mut response.nodes), self.processes());
         response.metadata_rollback = self.store.rollback();
         visible::status(&caller, &view.map, &mut response);
         Ok(Response::new(response))
@@ -499,6 +500,19 @@ impl v1::admin_server::Admin for AdminService {
             })
         };
         self.audited(&request, Verb::RepairMetadata, None, work).await
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Result<Response<v1::FinalizeUpgradeResponse>, Status> {
+        let until = until(&request, self.default_deadline);
+        let work = async {
+            let (previous, map) = in_time(until, self.store.finalize_upgrade()).await?.map_err(store_error)?;
+            self.wait_for_map(map.version(), until).await;
+            Ok(v1::FinalizeUpgradeResponse { previous_version: previous.0, cluster_version: map.cluster_version.0 })
+        };
+        self.audited(&request, Verb::FinalizeUpgrade, None, work).await
     }
 
     async fn force_start(

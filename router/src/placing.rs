@@ -6,7 +6,7 @@
 use crate::admin::{AdminService, invalid, store_error};
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
-use fulcrum_api::wire::v1::status_response::{Node, Placement, placement};
+use fulcrum_api::wire::v1::status_response::{Node, Placement, Process, placement};
 use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_types::NodeId;
 use std::time::Duration;
@@ -28,6 +28,12 @@ impl AdminService {
         }
         let acting = view.leader.map(|leader| leader.node.0);
         Some(placement_to_wire(&view.cluster_state, acting))
+    }
+
+    /// Returns the running routers and coordinators. Returns none if the metadata store does not answer.
+    pub(crate) async fn processes(&self) -> Vec<Process> {
+        let found = tokio::time::timeout(LOOK_WITHIN, self.store.processes()).await.ok().and_then(Result::ok);
+        found.into_iter().flatten().map(|one| Process { name: one.name, release: Some(one.release.into()) }).collect()
     }
 
     /// Starts or cancels the drain of a node.

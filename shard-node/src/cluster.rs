@@ -13,6 +13,8 @@ use crate::event::Event;
 use crate::inbox::Inbox;
 use crate::metrics::{NodeMetrics, PlacementMetrics};
 use crate::placement::Placer;
+use crate::runtime::Orders;
+use crate::version_file::VersionFile;
 use fulcrum_api::Clock;
 use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
@@ -79,6 +81,9 @@ pub(crate) struct Followers {
     pub(crate) table: Arc<RoutingTable>,
     /// Authenticates callers.
     pub(crate) guard: Arc<Guard>,
+    pub(crate) version_file: VersionFile,
+    /// Stops the node if it cannot use the cluster map.
+    pub(crate) orders: Orders,
 }
 
 /// The connection to the metadata store. Its tasks end when it is dropped.
@@ -120,6 +125,7 @@ impl Cluster {
             address: membership.info.address.clone(),
             deadline,
             inbox: inbox.clone(),
+            orders: followers.orders.clone(),
         };
         let (may_start, starts) = watch::channel(false);
         let followed = ClusterStore::new(metadata, cluster);
@@ -192,6 +198,7 @@ struct Opener {
     address: String,
     deadline: Duration,
     inbox: Arc<Inbox>,
+    orders: Orders,
 }
 
 impl Opener {
@@ -202,6 +209,7 @@ impl Opener {
         let (store, recorded) = loop {
             match self.open().await {
                 Ok(open) => break open,
+                Err(StoreError::Unsupported(error)) => return self.orders.fail(error.to_string()),
                 Err(error) if *may_start.borrow() => tracing::warn!(%error, "cannot open the metadata store; retrying"),
                 Err(error) => tracing::warn!(
                     %error,
@@ -315,14 +323,23 @@ async fn record_disk_versions(
 }
 
 /// Forwards updates of the cluster map, configurations and tokens, from the moment at which the node may start.
-async fn follow(store: ClusterStore, mut may_start: watch::Receiver<bool>, inbox: Arc<Inbox>, followers: Followers) {
+async fn follow(
+    store: ClusterStore,
+    mut may_start: watch::Receiver<bool>,
+    inbox: Arc<Inbox>,
+    mut followers: Followers,
+) {
     if may_start.wait_for(|may| *may).await.is_err() {
         return;
     }
     let mut changes = store.watch();
     while let Some(change) = changes.next().await {
         match change {
+            ClusterEvent::Unsupported(error) => return followers.orders.fail(error.to_string()),
             ClusterEvent::Map(newer) => {
+                if let Err(reason) = followers.version_file.raise(newer.cluster_version).await {
+                    return followers.orders.fail(reason);
+                }
                 // A cluster without tokens has no table. This call has no effect after the first table.
                 followers.guard.learn(&TokenTable::default());
                 followers.map.send_replace(newer.clone());

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use fulcrum_replication::{Status, leaderless};
-use fulcrum_types::{DataId, DataSize, Epoch, GroupId, Index, KeyspaceId, Mode, NodeId, Traffic, VersionVector};
+use fulcrum_types::{
+    ClusterVersion, DataId, DataSize, Epoch, GroupId, Index, KeyspaceId, Mode, NodeId, Traffic, VersionVector,
+};
 use std::time::Duration;
 
 /// The status of a replica.
@@ -28,6 +30,8 @@ pub struct GroupStatus {
     pub traffic: Traffic,
     /// The group's transactions.
     pub transactions: TransactionsStatus,
+    /// The cluster version as of the last entry applied. `None` for a leaderless replica.
+    pub cluster_version: Option<ClusterVersion>,
     /// Status of the core of a leaderless replica. `core` then summarises it.
     pub leaderless: Option<leaderless::Status>,
 }

@@ -35,6 +35,7 @@ mod transaction_reads;
 mod transaction_tasks;
 mod transactions;
 mod unresolved;
+mod upgrade;
 mod watches;
 mod write_table;
 mod writes;
@@ -72,6 +73,8 @@ pub(crate) struct KeyValueService {
     mapped_slots: SlotSet,
     /// The earliest time of the next [`KeyValueService::repair_slots`].
     next_repair: Mono,
+    /// The earliest time at which the primary proposes an upgrade again.
+    next_upgrade: Mono,
     log: ReplicatedLog,
     machine: StateMachine,
     /// The work of the entries that were applied in this iteration of the event loop.
@@ -117,6 +120,7 @@ impl KeyValueService {
             id: log.id(),
             mapped_slots: keyspace.slots.set_of(log.id()),
             next_repair: Mono::default(),
+            next_upgrade: Mono::default(),
             keyspace,
             log,
             machine,
@@ -154,6 +158,7 @@ impl KeyValueService {
         self.control(node, now, Input::Tick { disk_healthy })?;
         self.tick_transactions(node, now);
         self.repair_slots(node, now.mono);
+        self.tick_upgrade(node, now.mono);
         if expiry_tick::has_turn(tick.number, self.id, tick.replicas) {
             self.tick_expiry(node, now)?;
         }

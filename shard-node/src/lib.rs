@@ -42,6 +42,7 @@ mod slot_moves;
 mod tap;
 mod traces;
 mod transport;
+mod version_file;
 
 pub mod config;
 pub mod server;

@@ -78,6 +78,8 @@ fulcrum_server::declare_metrics! {
             "Calls to the metadata store, including lease renewals. outcome: answered, failed or unknown.",
         shed_total: IntCounterVec[queue] = "Requests rejected and peer messages dropped because a queue was full.",
         peer_messages_dropped_total: IntCounterVec[peer] = "Messages to a peer that were dropped before sending.",
+        pub(crate) peer_messages_unknown_total: IntCounterVec[peer] =
+            "Messages from a peer that this release cannot decode. The node drops them.",
         peer_messages_sent_total: IntCounterVec[peer] = "Messages sent to a peer.",
         queue_depth: IntGaugeVec[queue] = "Requests in flight, and messages waiting to be sent to peers.",
         link_up: IntGaugeVec[peer] = "1 while the connection to a peer is open.",
@@ -261,6 +263,7 @@ mod tests {
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
             traffic: fulcrum_types::Traffic::default(),
             transactions: TransactionsStatus::default(),
+            cluster_version: None,
             leaderless: None,
         }
     }

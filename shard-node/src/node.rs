@@ -235,6 +235,8 @@ impl Node {
             // Do not mark the store as clean. After a storage fault the data on disk may be incomplete, so the next
             // start must not trust it.
             Some(_) => Ok(()),
+            // Without a map, no replica has been opened, so none has taken a new data id after the unclean shutdown.
+            None if !self.clean && self.context.map.is_none() => Ok(()),
             None => self.context.io.store.close(),
         }
     }

@@ -16,6 +16,7 @@ use crate::service::{RequestBudgets, ServiceContext};
 use crate::slot_moves::{MoveRunner, ScaleReports};
 use crate::storage::{DataDirectoryOwner, DiskBackend, StorageError, Store};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
+use crate::version_file::VersionFile;
 use fulcrum_api::Clock;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RoutingTable;
@@ -26,15 +27,14 @@ use fulcrum_replication::Replica;
 use fulcrum_replication::ordered::OrderedReplica;
 use fulcrum_server::auth::Guard;
 use fulcrum_server::listener::{ConnectionLimits, GrpcPort};
-use fulcrum_server::metrics::Metrics;
-use fulcrum_server::metrics::register_metadata;
+use fulcrum_server::metrics::{Metrics, register_metadata, register_release};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::routing::{Backends, GroupClient, StreamedGroupClient};
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_types::{BootId, Mode, NodeId, Role};
 use prometheus::Registry;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -53,6 +53,15 @@ pub(crate) struct Orders {
     pub(crate) crash: CancellationToken,
     /// Set before `shutdown` if all nodes stop, so that none of them can take over a role.
     pub(crate) keep_roles: CancellationToken,
+    failure: Arc<OnceLock<String>>,
+}
+
+impl Orders {
+    /// Shuts the node down cleanly, and makes it end with this error.
+    pub(crate) fn fail(&self, reason: String) {
+        self.failure.get_or_init(|| reason);
+        self.shutdown.cancel();
+    }
 }
 
 /// Addresses and metrics of a started node.
@@ -108,7 +117,8 @@ async fn work(
     match end {
         End::Asked => {
             tasks.inbox.close("the node has stopped".to_owned());
-            node.close().map_err(|error| error.to_string())
+            node.close().map_err(|error| error.to_string())?;
+            orders.failure.get().cloned().map_or(Ok(()), Err)
         }
         End::Fatal(reason) => {
             tracing::error!(%reason, "the node is stopping because of a failure");
@@ -234,6 +244,7 @@ pub(crate) async fn start(
     };
     let disk = DiskWatch::new(clock.clone(), &config.data_dir, config.times.sync_overdue);
     let boot = BootId(random_u64());
+    let version_file = VersionFile::open(&config.data_dir)?;
     let node = open_node(&config, &cluster_id, boot, &inbox, &disk, failpoints.as_ref(), &*clock)?;
 
     let local = LocalPeer { cluster: cluster_id.clone(), node: config.node(), boot, shows: guard.to_show() };
@@ -260,13 +271,14 @@ pub(crate) async fn start(
         metrics: PlacementMetrics::new(metrics.served()),
     };
     register_metadata(metadata.clone(), metrics.served());
+    register_release(table.clone(), metrics.served());
     let guarded = metadata.guarded();
     let cluster = Cluster::start(
         metadata,
         cluster_id,
         membership,
         inbox.clone(),
-        Followers { map: publish, table: table.clone(), guard: guard.clone() },
+        Followers { map: publish, table: table.clone(), guard: guard.clone(), version_file, orders: orders.clone() },
         metrics.clone(),
         placing,
     );
@@ -312,6 +324,8 @@ pub(crate) async fn start(
         network: network.clone(),
         inbox: inbox.clone(),
         incarnations: PeerIncarnations::default(),
+        map: map.clone(),
+        metrics: metrics.clone(),
     };
     let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
     let at = Started { address, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };

@@ -7,7 +7,7 @@
 //!
 //! - [`RunningShardNode::shutdown`] transfers its primary roles within a time limit and marks its data as clean.
 //! - [`RunningShardNode::crash`] drops everything at once, like a killed process. Tests and the demo use it.
-//! - A node stops by itself if its storage or gRPC server has failed.
+//! - A node stops by itself if its storage or gRPC server has failed, or if it does not support the cluster version.
 
 use crate::config::ShardNodeConfig;
 use crate::runtime::{self, Orders, Started};

@@ -5,10 +5,11 @@
 //! travel in as few batches as possible. Any message may be lost. That is safe, because the replication protocol
 //! retransmits.
 //!
-//! **Protocol.** The sender opens `Peer.Link` and first sends its cluster id, its node id, the expected receiver and
-//! its boot id. A receiver with another cluster id or node id rejects the stream, so messages cannot reach a different
-//! node that has taken over the address. Keep-alive pings detect a peer that disappears. The sender then reconnects to
-//! the address in its current cluster map, with increasing delays. It reports each failed attempt to the node.
+//! **Protocol.** The sender opens `Peer.Link` and first sends its cluster id, its node id, the expected receiver, its
+//! boot id and its release. A receiver with another cluster id or node id rejects the stream, so messages cannot reach
+//! a different node that has taken over the address. Keep-alive pings detect a peer that disappears. The sender then
+//! reconnects to the address in its current cluster map, with increasing delays. It reports each failed attempt to the
+//! node.
 //!
 //! `fulcrum_server::tls` checks the sender's certificate before the sender's first message.
 

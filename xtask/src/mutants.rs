@@ -35,7 +35,8 @@ struct Bug {
 struct Edit {
     /// The file and line that define the edit.
     origin: String,
-    bug: String,
+    /// The expression that tells whether the edit is active.
+    active: String,
     keyword: String,
     search: String,
     code: String,
@@ -60,7 +61,7 @@ impl Mutants {
     }
 
     fn parse(&mut self, part: &str, text: &str) -> Result<()> {
-        let (mut folder, mut file) = ("", String::new());
+        let (mut folder, mut file, mut active) = ("", String::new(), None);
         for (index, line) in text.lines().enumerate() {
             let origin = format!("{FOLDER}/{part}.txt:{}", index + 1);
             let (keyword, text) = line.split_once(' ').unwrap_or((line, ""));
@@ -69,13 +70,18 @@ impl Mutants {
                 ("" | "#", _) => {}
                 ("folder", _) => folder = text,
                 ("in", _) => file = format!("{folder}/{text}"),
-                ("bug", _) if is_new => self.bugs.push(Bug { name: text.into(), part: part.into(), ..Bug::default() }),
+                ("bug", _) if is_new => {
+                    active = Some(format!("fulcrum_types::planted::is_active({text:?})"));
+                    self.bugs.push(Bug { name: text.into(), part: part.into(), ..Bug::default() });
+                }
+                ("switch", _) => active = Some(text.to_owned()),
                 ("mode", Some(bug)) => bug.mode = Some(text.into()),
                 ("seed", Some(bug)) => bug.seed = Some(text.parse().context(origin)?),
                 ("missed", Some(bug)) => bug.missed = Some(text.into()),
-                ("-" | "before" | "after" | "insert", Some(bug)) => {
-                    let (bug, keyword, search) = (bug.name.clone(), keyword.into(), text.into());
-                    let edit = Edit { origin, bug, keyword, search, code: String::new() };
+                ("-" | "before" | "after" | "insert" | "append", _) => {
+                    let active = active.clone().with_context(|| format!("{origin}: a search without a bug"))?;
+                    let edit =
+                        Edit { origin, active, keyword: keyword.into(), search: text.into(), code: String::new() };
                     self.edits.entry(file.clone()).or_default().push(edit);
                 }
                 ("+", _) => {
@@ -105,17 +111,17 @@ impl Mutants {
 fn edited(source: &str, edits: &[Edit], problems: &mut Vec<String>) -> String {
     // Each insertion has a position, an order among the insertions at that position, and a text.
     let mut insertions = Vec::new();
-    for Edit { origin, bug, keyword, search, code } in edits {
+    for Edit { origin, active, keyword, search, code } in edits {
         let found = matches(source, search);
         let [Range { start, end }] = found[..] else {
             problems.push(format!("{origin}: `{search}` matches {} times", found.len()));
             continue;
         };
-        let active = format!("fulcrum_types::planted::is_active({bug:?})");
         match keyword.as_str() {
             "before" => insertions.push((start, 1, format!("if {active} {{{code} }} "))),
             "after" => insertions.push((end, 1, format!(" if {active} {{{code} }}"))),
-            "insert" => insertions.push((end, 1, code.replace("ACTIVE", &active))),
+            "insert" => insertions.push((end, 1, code.replace("ACTIVE", active))),
+            "append" => insertions.extend(source[end..].find("\n}").map(|at| (end + at + 1, 1, code.clone()))),
             // Of two expressions with the same start, the longer one opens first.
             _ => insertions.extend([
                 (start, usize::MAX - end, format!("(if {active} {{{code} }} else {{ ")),
@@ -211,6 +217,12 @@ mod tests {
     fn edits_nest_and_keep_the_line_breaks() {
         let (text, _) = planted("f(a,\n  b,\n) && c;", "- f(a, b)\n+ x\n- f(a, b) && c\n+ y\nbefore f(\n+ z;");
         assert_eq!(text, "if B { z; } (if B { y } else { (if B { x } else { f(a,\n  b,\n) }) && c });");
+    }
+
+    #[test]
+    fn an_appended_variant_is_the_last_of_its_enum() {
+        let (text, _) = planted("enum E {\n    A {\n    },\n}\n", "append enum E\n+ B");
+        assert_eq!(text, "enum E {\n    A {\n    },\n B}\n");
     }
 
     #[test]

@@ -77,6 +77,14 @@ pub enum MetadataCommand {
     },
 }
 
+/// Subcommands of `fulcrum upgrade`.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeCommand {
+    /// Activate the newest cluster version that all processes support. The older release can then no longer run
+    #[command(after_help = "Example:\n  fulcrum upgrade finalize")]
+    Finalize,
+}
+
 /// Arguments of `fulcrum keyspace create`.
 #[derive(Debug, Args)]
 pub struct KeyspaceCreateArgs {

@@ -1,6 +1,6 @@
 //! `fulcrum status`: shows nodes and groups as the nodes report them.
 
-use super::{hot_slots, node, scale};
+use super::{hot_slots, node, scale, upgrade};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
 use crate::exit::OrFail;
@@ -28,7 +28,7 @@ pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let mut all = as_json(&status);
     all["scales"] = json!(scales);
     let scales: String = scales.iter().map(|report| format!("\n{}\n", scale::summary(report))).collect();
-    context.show(all, render(&status, context.paint) + &scales)
+    context.show(all, render(&status, context.paint) + &scales + &upgrade::render(&status, context.paint))
 }
 
 fn render(status: &ClusterStatus, paint: Paint) -> String {

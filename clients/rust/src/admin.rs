@@ -278,6 +278,14 @@ impl Admin {
         self.call(v1::RepairMetadataRequest { force }).await
     }
 
+    /// Activates the newest cluster version that all processes support. Older releases can then no longer run.
+    ///
+    /// # Errors
+    /// A shard-node is down, a process runs an older release, or the metadata store cannot be reached.
+    pub async fn finalize_upgrade(&self) -> Result<v1::FinalizeUpgradeResponse, Error> {
+        self.call(v1::FinalizeUpgradeRequest {}).await
+    }
+
     /// Returns the loss certificates of one group or of all groups. `with_entries` includes the lost entries.
     ///
     /// # Errors

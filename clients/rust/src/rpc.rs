@@ -199,6 +199,7 @@ unary!(admin.force_start(ForceStartRequest) -> ForceStartResponse, write: true);
 unary!(admin.drain_node(DrainNodeRequest) -> DrainNodeResponse, write: true);
 unary!(admin.remove_node(RemoveNodeRequest) -> RemoveNodeResponse, write: true);
 unary!(admin.repair_metadata(RepairMetadataRequest) -> RepairMetadataResponse, write: true);
+unary!(admin.finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse, write: true);
 unary!(admin.create_token(CreateTokenRequest) -> CreateTokenResponse, write: true);
 unary!(admin.list_tokens(ListTokensRequest) -> ListTokensResponse, write: false);
 unary!(admin.set_token_rights(SetTokenRightsRequest) -> Token, write: true);

@@ -16,7 +16,9 @@ use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_LOCATION_BYTES, MAX_N
 use crate::placement::{Load, place};
 use crate::ring::propose_slots;
 use crate::slot_table::SlotTable;
-use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant};
+use fulcrum_types::{
+    ClusterVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant, Release,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -128,6 +130,14 @@ pub enum MapError {
     /// A value is too large for the metadata store, or could not be read back.
     #[error("{0}; nothing was changed")]
     Unstorable(String),
+    /// Some processes prevent a newer cluster version.
+    #[error("cluster version {version} was not activated: {reasons}; see `fulcrum status`")]
+    Upgrade {
+        /// The newest version that any process supports.
+        version: ClusterVersion,
+        /// Names the processes.
+        reasons: String,
+    },
     /// The request concerns a keyspace that this process cannot decode.
     #[error(transparent)]
     Unreadable(Box<UnreadableKeyspace>),
@@ -216,6 +226,8 @@ pub struct ClusterMap {
     version: MapVersion,
     /// The name of the cluster.
     cluster_id: ClusterId,
+    /// The active cluster version. It never decreases.
+    pub cluster_version: ClusterVersion,
     /// The registered shard-nodes.
     nodes: BTreeMap<NodeId, NodeInfo>,
     /// The keyspaces, including those that are being dropped.
@@ -242,12 +254,13 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// Creates an empty map.
+    /// Creates an empty map, in the oldest cluster version of this release.
     #[must_use]
     pub fn new(cluster_id: ClusterId) -> Self {
         Self {
             version: MapVersion::ZERO,
             cluster_id,
+            cluster_version: Release::current().oldest,
             nodes: BTreeMap::new(),
             keyspaces: BTreeMap::new(),
             groups: BTreeMap::new(),

@@ -3,7 +3,7 @@
 //! Keys under `/fulcrum/<cluster>/`:
 //! - `map` and `map/keyspaces/<id>`: the cluster map (`stored_map`).
 //! - `groups/<id>/configuration`: the configuration of a group.
-//! - `nodes/<id>`: exists while the node's lease is valid.
+//! - `nodes/<id>`: exists while the node's lease is valid. It holds the node's release, like `processes/<id>` (`upgrade`).
 //! - `disks/<id>`: the disk version of a node.
 //! - `placement/...` (module `placing`), `tokens` (module `tokens`), `founding` and `directories/<id>` (`shard-node/src/own_cluster.rs`).
 //! - `backups/verified`: the time of the last verified backup (module `backups`).
@@ -18,12 +18,14 @@
 use super::format::{decode_configuration, decode_tokens, encode};
 use super::store_error::StoreError;
 use super::stored_map::{MapKeys, MapReader, changes, put_head};
+use super::upgrade::put_process;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use crate::TokenTable;
-use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
-use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
+use fulcrum_types::{
+    ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Release, UnsupportedVersion,
+};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +38,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_RETRY: Duration = Duration::from_millis(200);
 
 /// Maximum number of attempts to change the map. An attempt fails if the map changes meanwhile.
-const MAP_ATTEMPTS: u32 = 16;
+pub(super) const MAP_ATTEMPTS: u32 = 16;
 
 type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
 
@@ -56,6 +58,8 @@ pub enum CasResult {
 pub enum ClusterEvent {
     /// The new cluster map. Groups that are missing from it were dropped.
     Map(Arc<ClusterMap>),
+    /// The new cluster map has a cluster version that this release does not support. The process must stop.
+    Unsupported(UnsupportedVersion),
     /// The new configuration of a group.
     Configuration(GroupId, GroupConfiguration),
     /// All tokens that are valid now. Tokens that are missing here are no longer valid.
@@ -103,10 +107,12 @@ impl ClusterStore {
         Self { metadata, cluster_id, prefix, map_keys, last_read }
     }
 
-    /// Opens the metadata of a cluster. Creates an empty map if the cluster does not exist yet.
+    /// Opens the metadata of a cluster. A new cluster gets an empty map, in the newest version of this release.
     pub async fn open(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Result<Self, StoreError> {
         let store = Self::new(metadata, cluster_id);
-        let empty = put_head(&store.map_keys, &ClusterMap::new(store.cluster_id.clone()))?;
+        let mut empty = ClusterMap::new(store.cluster_id.clone());
+        empty.cluster_version = Release::current().newest;
+        let empty = put_head(&store.map_keys, &empty)?;
         let absent = store.map_unchanged(MapVersion::ZERO);
         // Create the map if it is absent. The read below verifies that it exists, whatever the outcome.
         match store.metadata.txn(vec![absent], vec![empty]).await {
@@ -273,7 +279,7 @@ impl ClusterStore {
     /// Registers a node in the map with its address and zone, and grants it a lease of duration `ttl`.
     pub async fn register_node(&self, node: NodeId, info: NodeInfo, ttl: Duration) -> Result<NodeLease, StoreError> {
         let lease = self.metadata.grant_lease(ttl).await?;
-        let alive = Op::Put { key: self.node_key(node), value: Bytes::from_static(b"{}"), lease: Some(lease) };
+        let alive = put_process(self.node_key(node), node.to_string(), lease)?;
         for _ in 0..MAP_ATTEMPTS {
             let map = self.load_map().await?;
             if map.nodes().get(&node) != Some(&info) {
@@ -399,7 +405,7 @@ impl ClusterStore {
     }
 }
 
-fn map_is_busy() -> StoreError {
+pub(super) fn map_is_busy() -> StoreError {
     StoreError::Unavailable("the change was not applied, because the cluster map kept changing; retry".to_owned())
 }
 

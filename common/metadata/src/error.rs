@@ -1,6 +1,7 @@
 //! Start-up errors for operators. Each says what failed, where, and what to do.
 
 use fulcrum_api::config::ConfigError;
+use fulcrum_types::UnsupportedVersion;
 use std::io;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
@@ -35,6 +36,14 @@ pub enum StartError {
         found: u32,
         /// The newest format that this release can read.
         supported: u32,
+    },
+    /// The data directory has a cluster version that this release does not support.
+    #[error("cannot open {path}: {source}", path = path.display())]
+    Unsupported {
+        /// The directory.
+        path: PathBuf,
+        /// The version and the release.
+        source: UnsupportedVersion,
     },
     /// The data belongs to another cluster.
     #[error(

@@ -1,7 +1,7 @@
 //! Stored form of the values of [`ClusterStore`](super::ClusterStore): derived JSON with a format number.
 //!
 //! The names of fields are part of the format, and durations are in milliseconds. `testdata/` has one value of each
-//! kind. A change that older processes cannot read needs a new [`FORMAT`].
+//! kind. A change that older processes cannot read needs a new cluster version and a new [`FORMAT`].
 
 use super::Revision;
 use super::store_error::StoreError;
@@ -96,6 +96,7 @@ mod tests {
         assert_golden::<Tokens>(TOKENS);
         assert_golden::<PlacementTimeouts>(include_str!("../testdata/placement.json"));
         assert_golden::<fulcrum_cluster::ClusterMap>(include_str!("../testdata/head.json"));
+        assert_golden::<crate::Process>(include_str!("../testdata/process.json"));
         assert_golden::<Part>(include_str!("../testdata/part.json"));
     }
 

@@ -45,6 +45,7 @@ mod stored_map;
 mod tests;
 mod token_table;
 mod tokens;
+mod upgrade;
 mod watcher;
 
 pub use cluster_store::{CasResult, ClusterEvent, ClusterStore, NodeLease};
@@ -55,6 +56,7 @@ pub use placing::{Leader, PlacementView, Replacement};
 pub use rollback::{GuardedMetadata, Repair};
 pub use store_error::StoreError;
 pub use token_table::{NotAToken, TOKENS_MAX, TokenRecord, TokenTable};
+pub use upgrade::Process;
 
 use async_trait::async_trait;
 use bytes::Bytes;

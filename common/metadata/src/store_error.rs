@@ -2,6 +2,7 @@
 
 use crate::{MetadataError, NotAToken};
 use fulcrum_cluster::map::MapError;
+use fulcrum_types::UnsupportedVersion;
 use thiserror::Error;
 
 /// Reason why cluster metadata could not be read or changed.
@@ -22,6 +23,9 @@ pub enum StoreError {
     /// The token or its rights are invalid, or there is no such token.
     #[error(transparent)]
     Token(#[from] NotAToken),
+    /// This release cannot run in the cluster.
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedVersion),
     /// A newer release wrote the value.
     #[error(
         "metadata key {key} has format {found}, and this release reads up to {supported}; use the release that wrote \

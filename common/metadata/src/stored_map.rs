@@ -5,6 +5,8 @@
 //!
 //! Every change writes the changed parts and then the head, in one transaction. The head therefore serializes all
 //! changes, and its revision is the version of the map. A watcher has the complete map whenever it receives a head.
+//!
+//! A head with a cluster version outside the range of this release is an error, so no process can act on such a map.
 
 use super::format::{corrupt, decode, encode, reason_of};
 use super::store_error::StoreError;
@@ -12,7 +14,7 @@ use super::{KeyValue, Op};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::{Keyspace, validate_name};
 use fulcrum_cluster::map::{ClusterId, ClusterMap, ShardGroup, UnreadableKeyspace};
-use fulcrum_types::{GroupId, KeyspaceId, MapVersion, NodeId};
+use fulcrum_types::{ClusterVersion, GroupId, KeyspaceId, MapVersion, NodeId, Release};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +108,7 @@ impl MapReader {
     /// Applies a new value of a key. Ignores keys outside the map.
     pub(super) fn put(&mut self, found: &KeyValue) {
         if found.key == self.keys.head {
-            let head = decode::<ClusterMap>(&found.key, &found.value);
+            let head = decode_head(found);
             self.head = head.map(|head| self.map.replace_head(head.with_version(MapVersion(found.mod_revision.0))));
             return;
         }
@@ -150,6 +152,22 @@ impl MapReader {
     pub(super) fn map(&self) -> Result<ClusterMap, StoreError> {
         self.head.clone().map(|()| self.map.clone())
     }
+}
+
+/// Decodes the head. Checks its cluster version first, because that version may have changed all other fields.
+fn decode_head(found: &KeyValue) -> Result<ClusterMap, StoreError> {
+    #[derive(Deserialize)]
+    struct Stored {
+        value: Head,
+    }
+    #[derive(Deserialize)]
+    struct Head {
+        cluster_version: ClusterVersion,
+    }
+    if let Ok(Stored { value }) = serde_json::from_slice(&found.value) {
+        Release::current().check(value.cluster_version)?;
+    }
+    decode(&found.key, &found.value)
 }
 
 /// Returns the operations that change the stored map from `before` to `after`: the changed parts, then the head.

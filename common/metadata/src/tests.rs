@@ -7,6 +7,7 @@ mod placing;
 mod scaling;
 mod stored_map;
 mod tokens;
+mod upgrade;
 
 use super::conformance::{delete, leased, next, put, succeeded};
 use super::*;

@@ -4,7 +4,7 @@
 use super::cluster_store::{configuration_from, tokens_from};
 use super::stored_map::MapReader;
 use super::{ClusterEvent, ClusterStore, GuardedMetadata, KeyValue, Listing, Revision, WatchError, WatchEvent};
-use crate::TokenTable;
+use crate::{StoreError, TokenTable};
 use fulcrum_types::MapVersion;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -197,7 +197,10 @@ impl Watcher {
             return Ok(());
         }
         let event = if found.key == self.store.map_keys.head() {
-            self.map.map().map(|map| ClusterEvent::Map(Arc::new(map)))
+            match self.map.map() {
+                Err(StoreError::Unsupported(error)) => Ok(ClusterEvent::Unsupported(error)),
+                map => map.map(|map| ClusterEvent::Map(Arc::new(map))),
+            }
         } else if let Some(group) = self.store.group_of_key(&found.key) {
             configuration_from(found).map(|config| ClusterEvent::Configuration(group, config))
         } else if is_of_tokens {

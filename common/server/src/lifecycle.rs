@@ -8,7 +8,7 @@
 
 use crate::metrics_server::Readiness;
 use fulcrum_metadata::error::StartError;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -25,6 +25,7 @@ enum Stage {
 pub struct Lifecycle {
     service: &'static str,
     stage: Arc<watch::Sender<Stage>>,
+    failure: Arc<OnceLock<String>>,
 }
 
 impl Lifecycle {
@@ -32,7 +33,7 @@ impl Lifecycle {
     #[must_use]
     pub fn of(service: &'static str) -> Self {
         let stage = Arc::new(watch::Sender::new(Stage::Starts));
-        Self { service, stage }
+        Self { service, stage, failure: Arc::default() }
     }
 
     /// Marks the service as serving, unless it is already stopping.
@@ -49,6 +50,18 @@ impl Lifecycle {
     /// Marks the service as stopping. It never serves again.
     pub fn stops(&self) {
         self.stage.send_replace(Stage::Stops);
+    }
+
+    /// Stops the service because it cannot continue.
+    pub fn fails(&self, reason: String) {
+        self.failure.get_or_init(|| reason);
+        self.stops();
+    }
+
+    /// Returns the first reason that was passed to [`Self::fails`].
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.failure.get().cloned()
     }
 
     /// Waits until the service stops.

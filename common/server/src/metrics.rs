@@ -4,6 +4,8 @@
 //! removes the series of keyspaces that no longer exist. A request that completes after that scrape can create such a
 //! series again. The next scrape then removes the series without reporting it.
 
+use fulcrum_api::routing::RoutingTable;
+use fulcrum_types::{MapVersion, Release};
 use parking_lot::RwLock;
 use prometheus::core::{Atomic, Collector, Desc, GenericGauge, GenericGaugeVec, MetricVec, MetricVecBuilder};
 use prometheus::proto::{self, MetricFamily, MetricType};
@@ -260,6 +262,27 @@ pub fn register_metadata(metadata: Arc<dyn fulcrum_metadata::Metadata>, metrics:
         "1 while the metadata store holds an older state than this process has seen. Keyspaces, tokens and placement \
          cannot change.",
         move || i64::from(metadata.rollback().is_some()),
+    );
+}
+
+declare_metrics! {
+    struct ReleaseMetrics("fulcrum_") {
+        release_info: IntGaugeVec[version, oldest_cluster_version, newest_cluster_version] =
+            "Always 1. The labels name the release of this process, and the cluster versions that it supports.",
+    }
+}
+
+/// Registers the metrics that show the release of this process, and the active version in its cluster map.
+pub fn register_release(table: Arc<RoutingTable>, metrics: &Metrics) {
+    let Release { name, oldest, newest } = Release::current();
+    ReleaseMetrics::new(metrics).release_info.with_label_values(&[name, oldest.to_string(), newest.to_string()]).set(1);
+    metrics.gauge_read_by(
+        "fulcrum_cluster_version",
+        "The active cluster version in the cluster map of this process. 0 until the process has a map.",
+        move || {
+            let map = &table.view().map;
+            if map.version() == MapVersion::ZERO { 0 } else { map.cluster_version.0.into() }
+        },
     );
 }
 

@@ -4,6 +4,7 @@
 //! cluster creates an empty cluster map.
 
 pub mod arguments;
+mod registration;
 mod settings;
 pub mod waiting;
 
@@ -11,6 +12,7 @@ use crate::server::Server;
 use crate::telemetry::{self, TelemetryConfig};
 use fulcrum_api::config::ConfigError;
 use fulcrum_metadata::StartError;
+use registration::Registration;
 use std::future::Future;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -125,7 +127,7 @@ impl Signals {
         }
     }
 
-    /// Waits for a signal, then drops `console` and shuts the server down.
+    /// Registers the process until a signal arrives, then drops `console` and shuts the server down.
     ///
     /// # Errors
     /// The server failed, or did not shut down cleanly.
@@ -134,8 +136,10 @@ impl Signals {
         server: Server<T>,
         console: impl Send + 'static,
     ) -> Result<(), ExitReason> {
+        let mut registration = Registration::new(server.store.clone(), server.name, server.address());
         tokio::select! {
             ended = server.ended() => return Err(ExitReason::of_end(ended)),
+            never = registration.keep() => match never {},
             () = self.next() => {}
         }
         // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
@@ -144,7 +148,7 @@ impl Signals {
             drop(console);
             server.shutdown();
         });
-        let stopped = self.while_stopping(stopping).await?;
+        let (stopped, ()) = self.while_stopping(async { tokio::join!(stopping, registration.end()) }).await?;
         stopped.map_err(|error| ExitReason::Service(format!("the service did not shut down cleanly: {error}")))
     }
 

@@ -12,7 +12,7 @@ use crate::auth::Guard;
 use crate::lifecycle::{Lifecycle, ServiceThread};
 use crate::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
 use crate::memory;
-use crate::metrics::{Metrics, register_metadata};
+use crate::metrics::{Metrics, register_metadata, register_release};
 use crate::metrics_server::MetricsServer;
 use crate::routing::{Backends, ClusterClock, RequestTap, StreamedGroupClient, follow};
 use crate::tls::{Dialer, Port, Tls};
@@ -60,14 +60,18 @@ pub struct ServerContext {
 
 impl ServerContext {
     /// Starts to apply changes of the metadata to the routing table and the guard. Every service calls this once.
-    /// `newer` receives each map before the map is used for routing.
+    /// `newer` receives each map before the map is used for routing. An unsupported cluster version stops the server.
     pub fn follow_metadata(&self, newer: impl Fn(&ClusterMap) + Send + 'static) {
-        tokio::spawn(follow(self.store.clone(), self.table.clone(), Some(self.guard.clone()), newer));
+        let following = follow(self.store.clone(), self.table.clone(), Some(self.guard.clone()), newer);
+        let lifecycle = self.lifecycle.clone();
+        tokio::spawn(async move { following.await.unwrap_or_else(|error| lifecycle.fails(error.to_string())) });
     }
 }
 
 /// A running server. It stops on request or when dropped. `T` gives the owner access to the services.
 pub struct Server<T> {
+    pub(crate) name: &'static str,
+    pub(crate) store: ClusterStore,
     address: SocketAddr,
     metrics_server: Option<MetricsServer>,
     registry: Registry,
@@ -95,7 +99,7 @@ impl<T: Send + 'static> Server<T> {
         clock: Arc<dyn Clock>,
         create: impl FnOnce(ServerContext) -> (Routes, T) + Send + 'static,
     ) -> Result<Self, StartError> {
-        let context = ServerContext::open(name, &config, store, clock).await?;
+        let context = ServerContext::open(name, &config, store.clone(), clock).await?;
         let cannot_bind = move |error| StartError::bind(&format!("the {name}"), config.listen, error);
         let reserved = ReservedPort::at(config.listen).map_err(cannot_bind)?;
         let address = reserved.address().map_err(cannot_bind)?;
@@ -127,12 +131,13 @@ impl<T: Send + 'static> Server<T> {
                 served.map_err(|error| {
                     tracing::error!(%error, "the {name} stopped after an error");
                     format!("the {name}'s gRPC server failed: {error}; restart the {name}")
-                })
+                })?;
+                lifecycle.failure().map_or(Ok(()), Err)
             };
             Ok((services, serving))
         };
         let (services, thread) = ServiceThread::start(format!("fulcrum-{name}"), DRAIN, open).await?;
-        Ok(Self { address, metrics_server, registry, services, backends, lifecycle, crash, thread })
+        Ok(Self { name, store, address, metrics_server, registry, services, backends, lifecycle, crash, thread })
     }
 
     /// Returns the address for client connections.
@@ -209,6 +214,7 @@ impl ServerContext {
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
         let table = Arc::new(RoutingTable::new(map));
+        register_release(table.clone(), &metrics);
         let backends = Backends::new(Dialer::of(tls.as_ref()).through(config.detour.clone()), guard.to_show());
         Ok(Self {
             audit: Audit::open(&config.audit, clock.clone())?,

@@ -6,8 +6,8 @@
 
 use crate::codec::{self, FORMAT, Malformed};
 use crate::{
-    CutStep, Decide, IdempotencyKey, KeyWrite, MoveOperation, Part, Participant, PrepareRequest, Resolution, Transact,
-    TransactionId, WriteOp, WriteRequest,
+    ClusterVersion, CutStep, Decide, IdempotencyKey, KeyWrite, MoveOperation, Part, Participant, PrepareRequest,
+    Resolution, Transact, TransactionId, WriteOp, WriteRequest,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -47,6 +47,8 @@ pub enum Command {
     Cut(CutStep),
     /// A step of a slot move.
     Move(Box<MoveOperation>),
+    /// Raises the cluster version by which the group applies all later entries.
+    Upgrade(ClusterVersion),
 }
 
 impl Command {
@@ -100,7 +102,8 @@ impl Command {
             | Command::Resolve(_)
             | Command::Forget(_)
             | Command::Cut(_)
-            | Command::Move(_) => Vec::new(),
+            | Command::Move(_)
+            | Command::Upgrade(_) => Vec::new(),
         }
     }
 }

@@ -20,6 +20,7 @@
 //! - [`transaction_request`] - transactions as clients see them, without groups.
 //! - [`range_read`] - range reads in transactions.
 //! - [`codec`] - the binary encoding of all these types.
+//! - [`release`] - releases, and the cluster versions that they support.
 
 pub mod ids;
 pub mod time;
@@ -38,6 +39,7 @@ pub mod operation;
 pub mod range;
 pub mod range_read;
 pub mod receipt;
+pub mod release;
 pub mod right;
 pub mod session;
 mod size;
@@ -67,6 +69,7 @@ pub use operation::{
 pub use range::{Direction, KeyRange};
 pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows};
 pub use receipt::{QuorumReceipt, Receipt, Role, StalenessBasis};
+pub use release::{ClusterVersion, Release, UnsupportedVersion};
 pub use right::Right;
 pub use session::SessionToken;
 pub use slot_move::{

@@ -78,6 +78,7 @@ impl BankRecords {
 pub struct Bank {
     context: Arc<LoadContext>,
     accounts: Vec<Account>,
+    deadline: Duration,
     logs: Mutex<Vec<BankLog>>,
     records: Mutex<BankRecords>,
 }
@@ -88,12 +89,25 @@ impl Bank {
     /// # Errors
     /// The transaction did not commit.
     pub async fn open(client: &Client, context: Arc<LoadContext>, accounts: Vec<Account>) -> Result<Arc<Self>> {
+        Self::open_with_deadline(client, context, accounts, DEADLINE).await
+    }
+
+    /// Like [`Self::open`], with another deadline for each transaction.
+    ///
+    /// # Errors
+    /// The transaction did not commit.
+    pub async fn open_with_deadline(
+        client: &Client,
+        context: Arc<LoadContext>,
+        accounts: Vec<Account>,
+        deadline: Duration,
+    ) -> Result<Arc<Self>> {
         let opening = accounts.iter().fold(client.commit(), |opening, account| {
             opening.put(&account.keyspace, &account.key, OPENING_BALANCE.to_string())
         });
         let opened = opening.await.context("cannot open the accounts")?;
         ensure!(opened.committed(), "the transaction that opens the accounts did not commit");
-        Ok(Arc::new(Self { context, accounts, logs: Mutex::default(), records: Mutex::default() }))
+        Ok(Arc::new(Self { context, accounts, deadline, logs: Mutex::default(), records: Mutex::default() }))
     }
 
     /// The sum of all balances.
@@ -116,13 +130,14 @@ impl Bank {
             let amount = rng.u64(1..=LARGEST_TRANSFER);
             let began = now();
             let ticket = log.begin(began, from, to, amount);
-            let outcome = match transfer(&client, &accounts[from], &accounts[to], amount.cast_signed()).await {
-                Ok(done) => self.records().note_transfer(&done, between(began, now())),
-                Err(error) => {
-                    self.records().note_failure(&error);
-                    find_outcome(&client, &error).await
-                }
-            };
+            let outcome =
+                match transfer(&client, self.deadline, &accounts[from], &accounts[to], amount.cast_signed()).await {
+                    Ok(done) => self.records().note_transfer(&done, between(began, now())),
+                    Err(error) => {
+                        self.records().note_failure(&error);
+                        find_outcome(&client, &error).await
+                    }
+                };
             log.end(ticket, now(), outcome);
             sleep_about(pause, &mut rng).await;
         }
@@ -146,11 +161,11 @@ impl Bank {
         let began = now();
         let values: Vec<Option<Bytes>> = match kind {
             Statement::Snapshot => {
-                let snapshot = client.transactions().within(DEADLINE).snapshot(keys).await?;
+                let snapshot = client.transactions().within(self.deadline).snapshot(keys).await?;
                 snapshot.values.into_iter().map(|found| Some(found?.value)).collect()
             }
             Statement::Validated => {
-                let done = read_in_halves(client, &keys).await?;
+                let done = read_in_halves(client, self.deadline, &keys).await?;
                 self.records().attempts += done.attempts as usize;
                 // The transaction has no conditions, so none can fail.
                 done.outcome.unwrap_or_default()
@@ -198,13 +213,14 @@ fn balance(value: &Bytes) -> Option<i64> {
 /// Makes one transfer. The `bool` in the result is true if the balance was sufficient.
 async fn transfer(
     client: &Client,
+    deadline: Duration,
     from: &Account,
     to: &Account,
     amount: i64,
 ) -> Result<TransactionResult<bool>, Error> {
     client
         .transactions()
-        .within(DEADLINE)
+        .within(deadline)
         .run(async |t| -> Result<_, Error> {
             let found = t.get_many([(&*from.keyspace, &from.key), (&*to.keyspace, &to.key)]).await?;
             let found: Vec<i64> = found.iter().flatten().filter_map(balance).collect();
@@ -220,12 +236,13 @@ async fn transfer(
 
 async fn read_in_halves(
     client: &Client,
+    deadline: Duration,
     keys: &[(String, Bytes)],
 ) -> Result<TransactionResult<Vec<Option<Bytes>>>, Error> {
     let (first, second) = keys.split_at(keys.len() / 2);
     client
         .transactions()
-        .within(DEADLINE)
+        .within(deadline)
         .run(async |t| -> Result<_, Error> {
             let mut values = t.get_many(first.to_owned()).await?;
             values.extend(t.get_many(second.to_owned()).await?);

@@ -131,6 +131,7 @@ fn command(command: Command) -> Content {
     let step = match command {
         Command::Write(requests) => return writes(requests.iter().flat_map(|request| &request.ops)),
         Command::Move(step) => return slot_move(&step),
+        Command::Upgrade(_) => return content(Kind::Other, "upgrade"),
         Command::Cut(_) => return content(Kind::Other, "backup cut"),
         Command::Transact { request, .. } => TransactionOperation::Transact(request),
         Command::Prepare { request, .. } => TransactionOperation::Prepare(request),

@@ -28,6 +28,7 @@ pub(crate) fn status_response(
     v1::StatusResponse {
         cluster_id: view.map.cluster_id().to_string(),
         map_version: view.map.version().0,
+        cluster_version: view.map.cluster_version.0,
         nodes: view.map.nodes().iter().map(|(id, info)| merge_node(*id, info, answers)).collect(),
         groups: groups.map(|(id, group)| merge_group(view, *id, group, answers)).collect(),
         failovers,

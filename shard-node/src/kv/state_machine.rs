@@ -36,6 +36,7 @@ mod retry;
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod upgrade;
 mod value;
 mod versions;
 mod writes;
@@ -59,8 +60,8 @@ use fulcrum_cluster::Partitioning;
 use fulcrum_cluster::limits::{MAX_GROUP_TIME_SPREAD, MAX_TRANSACTION_AGE};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{
-    Condition, CutAnswer, Entry, GroupId, Index, MoveState, Participant, Payload, ReplicatedTime, RequestError,
-    TransactionAnswer, TransactionId, WriteOutcome,
+    ClusterVersion, Condition, CutAnswer, Entry, GroupId, Index, MoveState, Participant, Payload, ReplicatedTime,
+    RequestError, TransactionAnswer, TransactionId, WriteOutcome,
 };
 use moves::Ownership;
 use place::Place;
@@ -74,8 +75,8 @@ use value::{Content, Summary, ValueRecord};
 /// write. The sweep thus keeps up with the writes without delaying them noticeably.
 const SWEEP_PER_ENTRY: usize = 64;
 
-/// Limits of the state machine. They affect the replicated state, so they must be the same on all replicas and must
-/// never change.
+/// Limits of the state machine. They affect the replicated state, so they must be the same on all replicas. A new
+/// value may apply only from a new [`StateMachine::cluster_version`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// How long the outcomes of writes and commits are kept at least.
@@ -268,6 +269,7 @@ pub struct StateMachine {
     group: GroupId,
     generation: Generation,
     limits: Limits,
+    cluster_version: ClusterVersion,
     applied: Applied,
     retries: RetryTable,
     /// No value expiry or tombstone removal is due before this replicated time.
@@ -293,12 +295,14 @@ impl StateMachine {
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
         let place = Place { group, generation };
+        let cluster_version = upgrade::load(store, place)?;
         let applied = Applied::read(store, group, generation)?;
         let partitioning = limits.partitioning;
         let mut machine = StateMachine {
             group,
             generation,
             limits,
+            cluster_version,
             applied,
             retries: RetryTable::load(store, place)?,
             next_due_ms: due::first_due(store, place, StateKind::Due)?,
@@ -443,6 +447,7 @@ impl StateMachine {
             Command::Forget(ids) => self.forget(store, ids),
             Command::Cut(step) => Ok(self.cut(store, moment, *step)),
             Command::Move(operation) => self.move_step(store, moment, operation),
+            Command::Upgrade(version) => self.upgrade(store, *version),
         }
     }
 

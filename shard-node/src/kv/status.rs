@@ -33,6 +33,7 @@ impl KeyValueService {
                 locked_keys: self.machine.locked_keys(),
                 waiting: self.transactions.lock_queue.len(),
             },
+            cluster_version: Some(self.machine.cluster_version()),
             leaderless: None,
         }
     }

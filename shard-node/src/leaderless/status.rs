@@ -24,6 +24,7 @@ impl LeaderlessService {
             size: DataSize { keys: status.totals.keys, bytes: status.totals.bytes },
             traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus::default(),
+            cluster_version: None,
             leaderless: Some(status),
         }
     }

@@ -24,7 +24,7 @@ use fulcrum_api::wire::v1::status_response::{Group, Node, Replica};
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_types::{
-    Answer, Answered, GroupId, GroupRequest, KeyspaceId, Mono, NodeId, RequestError, Role, WriteOutcome,
+    Answer, Answered, GroupId, GroupRequest, KeyspaceId, Mono, NodeId, Release, RequestError, Role, WriteOutcome,
 };
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -301,6 +301,7 @@ fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) 
         disk: node.disk.map(|disk| v1::DiskSpace { free_bytes: disk.free, size_bytes: disk.size }),
         disk_healthy: Some(health.disk_healthy),
         invalid_aborts: health.invalid_aborts,
+        release: Some(Release::current().into()),
         ..Node::default()
     }
 }
@@ -352,6 +353,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId) -> Group {
         staleness_us: core.staleness.map(micros),
         keys: status.size.keys,
         data_bytes: status.size.bytes,
+        cluster_version: status.cluster_version.map(|version| version.0),
         traffic: (status.traffic != Default::default()).then(|| (&status.traffic).into()),
         ..Replica::default()
     };

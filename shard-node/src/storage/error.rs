@@ -1,7 +1,7 @@
 //! Storage errors. Each message tells the operator what to do.
 
 use super::space::Space;
-use fulcrum_types::{GroupId, Index, NodeId};
+use fulcrum_types::{GroupId, Index, NodeId, UnsupportedVersion};
 
 /// Why a storage operation failed.
 ///
@@ -42,6 +42,9 @@ pub enum StorageError {
         /// The only format that this program reads.
         supported: u64,
     },
+    /// The log or the state of a group needs a newer release.
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedVersion),
     /// The directory belongs to another cluster.
     #[error(
         "data directory {path} belongs to cluster '{found}', not '{expected}'; correct the cluster id, or choose \

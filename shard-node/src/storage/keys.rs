@@ -63,11 +63,13 @@ pub enum StateKind {
     OpenTransaction = 21,
     /// Key -> its large value. The key's record of the kind `Value` holds only a summary.
     LargeValue = 22,
+    /// The cluster version of the group. Absent until its first upgrade.
+    ClusterVersion = 23,
 }
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 15] = [
+    pub const ALL: [StateKind; 16] = [
         StateKind::Applied,
         StateKind::Value,
         StateKind::Due,
@@ -83,6 +85,7 @@ impl StateKind {
         StateKind::ClientDue,
         StateKind::OpenTransaction,
         StateKind::LargeValue,
+        StateKind::ClusterVersion,
     ];
 
     /// Returns the kind of an ordered group with this tag.

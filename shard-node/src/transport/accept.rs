@@ -3,18 +3,23 @@
 //! A link belongs to one incarnation of its sender. After the sender restarts and opens a new link, messages on its old
 //! links are obsolete. Replicas would reject these messages because of their old boot id. The receiver therefore closes
 //! an old link when the next batch arrives on that link.
+//!
+//! The receiver drops a message that it cannot decode. The link stays open, because all groups share it.
 
 use super::{LocalPeer, Network};
 use crate::inbox::{FromPeer, Inbox};
+use crate::metrics::NodeMetrics;
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_server::Peer;
 use fulcrum_api::wire::internal::{LinkClosed, PeerBatch};
 use fulcrum_api::wire::trace;
+use fulcrum_cluster::ClusterMap;
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{BootId, GroupId, Index, NodeId};
+use fulcrum_types::{BootId, GroupId, Index, NodeId, Release};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -27,6 +32,8 @@ pub(crate) struct PeerService {
     pub(crate) network: Network,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) incarnations: PeerIncarnations,
+    pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
+    pub(crate) metrics: Arc<NodeMetrics>,
 }
 
 /// The latest incarnation of each peer.
@@ -73,6 +80,11 @@ impl PeerService {
             return Err(Status::failed_precondition(format!("two processes run as {}; stop one of them", me.node)));
         }
         let (from, boot) = (NodeId(hello.from), BootId(hello.boot));
+        // A peer with an old cluster map may not know that it must stop. A version that is too old proves nothing,
+        // because this node's own map may be old.
+        let release = Release::from(&hello.release.unwrap_or_default());
+        let checked = release.check(self.map.borrow().cluster_version.max(release.oldest));
+        checked.map_err(|error| Status::failed_precondition(format!("{from} cannot take part: {error}")))?;
         self.incarnations.begins(from, boot);
         Ok((from, boot))
     }
@@ -102,22 +114,29 @@ impl PeerService {
         }
     }
 
-    fn take_in(&self, from: NodeId, batch: PeerBatch) -> Result<(), Status> {
-        let decoded = batch.messages.into_iter().map(|wire| {
+    fn take_in(&self, from: NodeId, batch: PeerBatch) {
+        let decoded = batch.messages.into_iter().filter_map(|wire| {
             let traced = wire.traced.into_iter().filter_map(|entry| {
                 let context = trace::from_wire(&entry.trace)?;
                 Some((Index(entry.index), context))
             });
-            let message = codec::sharing(&wire.body, codec::decode_versioned)?;
-            Ok(FromPeer { from, group: GroupId(wire.group), message, traced: traced.collect() })
+            let message = codec::sharing(&wire.body, codec::decode_versioned);
+            let message = message.inspect_err(|error| self.count_unknown(from, *error)).ok()?;
+            Some(FromPeer { from, group: GroupId(wire.group), message, traced: traced.collect() })
         });
-        let messages = decoded
-            .collect::<Result<Vec<_>, Malformed>>()
-            .map_err(|error| Status::invalid_argument(format!("cannot decode a peer's message: {error}")))?;
+        let messages: Vec<FromPeer> = decoded.collect();
         if self.network.connects(from, self.local.node) {
             self.inbox.receive(messages.into_iter());
         }
-        Ok(())
+    }
+
+    /// Counts a message that cannot be decoded. Logs only the first one of each peer.
+    fn count_unknown(&self, from: NodeId, error: Malformed) {
+        let counter = self.metrics.peer_messages_unknown_total.with_label_values(&[from.to_string()]);
+        if counter.get() == 0 {
+            tracing::warn!(%from, %error, "dropped an unknown message of a peer; compare the releases in `fulcrum status`");
+        }
+        counter.inc();
     }
 }
 
@@ -131,13 +150,13 @@ impl Peer for PeerService {
         let (from, boot) = self.introduced(first.hello.take()).inspect_err(|status| {
             tracing::warn!(%status, "rejected a link from a peer");
         })?;
-        self.take_in(from, first)?;
+        self.take_in(from, first);
         let mut delayed = VecDeque::new();
         while let Some(batch) = self.next_batch(from, &mut batches, &mut delayed).await? {
-            let taken = self.incarnations.check(from, boot).and_then(|()| self.take_in(from, batch));
-            taken.inspect_err(|status| {
+            self.incarnations.check(from, boot).inspect_err(|status| {
                 tracing::warn!(%from, %status, "closing a link from a peer");
             })?;
+            self.take_in(from, batch);
         }
         Ok(Response::new(LinkClosed { reason: "the sender closed the link".to_owned() }))
     }

@@ -8,7 +8,7 @@ use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_server::tls::Dialer;
-use fulcrum_types::NodeId;
+use fulcrum_types::{NodeId, Release};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -117,7 +117,9 @@ async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
 }
 
 fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
-    let hello = Hello { cluster_id: local.cluster.to_string(), from: local.node.0, to: peer.0, boot: local.boot.0 };
+    let release = Some(Release::current().into());
+    let hello =
+        Hello { cluster_id: local.cluster.to_string(), from: local.node.0, to: peer.0, boot: local.boot.0, release };
     PeerBatch { hello: Some(hello), messages: Vec::new() }
 }
 

@@ -10,12 +10,16 @@ use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_metadata::StartError;
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
 use fulcrum_types::codec::FORMAT;
-use fulcrum_types::{Mode, Now};
+use fulcrum_types::{Mode, Now, Release};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+fn hello() -> Hello {
+    Hello { cluster_id: "test".into(), from: 2, to: 1, boot: 5, release: Some(Release::current().into()) }
+}
 
 async fn refused(cluster: &Cluster, config: ShardNodeConfig) -> StartError {
     let started = ShardNode::start(config, Arc::new(cluster.metadata.clone()), Arc::new(SystemClock)).await;
@@ -104,19 +108,16 @@ async fn random_bytes_on_the_port_do_not_stop_the_node() {
 async fn invalid_links_and_links_for_other_nodes_are_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
-    let hello = Hello { cluster_id: "test".into(), from: 2, to: 1, boot: 5 };
-    let in_format = |format| PeerMessage { group: 1, body: vec![format, 255].into(), ..Default::default() };
     let cases = [
-        (None, Vec::new(), "must contain `hello`"),
-        (Some(Hello { cluster_id: "other".into(), ..hello.clone() }), Vec::new(), "to cluster 'test'"),
-        (Some(Hello { to: 3, ..hello.clone() }), Vec::new(), "not n3"),
-        (Some(Hello { from: 1, ..hello.clone() }), Vec::new(), "two processes"),
-        (Some(hello.clone()), vec![in_format(1)], "format 1 is unknown"),
-        (Some(hello), vec![in_format(FORMAT)], "cannot decode a peer's message"),
+        (None, "must contain `hello`"),
+        (Some(Hello { cluster_id: "other".into(), ..hello() }), "to cluster 'test'"),
+        (Some(Hello { to: 3, ..hello() }), "not n3"),
+        (Some(Hello { from: 1, ..hello() }), "two processes"),
+        (Some(Hello { release: Some(Default::default()), ..hello() }), "n2 cannot take part: cluster version"),
     ];
-    for (hello, messages, why) in cases {
+    for (hello, why) in cases {
         let mut peer = PeerClient::new(channel(cluster.nodes[&1].local_addr()).await);
-        let first = PeerBatch { hello, messages };
+        let first = PeerBatch { hello, messages: Vec::new() };
         let status = peer.link(futures::stream::iter([first])).await.unwrap_err();
         assert!(status.message().contains(why), "{status}");
     }
@@ -124,13 +125,26 @@ async fn invalid_links_and_links_for_other_nodes_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unknown_messages_are_counted_and_the_link_stays_open() {
+    let cluster = Cluster::start(1).await;
+    let unknown = |format| vec![PeerMessage { group: 1, body: vec![format, 255].into(), ..Default::default() }];
+    let batches = [
+        PeerBatch { hello: Some(hello()), messages: unknown(FORMAT) },
+        PeerBatch { hello: None, messages: unknown(FORMAT + 1) },
+    ];
+    let mut peer = PeerClient::new(channel(cluster.nodes[&1].local_addr()).await);
+    let closed = peer.link(futures::stream::iter(batches)).await.unwrap().into_inner();
+    assert_eq!(closed.reason, "the sender closed the link");
+    let metrics = cluster.nodes[&1].registry().gather();
+    let counter = metrics.iter().find(|family| family.name() == "fulcrum_shard_node_peer_messages_unknown_total");
+    assert_eq!(counter.unwrap().get_metric()[0].get_counter().get_value(), 2.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_from_a_previous_incarnation_is_closed() {
     let cluster = Cluster::start(1).await;
     let address = cluster.nodes[&1].local_addr();
-    let hello = |boot| PeerBatch {
-        hello: Some(Hello { cluster_id: "test".into(), from: 2, to: 1, boot }),
-        messages: Vec::new(),
-    };
+    let hello = |boot| PeerBatch { hello: Some(Hello { boot, ..hello() }), messages: Vec::new() };
     let (early, batches) = tokio::sync::mpsc::channel(4);
     early.send(hello(5)).await.unwrap();
     let mut peer = PeerClient::new(channel(address).await);

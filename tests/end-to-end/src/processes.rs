@@ -14,4 +14,5 @@ mod support;
 mod tokens;
 mod traces;
 mod trouble;
+mod upgrade;
 mod without_etcd;

@@ -344,6 +344,7 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert_eq!(needs(calls.admin.remove_node(remove).await).unwrap(), "*:admin");
     let settings = v1::PlacementRequest { rebuilds: Some(1), ..v1::PlacementRequest::default() };
     assert_eq!(needs(calls.admin.placement(settings).await).unwrap(), "*:admin");
+    assert_eq!(needs(calls.admin.finalize_upgrade(v1::FinalizeUpgradeRequest {}).await).unwrap(), "*:admin");
     let repair = v1::RepairMetadataRequest { force: false };
     assert_eq!(needs(calls.admin.repair_metadata(repair).await).unwrap(), "*:admin");
     assert_eq!(needs(calls.admin.placement(v1::PlacementRequest::default()).await), None);

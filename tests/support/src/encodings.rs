@@ -1,11 +1,12 @@
-//! Guards derived encodings: compares the bytes of every variant with a golden file, and feeds damaged bytes to the
-//! decoders.
+//! Guards formats: compares their bytes with a golden file, and feeds damaged bytes to the derived decoders.
 //!
-//! The values come from the derived decoders themselves, so a new field or variant cannot be forgotten.
-//! `UPDATE_GOLDEN=1` rewrites the file. After the first release, its lines may be added but never changed.
+//! The values of derived encodings come from the decoders themselves, so a new field or variant cannot be forgotten.
+//!
+//! A golden file has a section for each cluster version. `UPDATE_GOLDEN=1` only adds the section of a new version. To
+//! change a version that no release has published yet, delete its section first.
 
 use crate::Rng;
-use fulcrum_types::codec;
+use fulcrum_types::{ClusterVersion, codec, release};
 use serde::de::value::Error;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, EnumAccess, IntoDeserializer, MapAccess, SeqAccess, VariantAccess, Visitor,
@@ -35,7 +36,6 @@ impl Encodings {
         while let Some((label, chosen)) = waiting.pop_front() {
             let mut sampler = Sampler { chosen, ..Sampler::default() };
             let bytes = T::deserialize(&mut sampler).map(|value| codec::encode(&value));
-            let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             self.lines.push(format!("{label}: {}", bytes.as_deref().map_or_else(|_| "rejected".to_owned(), hex)));
             if let Ok(bytes) = bytes {
                 assert_eq!(codec::decode::<T>(&bytes).map(|value| codec::encode(&value)).as_ref(), Ok(&bytes));
@@ -57,19 +57,59 @@ impl Encodings {
         self
     }
 
-    /// Compares the lines with `tests/encodings.txt` of a crate. `package` is its `env!("CARGO_MANIFEST_DIR")`.
+    /// Adds the bytes of a format that is not derived.
+    #[must_use]
+    pub fn with_bytes(self, name: &str, bytes: &[u8]) -> Self {
+        self.with_text(name, &hex(bytes))
+    }
+
+    /// Adds a text format, or the description of a constant that all replicas must share.
+    #[must_use]
+    pub fn with_text(mut self, name: &str, text: &str) -> Self {
+        self.lines.push(format!("{name}: {}", text.replace('\n', "\\n")));
+        self
+    }
+
+    /// Compares the lines with the file `tests/NAME.txt` of a crate. `package` is its `env!("CARGO_MANIFEST_DIR")`.
     ///
     /// # Panics
     /// The file differs.
-    pub fn assert_golden(self, package: &str) {
-        let (path, actual) = (format!("{package}/tests/encodings.txt"), self.lines.join("\n") + "\n");
-        if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            std::fs::write(&path, &actual).expect("the golden file must be writable");
+    pub fn assert_golden(mut self, package: &str, name: &str) {
+        // The copy of the workspace has the variants of `tests/mutants/next-release.txt`.
+        self.lines.retain(|line| !line.contains("::NextRelease"));
+        let path = format!("{package}/tests/{name}.txt");
+        let stored = std::fs::read_to_string(&path).unwrap_or_default();
+        let extended = extended(&stored, &self.lines, release::NEWEST).unwrap_or_else(|why| panic!("{path}: {why}"));
+        if extended != stored {
+            assert!(std::env::var_os("UPDATE_GOLDEN").is_some(), "{path} lacks a version; set UPDATE_GOLDEN=1");
+            std::fs::write(&path, extended).expect("the golden file must be writable");
         }
-        let expected = std::fs::read_to_string(&path).expect("the golden file must be readable");
-        let first = expected.lines().zip(actual.lines()).find(|(expected, actual)| expected != actual);
-        assert!(expected == actual, "an encoding differs from {path}: {first:#?}");
     }
+}
+
+/// Returns the golden file with a section for the lines that it lacks. Fails if an existing version would change.
+fn extended(stored: &str, actual: &[String], newest: ClusterVersion) -> Result<String, String> {
+    let header = format!("# cluster version {newest}");
+    let known: BTreeSet<&str> = stored.lines().collect();
+    let added: Vec<&str> = actual.iter().map(String::as_str).filter(|line| !known.contains(line)).collect();
+    let advice = "raise NEWEST in common/types/src/release.rs, or delete the section of an unpublished version";
+    match stored.lines().find(|line| !line.starts_with('#') && !actual.iter().any(|actual| actual == line)) {
+        Some(old) => {
+            Err(format!("a format has changed from\n{old}\nto\n{added:#?}\nkeep it, add another, and {advice}"))
+        }
+        None if added.is_empty() => Ok(stored.to_owned()),
+        None if known.contains(&*header) => Err(format!("these need a new cluster version: {added:#?}\n{advice}")),
+        None => Ok(format!("{stored}{header}\n{}\n", added.join("\n"))),
+    }
+}
+
+/// Shortens long runs of zeros to their length.
+fn hex(bytes: &[u8]) -> String {
+    let show = |run: &[u8]| match run {
+        [0, ..] if run.len() > 16 => format!("({} zeros)", run.len()),
+        _ => run.iter().map(|byte| format!("{byte:02x}")).collect(),
+    };
+    bytes.chunk_by(|one, next| one == next).map(show).collect()
 }
 
 /// Checks that a decoder accepts `valid`, rejects it with missing or extra bytes, and survives arbitrary bytes.
@@ -236,5 +276,23 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
 
     fn struct_variant<V: Visitor<'de>>(self, fields: Names, visitor: V) -> Result<V::Value, Error> {
         self.sampler.fields(&self.name, fields, visitor)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_format_never_changes_and_a_new_one_needs_a_new_version() {
+        let stored = "# cluster version 1\nA: 01\n";
+        let check = |lines: &[&str], newest| {
+            let lines: Vec<String> = lines.iter().map(ToString::to_string).collect();
+            extended(stored, &lines, ClusterVersion(newest))
+        };
+        assert_eq!(check(&["A: 01"], 1).as_deref(), Ok(stored));
+        assert!(check(&["A: 01", "B: 02"], 1).unwrap_err().contains("need a new cluster version"));
+        assert_eq!(check(&["A: 01", "B: 02"], 2), Ok(format!("{stored}# cluster version 2\nB: 02\n")));
+        assert!(check(&["A: 02"], 2).unwrap_err().contains("has changed"));
     }
 }

@@ -509,6 +509,7 @@ not_needed!(
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse,
     placement(PlacementRequest) -> PlacementSettings,
     repair_metadata(RepairMetadataRequest) -> RepairMetadataResponse,
+    finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse,
     create_token(CreateTokenRequest) -> CreateTokenResponse,
     list_tokens(ListTokensRequest) -> ListTokensResponse,
     set_token_rights(SetTokenRightsRequest) -> Token,

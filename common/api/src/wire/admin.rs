@@ -3,9 +3,21 @@
 use super::v1::list_moves_response::Report;
 use super::v1::status_response::{Group, Replica};
 use super::{types, v1};
-use fulcrum_types::{DataSize, Mode, Role, Traffic};
+use fulcrum_types::{ClusterVersion, DataSize, Mode, Release, Role, Traffic};
 use serde::{Serialize, Serializer};
 use std::fmt;
+
+impl From<Release> for v1::Release {
+    fn from(release: Release) -> Self {
+        Self { name: release.name, oldest_version: release.oldest.0, newest_version: release.newest.0 }
+    }
+}
+
+impl From<&v1::Release> for Release {
+    fn from(wire: &v1::Release) -> Self {
+        Self::new(&wire.name, ClusterVersion(wire.oldest_version), ClusterVersion(wire.newest_version))
+    }
+}
 
 impl Group {
     /// Whether the group has neither a primary nor a log.

@@ -389,7 +389,7 @@ fn encodings_match_the_golden_file() {
         .with::<Result<crate::Listing, crate::MetadataError>>("Listing")
         .with::<crate::TxnOutcome>("TxnOutcome")
         .with::<crate::WatchEvent>("WatchEvent")
-        .assert_golden(env!("CARGO_MANIFEST_DIR"));
+        .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 
 fn peers_of(seeds: Vec<String>) -> Peers {

@@ -30,3 +30,21 @@ pub(super) fn write(data_dir: &Path, witness: u64, copy: &StoreCopy) -> io::Resu
     content.extend(copy.encode());
     checked_file::replace(data_dir, NAME, &content)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store_file::{self, StoreFile};
+    use fulcrum_cluster::map::ClusterId;
+    use fulcrum_test_support::encodings::Encodings;
+
+    #[test]
+    fn the_files_of_the_copy_and_of_the_embedded_store_keep_their_bytes() {
+        let directory = tempfile::tempdir().unwrap();
+        write(directory.path(), 7, &StoreCopy::default()).unwrap();
+        StoreFile::open(directory.path(), Some(&ClusterId::new("test").unwrap())).unwrap();
+        let add = |all: Encodings, name| all.with_bytes(name, &std::fs::read(directory.path().join(name)).unwrap());
+        let files = [NAME, store_file::NAME].into_iter().fold(Encodings::default(), add);
+        files.assert_golden(env!("CARGO_MANIFEST_DIR"), "files");
+    }
+}

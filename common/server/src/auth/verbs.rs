@@ -25,6 +25,8 @@ pub enum Verb {
     SetPlacement,
     /// Repairs a metadata store that was restored to an earlier state.
     RepairMetadata,
+    /// Activates a newer cluster version.
+    FinalizeUpgrade,
     /// Aborts a transaction unless it is already decided.
     ResolveTransaction,
     /// Makes a consistent cut of all groups for a backup.
@@ -53,7 +55,7 @@ pub enum Verb {
 
 impl Verb {
     /// All operator actions.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::CreateKeyspace,
         Self::AlterKeyspace,
         Self::ScaleKeyspace,
@@ -65,6 +67,7 @@ impl Verb {
         Self::RemoveNode,
         Self::SetPlacement,
         Self::RepairMetadata,
+        Self::FinalizeUpgrade,
         Self::ResolveTransaction,
         Self::BeginBackup,
         Self::ReadBackup,
@@ -94,6 +97,7 @@ impl Verb {
             Verb::RemoveNode => "node.remove",
             Verb::SetPlacement => "placement.set",
             Verb::RepairMetadata => "metadata.repair",
+            Verb::FinalizeUpgrade => "upgrade.finalize",
             Verb::ResolveTransaction => "txn.resolve",
             Verb::BeginBackup => "backup.begin",
             Verb::ReadBackup => "backup.read",
@@ -126,6 +130,7 @@ impl Verb {
             | Verb::RemoveNode
             | Verb::SetPlacement
             | Verb::RepairMetadata
+            | Verb::FinalizeUpgrade
             | Verb::ResolveTransaction
             | Verb::BeginBackup
             | Verb::ReadBackup

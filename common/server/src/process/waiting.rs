@@ -71,6 +71,7 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
     let store = loop {
         match ClusterStore::open(metadata.clone(), cluster.clone()).await {
             Ok(store) => break store,
+            Err(StoreError::Unsupported(error)) => return Err(ExitReason::Service(error.to_string())),
             Err(_) if guarded.serves_from_copy() && !guarded.node_addresses().1.is_empty() => {
                 tracing::warn!(etcd = %shown, "cannot reach etcd; starting from a shard-node's copy of the metadata");
                 break ClusterStore::new(metadata, cluster);

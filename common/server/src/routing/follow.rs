@@ -5,17 +5,21 @@ use crate::auth::Guard;
 use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterEvent, ClusterStore};
+use fulcrum_types::UnsupportedVersion;
 use futures::StreamExt;
 use std::sync::Arc;
 
-/// Watches the store forever and applies its changes to `table`. Calls `newer` with every map before the map is used
+/// Watches the store and applies its changes to `table`. Calls `newer` with every map before the map is used
 /// for routing. Passes every change of the access tokens to `guard`.
+///
+/// # Errors
+/// The cluster has activated a version that this release does not support.
 pub async fn follow(
     store: ClusterStore,
     table: Arc<RoutingTable>,
     guard: Option<Arc<Guard>>,
     newer: impl Fn(&ClusterMap) + Send,
-) {
+) -> Result<(), UnsupportedVersion> {
     let mut events = store.watch();
     while let Some(event) = events.next().await {
         match event {
@@ -23,6 +27,7 @@ pub async fn follow(
                 newer(&map);
                 table.set_map(map);
             }
+            ClusterEvent::Unsupported(error) => return Err(error),
             ClusterEvent::Configuration(group, configuration) => table.set_configuration(group, &configuration),
             ClusterEvent::Tokens { table, asked } => {
                 if let Some(guard) = &guard {
@@ -36,4 +41,5 @@ pub async fn follow(
             }
         }
     }
+    Ok(())
 }

@@ -174,7 +174,7 @@ fn encodings_match_the_golden_file() {
         .with::<Version>("Version")
         .with::<Indexed>("Indexed")
         .with::<Imported>("Imported")
-        .assert_golden(env!("CARGO_MANIFEST_DIR"));
+        .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 
 #[test]

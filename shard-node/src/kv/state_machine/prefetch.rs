@@ -35,7 +35,7 @@ impl StateMachine {
                 _ => {}
             },
             Some(Command::Forget(ids)) => ids.iter().for_each(|id| self.prefetch_overdue(store, *id, now)),
-            Some(Command::Cut(_)) | None => {}
+            Some(Command::Cut(_) | Command::Upgrade(_)) | None => {}
         }
         if self.next_due_ms <= now.0
             && let Ok(due) = due(store, self.place(), StateKind::Due, self.next_due_ms, now, sweep)

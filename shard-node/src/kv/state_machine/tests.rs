@@ -2,6 +2,7 @@
 
 mod changes;
 mod coalesced;
+mod data_directory;
 mod encodings;
 mod increments;
 mod large_values;
@@ -9,6 +10,7 @@ mod moves;
 mod renewals;
 mod retries;
 mod transactions;
+mod upgrade;
 
 use super::*;
 use crate::storage::{GroupStore, MemoryDisk, Store};

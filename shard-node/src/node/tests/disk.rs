@@ -99,6 +99,15 @@ fn the_data_id_survives_only_synced_writes_or_a_clean_shutdown() {
 }
 
 #[test]
+fn a_clean_shutdown_before_the_first_map_does_not_hide_an_earlier_crash() {
+    let disk = MemoryDisk::new();
+    earlier_incarnation(&disk, Fsync::Never, false);
+    Bench::bare(disk.clone()).node.close().unwrap();
+    while disk.complete().is_some() {}
+    assert_eq!(restored(&Bench::on(disk, options(Mode::Sync, Fsync::Never))).0, DataId(101));
+}
+
+#[test]
 fn applied_entries_stay_committed_after_the_state_is_lost() {
     let disk = MemoryDisk::new();
     earlier_incarnation(&disk, Fsync::Always, false);

@@ -13,6 +13,7 @@ use fulcrum_coordinator::{Coordinator, Metrics};
 use fulcrum_server::metrics::Metrics as Registry;
 use fulcrum_server::routing::{Backends, GroupClient, StreamedGroupClient, follow};
 use fulcrum_types::*;
+use futures::FutureExt;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -97,7 +98,7 @@ impl ClusterView {
     async fn of(world: &World) -> Self {
         let store = world.cluster.store().clone();
         let table = Arc::new(RoutingTable::new(store.load_map().await.unwrap()));
-        let following = tokio::spawn(follow(store, table.clone(), None, |_| {}));
+        let following = tokio::spawn(follow(store, table.clone(), None, |_| {}).map(Result::unwrap));
         let cluster_view = Self { table, _following: AbortOnDropHandle::new(following) };
         // Tests need to know the primaries to choose which node to crash.
         while !cluster_view.knows_all_primaries() {

@@ -214,7 +214,12 @@ impl World {
 
     /// Starts another router that ignores `gate_settings`. This router requires no tokens and sends none.
     pub fn other_router(&self) -> Process {
-        self.launch("other-router", self.launcher().service(Role::Router, ANY_PORT, ANY_PORT), &[])
+        self.service("other-router", Role::Router, ANY_PORT, &[])
+    }
+
+    /// Starts a router or coordinator that the caller owns. `name` names its log.
+    pub fn service(&self, name: &str, role: Role, listen: &str, settings: &[(&str, &str)]) -> Process {
+        self.launch(name, self.launcher().service(role, listen, ANY_PORT), settings)
     }
 
     /// Starts a stand-alone coordinator.

@@ -34,7 +34,7 @@ fn encodings_match_the_golden_file() {
         .with::<Recorded>("Recorded")
         .with::<TransactionRecord>("TransactionRecord")
         .with::<MovedRecord>("MovedRecord")
-        .assert_golden(env!("CARGO_MANIFEST_DIR"));
+        .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 
 #[test]

@@ -1,0 +1,81 @@
+//! `fulcrum upgrade`, and the part of `fulcrum status` about releases.
+
+use crate::args::UpgradeCommand;
+use crate::context::{CommandResult, Context};
+use crate::exit::OrFailChange;
+use crate::render::{Paint, names};
+use fulcrum_client::v1::FinalizeUpgradeResponse;
+use fulcrum_client::{ClusterStatus, GroupStatus};
+use fulcrum_types::Release;
+use std::collections::BTreeMap;
+
+/// Runs a `fulcrum upgrade` subcommand.
+pub async fn run(context: &Context, command: &UpgradeCommand) -> CommandResult {
+    let UpgradeCommand::Finalize = command;
+    let finalized = context.admin().await?.finalize_upgrade().await;
+    let finalized = finalized.or_fail_change("cannot finalize the upgrade", "fulcrum status")?;
+    let FinalizeUpgradeResponse { previous_version, cluster_version } = finalized;
+    let text = if previous_version == cluster_version {
+        format!(
+            "cluster version {cluster_version} is active, and no process supports a newer one; nothing was changed\n"
+        )
+    } else {
+        format!("cluster version {cluster_version} is active (was {previous_version})\n")
+    };
+    context.show(finalized, text)
+}
+
+/// Shows the active cluster version, the processes of each release, and the next step of an upgrade.
+pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
+    let nodes = status.nodes.iter().map(|node| (format!("n{}", node.id), &node.release));
+    let others = status.processes.iter().map(|process| (process.name.clone(), &process.release));
+    let mut releases: BTreeMap<Release, Vec<String>> = BTreeMap::new();
+    for (name, release) in nodes.chain(others).filter_map(|(name, release)| Some((name, release.as_ref()?))) {
+        releases.entry(release.into()).or_default().push(name);
+    }
+    let active = status.cluster_version;
+    let mut lines = vec![format!("\ncluster version {active} is active")];
+    lines.extend(releases.iter().map(|(release, names)| format!("{release}: {}", names.join(", "))));
+    let is_complete = status.placement.is_some() && status.nodes.iter().all(|node| node.reachable);
+    if let Some(common) = releases.keys().map(|release| release.newest.0).min().filter(|_| is_complete)
+        && common > active
+    {
+        lines.push(paint.yellow(&format!("all processes support version {common}; run `fulcrum upgrade finalize`")));
+    }
+    let lags = |group: &&GroupStatus| group.replicas.iter().filter_map(|one| one.cluster_version).any(|at| at < active);
+    let lagging: Vec<u64> = status.groups.iter().filter(lags).map(|group| group.id).collect();
+    if !lagging.is_empty() {
+        lines.push(paint.yellow(&format!("not yet in version {active}: {}", names('g', &lagging))));
+    }
+    lines.join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_client::v1::status_response::Process;
+    use fulcrum_client::{NodeStatus, ReplicaStatus, v1};
+
+    #[test]
+    fn the_status_names_the_next_step_of_an_upgrade() {
+        let release =
+            |newest| Some(v1::Release { name: format!("0.{newest}.0"), oldest_version: 1, newest_version: newest });
+        let replicas = vec![ReplicaStatus { cluster_version: Some(1), ..ReplicaStatus::default() }];
+        let mut status = ClusterStatus {
+            cluster_version: 1,
+            nodes: vec![NodeStatus { id: 1, reachable: true, release: release(2), ..NodeStatus::default() }],
+            processes: vec![Process { name: "router a:1".into(), release: release(1) }],
+            groups: vec![GroupStatus { id: 7, replicas, ..GroupStatus::default() }],
+            placement: Some(Default::default()),
+            ..ClusterStatus::default()
+        };
+        let mixed = "\ncluster version 1 is active\nrelease 0.1.0 (cluster version 1): router a:1\n\
+                     release 0.2.0 (cluster versions 1 to 2): n1\n";
+        assert_eq!(render(&status, Paint::plain()), mixed);
+        status.processes[0].release = release(2);
+        let shown = render(&status, Paint::plain());
+        assert!(shown.ends_with("n1, router a:1\nall processes support version 2; run `fulcrum upgrade finalize`\n"));
+        status.cluster_version = 2;
+        assert!(render(&status, Paint::plain()).ends_with("router a:1\nnot yet in version 2: g7\n"));
+    }
+}

@@ -1,0 +1,101 @@
+//! The releases of the running processes, and the change of the active cluster version.
+//!
+//! Every process stores its release under its lease: a shard-node in `nodes/<id>`, a router or coordinator in
+//! `processes/<lease>`. [`ClusterStore::finalize_upgrade`] reads them, and then changes the map by compare-and-swap. A
+//! node that joins in between changes the map too, so the check runs again.
+//!
+//! The check protects availability, not safety. A process that it has missed stops when it reads the new map, because
+//! `stored_map` gives no process a map with an unsupported version.
+
+use super::cluster_store::{ClusterStore, MAP_ATTEMPTS, NodeLease, map_is_busy};
+use super::format::{decode, encode};
+use super::store_error::StoreError;
+use super::{LeaseId, Op};
+use fulcrum_cluster::map::{ClusterMap, MapError};
+use fulcrum_types::{ClusterVersion, Release};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An error names at most this many processes.
+const NAMED: usize = 5;
+
+/// A running process. Every release must be able to read this value, so later releases may only add fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Process {
+    /// The id of a node, or the kind and address of another process.
+    pub name: String,
+    /// The release of its program.
+    pub release: Release,
+}
+
+/// Returns the operation that stores this process's release for the duration of a lease.
+pub(super) fn put_process(key: String, name: String, lease: LeaseId) -> Result<Op, StoreError> {
+    let value = encode(&key, &Process { name, release: Release::current() })?;
+    Ok(Op::Put { key, value, lease: Some(lease) })
+}
+
+impl ClusterStore {
+    /// Registers a router or coordinator. It renews and ends its lease like a node.
+    pub async fn register_process(&self, name: &str, ttl: Duration) -> Result<NodeLease, StoreError> {
+        let lease = self.metadata.grant_lease(ttl).await?;
+        let put = put_process(format!("{}processes/{}", self.prefix, lease.0), name.to_owned(), lease)?;
+        self.metadata.txn(Vec::new(), vec![put]).await?;
+        Ok(NodeLease { lease })
+    }
+
+    /// Returns the routers and coordinators with a valid lease.
+    pub async fn processes(&self) -> Result<Vec<Process>, StoreError> {
+        self.processes_in("processes").await
+    }
+
+    async fn processes_in(&self, folder: &str) -> Result<Vec<Process>, StoreError> {
+        let listing = self.metadata.list(&format!("{}{folder}/", self.prefix)).await?;
+        listing.entries.iter().map(|found| decode(&found.key, &found.value)).collect()
+    }
+
+    /// Activates the newest cluster version that all processes support. Returns the previous version and the new map.
+    /// Changes nothing if no process supports a newer version.
+    ///
+    /// # Errors
+    /// [`MapError::Upgrade`] if a node is down, or if a process supports no newer version although another does.
+    pub async fn finalize_upgrade(&self) -> Result<(ClusterVersion, Arc<ClusterMap>), StoreError> {
+        self.finalize_upgrade_as(Release::current()).await
+    }
+
+    pub(super) async fn finalize_upgrade_as(
+        &self,
+        release: Release,
+    ) -> Result<(ClusterVersion, Arc<ClusterMap>), StoreError> {
+        for _ in 0..MAP_ATTEMPTS {
+            let before = self.load_map().await?;
+            let mut processes = [self.processes_in("nodes").await?, self.processes().await?].concat();
+            processes.push(Process { name: "the router of this request".to_owned(), release: release.clone() });
+            let mut map = ClusterMap::clone(&before);
+            map.cluster_version = common_version(&before, &processes)?;
+            if map.cluster_version == before.cluster_version {
+                return Ok((before.cluster_version, before));
+            }
+            if let Some(stored) = self.replace_map(&before, map, Vec::new()).await? {
+                return Ok((before.cluster_version, stored));
+            }
+        }
+        Err(map_is_busy())
+    }
+}
+
+/// Returns the version to activate.
+fn common_version(map: &ClusterMap, processes: &[Process]) -> Result<ClusterVersion, MapError> {
+    let active = map.cluster_version;
+    let newest = processes.iter().map(|process| process.release.newest);
+    let (common, version) = (newest.clone().min().unwrap_or(active), newest.max().unwrap_or(active));
+    if version <= active {
+        return Ok(active);
+    }
+    let older = processes.iter().filter(|process| process.release.newest <= active);
+    let older = older.map(|Process { name, release }| format!("{name} runs {release}, so upgrade it"));
+    let down = map.nodes().keys().map(ToString::to_string).filter(|node| processes.iter().all(|up| up.name != *node));
+    let down = down.map(|node| format!("{node} is not running, so start or remove it"));
+    let reasons: Vec<String> = down.chain(older).take(NAMED).collect();
+    if reasons.is_empty() { Ok(common) } else { Err(MapError::Upgrade { version, reasons: reasons.join("; ") }) }
+}

@@ -1,0 +1,56 @@
+//! Registers a router or coordinator in the metadata store, so that `fulcrum status` and `fulcrum upgrade finalize` know
+//! its release. The process serves without the registration too.
+
+use fulcrum_metadata::{ClusterStore, NodeLease};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// A killed process stays registered for this long.
+const LEASE: Duration = Duration::from_secs(10);
+const RENEW_EVERY: Duration = Duration::from_secs(2);
+const CALL_WITHIN: Duration = Duration::from_secs(3);
+const END_WITHIN: Duration = Duration::from_secs(1);
+
+pub(super) struct Registration {
+    store: ClusterStore,
+    name: String,
+    lease: Option<NodeLease>,
+}
+
+impl Registration {
+    /// Names the process by its kind and address. The host name replaces an address such as `0.0.0.0`.
+    pub(super) fn new(store: ClusterStore, kind: &str, address: SocketAddr) -> Self {
+        let name = match std::fs::read_to_string("/proc/sys/kernel/hostname") {
+            Ok(host) if address.ip().is_unspecified() => format!("{kind} {}:{}", host.trim(), address.port()),
+            _ => format!("{kind} {address}"),
+        };
+        Self { store, name, lease: None }
+    }
+
+    /// Registers the process and renews its lease. Retries after every error.
+    pub(super) async fn keep(&mut self) -> Infallible {
+        loop {
+            if let Some(lease) = self.lease
+                && let Ok(Ok(false)) = timeout(CALL_WITHIN, self.store.keep_node_alive(lease)).await
+            {
+                self.lease = None;
+            }
+            if self.lease.is_none() {
+                match timeout(CALL_WITHIN, self.store.register_process(&self.name, LEASE)).await {
+                    Ok(Ok(lease)) => self.lease = Some(lease),
+                    failure => tracing::debug!(?failure, "cannot register this process; retrying"),
+                }
+            }
+            sleep(RENEW_EVERY).await;
+        }
+    }
+
+    /// Revokes the lease. After a failure, the lease expires by itself.
+    pub(super) async fn end(self) {
+        if let Some(lease) = self.lease {
+            let _ = timeout(END_WITHIN, self.store.leave_node(lease)).await;
+        }
+    }
+}
