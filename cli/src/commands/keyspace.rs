@@ -107,6 +107,9 @@ pub(super) fn weakenings(before: &KeyspaceOptions, after: &KeyspaceOptions) -> V
         let text = "an async keyspace can lose writes in a failover, and rejects transactions and linearizable reads";
         found.push(text.to_owned());
     }
+    if before.wait_after_restart && !after.wait_after_restart {
+        found.push("without wait_after_restart, an older copy of one disk can lose acknowledged writes".to_owned());
+    }
     found
 }
 
@@ -251,6 +254,7 @@ pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String
             ("conflicts", options.conflicts.to_string()),
             ("write_quorum", options.write_quorum.to_string()),
             ("read_quorum", options.read_quorum.to_string()),
+            ("wait_after_restart", options.wait_after_restart.to_string()),
         ]);
         return rows;
     }

@@ -94,6 +94,17 @@ fn impossible_and_weakening_changes_are_refused() {
 }
 
 #[test]
+fn wait_after_restart_is_set_but_never_cleared() {
+    for mode in [Mode::Raft, Mode::Leaderless] {
+        let mut keyspace = existing(mode);
+        assert_eq!(plan(&keyspace, "wait_after_restart = true").unwrap().1, "~ a: wait_after_restart false -> true");
+        keyspace.options.wait_after_restart = true;
+        assert_eq!(plan(&keyspace, "").unwrap().0, Action::Keep);
+        assert!(plan(&keyspace, "wait_after_restart = false").unwrap_err().contains("can lose acknowledged writes"));
+    }
+}
+
+#[test]
 fn only_new_groups_need_running_nodes_and_room() {
     let (mut status, keyspaces) = (five_nodes(), [existing(Mode::Sync)]);
     status.groups = vec![GroupStatus::default(); MAX_CLUSTER_GROUPS - 1];
