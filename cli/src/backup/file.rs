@@ -75,6 +75,14 @@ pub fn name(group: u64, number: u32) -> String {
     format!("group-{group}-{number:05}.data")
 }
 
+/// Whether [`name`] can return this text.
+#[must_use]
+pub fn is_name(text: &str) -> bool {
+    let numbers = text.strip_prefix("group-").and_then(|rest| rest.strip_suffix(".data"));
+    let Some((group, number)) = numbers.and_then(|both| both.split_once('-')) else { return false };
+    matches!((group.parse::<u64>(), number.parse::<u32>()), (Ok(group), Ok(number)) if name(group, number) == text)
+}
+
 /// Encodes a file header.
 #[must_use]
 pub fn head(group: u64, number: u32) -> Bytes {

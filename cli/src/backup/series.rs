@@ -3,9 +3,9 @@
 
 use super::check::{Backup, Problem, ProblemKind};
 use super::local::PARTIAL;
-use super::manifest::Manifest;
+use super::manifest::{MANIFEST, MANIFEST_SUM, Manifest};
 use super::storage::{CLAIM, Directory, Entry};
-use super::writer;
+use super::{file, writer};
 use std::io;
 use time::OffsetDateTime;
 
@@ -92,6 +92,7 @@ pub fn prune(series: &Directory, newest: &Manifest, keep: u64) -> io::Result<Pru
 }
 
 fn has_only_backup_files(directory: &Directory) -> io::Result<bool> {
-    let is_known = |name: &String| name.ends_with(".data") || name.starts_with(CLAIM) || name.starts_with("MANIFEST.");
-    Ok(directory.list()?.keys().all(is_known))
+    let is_known =
+        |name: &str| file::is_name(name) || name.starts_with(CLAIM) || name == MANIFEST || name == MANIFEST_SUM;
+    Ok(directory.list()?.iter().all(|(name, entry)| matches!(entry, Entry::File(_)) && is_known(name)))
 }

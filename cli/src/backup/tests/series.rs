@@ -48,6 +48,20 @@ fn only_complete_backups_of_the_same_source_count_and_are_removed() {
 }
 
 #[test]
+fn foreign_files_with_similar_names_stay() {
+    let parent = tempfile::tempdir().unwrap();
+    let series = parent.path();
+    for (hour, name) in [(1, "sensor.data"), (2, "MANIFEST.txt"), (3, "group-4-00001.data/notes.txt")] {
+        let path = series.join(name_at(hour * HOUR)).join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "precious").unwrap();
+    }
+    let (_, newest) = backup_at(series, 99, |_| {});
+    prune(&LocalDirectory::at(series), &newest, 1).unwrap();
+    assert_eq!(names(series), at(&[1, 2, 3, 99]));
+}
+
+#[test]
 fn an_unfinished_backup_is_removed_after_a_day() {
     let parent = tempfile::tempdir().unwrap();
     let series = parent.path();
