@@ -35,6 +35,18 @@ pub fn names(series: &Directory) -> io::Result<Vec<String>> {
     Ok(entries.filter_map(|(name, entry)| (entry == Entry::Directory).then_some(name)).collect())
 }
 
+/// Fails if the directory of a series is itself a backup. A subdirectory would make that backup count as damaged.
+pub fn check_is_no_backup(series: &Directory) -> io::Result<()> {
+    match series.list() {
+        Ok(listing) if listing.contains_key(MANIFEST_SUM) => {
+            let reason = format!("{series} is a backup, and cannot contain another one: choose another directory");
+            Err(io::Error::new(io::ErrorKind::AlreadyExists, reason))
+        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Returns the manifest of a backup if exactly its files exist, with their sizes. Reads no data file.
 pub fn complete(directory: &Directory) -> Result<Manifest, Problem> {
     let backup = Backup::open(directory)?;

@@ -1,7 +1,7 @@
 //! Tests which backups of a series `--keep` removes.
 
 use super::*;
-use crate::backup::series::{name_at, prune};
+use crate::backup::series::{check_is_no_backup, name_at, prune};
 
 const HOUR: u64 = 3_600_000;
 
@@ -45,6 +45,15 @@ fn only_complete_backups_of_the_same_source_count_and_are_removed() {
     assert_eq!(pruned.removed, at(&[3, 2]));
     assert_eq!(Vec::from_iter(pruned.ignored.into_iter().map(|(name, _)| name)), at(&[7, 6, 5, 1]));
     assert_eq!(names(series), [vec!["0-by-hand".to_owned()], at(&[1, 4, 5, 6, 7, 8, 9, 10])].concat());
+}
+
+#[test]
+fn a_backup_cannot_be_a_series() {
+    let parent = tempfile::tempdir().unwrap();
+    let (backup, _) = backup_at(parent.path(), 1, |_| {});
+    check_is_no_backup(&LocalDirectory::at(parent.path())).unwrap();
+    check_is_no_backup(&LocalDirectory::at(&parent.path().join("absent"))).unwrap();
+    check_is_no_backup(&LocalDirectory::at(&backup)).unwrap_err();
 }
 
 #[test]

@@ -64,7 +64,8 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
     let directory = if is_series { named.child(&series::name_at(began.wall_ms)) } else { named.clone() };
     let mut stopping = StopSignals::listen()?;
     let _limits = limits_are_errors()?;
-    let (client, manifest) = write_backup(context, args, &directory, began, &mut stopping).await?;
+    let parent = is_series.then(|| named.clone());
+    let (client, manifest) = write_backup(context, args, parent, &directory, began, &mut stopping).await?;
     let took = SystemClock.now().mono.since(began.mono);
     let last_steps = async {
         if args.verify {
@@ -92,18 +93,23 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
     context.show(result, text)
 }
 
-/// Writes a complete backup, or removes what it has written.
+/// Writes a complete backup, or removes what it has written. `parent` is the series of the backup, if it has one.
 async fn write_backup(
     context: &Context,
     args: &BackupCreateArgs,
+    parent: Option<Directory>,
     directory: &Directory,
     began: Now,
     stopping: &mut StopSignals,
 ) -> Result<(Client, Manifest), CliError> {
     let what = format!("cannot create the backup {directory}");
     let whole = directory.clone();
+    let reserve = move || -> io::Result<BackupWriter> {
+        parent.as_ref().map_or(Ok(()), series::check_is_no_backup)?;
+        BackupWriter::create(&whole)
+    };
     let target = tokio::select! {
-        target = blocking(move || BackupWriter::create(&whole)) => target.map_err(|error| of_file(&what, &error))?,
+        target = blocking(reserve) => target.map_err(|error| of_file(&what, &error))?,
         () = stopping.asked() => return Err(CliError::interrupted(&what, INTERRUPTED)),
     };
     let background = BackgroundTasks::default();
