@@ -193,9 +193,11 @@ fn verification_sees_all_writes_and_existing_keyspaces_must_match() {
     let line = |number: usize| format!("{{\"key\": \"key {number:05}\", \"value\": \"{number}\"}}\n");
     std::fs::write(&lines, (0..KEYS).map(line).collect::<String>()).unwrap();
     dev.ok(&["import", "lazy", &shown(&lines)]);
-    // The path has a trailing slash, as it would after shell completion. The commands must accept it.
-    let backup = format!("{}/", shown(&folder.path().join("backup")));
+    let backup = shown(&folder.path().join("backup"));
     dev.ok(&["backup", "create", &backup]);
+    // The path has a trailing slash, as it would after shell completion. Only `create` takes that for a series.
+    let backup = format!("{backup}/");
+    assert_eq!(dev.run(&["backup", "create", &backup]).status.code(), Some(1));
     for number in 0..5 {
         let reported = dev.json(&["backup", "restore", &backup, "--as", &format!("lazy=lazy{number}")]);
         assert_eq!(reported["keyspaces"][0]["verified"]["same"], KEYS, "{reported}");
