@@ -85,6 +85,8 @@ class Recovery(WithCluster):
         began = int(time.time())
         newest = self.create("--verify --keep 2")
         self.assertEqual(self.states(), {unfinished: "unfinished", second: "complete", newest: "complete"})
+        header = self.cluster.run(f"backup list {self.series}").stdout.splitlines()[0]
+        self.assertEqual(header.split(), ["name", "state", "cluster", "keys", "size"])
         self.every_router_exports_the_backup(began)
         self.assertNotIn(self.token.split("_")[2], self.storage.call(f"{self.prefix}/{newest}/MANIFEST.json").decode())
 

@@ -26,7 +26,7 @@ pub async fn run(context: &Context, args: &BackupListArgs) -> CommandResult {
     let directory = open(&args.directory)?;
     let what = format!("cannot list the backups in {directory}");
     let backups = blocking(move || survey(&directory)).await.map_err(|error| CliError::file(what, error))?;
-    let mut table = Table::new(&["name", "state", "cluster", "keys", "size"]).right(&["keys", "size"]);
+    let mut table = Table::new(&["name", "state", "cluster"]).right(&["keys", "size"]);
     for backup in &backups {
         let details = [backup.cluster.clone(), backup.keys.map(count), backup.size.map(bytes)];
         let cells = [Some(backup.name.clone()), Some(backup.state.to_owned())].into_iter().chain(details);
