@@ -14,6 +14,7 @@ use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::GroupRecords;
 use crate::backup::storage::Directory;
+use crate::commands::keyspace::options_of;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
@@ -211,7 +212,10 @@ async fn make_ready(
 ) -> Result<KeyspaceOptions, CliError> {
     match admin.show_keyspace(name).await {
         Ok(found) => match unfit(args, entry, &found.options) {
-            None => Ok(found.options),
+            None => {
+                warn_of_other_options(args, entry, name, &found.options);
+                Ok(found.options)
+            }
             Some((why, remedy)) => {
                 let failure = CliError::usage(format!("cannot restore into the existing keyspace '{name}'"), why);
                 Err(failure.remedy(remedy))
@@ -226,6 +230,17 @@ async fn make_ready(
             Ok(admin.create_keyspace(name, spec).await.or_fail(format!("cannot create keyspace '{name}'"))?.options)
         }
         Err(error) => Err(CliError::client(format!("cannot read the options of keyspace '{name}'"), &error)),
+    }
+}
+
+/// Names the options in which an existing keyspace differs from its backup. The restore does not change them.
+fn warn_of_other_options(args: &BackupRestoreArgs, entry: &KeyspaceEntry, name: &str, found: &KeyspaceOptions) {
+    let Ok(saved) = entry.spec(args.groups, args.replication_factor).resolve() else { return };
+    // Both have the same mode, and therefore the same list of options.
+    for ((option, kept), (_, saved)) in options_of(found).into_iter().zip(options_of(&saved)) {
+        if kept != saved {
+            note(format!("warning: the existing keyspace '{name}' keeps {option} {kept}; the backup has {saved}"));
+        }
     }
 }
 
