@@ -5,7 +5,8 @@
 
 use fulcrum_metadata::{StartError, durable_file};
 use fulcrum_types::{ClusterVersion, Release};
-use std::io::ErrorKind;
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 const NAME: &str = "cluster-version";
@@ -41,7 +42,7 @@ impl VersionFile {
             return Ok(());
         }
         let directory = self.directory.clone();
-        let write = move || durable_file::replace(&directory, NAME, &[format!("{version}\n").as_bytes()]);
+        let write = move || store(&directory, format!("{version}\n").as_bytes());
         let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
         written.map_err(|error| {
             format!(
@@ -51,6 +52,19 @@ impl VersionFile {
         })?;
         self.recorded = Some(version);
         Ok(())
+    }
+}
+
+/// Replaces the file. On a full disk, overwrites it in place, which needs no new block. That is atomic too, because the
+/// text fits into one sector and never gets shorter.
+fn store(directory: &Path, text: &[u8]) -> io::Result<()> {
+    match durable_file::replace(directory, NAME, &[text]) {
+        Err(full) if matches!(full.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            let mut file = OpenOptions::new().write(true).open(directory.join(NAME)).map_err(|_| full)?;
+            file.write_all(text)?;
+            file.sync_all()
+        }
+        replaced => replaced,
     }
 }
 
@@ -74,5 +88,16 @@ mod tests {
         assert!(matches!(VersionFile::open(path), Err(StartError::Unsupported { .. })));
         std::fs::write(path.join(NAME), "").unwrap();
         assert!(matches!(VersionFile::open(path), Err(StartError::CorruptStore { .. })));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_full_disk_does_not_prevent_a_newer_version() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        store(path, b"1\n").unwrap();
+        std::os::unix::fs::symlink("/dev/full", path.join(format!("{NAME}.new"))).unwrap();
+        store(path, b"2\n").unwrap();
+        assert_eq!(std::fs::read_to_string(path.join(NAME)).unwrap(), "2\n");
     }
 }
