@@ -129,14 +129,14 @@ impl Keys {
         format!("{}founding", self.root)
     }
 
-    /// Whether the key is attached to a node's lease. Such keys show which nodes are alive now, so they are always read
-    /// from the store.
+    /// Whether the key is attached to the lease of a process. Such keys show which processes are alive now, so they are
+    /// always read from the store.
     fn is_liveness(&self, key: &str) -> bool {
-        key.starts_with(&self.nodes())
+        self.liveness().iter().any(|folder| key.starts_with(folder.as_str()))
     }
 
-    fn nodes(&self) -> String {
-        format!("{}nodes/", self.root)
+    fn liveness(&self) -> [String; 2] {
+        ["nodes", "processes"].map(|folder| format!("{}{folder}/", self.root))
     }
 
     fn is_group(&self, key: &str) -> bool {

@@ -118,12 +118,12 @@ impl Rollback {
         let mut entries: BTreeMap<String, KeyValue> = lasting.map(|entry| (entry.key.clone(), entry.clone())).collect();
         let mut revision = self.copy.revision;
         if let Some((mark, _)) = &self.mark {
-            let nodes = keys.nodes();
-            let alive = if prefix.starts_with(&nodes) || nodes.starts_with(prefix) {
-                store.list(&nodes).await?.entries
-            } else {
-                Vec::new()
-            };
+            let mut alive = Vec::new();
+            for folder in keys.liveness() {
+                if prefix.starts_with(&folder) || folder.starts_with(prefix) {
+                    alive.extend(store.list(&folder).await?.entries);
+                }
+            }
             let changes = store.list(&keys.changes()).await?;
             revision = mark.shown(changes.revision);
             let changes = changes.entries.iter().filter_map(|entry| mark.change(keys, entry));
@@ -279,7 +279,7 @@ impl Rollback {
     }
 }
 
-/// Redirects a caller's put to the key under `rollback/changes/`. Passes operations on node lease keys through
+/// Redirects a caller's put to the key under `rollback/changes/`. Passes operations on liveness keys through
 /// unchanged. Returns `None` for operations that are not allowed during a rollback.
 fn to_store(keys: &Keys, op: Op) -> Option<Op> {
     if keys.is_liveness(key_of(&op)) {

@@ -141,6 +141,18 @@ async fn restored(data_dir: &Path) -> (TempDir, EmbeddedMetadata) {
 }
 
 #[tokio::test]
+async fn a_router_registers_its_release_before_the_repair() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let (_directory, metadata) = restored(data_dir.path()).await;
+    let node = Node::start(&metadata, NODE, data_dir.path()).await;
+    assert!(node.store.rollback().is_some());
+    node.store.register_process("router a:1", Duration::from_secs(60)).await.unwrap();
+    assert_eq!(node.store.processes().await.unwrap().len(), 1);
+    node.store.repair(false).await.unwrap();
+    assert_eq!(node.store.processes().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
 async fn a_restored_store_is_not_trusted_until_it_is_repaired() {
     let data_dir = tempfile::tempdir().unwrap();
     let (_directory, metadata) = restored(data_dir.path()).await;
