@@ -12,6 +12,7 @@ use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::{Process, Signal};
 use fulcrum_types::release::NEWEST;
 use load::Load;
+use serde_json::Value;
 use tokio::time::Instant;
 
 /// A release, as the environment of its processes.
@@ -40,11 +41,11 @@ async fn a_cluster_rolls_forward_back_and_forward_without_a_failed_request() {
     let passed = |step: &str| println!("{:.1?}: {step}", began.elapsed());
 
     cluster.restart_node(1, NEXT).await;
-    cluster.assert_blocked("n2 runs release");
+    cluster.assert_blocked("n2 runs release").await;
     cluster.move_slots(2).await;
     cluster.restart_node(2, NEXT).await;
     cluster.restart_node(3, NEXT).await;
-    cluster.assert_blocked(&format!("router {} runs release", cluster.world.router_address));
+    cluster.assert_blocked(&format!("router {} runs release", cluster.world.router_address)).await;
     cluster.restart_routers(NEXT).await;
     passed("rolled forward");
 
@@ -58,7 +59,7 @@ async fn a_cluster_rolls_forward_back_and_forward_without_a_failed_request() {
     cluster.restart_node(1, NEXT).await;
     cluster.restart_node(2, NEXT).await;
     cluster.stop_node(3).await;
-    cluster.assert_blocked("n3 is not running");
+    cluster.assert_blocked("n3 is not running").await;
     cluster.start_node(3, NEXT).await;
     passed("rolled forward again");
 
@@ -103,8 +104,8 @@ impl Cluster {
         self.world.settings = release.to_vec();
         self.world.restart_node(node);
         eventually!(format!("all nodes are ready: {}", self.world.logs()), self.world.all_ready());
-        let reported = self.status().await.nodes[node - 1].release.clone();
-        assert_eq!(reported.is_some_and(|reported| reported.name == "next"), release == NEXT);
+        let reported = eventually!("the router reaches the node", self.status().await.nodes[node - 1].release.clone());
+        assert_eq!(reported.name == "next", release == NEXT);
     }
 
     async fn restart_node(&mut self, node: usize, release: Release) {
@@ -127,21 +128,32 @@ impl Cluster {
         }
     }
 
-    fn assert_blocked(&self, reason: &str) {
+    /// Retries, because a node can be ready before it has registered, and its lease can outlast it.
+    async fn assert_blocked(&self, reason: &str) {
+        eventually!(
+            format!("finalizing fails with: {reason}"),
+            self.try_finalize().is_err_and(|why| why.contains(reason))
+        );
+        assert_eq!(self.status().await.cluster_version, NEWEST.0);
+    }
+
+    /// Returns the output of the command, or its error message.
+    fn try_finalize(&self) -> Result<Value, String> {
         let output = self.world.fulcrum(&["upgrade", "finalize"]);
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(!output.status.success() && text.contains(reason), "{text}");
+        let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned();
+        println!("finalize: {}", text.trim_end());
+        if output.status.success() { Ok(serde_json::from_slice(&output.stdout).unwrap()) } else { Err(text) }
     }
 
     /// Finalizes while slots move, and waits until all groups and nodes use the next version.
     async fn finalize(&self) {
-        eventually!("the lease of the paused coordinator ends", self.status().await.processes.len() == 2);
         let logs = self.world.logs();
         assert!(!ADDITIONS.iter().any(|addition| logs.contains(addition)), "{logs}");
         self.move_slots(3).await;
         let next = NEWEST.0 + 1;
         for previous in [NEWEST.0, next] {
-            let finalized = self.world.ok(&["upgrade", "finalize"]);
+            // The first attempts can fail, until the lease of the paused coordinator ends and n3 has registered.
+            let finalized = eventually!("the upgrade is finalized", self.try_finalize().ok());
             assert!(finalized["previous_version"] == previous && finalized["cluster_version"] == next, "{finalized}");
         }
         eventually!("every replica with a log has the next version", {
@@ -150,7 +162,8 @@ impl Cluster {
         });
         for (node, probed) in self.world.nodes.iter().zip(&self.world.probed) {
             eventually!("the node uses the additions", ADDITIONS.iter().all(|addition| node.log().contains(addition)));
-            assert!(probe(probed, "/metrics").1.contains(&format!("fulcrum_cluster_version {next}\n")));
+            let line = format!("fulcrum_cluster_version {next}\n");
+            eventually!("the node has the new map", probe(probed, "/metrics").1.contains(&line));
         }
     }
 
