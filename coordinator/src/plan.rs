@@ -241,6 +241,7 @@ fn invalid(reason: String) -> RequestError {
 mod tests {
     use super::*;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_test_support::encodings::Encodings;
     use fulcrum_two_phase::Shape;
     use fulcrum_types::{ErrorAction, KeyRange, Mode, NodeId, TransactionId, Version};
 
@@ -320,6 +321,36 @@ mod tests {
         let check = |range: &KeyRange| RangeCheck { range: range.clone(), since: Version(1), digest };
         let named = |check| InKeyspace { keyspace: "orders".into(), what: codec::encode_versioned(&check) };
         CommitRequest { ranges: ranges.iter().map(check).map(named).collect(), ..CommitRequest::default() }
+    }
+
+    /// A client may retry a commit at a coordinator of another release.
+    #[test]
+    fn the_fingerprint_matches_the_golden_file() {
+        let write =
+            |key: &'static str, mutation| InKeyspace { keyspace: "orders".into(), what: KeyWrite::new(key, mutation) };
+        let condition =
+            |condition| InKeyspace { keyspace: "orders".into(), what: KeyCondition { key: "{b}".into(), condition } };
+        let conditions = [
+            Condition::Absent,
+            Condition::Exists,
+            Condition::VersionIs(Version(2)),
+            Condition::ValueIs("v".into()),
+            Condition::UnchangedSince(Version(3)),
+        ];
+        let request = CommitRequest {
+            reads: vec![read("stock", "a")],
+            conditions: conditions.map(condition).into(),
+            writes: vec![
+                put("orders", "{b}1"),
+                write("{b}2", Mutation::Delete),
+                write("{b}3", Mutation::increment(4)),
+                write("{b}4", Mutation::PutUntil { value: "v".into(), expires_at_ms: 5 }),
+            ],
+            ..ranges(&[KeyRange::prefix(b"a/{b}/")], 6)
+        };
+        let Fingerprint(hash) = plan(&map(), request).unwrap().fingerprint;
+        let golden = Encodings::default().with_text("fingerprint", &hash.to_string());
+        golden.assert_golden(env!("CARGO_MANIFEST_DIR"), "fingerprint");
     }
 
     #[test]

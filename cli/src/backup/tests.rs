@@ -5,7 +5,7 @@ mod series;
 
 use super::check::{Backup, Problem, ProblemKind};
 use super::local::LocalDirectory;
-use super::manifest::{FORMAT, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
+use super::manifest::{FORMAT, FileEntry, GroupEntry, KeyspaceEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::reader::GroupRecords;
 use super::storage::Directory;
 use super::writer::{BackupWriter, GroupWriter};
@@ -13,6 +13,7 @@ use super::{KeyValueRecord, file};
 use bytes::Bytes;
 use file::Damage;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_test_support::encodings::Encodings;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -131,6 +132,21 @@ fn the_largest_block_is_readable_if_it_does_not_compress() {
     (records.iter()).for_each(|record| file::put_record(&mut content, record));
     let block = file::records(&content, 2).unwrap();
     assert!(file::read(&mut &block[..], 1) == Ok(file::Block::Records(records.into())));
+}
+
+/// Omits compressed blocks, because their bytes depend on the version of the compressor.
+#[test]
+fn the_format_matches_the_golden_file() {
+    let mut content = bytes::BytesMut::new();
+    file::put_record(&mut content, &record(3));
+    let files = vec![FileEntry { name: file::name(4, 1), size: 2, keys: 1, checksum: checksum(b"content") }];
+    let group = GroupEntry { id: 4, epoch: 1, index: 7, time_ms: 9, highest_version: 5, keys: 1, bytes: 6, files };
+    Encodings::default()
+        .with_bytes("head", &file::head(4, 1))
+        .with_bytes("record", &content)
+        .with_bytes("end", &file::end(1))
+        .with_text("manifest", &serde_json::to_string(&manifest(vec![group])).unwrap())
+        .assert_golden(env!("CARGO_MANIFEST_DIR"), "backup");
 }
 
 #[test]

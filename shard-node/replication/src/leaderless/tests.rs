@@ -4,6 +4,7 @@ use super::clock::Clock;
 use super::context::Context;
 use super::contract::{Fault, Visitor};
 use super::core::Core;
+use super::marks::Request;
 use super::message::{Body, Entry, Header};
 use super::object::{Imported, Object, Version};
 use super::records::{Indexed, Sender, State, decode};
@@ -12,10 +13,11 @@ use bytes::Bytes;
 use fulcrum_test_support::Rng;
 use fulcrum_test_support::encodings::Encodings;
 use fulcrum_types::{
-    Conflicts, DataId, Direction, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, Slot, VersionVector, WriteOp,
-    WriteRequest, codec,
+    ClientId, Conflicts, DataId, Direction, Dot, GroupId, IdempotencyKey, Member, Mono, Mutation, NodeId, Now,
+    Sequence, Slot, VersionVector, WriteOp, WriteRequest, codec,
 };
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 const KEY: Bytes = Bytes::from_static(b"k");
 const NO_FLOOR: &VersionVector = &VersionVector::new();
@@ -175,6 +177,33 @@ fn encodings_match_the_golden_file() {
         .with::<Indexed>("Indexed")
         .with::<Imported>("Imported")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
+}
+
+/// Covers the formats that are not derived: records, their keys, contexts and the hashes that replicas compare.
+#[test]
+fn records_and_hashes_match_the_golden_file() {
+    let (mut core, mut store) = replica(1, Conflicts::Siblings);
+    let (client, sequence) = (ClientId(7), Sequence(8));
+    let key = IdempotencyKey { client, sequence, ..IdempotencyKey::default() };
+    for (id, idempotency) in [(1, None), (2, Some(key))] {
+        let put = Mutation::Put { value: "value".into(), ttl: Some(Duration::from_secs(id)) };
+        let requests = vec![WriteRequest::new(idempotency, vec![WriteOp::new(KEY, put)])];
+        let input = Input::Write { id: RequestId(id), requests, deadline: Mono(1) };
+        core.step(Now::default(), input, &mut store, &mut Vec::new()).unwrap();
+    }
+    let object = decode(&record(&mut store)).unwrap();
+    assert!(object.value_bytes() > 0);
+    let mut golden = Encodings::default()
+        .with_bytes("context", &Context::of(GroupId(1), &object, NO_FLOOR, |_| false).encode(&KEY))
+        .with_text("digest", &object.digest().to_string())
+        .with_text("checksum", &object.checksum(0, &KEY).to_string())
+        .with_text("request", &Request::new(key, &KEY, Slot(9), 1).hash.to_string());
+    for table in [Table::Objects, Table::Dots, Table::Tasks, Table::Marks] {
+        for (key, record) in store.table(table) {
+            golden = golden.with_bytes(&format!("{table:?} {key:02x?}"), record);
+        }
+    }
+    golden.assert_golden(env!("CARGO_MANIFEST_DIR"), "leaderless-records");
 }
 
 #[test]

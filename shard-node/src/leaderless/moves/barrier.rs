@@ -191,3 +191,14 @@ impl LeaderlessService {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Probe;
+    use fulcrum_test_support::encodings::Encodings;
+
+    #[test]
+    fn a_probe_matches_the_golden_file() {
+        Encodings::default().with::<Probe>("Probe").assert_golden(env!("CARGO_MANIFEST_DIR"), "move-probe");
+    }
+}

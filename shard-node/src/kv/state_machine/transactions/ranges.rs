@@ -249,3 +249,25 @@ impl StateMachine {
         walks.iter().zip(checks).position(|((tally, _), check)| !tally.has_same_rows(check))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_cluster::{Partitioning, lock_queue};
+    use fulcrum_test_support::encodings::Encodings;
+
+    /// Replicas with different digests would decide a transaction differently. Routers with different prefixes would
+    /// use two queues for one lock.
+    #[test]
+    fn hashes_match_the_golden_file() {
+        let mut tally = Tally::default();
+        for (key, version) in [("a", Version(1)), ("b", Version(2))] {
+            tally.add(&RangeRecord { key: key.into(), stored: Some(Bytes::new()), version, work: 1 });
+        }
+        Encodings::default()
+            .with_text("range digest", &tally.digest.to_string())
+            .with_bytes("lock queue", &lock_queue::prefix_of(b"lock", Partitioning::HashTag))
+            .with_bytes("lock queue with a delimiter", &lock_queue::prefix_of(b"lock", Partitioning::Delimiter(b'/')))
+            .assert_golden(env!("CARGO_MANIFEST_DIR"), "hashes");
+    }
+}
