@@ -109,6 +109,10 @@ impl ClusterStore {
 
     /// Opens the metadata of a cluster. A new cluster gets an empty map, in the newest version of this release.
     pub async fn open(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Result<Self, StoreError> {
+        // While the store is unreachable, only the copy can tell this process that it must stop.
+        if let Some(guarded) = metadata.guarded() {
+            guarded.check_version_of_copy()?;
+        }
         let store = Self::new(metadata, cluster_id);
         let mut empty = ClusterMap::new(store.cluster_id.clone());
         empty.cluster_version = Release::current().newest;

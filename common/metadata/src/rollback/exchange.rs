@@ -5,7 +5,7 @@
 
 use super::super::peers::Relay;
 use super::super::stored_map::{MapKeys, MapReader};
-use super::super::{KeyValue, Listing, Revision};
+use super::super::{KeyValue, Listing, Revision, StoreError};
 use super::copy::StoreCopy;
 use super::guard::{GuardedMetadata, Memory};
 use super::keeper::save_copy;
@@ -88,20 +88,29 @@ impl GuardedMetadata {
     #[must_use]
     pub fn node_addresses(&self) -> (Option<String>, Vec<String>) {
         let own = self.shared.node.as_ref().map(|(node, _)| node);
-        let map = self.map_head();
+        let map = self.map_head().and_then(Result::ok);
         let nodes = map.iter().flat_map(ClusterMap::nodes);
         let mut addresses: BTreeMap<_, _> = nodes.map(|(id, info)| (id, info.address.clone())).collect();
         let own = own.and_then(|own| addresses.remove(own));
         (own, addresses.into_values().collect())
     }
 
+    /// Fails if this process's copy needs a newer release. A version that is too old proves nothing, because the copy
+    /// may be outdated.
+    pub(crate) fn check_version_of_copy(&self) -> Result<(), StoreError> {
+        match self.map_head() {
+            Some(Err(StoreError::Unsupported(error))) if error.version > error.release.newest => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the cluster map in this process's copy, without its keyspaces. `None` if the copy has no map.
-    fn map_head(&self) -> Option<ClusterMap> {
+    fn map_head(&self) -> Option<Result<ClusterMap, StoreError>> {
         let keys = MapKeys::new(&self.shared.keys.root);
         let head = self.shared.memory.lock().copy.get(keys.head())?.clone();
         let mut reader = MapReader::new(keys, ClusterId::new(self.shared.keys.cluster()).ok()?);
         reader.put(&head);
-        reader.map().ok()
+        Some(reader.map())
     }
 
     /// Returns this process's copy, in order to serve from it. It can be outdated.

@@ -181,6 +181,9 @@ impl Cluster {
         let refusal = refusal(self.world.shard_node(1, "test", &self.world.data_dir(1), ANY_PORT)).await;
         assert!(refusal.contains(&format!("cannot open {}", self.world.data_dir(1).display())), "{refusal}");
         println!("{refusal}");
+        // Without that file, the node's copy of the metadata stops it.
+        std::fs::remove_file(self.world.data_dir(1).join("cluster-version")).unwrap();
+        self::refusal(self.world.shard_node(1, "test", &self.world.data_dir(1), ANY_PORT)).await;
         self.world.without_etcd = None;
         self.start_node(1, NEXT).await;
     }
