@@ -76,7 +76,8 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
                 tracing::warn!(etcd = %shown, "cannot reach etcd; starting from a shard-node's copy of the metadata");
                 break ClusterStore::new(metadata, cluster);
             }
-            Err(error @ (StoreError::Unavailable(_) | StoreError::Unknown(_))) => {
+            // `RolledBack`: a node has marked the store during this attempt. The next attempt reads the saved copy.
+            Err(error @ (StoreError::Unavailable(_) | StoreError::Unknown(_) | StoreError::RolledBack(_))) => {
                 tracing::warn!(etcd = %shown, %error, "waiting for the cluster's metadata");
                 *reason.lock() = format!(
                     "waiting for the cluster's metadata in etcd at {shown}, or for a majority of the nodes: {error}"
