@@ -59,6 +59,8 @@ pub(crate) struct Orders {
 impl Orders {
     /// Shuts the node down cleanly, and makes it end with this error.
     pub(crate) fn fail(&self, reason: String) {
+        // An error of the shutdown itself would otherwise hide the reason.
+        tracing::error!(%reason, "the node is stopping because of a failure");
         self.failure.get_or_init(|| reason);
         self.shutdown.cancel();
     }
