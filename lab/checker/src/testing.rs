@@ -151,3 +151,11 @@ impl Transaction {
         Transaction { outcome: TransactionOutcome::Unknown, returned: None, ..self }
     }
 }
+
+/// Runs a function, and returns its result and its CPU time. Other processes do not lengthen that time.
+pub(crate) fn with_cpu_time<T>(run: impl FnOnce() -> T) -> (T, std::time::Duration) {
+    let now = || std::time::Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime));
+    let start = now().unwrap();
+    let result = run();
+    (result, now().unwrap().saturating_sub(start))
+}

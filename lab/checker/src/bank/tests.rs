@@ -338,12 +338,9 @@ fn large(amounts: u64) -> Vec<BankOperation> {
     operations
 }
 
-#[expect(clippy::disallowed_methods, reason = "measures the program itself")]
 fn timed(operations: Vec<BankOperation>) -> Report {
     let ledger = Ledger::of(accounts(100), operations);
-    let start = std::time::Instant::now();
-    let report = check(&ledger);
-    let took = start.elapsed();
+    let (report, took) = crate::testing::with_cpu_time(|| check(&ledger));
     let decided = report.statements - report.undecided.len();
     println!("{decided} of {} statements, at most {} open: {took:?}", report.statements, report.open_at_most);
     assert!(took < std::time::Duration::from_secs(10), "the check took {took:?}");

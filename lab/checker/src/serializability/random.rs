@@ -315,16 +315,12 @@ fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
     transactions
 }
 
-/// Time limit for one check. A check normally takes at most 1 s, whereas a quadratic algorithm would far exceed this
-/// limit.
+/// Limit of the CPU time of one check. A check normally takes at most 1 s. A quadratic algorithm would far exceed it.
 const BOUND: std::time::Duration = std::time::Duration::from_secs(5);
 
-#[expect(clippy::disallowed_methods, reason = "measures the program itself")]
 fn timed(transactions: Vec<Transaction>) -> Report {
     let history: TransactionHistory = transactions.into_iter().collect();
-    let start = std::time::Instant::now();
-    let report = check(&history);
-    let took = start.elapsed();
+    let (report, took) = crate::testing::with_cpu_time(|| check(&history));
     println!("{} transactions, {} edges: {took:?}", report.transactions, report.edges);
     assert!(took < BOUND, "the check took {took:?}");
     report
