@@ -55,6 +55,8 @@ scenarios() {
         (cd tests/k8s/scenarios && grep -m 1 '' -- *.sh | sed 's/\.sh:#/:/; s/^/  /' >&2) && exit 2
     done
     for name; do
+        # The cluster's network cannot reach the package registries.
+        sed -n 's/^# Needs: //p' "tests/k8s/scenarios/$name.sh" | xargs tests/k8s/install.sh || exit 3
         SECONDS=0
         start_local
         echo "$name: the cluster is ready after $SECONDS s"

@@ -1,4 +1,5 @@
 # Rolls out one router per machine, and drains a machine. Replicas must not stay together without a sign.
+# Needs: prometheus
 
 install_release --set coordinator.enabled=false,router.replicas=3,router.spread=hard
 client keyspace create accounts --groups 2 >/dev/null

@@ -1,4 +1,5 @@
 # Leaves all routers and shard-nodes pending. An alert must fire, and the dashboard must not look healthy.
+# Needs: prometheus
 
 panel() {
     local query && query=$(jq -r --arg title "$1" '.panels[] | select(.title == $title).targets[0].expr' \

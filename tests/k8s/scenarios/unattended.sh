@@ -1,8 +1,8 @@
 # Installs declared keyspaces, zones from labels, dashboards, the console with a prefix, and scheduled backups.
+# Needs: prometheus seaweedfs
 
 tests/k8s/image.sh curl:local "$(type -P curl)" >"$K8S_RUN/curl.tar"
 machine load "$K8S_RUN/curl.tar"
-tests/k8s/install.sh seaweedfs
 mkdir "$K8S_RUN/s3"
 AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret setsid --fork "$K8S/seaweedfs/bin/weed" server -s3 -ip 172.30.0.1 \
     -dir "$K8S_RUN/s3" -master.{telemetry=false,raftHashicorp,electionTimeout=1s,volumeSizeLimitMB=64} -volume.max 32 >"$K8S_RUN/s3.log" 2>&1
