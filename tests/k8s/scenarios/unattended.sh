@@ -41,7 +41,7 @@ for job in first second third; do
     kubectl wait job/$job --for condition=Complete --timeout 120s >/dev/null
 done
 export AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret AWS_ENDPOINT=http://172.30.0.1:8333 AWS_ALLOW_HTTP=true
-equal 2 "$(client backup list s3://backups/fulcrum/ -o json | jq '.backups | length')"
+equal 2 "$(client backup list s3://backups/fulcrum/ -o json | jq 'map(select(.state == "complete")) | length')"
 
 step "the chart's rules report an old backup"
 helm template fulcrum $CHART --values deploy/helm/ci/unattended.yaml --show-only templates/monitoring.yaml |
