@@ -3,6 +3,8 @@
 shardNode:
   replicas: 3
   spread: hard
+  # Volumes that cannot move. Otherwise a pod that must stay down could start on the machine of another killed pod.
+  persistence: {storageClass: standard}
   config: |
     [shard_node]
     failpoints = "/var/lib/fulcrum/failpoints"

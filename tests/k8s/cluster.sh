@@ -122,21 +122,29 @@ END
     wait
 }
 
-# Prints the namespace of the release, and volumes that every machine can mount, like network disks.
+# volume NAME CLASS MACHINE...: prints a volume that these machines can mount.
+volume() {
+    mkdir -p "$run/volumes/$1"
+    echo "---
+{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {storageClassName: $2, capacity: {storage: 200Gi},
+  accessModes: [ReadWriteOnce], local: {path: $run/volumes/$1}, nodeAffinity: {required: {nodeSelectorTerms: [
+    {matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [$(IFS=, && echo "${*:3}")]}]}]}}}}"
+}
+
+# Prints the namespace of the release, and the volumes. Those of the default class can move, like network disks. Those of
+# the class `standard` belong to one machine, as in kind.
 objects() {
     echo '---
 {apiVersion: v1, kind: Namespace, metadata: {name: fulcrum,
   labels: {pod-security.kubernetes.io/enforce: restricted, pod-security.kubernetes.io/warn: restricted}}}
 ---
 {apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: kubernetes.io/no-provisioner,
-  metadata: {name: disk, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}}'
-    for v in $(seq 24); do
-        mkdir -p "$run/volumes/$v"
-        echo "---
-{apiVersion: v1, kind: PersistentVolume, metadata: {name: disk-$v}, spec: {storageClassName: disk, capacity: {storage: 200Gi},
-  accessModes: [ReadWriteOnce], local: {path: $run/volumes/$v},
-  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}"
-    done
+  metadata: {name: disk, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}}
+---
+{apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: kubernetes.io/no-provisioner,
+  metadata: {name: standard}, volumeBindingMode: WaitForFirstConsumer}'
+    for v in $(seq 24); do volume "disk-$v" disk "${machines[@]}"; done
+    for name in "${machines[@]}"; do volume "$name" standard "$name"; done
 }
 
 # Starts the machines, and waits until pods can start.

@@ -1,7 +1,7 @@
 //! Kills and terminates pods, and prevents them from restarting until the scenario allows it.
 //!
-//! A `StatefulSet` immediately replaces a deleted pod, on the same machine, because each other machine has a pod of
-//! that component. A taint on the machine keeps the new pod pending. The taint does not affect running pods.
+//! A `StatefulSet` immediately replaces a deleted pod, on the same machine, because a node's volume cannot move and each
+//! other machine has a member of etcd. A taint on the machine keeps the new pod pending, and leaves running pods alone.
 //!
 //! A taint cannot keep a router down, because its new pod could start on another machine. To kill a router, the tool
 //! therefore kills the process and does not delete the pod. The kubelet then restarts the container in the same pod.
