@@ -307,7 +307,8 @@ impl LoadClients {
 /// The next step of a plan.
 enum PlanStep {
     Strike(usize),
-    Heal(InjectedFault),
+    /// Removes a fault, but not before this time.
+    Heal(InjectedFault, u64),
 }
 
 /// Injects and removes faults as planned. Then waits until the load has run for its minimum time.
@@ -341,12 +342,15 @@ async fn conduct(
                 let event = &plan.events[place];
                 let injected = injector.strike(event.fault, event.target).await?;
                 records.push(format!("{:.2} s  {}: {}", second(injected.at), injected.member, injected.fault));
-                let until = event.lasts.map_or(end, |lasts| injected.at + nanos(lasts));
-                agenda.insert((until, number), PlanStep::Heal(injected.clone()));
+                // A late fault keeps its duration. Its end keeps its place in the plan, so no later step overtakes it.
+                let [planned, until] =
+                    [at, injected.at].map(|start| event.lasts.map_or(end, |lasts| start + nanos(lasts)));
+                agenda.insert((planned, number), PlanStep::Heal(injected.clone(), until));
                 number += 1;
                 all.push(injected);
             }
-            PlanStep::Heal(injected) => {
+            PlanStep::Heal(injected, until) => {
+                sleep_until(until).await;
                 injector.heal(&injected).await?;
                 records.push(format!("{:.2} s  {}: end of {}", second(now()), injected.member, injected.fault));
             }
