@@ -1,11 +1,13 @@
 import asyncio
 import contextlib
+import gc
 import os
 import pickle
 import re
 import signal
 import subprocess
 import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -164,6 +166,25 @@ def test_wrong_arguments_are_rejected_before_anything_is_sent(shared: Any, fulcr
     pytest.raises(fulcrum.InvalidError, fulcrum.connect, "localhost")
     pytest.raises(TypeError, fulcrum_db.transact, done).match("fulcrum.aio")
     assert shared.get(prefix) is None
+
+
+def test_the_garbage_collector_ends_an_abandoned_watch_without_errors(
+    shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
+) -> None:
+    wake = asyncio.BaseEventLoop.call_soon_threadsafe
+
+    # The pause lets the client's thread close the watch while the collector is still at work, as on a busy machine.
+    def wake_and_pause(*arguments: Any, **options: Any) -> None:
+        wake(*arguments, **options)
+        time.sleep(0.0001)
+
+    monkeypatch.setattr(asyncio.BaseEventLoop, "call_soon_threadsafe", wake_and_pause)
+    for _ in range(20):
+        cycle: list[Any] = [shared.watch(prefix=prefix)]
+        cycle.append(cycle)
+        del cycle
+        # pytest fails the test if a destructor raises an exception.
+        gc.collect()
 
 
 def test_errors_can_be_pickled(shared: fulcrum.Keyspace, prefix: str) -> None:

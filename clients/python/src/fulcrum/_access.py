@@ -8,7 +8,7 @@ from typing import TypeVar
 from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries
 from fulcrum._results import Batch, Entry, Row, Written, values_of
-from fulcrum._runtime import now
+from fulcrum._runtime import Closing, now
 from fulcrum._wire import BATCH_MAX, Method, R, ReadOptions, ScanOptions, WriteOptions
 from fulcrum.errors import BatchError, FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, types_pb2 as pb
@@ -215,7 +215,7 @@ class Access:
     ) -> AsyncGenerator[Page]:
         """Yields the pages of a range, and resumes after failures. The timeout applies to each page."""
         retries = Retries(self.core.deadline(timeout), True if isinstance(request, kv.DeleteRangeRequest) else None)
-        async with contextlib.aclosing(self.core.stream(method, request, retries)) as pages:
+        async with Closing(self.core.stream(method, request, retries)) as pages:
             async for page in pages:
                 self.session.observe(page.receipts)
                 yield page

@@ -1,7 +1,6 @@
 """Retries, the choice of a router, and client ids. Every request goes through this module."""
 
 import asyncio
-import contextlib
 import math
 import os
 import random
@@ -11,7 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from google.protobuf.message import Message
 
 from fulcrum._pipeline import Router
-from fulcrum._runtime import now, spawn
+from fulcrum._runtime import Closing, now, spawn
 from fulcrum._session import ClientId, Session
 from fulcrum._wire import OPEN_SESSION, SCAN, Method, R
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
@@ -128,7 +127,7 @@ class Core:
                 router = self._router()
                 # Only scans need a deadline at the router. A scan that outlasts it resumes.
                 responses = router.responses(method, request, retries.deadline if method is SCAN else math.inf)
-                async with contextlib.aclosing(responses):
+                async with Closing(responses):
                     while True:
                         async with asyncio.timeout(retries.deadline - now()):
                             response = await spawn(anext(responses))

@@ -10,7 +10,7 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
 from fulcrum.errors import FulcrumError
@@ -26,6 +26,8 @@ if sys.platform == "linux":
 
 # An event loop does not keep its tasks alive.
 _tasks: set[asyncio.Future[Any]] = set()
+# The generators in `Closing` blocks.
+_generators: set[object] = set()
 # The loop of each process. A child keeps that of its parent, whose destructors would unregister the parent's sockets.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
 # The jobs of the thread that waits for the current task. `None` ends the wait.
@@ -85,6 +87,26 @@ async def in_caller(function: Callable[..., T], *arguments: object) -> T:
     if isinstance(result := await asyncio.wrap_future(outcome), Exception):
         raise result
     return result[0]
+
+
+class Closing(Generic[T]):
+    """Like `contextlib.aclosing`, but keeps the generator alive until the block ends.
+
+    The garbage collector would otherwise close it while its abandoned caller closes it too, in another task or thread.
+    """
+
+    def __init__(self, generator: AsyncGenerator[T]) -> None:
+        self._generator = generator
+
+    async def __aenter__(self) -> AsyncGenerator[T]:
+        _generators.add(self._generator)
+        return self._generator
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await self._generator.aclose()
+        finally:
+            _generators.discard(self._generator)
 
 
 class Opening(Generic[Resource]):

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from fulcrum._core import Core, Retries
 from fulcrum._results import Change
-from fulcrum._runtime import now, spawn
+from fulcrum._runtime import Closing, now, spawn
 from fulcrum._wire import WATCH
 from fulcrum.errors import InvalidError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
@@ -113,7 +113,7 @@ class Watch:
 
 async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.WatchResponse]:
     retries, is_first = Retries(core.deadline()), True
-    async with contextlib.aclosing(core.stream(WATCH, request, retries)) as responses:
+    async with Closing(core.stream(WATCH, request, retries)) as responses:
         async for response in responses:
             if is_start := response.HasField("start"):
                 getattr(request, "from").CopyFrom(response.start)
