@@ -8,6 +8,7 @@ const {
   openPage,
   picture,
   review,
+  shows,
   sleep,
   startBrowser,
   startCluster,
