@@ -141,7 +141,8 @@ def test_the_tutorial_prints_what_it_shows(start):
 def test_the_code_of_the_readme_runs(start):
     start("fulcrum", "dev")
     program = start(sys.executable, "-c", "".join(text for language, text in blocks("README.md") if language == "python"))
-    program.expect(r"\d, \d, \d.\nb'9'\n\d+\ncurrent b'order/1001'\n")
+    # A new keyspace accepts writes as soon as `min_in_sync` replicas have joined. The third can be late.
+    program.expect(r"\[\d, \d(, \d)?\]\nb'9'\n\d+\ncurrent b'order/1001'\n")
     run("fulcrum", "put", "shop", "order/1002", "milk")
     program.expect("put b'order/1002'")
 
