@@ -91,7 +91,8 @@ impl Clients<'_> {
     }
 
     fn prepare(&self) -> Result<()> {
-        self.run(&["keyspace", "create", BANK])?;
+        // Some panels show only groups that vote.
+        self.run(&["keyspace", "create", BANK, "--mode", "raft"])?;
         for (keyspace, mode) in [(SYNC, "sync"), (ASYNC, "async"), (LEADERLESS, "leaderless")] {
             self.run(&["bench", keyspace, "--mode", mode, "--records", RECORDS, "--clients", "1", "--duration", "1s"])?;
         }
