@@ -31,13 +31,15 @@ def pattern(shown):
     varying = {
         # Both backups can acknowledge a write at once.
         r"(?<=raft write, durable on )\S+,": r"n\d\+n\d(?:\+n\d)?,",
+        # A backup can acknowledge an async write before the primary responds.
+        r"(?<=async write, durable on )n\d,": r"n\d(?:\+n\d)*,",
         r"\.\.\.": r".*",
         r"\bn\d\b": r"n\d",
         r"(?<=version )\d+|(?<=index )\d+|(?<=epoch )\d+": r"\d+",
         r"[\d.]+ (?:us|ms|s)\b": r"[\d.]+ (?:us|ms|s)",
         # The router selects the replica of a bounded read. A busy primary proves its lease with a round.
         r"backup|heartbeat_ack|lease": r"\w+",
-        r"0 rounds(?= in [\d.]+ us)": r"\d rounds?",
+        r"0 rounds(?= in [\d.]+ [um]s)": r"\d rounds?",
     }
     tokens = "|".join(f"({text})" for text in varying) + "|."
     replacements = list(varying.values())
