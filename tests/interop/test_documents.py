@@ -3,6 +3,7 @@
 `cargo xtask clients documents` runs these tests, with `fulcrum`, `buf` and the Python package installed.
 """
 
+import json
 import os
 import re
 import shlex
@@ -31,7 +32,7 @@ def pattern(shown):
     varying = {
         # Both backups can acknowledge a write at once.
         r"(?<=raft write, durable on )\S+,": r"n\d\+n\d(?:\+n\d)?,",
-        # A backup can acknowledge an async write before the primary responds.
+        # A backup can finish its fsync before the primary. The receipt then lists it, and counts a round.
         r"(?<=async write, durable on )n\d,": r"n\d(?:\+n\d)*,",
         r"\.\.\.": r".*",
         r"\bn\d\b": r"n\d",
@@ -104,6 +105,14 @@ def run(*command):
     return done.stdout.strip()
 
 
+def wait_for_replicas():
+    """Waits until all 3 replicas of each group are in sync. A new keyspace accepts writes with fewer."""
+    deadline = time.monotonic() + TIMEOUT
+    while any(len(group["in_sync"]) < 3 for group in json.loads(run("fulcrum", "status", "-o", "json"))["groups"]):
+        assert time.monotonic() < deadline, run("fulcrum", "status")
+        time.sleep(0.05)
+
+
 def tutorial_steps():
     """Yields each command with its output. Saves the programs. The command of a `text` block is `None`."""
     for language, text in blocks("docs/tutorial.md"):
@@ -142,9 +151,11 @@ def test_the_tutorial_prints_what_it_shows(start):
 
 def test_the_code_of_the_readme_runs(start):
     start("fulcrum", "dev")
-    program = start(sys.executable, "-c", "".join(text for language, text in blocks("README.md") if language == "python"))
-    # A new keyspace accepts writes as soon as `min_in_sync` replicas have joined. The third can be late.
-    program.expect(r"\[\d, \d(, \d)?\]\nb'9'\n\d+\ncurrent b'order/1001'\n")
+    code = "".join(text for language, text in blocks("README.md") if language == "python")
+    run(sys.executable, "-c", code[: code.index("written = ")])
+    wait_for_replicas()
+    program = start(sys.executable, "-c", code)
+    program.expect(r"\d, \d, \d.\nb'9'\n\d+\ncurrent b'order/1001'\n")
     run("fulcrum", "put", "shop", "order/1002", "milk")
     program.expect("put b'order/1002'")
 
