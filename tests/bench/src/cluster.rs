@@ -8,6 +8,7 @@
 
 pub(crate) mod failover;
 pub(crate) mod floors;
+pub(crate) mod isolation;
 pub(crate) mod leaderless;
 pub(crate) mod rebuild;
 pub(crate) mod repair;

@@ -13,7 +13,8 @@
 //!
 //! The scenarios [`cluster::floors`] and [`cluster::failover`] measure latencies and pauses across zones.
 //!
-//! The scenarios [`cluster::ycsb`] and [`cluster::rebuild`] measure the storage with values of 1 kB.
+//! The scenarios [`cluster::ycsb`], [`cluster::rebuild`] and [`cluster::isolation`] measure the storage with values of
+//! 1 kB.
 
 mod cluster;
 mod load;
@@ -24,7 +25,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{failover, flood, floors, leaderless, rebuild, repair, scale, ycsb};
+use cluster::{failover, flood, floors, isolation, leaderless, rebuild, repair, scale, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -40,11 +41,12 @@ struct Options {
     /// Scenario to run. Each starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `leaderless`, `failover` and `ycsb` have a default
-    /// of 3.
+    /// Number of rounds. The medians of all rounds are reported. `leaderless`, `failover`, `ycsb` and `isolation` have
+    /// a default of 3.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"), default_value_if("only", "leaderless", "3"))]
     #[arg(default_value_if("only", "failover", "3"), default_value_if("only", "ycsb", "3"))]
+    #[arg(default_value_if("only", "isolation", "3"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
@@ -56,7 +58,7 @@ struct Options {
     /// Size of the large data set in the scenario `ycsb`, as a multiple of --memory-mib.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
     data_factor: u64,
-    /// Amount of data that the scenario `rebuild` copies, in MB.
+    /// Amount of data in the scenarios `rebuild` and `isolation`, in MB.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     rebuild_mb: u64,
     /// Change the defaults to 100,000 keys and 1 round.
@@ -99,6 +101,8 @@ enum Scenario {
     Ycsb,
     /// Measures the rebuild of a node that has lost its disk
     Rebuild,
+    /// Measures how much a cold scan, a rebuild and a drop slow down another keyspace
+    Isolation,
 }
 
 /// Parameters of all scenarios.
@@ -134,6 +138,7 @@ fn main() -> Result<ExitCode> {
         Scenario::Failover => failover::run(plan, cluster)?,
         Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
         Scenario::Rebuild => rebuild::run(plan, cluster, options.rebuild_mb)?,
+        Scenario::Isolation => isolation::run(plan, cluster, options.rebuild_mb)?,
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
