@@ -19,8 +19,8 @@ use fulcrum_server::fair_queue::{FairQueue, Ticket, reply_cost};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
 use fulcrum_types::{
-    Answered, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, Slot, TraceContext,
-    WriteRequest,
+    Answered, KeyspaceId, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, Slot,
+    TraceContext, WriteRequest,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -381,6 +381,11 @@ impl Dispatch {
     /// Whether more than half of the allowed requests are in flight.
     pub(crate) fn is_crowded(&self) -> bool {
         self.metrics.requests_in_flight.get() > i64::from(self.in_flight_max / 2)
+    }
+
+    /// Whether any other keyspace is in use on this router.
+    pub(crate) fn is_shared(&self, keyspace: KeyspaceId) -> bool {
+        self.paced.lock().queue.is_shared(self.mono(Instant::now()), keyspace)
     }
 
     fn mono(&self, now: Instant) -> Mono {

@@ -128,13 +128,14 @@ impl v1::kv_server::Kv for KvService {
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let span = begin_for("fulcrum.v1.Kv/Scan", &request);
         let until = until(&request, self.default_deadline);
+        let has_deadline = timeout::asked(&request).is_some();
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         let scan = match scan::Scan::new(self.clone(), permitted(request)?) {
             Ok(scan) => scan,
             Err(error) => return end(span, Err(error)),
         };
         let context = span.context();
-        Account::current().spawn(scan.run(until, span, pages));
+        Account::current().spawn(scan.run(until, has_deadline, span, pages));
         wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
     }
 

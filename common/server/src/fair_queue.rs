@@ -300,6 +300,12 @@ impl<T> FairQueue<T> {
         });
     }
 
+    /// Whether any other keyspace is in use.
+    #[must_use]
+    pub fn is_shared(&self, now: Mono, keyspace: KeyspaceId) -> bool {
+        self.lanes.iter().any(|(other, lane)| *other != Some(keyspace) && now < lane.in_use_until)
+    }
+
     /// Number of queued requests.
     #[must_use]
     pub fn queued(&self) -> usize {

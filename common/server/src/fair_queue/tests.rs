@@ -163,3 +163,13 @@ fn a_baseline_that_began_behind_a_backlog_falls_to_the_usual_latency() {
     let harmless = interval_after(20, 1, true);
     assert!(interval_after(3, 10, true) > harmless, "the flood keeps its rate");
 }
+
+#[test]
+fn a_keyspace_shares_the_server_while_another_one_sends_requests() {
+    let (mut queue, at) = (FairQueue::<()>::default(), |ms| Mono(0) + Duration::from_millis(ms));
+    for ms in [0, 500] {
+        queue.arrive(at(ms), QUIET, &puts(1, 0));
+    }
+    let shared = [(600, QUIET), (600, FLOOD), (1_500, FLOOD)].map(|(ms, keyspace)| queue.is_shared(at(ms), keyspace));
+    assert_eq!(shared, [false, true, false]);
+}
