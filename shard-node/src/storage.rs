@@ -22,8 +22,8 @@
 //! - [`Space::Certificates`] - entries that a failover lost.
 //!
 //! **Disk space.** [`Store::clear`] frees a range with the next checkpoint. Deleted records keep their space until
-//! `maintenance` merges their tables, and walks jump over long runs of them (`gaps`). `reserve` keeps a part of the
-//! disk free.
+//! `maintenance` merges their tables, and walks jump over long runs of them (`gaps`). `deleter` frees unused files
+//! in small steps. `reserve` keeps a part of the disk free.
 //!
 //! **Reads** within an attempt of a [`Fetch`] never wait for the disk.
 //!
@@ -43,6 +43,7 @@ mod backend;
 mod batch;
 mod certificates;
 mod changes;
+mod deleter;
 mod directory;
 mod disk;
 mod disk_version;

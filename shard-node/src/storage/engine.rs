@@ -47,6 +47,8 @@ pub(super) struct Engine {
     pub(super) published: Mutex<Option<Tables>>,
     /// Number of checkpoints that were finished since the start. Their tables are published.
     pub(super) checkpoints: AtomicU64,
+    /// Size of the table files that were written since the start.
+    pub(super) written_bytes: AtomicU64,
     pub(super) checkpoint_urgency: Urgency,
     pub(super) merge_urgency: Urgency,
     /// The node is stopping, so no write may wait for disk space.
@@ -60,10 +62,11 @@ impl Engine {
         Engine {
             reserve: Reserve::new(&directory, options.checkpoint_bytes),
             files: Arc::new(TableFiles::new(directory, options.cache_bytes)),
-            pool: Pool::new(wake),
+            pool: Pool::new(options.cache_bytes, wake),
             idle_after: options.idle_after,
             published: Mutex::default(),
             checkpoints: AtomicU64::default(),
+            written_bytes: AtomicU64::default(),
             checkpoint_urgency: Urgency::default(),
             merge_urgency: Urgency::default(),
             is_stopping: AtomicBool::default(),

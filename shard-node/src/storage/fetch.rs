@@ -4,27 +4,34 @@
 //! fails, and a [`Pool`] of threads loads the block. The caller parks its request, and tries again when the fetch is no
 //! longer pending. An attempt must therefore change nothing.
 //!
-//! An attempt waits for a block that an earlier attempt of the same fetch has missed. Each fetch thus ends, even if the
+//! An attempt waits for a block that 4 earlier attempts of the same fetch have missed. Each fetch thus ends, even if the
 //! block is damaged or too large for the cache.
 //!
 //! The running attempt is a property of the thread, so that it covers the store and all snapshots.
 
 use parking_lot::{Condvar, Mutex};
-use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Maximum number of reads that one attempt starts. It bounds the queue of the pool by the number of parked requests.
 const READS_PER_ATTEMPT: usize = 64;
-/// Maximum number of reads that the pool runs at once.
-const THREADS: usize = 32;
+/// An attempt waits for a block after this many misses. Other reads can push a block out of the cache before the retry.
+const MISSES_MAX: u32 = 4;
+/// Limits for the number of reads that the pool runs at once.
+const THREADS: (usize, usize) = (8, 32);
+/// The pool has one thread for this many bytes of the block cache.
+const CACHE_PER_THREAD: u64 = 512 * 1024;
+/// A new thread replaces one that has read this many bytes. The allocator keeps freed memory for each thread.
+const THREAD_BYTES: usize = 1024 * 1024;
 /// A thread of the pool ends after this time without work.
 const IDLE: Duration = Duration::from_secs(5);
 
 thread_local! {
     static RUNNING: RefCell<Option<Fetch>> = const { RefCell::new(None) };
+    static READ_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// The attempts of one read.
@@ -33,8 +40,8 @@ pub struct Fetch(Option<Box<Misses>>);
 
 #[derive(Debug, Default)]
 struct Misses {
-    /// The blocks that earlier attempts have missed, by file and offset.
-    earlier: BTreeSet<(u64, u64)>,
+    /// How often earlier attempts have missed each block, by file and offset.
+    earlier: BTreeMap<(u64, u64), u32>,
     /// Those of the running attempt.
     latest: Vec<(u64, u64)>,
     /// Number of reads that have not ended.
@@ -71,7 +78,10 @@ impl Fetch {
         else {
             return true;
         };
-        misses.earlier.extend(misses.latest.drain(..).take(READS_PER_ATTEMPT));
+        misses.latest.truncate(READS_PER_ATTEMPT);
+        misses.latest.sort_unstable();
+        misses.latest.dedup();
+        misses.latest.drain(..).for_each(|block| *misses.earlier.entry(block).or_default() += 1);
         self.0 = Some(misses);
         false
     }
@@ -83,10 +93,15 @@ pub(super) fn must_wait(block: (u64, u64)) -> bool {
         let Some(misses) = running.as_mut().map(|fetch| fetch.0.get_or_insert_default()) else {
             return true;
         };
-        let is_repeated = misses.earlier.contains(&block);
+        let is_repeated = misses.earlier.get(&block).is_some_and(|count| *count >= MISSES_MAX);
         misses.latest.extend((!is_repeated).then_some(block));
         is_repeated
     })
+}
+
+/// Records that this thread has read a block from the disk.
+pub(super) fn note_read(bytes: usize) {
+    READ_BYTES.set(READ_BYTES.get().saturating_add(bytes));
 }
 
 /// A read for a fetch. The fetch is pending until all such values are dropped.
@@ -117,6 +132,7 @@ type Job = (PendingRead, Box<dyn FnOnce() + Send>);
 pub(super) struct Pool {
     queue: Mutex<Queue>,
     has_jobs: Condvar,
+    threads_max: usize,
     /// Wakes the event loop.
     wake: Arc<dyn Fn() + Send + Sync>,
 }
@@ -130,8 +146,9 @@ struct Queue {
 }
 
 impl Pool {
-    pub(super) fn new(wake: Arc<dyn Fn() + Send + Sync>) -> Arc<Self> {
-        Arc::new(Self { queue: Mutex::default(), has_jobs: Condvar::new(), wake })
+    pub(super) fn new(cache_bytes: u64, wake: Arc<dyn Fn() + Send + Sync>) -> Arc<Self> {
+        let threads_max = ((cache_bytes / CACHE_PER_THREAD) as usize).clamp(THREADS.0, THREADS.1);
+        Arc::new(Self { queue: Mutex::default(), has_jobs: Condvar::new(), threads_max, wake })
     }
 
     /// Runs `read` for the last miss of the running attempt.
@@ -140,18 +157,22 @@ impl Pool {
         let mut queue = self.queue.lock();
         queue.jobs.push_back((pending, Box::new(read)));
         self.has_jobs.notify_one();
-        if queue.threads >= THREADS.min(queue.busy + queue.jobs.len()) {
+        if queue.threads >= self.threads_max.min(queue.busy + queue.jobs.len()) {
             return;
         }
-        let pool = self.clone();
-        match std::thread::Builder::new().name("storage-reader".into()).spawn(move || pool.run()) {
-            Ok(_) => queue.threads += 1,
-            // The next attempt reads the block itself.
+        match self.spawn() {
+            Ok(()) => queue.threads += 1,
+            // A later attempt reads the block itself.
             Err(_) => drop(queue.jobs.pop_back()),
         }
     }
 
-    fn run(&self) {
+    fn spawn(self: &Arc<Self>) -> std::io::Result<()> {
+        let pool = self.clone();
+        std::thread::Builder::new().name("storage-reader".into()).spawn(move || pool.run()).map(drop)
+    }
+
+    fn run(self: Arc<Self>) {
         let mut queue = self.queue.lock();
         loop {
             let Some((pending, read)) = queue.jobs.pop_front() else {
@@ -171,6 +192,9 @@ impl Pool {
                 (self.wake)();
             });
             queue.busy -= 1;
+            if READ_BYTES.get() >= THREAD_BYTES && self.spawn().is_ok() {
+                return;
+            }
         }
     }
 
@@ -181,5 +205,17 @@ impl Pool {
         while queue.busy > 0 {
             self.has_jobs.wait_for(&mut queue, Duration::from_millis(1));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_waits_only_for_a_block_that_many_attempts_have_missed() {
+        let mut fetch = Fetch::default();
+        let waits = (0..20).position(|_| fetch.attempt(|| must_wait((1, 0)) | must_wait((1, 0))) == Some(true));
+        assert_eq!(waits, Some(4));
     }
 }

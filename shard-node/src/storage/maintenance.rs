@@ -12,6 +12,7 @@ mod merge;
 mod scrub;
 
 use super::batch::Batch;
+use super::deleter::UnusedFile;
 use super::engine::Engine;
 use super::error::StorageError;
 use super::tables::{FileWriter, Manifest, Tables, TreeId};
@@ -24,7 +25,7 @@ use std::fs;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 /// Limits for the bytes that one edit merges or copies. Between them, it is the size of a checkpoint.
@@ -49,6 +50,7 @@ pub(super) struct Maintenance {
     usage: BTreeMap<u64, (Mono, u64)>,
     /// Files that only snapshots and running reads still use.
     obsolete: Vec<(u64, Arc<()>)>,
+    deleter: Sender<UnusedFile>,
     /// The trees that have changed since their garbage was last estimated while they were idle.
     growth: BTreeMap<TreeId, Growth>,
     /// Whether a tree may need a merge.
@@ -64,7 +66,7 @@ struct Edit {
 
 impl Maintenance {
     /// Publishes the tables of a manifest, and deletes the files of edits that a crash has interrupted.
-    pub(super) fn open(engine: Arc<Engine>, manifest: Manifest) -> io::Result<Self> {
+    pub(super) fn open(engine: Arc<Engine>, manifest: Manifest, deleter: Sender<UnusedFile>) -> io::Result<Self> {
         let directory = engine.directory();
         fs::create_dir_all(directory.tables())?;
         // A crashed process may have replaced the manifest without a sync.
@@ -82,6 +84,7 @@ impl Maintenance {
             next_file: unlisted.iter().chain(manifest.files.keys()).max().map_or(0, |last| last + 1),
             usage: BTreeMap::new(),
             obsolete: Vec::new(),
+            deleter,
             growth: manifest.trees.iter().map(|(id, tree)| (*id, Growth::new(now, tree.bytes()))).collect(),
             may_merge: true,
             scrub: Scrub::new(now + engine.idle_after),
@@ -129,7 +132,8 @@ impl Maintenance {
 
     fn delete_obsolete(&mut self) {
         for (file, _) in self.obsolete.extract_if(.., |(_, users)| Arc::strong_count(users) == 1) {
-            self.engine.files.delete(file);
+            // If the thread has ended, the next start deletes the file.
+            let _ = self.deleter.send((file, SystemClock.now().mono));
         }
         self.engine.reserve.measure();
     }
@@ -154,6 +158,7 @@ impl Maintenance {
             if used.contains_key(&number) {
                 let (file, summary) = file.finish().map_err(failed)?;
                 files.directory.sync_tables().map_err(failed)?;
+                self.engine.written_bytes.fetch_add(summary.bytes, Ordering::Relaxed);
                 manifest.files.insert(number, summary);
                 files.add(number, file);
             }

@@ -17,6 +17,8 @@ const CHECKPOINTS: u64 = 8;
 const DISK_SHARE: u64 = 8;
 /// On a large disk, the reserve is at least this large. It covers the requests that were admitted before.
 const RESERVE_MIN: u64 = 256 * MIB;
+/// The disk has ample space while this many times the reserve is free.
+const AMPLE: u64 = 4;
 const BALLAST_MAX: u64 = 8 * MIB;
 
 pub(super) struct Reserve {
@@ -44,6 +46,11 @@ impl Reserve {
     /// The result of the last measurement.
     pub(super) fn fullness(&self) -> Fullness {
         *self.fullness.lock()
+    }
+
+    /// Whether the disk has so much room that unused files can wait.
+    pub(super) fn is_ample(&self) -> bool {
+        space(&self.directory).is_none_or(|space| space.free / AMPLE >= self.bytes)
     }
 
     pub(super) fn measure(&self) {

@@ -5,6 +5,7 @@
 
 use super::backend::{BatchDone, BatchId, Notifier};
 use super::batch::Batch;
+use super::deleter::{self, UnusedFile};
 use super::disk_version::note_dropped_tail;
 use super::engine::Engine;
 use super::error::StorageError;
@@ -48,20 +49,31 @@ struct Threads {
     jobs: Sender<Job>,
     journal: JoinHandle<Journal>,
     maintenance: JoinHandle<()>,
+    deleter: JoinHandle<()>,
 }
 
 impl Writer {
     /// Recovers the store of a directory and starts its threads. Fails if synced data is missing.
     pub(super) fn start(engine: Arc<Engine>, notifier: Notifier) -> Result<Self, StorageError> {
-        let (tables, journal) = recover(&engine)?;
+        let failed = |error| engine.directory().write_failed(error);
+        let named = |name: &str| std::thread::Builder::new().name(name.into());
+        let ((unused, unused_inbox), shared) = (channel(), engine.clone());
+        // The recovery may need the space of the files that it replaces.
+        let deleter = named("storage-deleter").spawn(move || deleter::run(&shared, &unused_inbox)).map_err(failed)?;
+        let (tables, journal) = match recover(&engine, unused) {
+            Ok(recovered) => recovered,
+            // The thread keeps the directory locked until it ends.
+            Err(error) => {
+                let _ = deleter.join();
+                return Err(error);
+            }
+        };
         let (jobs, inbox) = channel();
         let (maintenance_jobs, maintenance_inbox) = channel();
         let appender = JournalWriter { engine: engine.clone(), journal, bytes: 0, maintenance_jobs, begun: 0 };
-        let failed = |error| engine.directory().write_failed(error);
-        let named = |name: &str| std::thread::Builder::new().name(name.into());
         let maintenance = named("storage-tables").spawn(move || tables.run(&maintenance_inbox)).map_err(failed)?;
         let journal = named("storage-writer").spawn(move || appender.run(&inbox, &notifier)).map_err(failed)?;
-        Ok(Writer { engine, threads: Some(Threads { jobs, journal, maintenance }) })
+        Ok(Writer { engine, threads: Some(Threads { jobs, journal, maintenance, deleter }) })
     }
 
     pub(super) fn send(&self, job: Job) {
@@ -89,6 +101,7 @@ impl Writer {
         self.engine.merge_urgency.raise();
         // Ignore the join result. If the thread panicked, `Engine::guard` has already recorded the panic.
         let _ = threads.maintenance.join();
+        let _ = threads.deleter.join();
         self.engine.pool.drain();
         journal
     }
@@ -102,7 +115,7 @@ impl Drop for Writer {
 
 /// Moves the batches of the journal into the tables, and empties the journal. A crash at any point is harmless, because
 /// the next start writes the same batches again.
-fn recover(engine: &Arc<Engine>) -> Result<(Maintenance, Journal), StorageError> {
+fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Maintenance, Journal), StorageError> {
     let directory = engine.directory();
     if engine.reserve.fullness() == Fullness::Exhausted {
         engine.reserve.release_ballast();
@@ -118,7 +131,7 @@ fn recover(engine: &Arc<Engine>) -> Result<(Maintenance, Journal), StorageError>
         note_dropped_tail(&mut changes, entropy::random_u64());
     }
     let failed = |error| directory.io_error(error);
-    let mut tables = Maintenance::open(engine.clone(), manifest).map_err(failed)?;
+    let mut tables = Maintenance::open(engine.clone(), manifest, deleter).map_err(failed)?;
     // Sync the journal first. After a process crash, it can contain batches that have not reached the device yet.
     journal.sync_all().map_err(failed)?;
     engine.checkpoint_urgency.raise();

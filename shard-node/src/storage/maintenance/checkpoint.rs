@@ -1,4 +1,4 @@
-//! Checkpoints: the changes in memory become one new run in each tree that they concern.
+//! Checkpoints: the changes in memory become one new table in each tree that they concern.
 
 use super::garbage::Growth;
 use super::{Edit, Maintenance};
@@ -6,7 +6,7 @@ use crate::storage::batch::{Batch, records_through};
 use crate::storage::error::StorageError;
 use crate::storage::reader::{Reader, Record, RecordIter};
 use crate::storage::space::Space;
-use crate::storage::tables::{Run, TableWriter, TreeId};
+use crate::storage::tables::{TableWriter, TreeId};
 use bytes::Bytes;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Direction;
@@ -50,8 +50,9 @@ impl Maintenance {
                 pacer.pace();
                 table.add(&record).map_err(|error| directory.io_error(error))?;
             }
-            let tables = Vec::from_iter(table.finish().map_err(|error| directory.io_error(error))?);
-            Arc::make_mut(edit.manifest.trees.entry(id).or_default()).runs.push(Run { tables, inputs: 0 });
+            if let Some(table) = table.finish().map_err(|error| directory.io_error(error))? {
+                Arc::make_mut(edit.manifest.trees.entry(id).or_default()).add(table);
+            }
             changed.push(id);
         }
         Ok(())

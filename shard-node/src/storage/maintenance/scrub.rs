@@ -60,7 +60,7 @@ impl Maintenance {
             Some(begun) => begun,
             None => (File::open(files.path(number))?, crc32fast::Hasher::new()),
         };
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(*left as usize);
         let read = (&file).take(*left).read_to_end(&mut bytes)? as u64;
         checksum.update(&bytes);
         files.counters.scrubbed_bytes.fetch_add(read, Ordering::Relaxed);

@@ -16,7 +16,7 @@ const PAGE_BYTES: usize = 4096;
 const STRIPE_PAGES: u64 = 64;
 const BUFFER_BYTES: usize = 256 * 1024;
 /// A writer syncs after this many bytes. An fsync of the journal would otherwise wait for a whole file.
-const SYNC_BYTES: u64 = 4 * 1024 * 1024;
+const SYNC_BYTES: u64 = 512 * 1024;
 
 /// What the manifest records about a file.
 #[derive(Clone, Debug, Serialize, Deserialize)]

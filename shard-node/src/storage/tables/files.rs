@@ -24,6 +24,9 @@ use std::sync::atomic::Ordering;
 const OVERHEAD_BYTES: u64 = 160;
 /// A block must fit into one shard of the cache, so the cache has few.
 const CACHE_SHARDS: usize = 2;
+/// The share of the cache for blocks that were read repeatedly. New blocks must stay in the rest until their request
+/// is tried again.
+const HOT_SHARE: f64 = 0.6;
 
 /// On whose behalf a block is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,7 +73,7 @@ impl TableFiles {
     pub(in crate::storage) fn new(directory: Directory, cache_bytes: u64) -> Self {
         let mut options = quick_cache::OptionsBuilder::new();
         options.weight_capacity(cache_bytes).estimated_items_capacity(cache_bytes as usize / 4096).shards(CACHE_SHARDS);
-        let options = options.build().expect("the options have both capacities");
+        let options = options.hot_allocation(HOT_SHARE).build().expect("the options have both capacities");
         Self {
             blocks: Cache::with_options(options, BlockWeight, Default::default(), DefaultLifecycle::default()),
             open: Cache::new(open_files::for_tables()),
@@ -145,6 +148,7 @@ impl TableFiles {
             _ => self.directory.io_error(error),
         })?;
         let mut stored = vec![0; handle.length as usize];
+        fetch::note_read(stored.len());
         let reason = match file.read_exact_at(&mut stored, handle.offset) {
             Ok(()) if handle.matches(&stored) => return Ok(stored),
             Ok(()) => "wrong checksum".to_owned(),

@@ -10,6 +10,9 @@ use fulcrum_types::{Direction, KeyRange};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+/// A smaller table never extends a run. A run would otherwise collect many tiny tables that no merge combines.
+const EXTENSION_BYTES_MIN: u64 = 256 * 1024;
+
 /// The tables of one group in one space and generation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::storage) struct Tree {
@@ -61,6 +64,17 @@ impl Tree {
 
     pub(in crate::storage) fn is_merging(&self) -> bool {
         self.runs.iter().any(|run| run.inputs > 0)
+    }
+
+    /// Adds the newest records. A table that follows all keys of the newest run extends it, so that sorted data such as
+    /// a snapshot needs no merge.
+    pub(in crate::storage) fn add(&mut self, table: Table) {
+        let may_extend = !self.is_merging() && table.bytes() >= EXTENSION_BYTES_MIN;
+        let precedes = |run: &&mut Run| run.tables.last().is_some_and(|last| last.keys.end <= table.keys.start);
+        match self.runs.last_mut().filter(precedes) {
+            Some(run) if may_extend => run.tables.push(table),
+            _ => self.runs.push(Run { tables: vec![table], inputs: 0 }),
+        }
     }
 
     /// Removes the empty runs. During a merge they stay, because [`Run::inputs`] counts them.

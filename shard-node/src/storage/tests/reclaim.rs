@@ -144,3 +144,36 @@ fn the_journal_of_an_idle_store_shrinks() {
     let is_small = |name| directory.path().join(name).metadata().unwrap().len() <= 1 << 20;
     eventually(&mut store, |_| files::JOURNALS.into_iter().all(is_small));
 }
+
+#[test]
+fn an_unused_file_shrinks_before_it_is_freed_unless_it_has_another_link() {
+    let (directory, mut store, done) = filled();
+    let pinned = store.snapshot();
+    let mut found = files::all(&directory.path().join("tables")).into_iter();
+    let mut open = || found.find_map(|path| Some((std::fs::File::open(&path).ok()?, path))).unwrap();
+    let ((linked, path), (plain, _)) = (open(), open());
+    std::fs::hard_link(path, directory.path().join("copy")).unwrap();
+    let length = linked.metadata().unwrap().len();
+    drop(pinned);
+    GROUPS.into_iter().for_each(|group| GroupStore::remove(&mut store, group, Kept::Nothing));
+    settle(&mut store, &done);
+    eventually(&mut store, |_| tables(directory.path()) == 0 && plain.metadata().unwrap().len() == 0);
+    assert!(length > 0 && linked.metadata().unwrap().len() == length);
+}
+
+#[test]
+fn sorted_data_needs_no_merge() {
+    let directory = files::temporary();
+    let (backend, _, done) = open_with(directory.path(), 1 << 30).unwrap();
+    let mut store = Store::new(Box::new(backend));
+    // With 24 runs, a checkpoint would wait for a merge.
+    for part in 0..30 {
+        overwrite(&mut store, &done, GONE, part * 150..(part + 1) * 150);
+        store.checkpoint();
+        store.persisted(done.recv().unwrap().id);
+    }
+    assert_eq!(records(&store, GONE), 30 * 150);
+    store.close().unwrap();
+    let sizes = files::all(&directory.path().join("tables")).into_iter().map(|file| file.metadata().unwrap().len());
+    assert_eq!(Vec::from_iter(sizes.map(|bytes| bytes / (300 * KIB))), [1; 30]);
+}
