@@ -254,13 +254,13 @@ impl KeyValueService {
             LogEvent::Ordered { id, position } => self.proposed(RequestId(id.0), position),
             LogEvent::Rejected { id, reason } => self.proposal_rejected(node, now, RequestId(id.0), &reason),
             LogEvent::Committed => self.apply(node, now)?,
-            LogEvent::Acknowledged { through, by, recheck_before } => {
+            LogEvent::Acknowledged { through, by, has_waited, recheck_before } => {
                 let by = in_order(by);
-                self.acknowledge(node, now, through, &Acknowledged { by, recheck_before });
+                self.acknowledge(node, now, through, &Acknowledged { by, has_waited, recheck_before });
             }
             LogEvent::AcknowledgedAlone { at, by } => {
-                let (by, recheck_before) = (in_order(by), None);
-                self.acknowledge_alone(node, now.mono, &at, &Acknowledged { by, recheck_before });
+                let (has_waited, by, recheck_before) = (by.len() > 1, in_order(by), None);
+                self.acknowledge_alone(node, now.mono, &at, &Acknowledged { by, has_waited, recheck_before });
             }
             LogEvent::Abandoned { through, reason } => self.abandon(node, through, reason),
             LogEvent::Read { id, answer } => self.on_permit(node, RequestId(id.0), answer)?,

@@ -54,6 +54,8 @@ pub(crate) enum LogEvent {
         through: Index,
         /// The nodes on which the entries are durable.
         by: Vec<NodeId>,
+        /// Whether the commit has waited for another replica.
+        has_waited: bool,
         /// If the response is sent at or after this time, the service must check the lease again first.
         recheck_before: Option<Mono>,
     },

@@ -40,7 +40,7 @@ def pattern(shown):
         r"[\d.]+ (?:us|ms|s)\b": r"[\d.]+ (?:us|ms|s)",
         # The router selects the replica of a bounded read. A busy primary proves its lease with a round.
         r"backup|heartbeat_ack|lease": r"\w+",
-        r"0 rounds(?= in [\d.]+ [um]s)": r"\d rounds?",
+        r"0 rounds(?= in [\d.]+ us)": r"\d rounds?",
     }
     tokens = "|".join(f"({text})" for text in varying) + "|."
     replacements = list(varying.values())

@@ -11,6 +11,8 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(super) struct Acknowledged {
     pub(super) by: Arc<[NodeId]>,
+    /// Whether the commit has waited for another replica.
+    pub(super) has_waited: bool,
     /// If the response is sent at or after this time, the primary must check its lease again first. `None` if no check
     /// is needed.
     pub(super) recheck_before: Option<Mono>,

@@ -16,9 +16,7 @@ use crate::kv::state_machine::{ApplyOutcome, Command};
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_replication::{Proposal, ProposalError, ProposalId};
-use fulcrum_types::{
-    Answer, Answered, Entry, Fsync, Index, LogPosition, Mono, NodeId, Now, Payload, RequestError, Role,
-};
+use fulcrum_types::{Answer, Answered, Entry, Fsync, Index, LogPosition, Mono, Now, Payload, RequestError, Role};
 
 impl KeyValueService {
     /// Queues the command of a request. All commands of one event loop iteration are proposed together. See
@@ -171,7 +169,7 @@ impl KeyValueService {
             return false;
         };
         match complete.acknowledged.recheck_before {
-            None => self.answer_write(node, now, &complete.write, &complete.acknowledged.by, complete.outcome),
+            None => self.answer_write(node, now, &complete.write, &complete.acknowledged, complete.outcome),
             Some(_) => self.writes.complete.push(complete),
         }
         true
@@ -188,7 +186,7 @@ impl KeyValueService {
                 node.reply(write.id, Err(RequestError::Unknown { reason }));
                 continue;
             }
-            self.answer_write(node, now.mono, &write, &acknowledged.by, outcome);
+            self.answer_write(node, now.mono, &write, &acknowledged, outcome);
         }
         self.writes.complete = complete;
     }
@@ -198,7 +196,7 @@ impl KeyValueService {
         node: &mut NodeContext,
         now: Mono,
         write: &PendingWrite,
-        by: &[NodeId],
+        acknowledged: &Acknowledged,
         outcome: Result<Answer, RequestError>,
     ) {
         if matches!(outcome, Ok(Answer::Written(_) | Answer::Transaction(_))) {
@@ -210,8 +208,8 @@ impl KeyValueService {
             receipt.achieved = receipt.asked;
             receipt.role = Role::Primary;
             receipt.durable = self.keyspace.options.fsync == Fsync::Always;
-            receipt.rounds = u32::from(by.len() > 1);
-            receipt.acknowledged_by = by.to_vec();
+            receipt.rounds = u32::from(acknowledged.has_waited);
+            receipt.acknowledged_by = acknowledged.by.to_vec();
             Answered { answer, receipt }
         });
         node.reply(write.id, result);

@@ -13,8 +13,8 @@ impl ReplicatedLog {
         match effect {
             Effect::Proposed { id, position } => return Ok(Some(LogEvent::Ordered { id, position })),
             Effect::ProposalRejected { id, reason } => return Ok(Some(LogEvent::Rejected { id, reason })),
-            Effect::Acknowledge { through, by, recheck_before } => {
-                return Ok(Some(LogEvent::Acknowledged { through, by, recheck_before }));
+            Effect::Acknowledge { through, by, has_waited, recheck_before } => {
+                return Ok(Some(LogEvent::Acknowledged { through, by, has_waited, recheck_before }));
             }
             Effect::AcknowledgeAlone { at, by } => return Ok(Some(LogEvent::AcknowledgedAlone { at, by })),
             Effect::Abandon { through, reason } => return Ok(Some(LogEvent::Abandoned { through, reason })),

@@ -238,6 +238,8 @@ pub enum Effect {
         through: Index,
         /// Replicas that have the entries on disk.
         by: Vec<NodeId>,
+        /// Whether the commit has waited for another replica. In `async`, a backup can be in `by` although it has not.
+        has_waited: bool,
         /// Deadline for sending the answers. Set only in `async`, where the lease can expire before the runner sends
         /// them.
         recheck_before: Option<Mono>,

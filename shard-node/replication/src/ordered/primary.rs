@@ -319,6 +319,7 @@ impl OrderedReplica {
         let listed = self.hard.configuration.in_sync.len() >= need;
         let leased = !self.is_async() || self.may_acknowledge_async(now.mono);
         let recheck_before = self.lease_until(now.mono).filter(|_| self.is_async());
+        let waits = !self.is_async() || self.must_wait_for_members(now.mono);
         let (commit, own, is_async) = (self.commit, self.me.node, self.is_async());
         let Some(primary) = &mut self.primary else { return };
         if !primary.ready || primary.acknowledged >= commit {
@@ -332,7 +333,12 @@ impl OrderedReplica {
         // entries again.
         let enough = listed && (is_async || by.len() >= need);
         if enough && leased {
-            effects.push(Effect::Acknowledge { through: commit, by, recheck_before });
+            effects.push(Effect::Acknowledge {
+                through: commit,
+                has_waited: waits && by.len() > 1,
+                by,
+                recheck_before,
+            });
             primary.acknowledged = commit;
             primary.withheld = None;
             primary.take_resolutions(commit);

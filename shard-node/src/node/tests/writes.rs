@@ -28,7 +28,7 @@ fn acknowledge(through: u64) -> Vec<Effect> {
     let through = Index(through);
     vec![
         Effect::Commit { through },
-        Effect::Acknowledge { through, by: vec![NodeId(1), NodeId(2)], recheck_before: None },
+        Effect::Acknowledge { through, by: vec![NodeId(1), NodeId(2)], has_waited: true, recheck_before: None },
     ]
 }
 
@@ -43,7 +43,7 @@ fn async_write_in_an_iteration_that_ends(bench: &mut Bench, end_ms: u64) -> Vec<
         100,
         vec![
             Effect::Commit { through },
-            Effect::Acknowledge { through, by: vec![ME], recheck_before: Some(at(500).mono) },
+            Effect::Acknowledge { through, by: vec![ME], has_waited: false, recheck_before: Some(at(500).mono) },
         ],
     );
     bench.iterate(end_ms);

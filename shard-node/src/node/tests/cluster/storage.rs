@@ -142,3 +142,14 @@ fn a_damaged_replica_that_its_group_cannot_spare_serves_its_intact_keys() {
         assert!((0..10).any(|_| is_served(&mut world)), "{mode}");
     }
 }
+
+#[test]
+fn an_async_write_counts_no_round_although_the_disks_of_the_backups_are_faster() {
+    let (mut world, node) = stored(Mode::Async);
+    world.stalled = Some(node);
+    let id = world.begin(node, write(vec![put("a", "2")]));
+    world.stalled = None;
+    world.settle();
+    let receipt = &world.replies[&id].as_ref().unwrap().receipt;
+    assert_eq!((receipt.acknowledged_by.len(), receipt.rounds), (3, 0));
+}
