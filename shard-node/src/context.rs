@@ -7,8 +7,9 @@ mod write_latencies;
 pub use settings::NodeSettings;
 
 use crate::event::{Observation, Output, RequestId};
-use crate::log::NodeIo;
-use crate::storage::{Fullness, SNAPSHOT_PART_BYTES, Store};
+use crate::log::{LogLoad, NodeIo};
+use crate::rebuild_pace::RebuildPace;
+use crate::storage::{Fullness, Store};
 use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
@@ -59,8 +60,17 @@ pub(crate) struct NodeContext {
 
 impl NodeContext {
     pub(crate) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
+        let rebuilds = RebuildPace::new(settings.rebuild_rate);
         Self {
-            io: NodeIo { node: settings.node, store, page_bytes: SNAPSHOT_PART_BYTES, out: Vec::new() },
+            io: NodeIo {
+                node: settings.node,
+                store,
+                transfer_bytes: settings.cache_bytes / 4,
+                replicas: 0,
+                logs: LogLoad::default(),
+                rebuilds,
+                out: Vec::new(),
+            },
             cache_share: settings.cache_bytes,
             settings,
             boot,

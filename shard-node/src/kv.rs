@@ -50,7 +50,8 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::StateMachine;
 use crate::log::{LogEvent, ReplicaFault, ReplicatedLog};
-use crate::storage::{BatchId, Fetch};
+use crate::rebuild_pace::Part;
+use crate::storage::{BatchId, Fetch, Fullness};
 use cuts::Cuts;
 use expiry_tick::ExpiryTicker;
 use fulcrum_cluster::keyspace::Keyspace;
@@ -153,7 +154,13 @@ impl KeyValueService {
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         let disk_healthy = tick.disk_healthy;
         if let Some(bytes) = node.settings.log_bytes {
-            self.log.input(Input::Retain { bytes: (bytes / tick.replicas.max(1)).min(RETAIN_BYTES) });
+            // Beyond half of the data, a snapshot is cheaper than the log.
+            let has_room = node.io.store.fullness() == Fullness::Normal;
+            let catch_up_bytes = if has_room { self.machine.applied().size.bytes as usize / 2 } else { 0 };
+            self.log.input(Input::Retain { bytes: (bytes / tick.replicas.max(1)).min(RETAIN_BYTES), catch_up_bytes });
+        }
+        if node.io.logs.bytes > node.settings.log_bytes_max {
+            self.log.input(Input::Evict);
         }
         self.control(node, now, Input::Tick { disk_healthy })?;
         self.tick_transactions(node, now);
@@ -168,6 +175,10 @@ impl KeyValueService {
         Ok(())
     }
 
+    pub(crate) fn log(&self) -> &ReplicatedLog {
+        &self.log
+    }
+
     /// Handles a message from another replica.
     pub(crate) fn receive(
         &mut self,
@@ -176,9 +187,16 @@ impl KeyValueService {
         from: NodeId,
         message: Message,
     ) -> Result<(), ReplicaFault> {
-        // The primary sends the entries again.
-        if self.is_backlogged() && matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty()) {
-            return Ok(());
+        let (keyspace, is_backlogged, io) = (self.keyspace.id, self.is_backlogged(node), &mut node.io);
+        match &message.body {
+            // The primary sends the entries again.
+            Body::Append { entries, .. } if !entries.is_empty() && is_backlogged => return Ok(()),
+            Body::Append { entries, .. } if !entries.is_empty() => io.rebuilds.note_use(now.mono, keyspace),
+            Body::Snapshot { chunk, .. } => {
+                let part = Part { keyspace, group: self.id, peer: from, bytes: chunk.data.len() };
+                io.rebuilds.count(now.mono, &part, &mut io.out);
+            }
+            _ => {}
         }
         self.log.receive(now, from, message);
         self.drain(node, now)?;
@@ -218,7 +236,7 @@ impl KeyValueService {
     /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
-        if self.log.has_committed() {
+        if self.log.has_committed() || self.log.has_due_part(&node.io, now.mono) {
             self.drain(node, now)?;
         }
         self.apply_work = 0;

@@ -36,6 +36,7 @@ mod log;
 mod memory;
 mod metrics;
 mod placement;
+mod rebuild_pace;
 mod runtime;
 mod service;
 mod slot_moves;

@@ -16,11 +16,11 @@ mod history;
 mod io;
 mod pending_writes;
 mod run;
-mod snapshots;
 mod status;
+mod transfers;
 mod voters;
 
-pub(crate) use io::{NodeIo, ReplicaFault};
+pub(crate) use io::{LogLoad, NodeIo, ReplicaFault};
 pub(crate) use run::durability;
 
 use crate::storage::{Generation, GroupStore, LogBase, Noted, OpenedGroup, StorageError};
@@ -30,14 +30,14 @@ use fulcrum_replication::{
     Answered, Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadId, ReadWanted, Replica, Restored,
 };
 use fulcrum_types::{
-    BootId, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
+    BootId, DataId, Entry, Fsync, GroupId, Index, KeyspaceId, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
 };
 use history::History;
 use pending_writes::PendingWrites;
-use snapshots::Transfers;
 use status::CoreStatus;
 use std::collections::VecDeque;
 use std::time::Duration;
+use transfers::Transfers;
 use voters::VoterContacts;
 
 /// An effect of the core that the service must handle.
@@ -78,6 +78,7 @@ pub(crate) enum LogEvent {
 
 /// Parameters for opening a log, in addition to the data on disk.
 pub(crate) struct LogStart {
+    pub(crate) keyspace: KeyspaceId,
     pub(crate) boot: BootId,
     /// The data id of the replica. It is a new id if acknowledged entries may be missing (rule "data id").
     pub(crate) data: DataId,
@@ -148,6 +149,7 @@ impl ReplicatedLog {
         });
         Self {
             id: storage.group(),
+            transfers: Transfers::new(start.keyspace, storage.group()),
             last_status: CoreStatus::of(&core.status(now), start.initial_mode),
             core,
             store: storage,
@@ -158,7 +160,6 @@ impl ReplicatedLog {
             reverted_from,
             fsync: start.fsync,
             pending: PendingWrites::default(),
-            transfers: Transfers::default(),
             failover: Failover::new(now.mono),
             contacts: VoterContacts::new(start.grace),
             inputs: VecDeque::new(),
@@ -227,7 +228,11 @@ impl ReplicatedLog {
             if may_apply && self.has_committed() {
                 return Ok(Some(LogEvent::Committed));
             }
-            let Some(input) = self.inputs.pop_front() else {
+            let input = match self.inputs.pop_front() {
+                None => self.transfers.next_input(io, &self.store, now.mono)?,
+                queued => queued,
+            };
+            let Some(input) = input else {
                 return Ok(None);
             };
             self.step(io.node, now, input);
@@ -247,6 +252,11 @@ impl ReplicatedLog {
     /// Whether committed entries wait to be applied.
     pub(crate) fn has_committed(&self) -> bool {
         self.unapplied.front().is_some_and(|e| e.position.index <= self.commit)
+    }
+
+    /// Whether data for a lagging peer has waited, and [`ReplicatedLog::next_event`] would send it now.
+    pub(crate) fn has_due_part(&self, io: &NodeIo, now: Mono) -> bool {
+        self.transfers.is_due(io, now)
     }
 
     /// Takes the next committed entry. The service must apply it.
@@ -273,6 +283,10 @@ impl ReplicatedLog {
         self.input(Input::Applied { through });
     }
 
+    pub(crate) fn storage(&self) -> &GroupStore {
+        &self.store
+    }
+
     /// The epoch of each entry.
     pub(crate) fn history(&self) -> &History {
         &self.history
@@ -288,9 +302,21 @@ impl ReplicatedLog {
         self.fsync = fsync;
     }
 
-    /// Removes the parts of an interrupted snapshot.
+    /// Removes the parts of an interrupted snapshot, and the entries that watches and peers no longer need.
     pub(crate) fn clear_leftovers(&mut self, io: &mut NodeIo) {
         self.store.clear_leftovers(&mut io.store);
+        self.store.trim_backlog(&mut io.store);
+    }
+
+    /// Adds this log to the load of its node.
+    pub(crate) fn add_to(&self, load: &mut LogLoad) {
+        load.bytes += self.core.log_bytes();
+        load.unapplied_bytes += self.unapplied_bytes;
+        load.behind += usize::from(self.unapplied_bytes > 0);
+        for peer in self.transfers.peers() {
+            load.transfers += 1;
+            *load.unconfirmed.entry(peer).or_default() += self.core.unconfirmed_bytes(peer);
+        }
     }
 }
 
@@ -298,7 +324,7 @@ impl ReplicatedLog {
 impl ReplicatedLog {
     /// Reads entries with their annotations. `first` must be above [`ReplicatedLog::kept_after`].
     pub(crate) fn entries<'a>(
-        &self,
+        &'a self,
         io: &'a NodeIo,
         first: Index,
         last: Index,

@@ -291,7 +291,7 @@ pub(crate) async fn start(
         map.clone(),
         dialer.clone(),
         inbox.clone(),
-        config.limits.queued_bytes_per_peer,
+        config.limits.queued_bytes_per_peer.min(memory.staged),
     );
     let backends = Backends::new(dialer, guard.to_show());
     if let Some(tap) = network.tap() {
@@ -308,6 +308,7 @@ pub(crate) async fn start(
         reports: scales.clone(),
         metrics: MoveMetrics::new(metrics.served()),
         min_rate: config.limits.move_rate_min.0,
+        page_bytes: memory.move_page_bytes,
     };
     let slot_moves = tokio::spawn(runner.run(cluster.store.clone()));
     let effects = Effects::new(transport, cluster.clone(), metrics.clone(), group_caller);
@@ -382,7 +383,9 @@ fn open_node(
     let settings = NodeSettings {
         cache_bytes: memory.hot_records,
         log_bytes: Some(memory.logs),
+        log_bytes_max: 2 * memory.logs,
         staged_bytes_max: memory.staged,
+        rebuild_rate: config.limits.rebuild_rate.0,
         failover_pause: config.times.failover_pause,
         failover_pause_max: config.times.failover_pause_max,
         slow_replicas: config.slow_replicas.limits(),

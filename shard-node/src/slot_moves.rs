@@ -60,6 +60,8 @@ pub(crate) struct MoveRunner {
     pub(crate) metrics: MoveMetrics,
     /// See [`Settings::min_rate`].
     pub(crate) min_rate: u64,
+    /// Upper limit for [`Settings::page_bytes`].
+    pub(crate) page_bytes: u32,
 }
 
 /// A driver that runs in its own task.
@@ -126,7 +128,8 @@ impl MoveRunner {
             *report = ScaleProgress { first_move, ..ScaleProgress::default() };
         }
         report.driver = Some((id, Progress::default()));
-        let settings = Settings { min_rate: self.min_rate, ..Settings::for_move(&assignment) };
+        let mut settings = Settings { min_rate: self.min_rate, ..Settings::for_move(&assignment) };
+        settings.page_bytes = settings.page_bytes.min(self.page_bytes);
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),

@@ -40,6 +40,7 @@
 mod annotations;
 mod applied;
 mod backend;
+mod backlog;
 mod batch;
 mod certificates;
 mod changes;
@@ -69,7 +70,6 @@ mod store;
 mod tables;
 #[cfg(test)]
 mod tests;
-mod watch_backlog;
 mod watermark;
 mod writer;
 

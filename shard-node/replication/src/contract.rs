@@ -17,7 +17,7 @@ pub use options::{Options, RETAIN_BYTES, SlowLimits};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 
-use fulcrum_types::{Mono, Now, ReplicatedTime};
+use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};
 
 /// One replica of one group, under any replication protocol.
 pub trait Replica {
@@ -29,6 +29,12 @@ pub trait Replica {
 
     /// The group's current replicated time. None until this replica has led the group or received a heartbeat.
     fn replicated_time(&self, now: Mono) -> Option<ReplicatedTime>;
+
+    /// Size of the entries that the replica holds in memory, in bytes. See [`Input::Evict`].
+    fn log_bytes(&self) -> usize;
+
+    /// Size of the snapshot chunks or evicted entries that a peer has not confirmed yet, in bytes.
+    fn unconfirmed_bytes(&self, peer: NodeId) -> usize;
 
     /// Describes the replica if it has nothing to do except exchange heartbeats. The runner may then stop sending
     /// ticks, and exchange [`NodeHeartbeat`]s for the replica.

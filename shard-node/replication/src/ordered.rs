@@ -85,6 +85,7 @@ mod backup;
 mod body;
 mod campaign;
 mod certificate;
+mod compaction;
 mod core;
 mod disconnect;
 mod durability;

@@ -60,9 +60,17 @@ impl KeyValueService {
         self.apply_fetch.as_ref().is_some_and(Fetch::is_pending)
     }
 
-    /// Whether the replica must take no further entries, because it waits for the disk with a long backlog.
-    pub(super) fn is_backlogged(&self) -> bool {
-        self.log.unapplied_bytes() > BACKLOG_BYTES && self.awaits_records()
+    /// Whether the replica must take no further entries. That holds if it waits for the disk with more than its share of
+    /// a long backlog of the node.
+    pub(super) fn is_backlogged(&self, node: &NodeContext) -> bool {
+        let (own, most) = (self.log.unapplied_bytes(), node.settings.staged_bytes_max / 2);
+        self.awaits_records() && own.max(node.io.logs.unapplied_bytes) > most && own > most / node.io.logs.behind.max(1)
+    }
+
+    /// Reads what opening the state machine of the incoming snapshot will read.
+    pub(crate) fn prefetch_snapshot(&self, node: &NodeContext) {
+        // The snapshot is still incomplete, so an error means nothing.
+        drop(open_machine(node, self.id, self.log.generation().next(), &self.keyspace));
     }
 
     /// Applies committed entries, up to the limit for one iteration. The state changes need not be durable, because a

@@ -1,8 +1,12 @@
 //! Node resources that the replicas share, and the faults that stop a replica.
 
 use crate::event::{Observation, Output};
-use crate::storage::{StorageError, Store};
+use crate::rebuild_pace::RebuildPace;
+use crate::storage::{SNAPSHOT_PART_BYTES, StorageError, Store};
 use fulcrum_types::NodeId;
+use std::collections::BTreeMap;
+
+const PAGE_BYTES_MIN: usize = 4 * 1024;
 
 /// The parts of a node that its replicated logs use.
 pub(crate) struct NodeIo {
@@ -10,13 +14,43 @@ pub(crate) struct NodeIo {
     pub(crate) node: NodeId,
     /// The store that all groups of the node share.
     pub(crate) store: Store,
-    /// Size limit for one message of a rebuild. All replicas of a node can be rebuilt at once.
-    pub(crate) page_bytes: usize,
+    /// Memory for the pages of rebuilds that one peer has not confirmed, in bytes.
+    pub(crate) transfer_bytes: usize,
+    /// Number of replicas on the node. All of them can be rebuilt at once.
+    pub(crate) replicas: usize,
+    /// The load of all active logs at the last tick.
+    pub(crate) logs: LogLoad,
+    pub(crate) rebuilds: RebuildPace,
     /// Outputs for the node's environment, in order.
     pub(crate) out: Vec<Output>,
 }
 
+/// The memory that the logs of a node use together.
+#[derive(Default)]
+pub(crate) struct LogLoad {
+    /// Size of all entries in memory.
+    pub(crate) bytes: usize,
+    /// Size of those that are not applied yet.
+    pub(crate) unapplied_bytes: usize,
+    /// Number of logs with such entries.
+    pub(crate) behind: usize,
+    /// Number of transfers to lagging peers.
+    pub(crate) transfers: usize,
+    /// Size of the pages that each peer has not confirmed yet.
+    pub(crate) unconfirmed: BTreeMap<NodeId, usize>,
+}
+
 impl NodeIo {
+    /// Size limit for a page of a rebuild, if this many transfers run. Each has up to 4 unconfirmed pages.
+    pub(crate) fn page_bytes(&self, transfers: usize) -> usize {
+        (self.transfer_bytes / transfers.max(1) / 4).clamp(PAGE_BYTES_MIN, SNAPSHOT_PART_BYTES)
+    }
+
+    /// Whether the memory allows another page for this peer.
+    pub(crate) fn may_send_to(&self, peer: NodeId) -> bool {
+        self.logs.unconfirmed.get(&peer).is_none_or(|bytes| *bytes <= self.transfer_bytes)
+    }
+
     /// Emits an observation for metrics and logs.
     pub(crate) fn observe(&mut self, observation: Observation) {
         self.out.push(Output::Observed(observation));

@@ -13,6 +13,9 @@ pub(super) struct PendingWrites {
     persisted: WriteId,
     /// Messages and their recipients, by the write that they wait for.
     held: BTreeMap<WriteId, Vec<(NodeId, Message)>>,
+    /// The batch with a part of a snapshot, and the newest confirmation that waits for it.
+    part: Option<BatchId>,
+    progress: Option<(NodeId, Message)>,
 }
 
 impl PendingWrites {
@@ -21,7 +24,7 @@ impl PendingWrites {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.batches.is_empty()
+        self.batches.is_empty() && !self.is_staging()
     }
 
     pub(super) fn is_pending(&self, write: WriteId) -> bool {
@@ -31,6 +34,24 @@ impl PendingWrites {
     /// Keeps a message until the write is durable.
     pub(super) fn hold(&mut self, write: WriteId, to: NodeId, message: Message) {
         self.held.entry(write).or_default().push((to, message));
+    }
+
+    pub(super) fn await_part(&mut self, batch: BatchId) {
+        self.part = Some(batch);
+    }
+
+    pub(super) fn is_staging(&self) -> bool {
+        self.part.is_some()
+    }
+
+    /// Keeps the confirmation of a part. It includes the earlier ones.
+    pub(super) fn hold_progress(&mut self, to: NodeId, message: Message) {
+        self.progress = Some((to, message));
+    }
+
+    /// Returns that confirmation, if its part is in the batches through `done`.
+    pub(super) fn release_progress(&mut self, done: BatchId) -> Option<(NodeId, Message)> {
+        self.part.take_if(|batch| *batch <= done).and_then(|_| self.progress.take())
     }
 
     /// Records that all batches through `done` are durable. Returns the last write in them, if they contain any.

@@ -3,8 +3,13 @@
 use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog};
 use crate::event::{Observation, Output};
 use crate::storage::{BatchId, Durability};
+use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Divergence, Effect, Input, LogChange, Message};
 use fulcrum_types::{DataId, Entry, Epoch, Fsync, Index, NodeId, Now, WriteId};
+
+/// While more bytes wait for the journal, a replica confirms a part of a snapshot only after the journal has taken it.
+/// A slow disk thus slows the senders down.
+const STAGED_BYTES: usize = 1024 * 1024;
 
 impl ReplicatedLog {
     /// Runs one effect. Returns an event if the service has to act on it.
@@ -39,17 +44,21 @@ impl ReplicatedLog {
             }
             Effect::ReadConfiguration => io.out.push(Output::ReadConfiguration { group }),
             Effect::ReadLease { node } => io.out.push(Output::ReadLease { group, node }),
-            Effect::SnapshotWanted { to, transfer } => {
-                let part = self.transfers.begin(io, &self.store, to, transfer)?;
-                self.inputs.extend(part);
+            Effect::KeepEntries { after } => {
+                self.store.keep_for_peers(after);
+                if after.is_none() {
+                    self.transfers.end_readers();
+                }
             }
-            Effect::SnapshotNext { to, transfer, number } => {
-                let part = self.transfers.next(to, transfer, number)?;
-                self.inputs.extend(part);
-            }
-            Effect::SnapshotDone { to, transfer } => self.transfers.end(io, group, to, transfer),
+            Effect::ReadEntries { to, first, is_urgent } => self.transfers.want_entries(to, first, is_urgent),
+            Effect::SnapshotWanted { to, transfer } => self.transfers.begin(io, &self.store, to, transfer),
+            Effect::SnapshotNext { to, transfer, is_urgent, .. } => self.transfers.want_part(to, transfer, is_urgent),
+            Effect::SnapshotDone { to, transfer } => self.transfers.end(io, to, transfer),
             Effect::SnapshotStage { transfer, chunk } => {
                 self.store.stage_snapshot(&mut io.store, transfer, &chunk)?;
+                if io.store.pending_bytes() > STAGED_BYTES {
+                    self.pending.await_part(io.store.require(Durability::Written));
+                }
             }
         }
         Ok(None)
@@ -67,6 +76,9 @@ impl ReplicatedLog {
         let must_wait = after.filter(|write| self.pending.is_pending(*write));
         match must_wait {
             Some(write) => self.pending.hold(write, to, message),
+            None if self.pending.is_staging() && matches!(message.body, Body::SnapshotProgress { .. }) => {
+                self.pending.hold_progress(to, message);
+            }
             None => io.out.push(Output::Send { to, group: self.id, message }),
         }
     }
@@ -106,7 +118,9 @@ impl ReplicatedLog {
             LogChange::Compact { .. } | LogChange::EmptyEpoch { .. } | LogChange::EpochNeverLed { .. } => {}
             LogChange::Append(entries) => {
                 self.history.append(entries);
-                self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
+                let bytes = entries.iter().map(Entry::size).sum();
+                self.transfers.note_appended(bytes);
+                self.unapplied_bytes += bytes;
                 self.unapplied.extend(entries.iter().cloned());
             }
             LogChange::Truncate { from } => {
@@ -154,10 +168,11 @@ impl ReplicatedLog {
 
     /// Sends the messages that waited for writes in this storage batch. Returns whether the core has to be stepped.
     pub(crate) fn batch_done(&mut self, io: &mut NodeIo, done: BatchId) -> bool {
+        let group = self.id;
+        io.out.extend(self.pending.release_progress(done).map(|(to, message)| Output::Send { to, group, message }));
         let Some(through) = self.pending.complete(done) else {
             return false;
         };
-        let group = self.id;
         let released = self.pending.release();
         io.out.extend(released.map(|(to, message)| Output::Send { to, group, message }));
         self.input(Input::Persisted { through });

@@ -42,13 +42,18 @@ impl Node {
     /// amount, and the sender repeats what is dropped.
     pub(super) fn has_room_for(&self, body: &Body) -> bool {
         let (store, staged_bytes_max) = (&self.context.io.store, self.context.settings.staged_bytes_max);
-        let bytes = match body {
-            Body::Append { entries, .. } => entries.iter().map(|entry| entry.size()).sum(),
-            Body::Leaderless(bytes) => bytes.len(),
+        let adds_little = match body {
+            Body::Append { entries, commit, .. } => {
+                let is_catching_up = entries.last().is_some_and(|last| last.position.index < *commit);
+                !is_catching_up && entries.iter().map(|entry| entry.size()).sum::<usize>() <= SMALL_BYTES
+            }
+            Body::Leaderless(bytes) => bytes.len() <= SMALL_BYTES,
             Body::Snapshot { .. } if store.pending_bytes() > staged_bytes_max => return false,
-            Body::Snapshot { chunk, .. } => chunk.data.len(),
-            _ => 0,
+            // The first part can be the whole snapshot, which then frees the old state.
+            Body::Snapshot { chunk, .. } if chunk.number == 0 => false,
+            Body::Snapshot { .. } => return store.fullness() == Fullness::Normal,
+            _ => true,
         };
-        bytes <= SMALL_BYTES || store.fullness() != Fullness::Exhausted
+        adds_little || store.fullness() != Fullness::Exhausted
     }
 }

@@ -5,7 +5,7 @@ use crate::event::{CallId, RequestId};
 use crate::kv::{Forgotten, KeyValueService, Tick};
 use crate::leaderless::LeaderlessService;
 use crate::log::ReplicaFault;
-use crate::storage::BatchId;
+use crate::storage::{BatchId, GroupStore};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
@@ -85,9 +85,10 @@ impl HostedReplica {
     /// Reads the records that a message of a leaderless core will need.
     pub(super) fn prefetch_message(&mut self, node: &mut NodeContext, bytes: &Bytes) -> Result<(), ReplicaFault> {
         match self {
-            Self::Leaderless(service) => service.prefetch_message(node, bytes),
-            Self::Ordered(_) => Ok(()),
+            Self::Leaderless(service) => service.prefetch_message(node, bytes)?,
+            Self::Ordered(service) => service.prefetch_snapshot(node),
         }
+        Ok(())
     }
 
     /// Processes the result of a call to another group.
@@ -183,6 +184,13 @@ impl HostedReplica {
         match self {
             Self::Ordered(service) => Some(service),
             Self::Leaderless(_) => None,
+        }
+    }
+
+    pub(super) fn storage(&self) -> &GroupStore {
+        match self {
+            Self::Ordered(service) => service.log().storage(),
+            Self::Leaderless(service) => &service.storage,
         }
     }
 

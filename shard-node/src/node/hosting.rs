@@ -5,8 +5,8 @@ use super::hosted::HostedReplica;
 use super::leaving::Belonging;
 use super::restart::Opener;
 use crate::event::Observation;
-use crate::log::ReplicaFault;
-use crate::storage::{Reader, SNAPSHOT_PART_BYTES, Space, StorageError, Store};
+use crate::log::{LogLoad, ReplicaFault};
+use crate::storage::{Reader, Space, StorageError, Store};
 use bytes::Buf;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
@@ -14,7 +14,8 @@ use fulcrum_types::{GroupId, Now, RequestError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-const PAGE_BYTES_MIN: usize = 4 * 1024;
+/// Memory of a replica without its log and its cache.
+const REPLICA_BYTES: usize = 20 * 1024;
 
 impl Node {
     /// Adopts a newer cluster map. Starts the replicas that the map places on this node. Removes the replicas that
@@ -53,11 +54,19 @@ impl Node {
 
     /// Gives each of this many replicas the same share of the node's memory.
     fn share_memory(&mut self, replicas: usize) {
-        self.context.cache_share = self.context.settings.cache_bytes / replicas.max(1);
-        self.context.io.page_bytes = (self.context.cache_share / 4).clamp(PAGE_BYTES_MIN, SNAPSHOT_PART_BYTES);
+        self.context.cache_share = (self.context.settings.cache_bytes / replicas.max(1)).saturating_sub(REPLICA_BYTES);
+        self.context.io.replicas = replicas;
         for replica in self.replicas.values_mut() {
             replica.resize_cache(self.context.cache_share);
         }
+    }
+
+    /// Measures the logs. A quiescent one holds no more than its share, and has no lagging peer.
+    pub(super) fn survey_logs(&mut self) {
+        let mut load = LogLoad::default();
+        let active = self.quiescence.active.keys().filter_map(|id| self.replicas.get(id)?.ordered());
+        active.for_each(|service| service.log().add_to(&mut load));
+        self.context.io.logs = load;
     }
 
     pub(super) fn is_placed(&self, map: &ClusterMap, group: GroupId) -> bool {

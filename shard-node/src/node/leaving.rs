@@ -109,6 +109,9 @@ impl Node {
 
     /// A replica's hard state on disk. None if the disk cannot be read; the node then stops.
     fn known_state(&mut self, group: GroupId) -> Option<HardState> {
+        if let Some(replica) = self.replicas.get(&group) {
+            return Some(replica.storage().last_hard_state().cloned().unwrap_or_default());
+        }
         match GroupStore::hard_state(&self.context.io.store, group) {
             Ok(hard_state) => Some(hard_state.unwrap_or_default()),
             Err(error) => {

@@ -1,13 +1,14 @@
 //! Requests and messages that wait for the disk before their replica sees them.
 //!
 //! A leaderless core reads while it changes its state, so it cannot stop at a missing block. The node therefore first
-//! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups take the same way. To the replica,
-//! the wait looks like a delay of the network.
+//! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups and the last part of a snapshot take
+//! the same way. To the replica, the wait looks like a delay of the network.
 
 use super::Node;
 use crate::event::{Event, RequestId};
 use crate::log::ReplicaFault;
 use crate::storage::Fetch;
+use bytes::Bytes;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{GroupId, GroupRequest, Mono, NodeId, Now, RequestError};
@@ -57,7 +58,7 @@ impl Node {
         message: Message,
         mut fetch: Fetch,
     ) -> Option<Message> {
-        let (Body::Leaderless(bytes), Some(replica)) = (&message.body, self.replicas.get_mut(&group)) else {
+        let (Some(bytes), Some(replica)) = (content_with_reads(&message), self.replicas.get_mut(&group)) else {
             return Some(message);
         };
         match fetch.attempt(|| replica.prefetch_message(&mut self.context, bytes)) {
@@ -82,13 +83,20 @@ impl Node {
                     self.request(now, id, request, fetch);
                 }
                 Event::Peer { from, group, message } => {
-                    if let Body::Leaderless(bytes) = &message.body {
-                        self.parked.message_bytes -= bytes.len();
-                    }
+                    self.parked.message_bytes -= content_with_reads(&message).map_or(0, Bytes::len);
                     self.receive(now, from, group, message, fetch);
                 }
                 _ => {}
             }
         }
+    }
+}
+
+/// Returns the data of a message whose replica reads from the store as soon as it receives the message.
+fn content_with_reads(message: &Message) -> Option<&Bytes> {
+    match &message.body {
+        Body::Leaderless(bytes) => Some(bytes),
+        Body::Snapshot { chunk, .. } if chunk.last.is_some() => Some(&chunk.data),
+        _ => None,
     }
 }

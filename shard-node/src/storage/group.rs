@@ -10,6 +10,7 @@
 use super::annotations;
 use super::applied::Applied;
 use super::backend::Durability;
+use super::backlog::Backlog;
 use super::certificates::{self, EpochNeverLed, Opening};
 use super::error::StorageError;
 use super::keys::{Generation, MetaField, generation_range, group_range, group_until, meta_key};
@@ -19,7 +20,6 @@ use super::record::{seal, unseal};
 use super::snapshot::Staging;
 use super::space::Space;
 use super::store::Store;
-use super::watch_backlog::WatchBacklog;
 use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, TransferId};
 use fulcrum_types::{Entry, GroupId, Index};
 use serde::de::DeserializeOwned;
@@ -52,8 +52,10 @@ pub struct GroupStore {
     generation: Generation,
     base: LogBase,
     pub(super) log: Log,
-    /// Entries before the base, kept for watches.
-    pub(super) watch_backlog: WatchBacklog,
+    /// Entries before the base, kept for watches and peers.
+    pub(super) backlog: Backlog,
+    /// A copy of the last record, so that the removal of a replica reads nothing.
+    hard_state: Option<HardState>,
     staging: Option<Staging>,
     /// Whether the next generation may hold a snapshot that a restart has interrupted.
     has_leftovers: bool,
@@ -92,8 +94,9 @@ impl GroupStore {
             group,
             generation,
             base,
-            watch_backlog: WatchBacklog::new(kept_after, base.position.index, &entries),
+            backlog: Backlog::new(kept_after, base.position.index, &entries),
             log,
+            hard_state: hard_state.clone(),
             staging: None,
             has_leftovers: first_staged.is_some(),
         };
@@ -124,6 +127,12 @@ impl GroupStore {
         let goes = |space: &Space| *space != Space::Certificates || kept == Kept::Nothing;
         Space::ALL.into_iter().filter(goes).for_each(|space| store.clear(space, group_range(group)));
         store.require(Durability::Synced);
+    }
+
+    /// The hard state that was staged last.
+    #[must_use]
+    pub fn last_hard_state(&self) -> Option<&HardState> {
+        self.hard_state.as_ref()
     }
 
     /// The group.
@@ -162,7 +171,7 @@ impl GroupStore {
         match change {
             LogChange::HardState(state) => self.put_hard_state(store, state),
             LogChange::Append(entries) => self.append(store, entries),
-            LogChange::Truncate { from } => self.truncate(store, *from)?,
+            LogChange::Truncate { from } => self.truncate(store, *from),
             LogChange::Compact { through, time } => self.compact(store, LogBase { position: *through, time: *time }),
             LogChange::OpenCertificate { old_epoch, new_epoch, promotion, deposed } => {
                 let opening = Opening { old_epoch: *old_epoch, promotion: *promotion, deposed: *deposed };
@@ -189,34 +198,40 @@ impl GroupStore {
         Ok(())
     }
 
-    fn put_hard_state(&self, store: &mut Store, state: &HardState) {
+    fn put_hard_state(&mut self, store: &mut Store, state: &HardState) {
+        self.hard_state = Some(state.clone());
         store.put(Space::Meta, meta_key(self.group, MetaField::HardState), seal(state));
     }
 
     fn append(&mut self, store: &mut Store, entries: &[Entry]) {
         self.log.append(store, entries);
-        entries.iter().for_each(|entry| self.watch_backlog.append(entry));
+        entries.iter().for_each(|entry| self.backlog.append(entry));
     }
 
-    fn truncate(&mut self, store: &mut Store, from: Index) -> Result<(), StorageError> {
+    fn truncate(&mut self, store: &mut Store, from: Index) {
         // Delete the annotations of the truncated entries, which the replica may have applied before a restart. The
         // replacement entries get their own annotations.
         annotations::forget(store, self.group, from, self.log.last());
-        self.watch_backlog.truncate(from);
-        self.log.truncate(store, from)
+        self.backlog.truncate(from);
+        self.log.truncate(store, from);
     }
 
     fn compact(&mut self, store: &mut Store, base: LogBase) {
         if base.position.index <= self.base.position.index {
             return;
         }
-        let through = self.watch_backlog.on_compaction(base.position.index);
+        store.deferring(|store| self.set_base(store, base));
+        self.trim_backlog(store);
+    }
+
+    /// Removes the entries before the base that neither watches nor peers need.
+    pub fn trim_backlog(&mut self, store: &mut Store) {
+        let through = self.backlog.trim(self.base.position.index);
         store.deferring(|store| {
             // Entries that remain keep all their annotations.
             if let Some(last) = self.log.drop_through(store, through) {
                 annotations::forget(store, self.group, Index::ZERO, last);
             }
-            self.set_base(store, base);
         });
     }
 
@@ -228,7 +243,7 @@ impl GroupStore {
         store.clear(Space::Meta, group_until(group, meta_key(group, MetaField::HardState)));
         store.clear(Space::State, generation_range(group, self.generation));
         self.log = Log::empty(group, base.position.index);
-        self.watch_backlog = WatchBacklog::new(base.position.index, base.position.index, &[]);
+        self.backlog = Backlog::new(base.position.index, base.position.index, &[]);
         self.generation = generation;
         store.put(Space::Meta, meta_key(group, MetaField::Generation), seal(&generation.0));
         self.set_base(store, base);

@@ -1,4 +1,4 @@
-//! Reads log entries together with their annotations, for watches.
+//! Reads stored log entries: with their annotations for watches, and without them for lagging peers.
 
 use super::annotations;
 use super::error::StorageError;
@@ -21,18 +21,45 @@ impl GroupStore {
     /// Index after which all log entries are still stored.
     #[must_use]
     pub fn kept_after(&self) -> Index {
-        self.watch_backlog.kept_after()
+        self.backlog.kept_after()
     }
 
     /// Sets how many bytes of log to keep for watches, in addition to what replication needs. The limit is approximate.
     pub fn keep_for_watches(&mut self, bytes: usize) {
-        self.watch_backlog.keep(bytes);
+        self.backlog.keep(bytes);
+    }
+
+    /// Keeps the entries after this index for lagging peers. `None` releases them.
+    pub fn keep_for_peers(&mut self, after: Option<Index>) {
+        self.backlog.needed_after = after;
+    }
+
+    /// Adds about `bytes` of the entries from `first` up to the base to `entries`. Adds none if `first` is not kept.
+    pub fn read_kept(
+        &self,
+        store: &Store,
+        first: Index,
+        bytes: usize,
+        entries: &mut Vec<Entry>,
+    ) -> Result<(), StorageError> {
+        let (last, mut size) = (self.base().position.index, 0);
+        if first <= self.kept_after() || first > last {
+            return Ok(());
+        }
+        let mut stored = self.log.entries(store, first, last)?;
+        while size < bytes
+            && let Some(entry) = stored.next().transpose()?
+        {
+            size += entry.size();
+            entries.push(entry);
+        }
+        Ok(())
     }
 
     /// Returns the entries from `first` through `last`. `first` must be above [`GroupStore::kept_after`]. Records are
     /// read as the iterator advances.
     pub fn entries<'a>(
-        &self,
+        &'a self,
         store: &'a Store,
         first: Index,
         last: Index,

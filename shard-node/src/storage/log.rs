@@ -3,8 +3,8 @@
 //! The key of a run is the index of its first entry. There are no gaps within or between runs. The engine has a high
 //! fixed cost per record, so the entries of one event loop iteration are written together.
 //!
-//! Truncating inside a run rewrites the run with its remaining entries. Compacting inside a run keeps the whole run
-//! until all its entries are compacted. Readers skip the entries at or before the log's base.
+//! A run ends where the next one begins. A truncation therefore writes an empty run, and need not read the run that it
+//! cuts. Compacting inside a run keeps the whole run. Readers skip the entries at or before the log's base.
 
 use super::error::StorageError;
 use super::keys::{group_range, group_until, log_key};
@@ -16,6 +16,7 @@ use bytes::{Buf, Bytes};
 use fulcrum_types::{Entry, GroupId, Index, KeyRange, LogPosition, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Maximum number of entries in a run.
 const RUN_ENTRIES: usize = 256;
@@ -67,12 +68,12 @@ impl Log {
             if let Some((run, record)) = pending.replace((first, record))
                 && first > due
             {
-                loader.take(run, &record)?;
+                loader.take(run..first, &record)?;
             }
             loader.log.runs.push_back(first);
         }
         if let Some((run, record)) = pending {
-            loader.take(run, &record)?;
+            loader.take(run..Index(u64::MAX), &record)?;
         }
         loader.log.last = loader.before.index;
         Ok((loader.log, loader.entries))
@@ -94,29 +95,29 @@ impl Log {
             let index = first.position.index;
             debug_assert_eq!(index, self.last.next(), "a log must not have gaps");
             let (run, after) = rest.split_at(run_length(rest));
-            store.put(Space::Log, log_key(self.group, index), seal(run));
-            self.runs.push_back(index);
-            self.last = Index(index.0 + run.len() as u64 - 1);
+            self.put_run(store, index, run);
             rest = after;
         }
     }
 
     /// Removes all entries from `from` on.
-    pub(super) fn truncate(&mut self, store: &mut Store, from: Index) -> Result<(), StorageError> {
+    pub(super) fn truncate(&mut self, store: &mut Store, from: Index) {
         if from > self.last {
-            return Ok(());
+            return;
         }
         while let Some(first) = self.runs.pop_back_if(|first| *first >= from) {
             store.delete(Space::Log, log_key(self.group, first));
-            self.last = first.prev();
         }
-        if let Some(first) = self.runs.back().copied().filter(|_| self.last >= from) {
-            let mut run = self.run(store, first)?;
-            run.retain(|entry| entry.position.index < from);
-            store.put(Space::Log, log_key(self.group, first), seal(&run));
+        self.put_run(store, from, &[]);
+    }
+
+    /// Stages the last run. It replaces an empty run with the same key.
+    fn put_run(&mut self, store: &mut Store, first: Index, run: &[Entry]) {
+        store.put(Space::Log, log_key(self.group, first), seal(run));
+        if self.runs.back() != Some(&first) {
+            self.runs.push_back(first);
         }
-        self.last = from.prev();
-        Ok(())
+        self.last = Index(first.0 + run.len() as u64 - 1);
     }
 
     /// Removes the runs that end at or before `through`. Returns the last removed index.
@@ -137,22 +138,22 @@ impl Log {
     /// Returns the entries from `first` through `last`, in order and without gaps. Records are read as the iterator
     /// advances.
     pub(super) fn entries<'a>(
-        &self,
+        &'a self,
         store: &'a Store,
         first: Index,
         last: Index,
     ) -> Result<impl Iterator<Item = Result<Entry, StorageError>> + use<'a>, StorageError> {
         let group = self.group;
         let (start, end) = (log_key(group, self.run_of(first)?), log_key(group, last.next()));
-        let corrupt = move |index: Index, reason: String| StorageError::Corrupt { group, index, reason };
         let mut due = first;
         let runs = store.range(Space::Log, &start, &end).map(move |record| {
             let (_, record) = record?;
-            let mut run = unseal::<Vec<Entry>>(&record).map_err(|e| corrupt(due, e.to_string()))?;
-            run.retain(|entry| entry.position.index >= first && entry.position.index <= last);
+            let mut run = unseal::<Vec<Entry>>(&record).map_err(|e| self.corrupt(due, e))?;
+            let wanted = first..=last.min(self.end_of_run(due));
+            run.retain(|entry| wanted.contains(&entry.position.index));
             for entry in &run {
                 if entry.position.index != due {
-                    return Err(corrupt(due, "the entry is missing".into()));
+                    return Err(self.corrupt(due, "the entry is missing"));
                 }
                 due = due.next();
             }
@@ -171,10 +172,9 @@ impl Log {
         run.copied().ok_or_else(|| self.corrupt(index, "the entry is missing"))
     }
 
-    fn run(&self, store: &Store, first: Index) -> Result<Vec<Entry>, StorageError> {
-        let record = store.get(Space::Log, &log_key(self.group, first))?;
-        let record = record.ok_or_else(|| self.corrupt(first, "the entry is missing"))?;
-        unseal::<Vec<Entry>>(&record).map_err(|e| self.corrupt(first, e))
+    /// Returns the last index of the run that contains the entry at `index`.
+    fn end_of_run(&self, index: Index) -> Index {
+        self.runs.get(self.runs.partition_point(|first| *first <= index)).map_or(self.last, |next| next.prev())
     }
 
     fn corrupt(&self, index: Index, reason: impl ToString) -> StorageError {
@@ -193,17 +193,17 @@ struct LogLoader {
 
 impl LogLoader {
     /// Decodes and checks the next run, and adds its entries after the log's base.
-    fn take(&mut self, first: Index, record: &Bytes) -> Result<(), StorageError> {
+    fn take(&mut self, Range { start: first, end }: Range<Index>, record: &Bytes) -> Result<(), StorageError> {
         let due = self.before.index.next();
         // Only the first run may begin before the base.
         if first > due || (first < due && !self.entries.is_empty()) {
             return Err(self.log.corrupt(due, "the entry is missing"));
         }
         let run = unseal::<Vec<Entry>>(record).map_err(|e| self.log.corrupt(due, e))?;
-        if run.first().map(|entry| entry.position.index) != Some(first) {
+        if run.first().is_some_and(|entry| entry.position.index != first) {
             return Err(self.log.corrupt(due, "an entry is missing or out of order"));
         }
-        for entry in run.into_iter().filter(|entry| entry.position.index > self.base) {
+        for entry in run.into_iter().filter(|entry| entry.position.index > self.base && entry.position.index < end) {
             let due = self.before.index.next();
             if entry.position.index != due || entry.position.epoch < self.before.epoch || entry.time < self.time {
                 return Err(self.log.corrupt(due, "an entry is missing or out of order"));

@@ -20,9 +20,9 @@ use super::space::Space;
 use super::store::{Store, StoreSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, TransferId};
+use fulcrum_types::GroupId;
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::range::successor;
-use fulcrum_types::{GroupId, KeyRange};
 
 /// Default size of a part, in bytes. It is approximate.
 pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
@@ -34,10 +34,9 @@ const WASTED_PER_PART: usize = 8_192;
 pub struct SnapshotSource {
     snapshot: StoreSnapshot,
     group: GroupId,
+    generation: Generation,
     /// First key not sent yet. `None` once all are sent.
     next: Option<Bytes>,
-    end: Bytes,
-    meta: SnapshotMeta,
     number: u64,
     /// Approximate size of a part.
     pub(crate) part_bytes: usize,
@@ -45,26 +44,18 @@ pub struct SnapshotSource {
 }
 
 impl SnapshotSource {
-    /// Creates a snapshot of the current state.
-    pub fn new(store: &Store, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
-        let applied = Applied::read(store, group, generation)?;
-        let KeyRange { start, end } = generation_range(group, generation);
-        Ok(SnapshotSource {
+    /// Creates a snapshot of the current state. It reads nothing.
+    #[must_use]
+    pub fn new(store: &Store, group: GroupId, generation: Generation) -> Self {
+        SnapshotSource {
             snapshot: store.snapshot_of(group),
             group,
-            next: Some(start),
-            end,
-            meta: SnapshotMeta { position: applied.position, time: applied.time, epoch_starts: Vec::new() },
+            generation,
+            next: Some(generation_range(group, generation).start),
             number: 0,
             part_bytes: SNAPSHOT_PART_BYTES,
             fetch: Fetch::default(),
-        })
-    }
-
-    /// Position and replicated time of the snapshot.
-    #[must_use]
-    pub fn meta(&self) -> &SnapshotMeta {
-        &self.meta
+        }
     }
 
     /// The group.
@@ -73,25 +64,37 @@ impl SnapshotSource {
         self.group
     }
 
-    /// Returns the next part, or `None` after the last one. The last part carries [`SnapshotSource::meta`]. A part
+    /// Whether the disk still reads the records of the next part.
+    #[must_use]
+    pub fn is_reading(&self) -> bool {
+        self.fetch.is_pending()
+    }
+
+    /// Returns the next part, or `None` after the last one. The last part carries the snapshot's position. A part
     /// ends at the first record that is not in memory.
     pub fn next_part(&mut self) -> Result<Option<SnapshotChunk>, StorageError> {
         let Some(start) = self.next.clone() else {
             return Ok(None);
         };
         let (mut content, mut next) = (BytesMut::new(), Some(start));
-        if !self.fetch.is_pending() {
-            let fill = || fill(&self.snapshot, &mut next, &self.end, self.part_bytes, &mut content);
-            self.fetch.attempt(fill).transpose()?;
-            if next != self.next {
-                self.fetch.forget_earlier();
-            }
+        let end = generation_range(self.group, self.generation).end;
+        let read = || {
+            let Applied { position, time, .. } = Applied::read(&self.snapshot, self.group, self.generation)?;
+            fill(&self.snapshot, &mut next, &end, self.part_bytes, &mut content).map(|()| SnapshotMeta {
+                position,
+                time,
+                epoch_starts: Vec::new(),
+            })
+        };
+        let meta = self.fetch.attempt(read).transpose()?;
+        if next != self.next {
+            self.fetch.forget_earlier();
         }
         self.next = next;
         let number = self.number;
         self.number += 1;
         let data = seal_bytes(&content);
-        let last = self.next.is_none().then(|| self.meta.clone());
+        let last = meta.filter(|_| self.next.is_none());
         Ok(Some(SnapshotChunk { number, data, last }))
     }
 }
@@ -109,7 +112,8 @@ fn fill(
         let record = record.inspect_err(|_| *next = last.as_deref().map(successor).or(next.take()))?;
         let size = record.value.as_ref().map_or(0, |_| record.bytes() + 8);
         if wasted >= WASTED_PER_PART || (size > 0 && !content.is_empty() && content.len() + size > part_bytes) {
-            *next = Some(record.key);
+            // The key shares the memory of its block, which can hold a large value.
+            *next = Some(Bytes::copy_from_slice(&record.key));
             return Ok(());
         }
         wasted += record.wasted();

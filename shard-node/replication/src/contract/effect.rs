@@ -285,6 +285,20 @@ pub enum Effect {
         /// The node.
         node: NodeId,
     },
+    /// Keep compacted entries on disk, until this effect names others, the state is replaced or the replica restarts.
+    KeepEntries {
+        /// The entries after this index stay. `None` releases all.
+        after: Option<Index>,
+    },
+    /// Pass some of the kept entries with [`super::Input::Entries`]. The core repeats this until it has received them.
+    ReadEntries {
+        /// The peer that lacks the entries.
+        to: NodeId,
+        /// The first entry to pass.
+        first: Index,
+        /// See [`Effect::SnapshotNext`].
+        is_urgent: bool,
+    },
     /// Take a snapshot for a learner, at the applied index. The runner passes chunk 0 with
     /// [`super::Input::SnapshotPart`]. It passes each later chunk only after [`Effect::SnapshotNext`].
     SnapshotWanted {
@@ -299,8 +313,10 @@ pub enum Effect {
         to: NodeId,
         /// The transfer.
         transfer: TransferId,
-        /// Number of the chunk to pass.
+        /// Number of the chunk to pass. Each transfer asks for its chunks in order.
         number: u64,
+        /// Whether the group cannot wait. Otherwise the runner may delay the chunk in favour of other work.
+        is_urgent: bool,
     },
     /// Release the snapshot. The transfer has ended or is no longer needed.
     SnapshotDone {

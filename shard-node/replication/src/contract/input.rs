@@ -172,6 +172,18 @@ pub enum Input {
     Retain {
         /// The new value.
         bytes: usize,
+        /// The new value of [`Options::catch_up_bytes`](super::Options::catch_up_bytes).
+        catch_up_bytes: usize,
+    },
+    /// The logs of the node use too much memory. The core compacts the entries that only lagging peers need, and asks
+    /// the runner to [keep](super::Effect::KeepEntries) them on disk.
+    Evict,
+    /// Answers [`super::Effect::ReadEntries`].
+    Entries {
+        /// The peer that lacks the entries.
+        to: NodeId,
+        /// Consecutive entries.
+        entries: Vec<Entry>,
     },
     /// A read request. The core answers with [`super::Effect::AnswerRead`], possibly in a later step.
     Read {

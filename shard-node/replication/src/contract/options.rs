@@ -90,6 +90,9 @@ pub struct Options {
     /// During a snapshot transfer, the log may grow to 8 times this size or to `in_flight_bytes`, whichever is larger.
     /// This limit doubles after each transfer that was too slow for the write load, up to 16 times its initial value.
     pub retain_bytes: usize,
+    /// The log may also grow to this size for any peer that was heard in the last 5 minutes, and to twice this size
+    /// after a transfer that was too slow. Evicted entries count towards all these limits.
+    pub catch_up_bytes: usize,
     /// Maximum difference between the wall clocks of two nodes. If a node's clock differs from those of most peers by
     /// more than this, the node lets other replicas campaign first (rule "replicated time").
     pub wall_skew_max: Duration,
@@ -130,6 +133,7 @@ impl Options {
             append_bytes: 512 * 1024,
             in_flight_bytes: 4 * 1024 * 1024,
             retain_bytes: RETAIN_BYTES,
+            catch_up_bytes: 0,
             wall_skew_max: Duration::from_secs(10),
             waiting_max: 10_000,
         }

@@ -5,7 +5,7 @@
 //! the end, the replica takes over the floor of the first page, and repairs the rest through the dot index.
 
 use super::codec::{mix, mix_bytes};
-use super::contract::{Fault, Table};
+use super::contract::{Effect, Fault, Table};
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Fetch, Header, Page};
 use super::records::{Records, decode_stored};
@@ -24,7 +24,8 @@ const ATTEMPTS: u32 = 10;
 pub(super) struct Transfer {
     from: NodeId,
     id: u64,
-    sent: Mono,
+    /// `None` while the request waits for the end of a pause.
+    sent: Option<Mono>,
     copy: Option<FullCopy>,
 }
 
@@ -40,7 +41,7 @@ struct FullCopy {
 }
 
 impl Transfer {
-    pub(super) fn new(from: NodeId, id: u64, sent: Mono) -> Self {
+    pub(super) fn new(from: NodeId, id: u64, sent: Option<Mono>) -> Self {
         let copy = None;
         Self { from, id, sent, copy }
     }
@@ -60,6 +61,21 @@ impl Step<'_> {
 }
 
 impl Core {
+    /// Begins or ends a pause, in which a replica that takes over its data asks for no further page. The replica ignores
+    /// the pause if the other members cannot form the quorums. A tick continues after the pause.
+    ///
+    /// With a full disk, no replica asks for a page.
+    pub fn pause_transfers(&mut self, is_paused: bool, is_disk_full: bool) {
+        (self.is_paused, self.is_disk_full) = (is_paused, is_disk_full);
+    }
+
+    pub(super) fn must_pause(&self) -> bool {
+        let members = self.state.membership.in_sync.iter();
+        let others = members.filter(|member| member.node != self.options.node && self.is_reachable(member.node));
+        let is_spare = !self.state.ready && others.count() >= self.write_quorum().max(self.read_quorum());
+        self.is_disk_full || (self.is_paused && is_spare)
+    }
+
     /// The floor that the running copy will take over.
     pub(super) fn copy_floor(&self) -> Option<&VersionVector> {
         self.transfer.as_ref()?.copy.as_ref()?.floor.as_ref()
@@ -104,6 +120,10 @@ impl Core {
     }
 
     fn fetch_page(&mut self, now: Mono, from: NodeId, id: u64, copy: FullCopy) {
+        if self.must_pause() {
+            self.transfer = Some(Transfer { from, id, sent: None, copy: Some(copy) });
+            return;
+        }
         let fetch = Fetch {
             id,
             start: copy.next.clone(),
@@ -117,15 +137,22 @@ impl Core {
             wants_marks: !copy.has_marks,
         };
         self.counts.repair_bytes += self.post_when_durable(from, &Body::Fetch(fetch));
-        let (sent, copy) = (now, Some(copy));
+        let (sent, copy) = (Some(now), Some(copy));
         self.transfer = Some(Transfer { from, id, sent, copy });
     }
 
     pub(super) fn retry_transfer(&mut self, now: Mono) {
         let page_timeout = self.options.silent_after;
-        let Some(transfer) = self.transfer.take_if(|transfer| now.since(transfer.sent) >= page_timeout) else {
+        let is_due = |transfer: &mut Transfer| transfer.sent.is_none_or(|sent| now.since(sent) >= page_timeout);
+        let Some(transfer) = self.transfer.take_if(is_due) else {
             return;
         };
+        if transfer.sent.is_none() {
+            return match transfer.copy {
+                Some(copy) => self.fetch_page(now, transfer.from, transfer.id, copy),
+                None => self.pull(now, transfer.from),
+            };
+        }
         match transfer.copy.filter(|copy| copy.floor.is_some() && copy.attempts < ATTEMPTS) {
             Some(mut copy) => {
                 copy.attempts += 1;
@@ -154,7 +181,10 @@ impl Core {
             is_equal,
         };
         let body = Body::Fetched(page).encode();
-        self.counts.repair_bytes += if fetch.is_repair { body.len() as u64 } else { 0 };
+        if fetch.is_repair {
+            self.counts.repair_bytes += body.len() as u64;
+            step.effects.push(Effect::Transferred { peer: from, bytes: body.len() });
+        }
         self.peer(from).post(body);
         Ok(())
     }
@@ -168,6 +198,7 @@ impl Core {
     ) -> Result<(), Fault> {
         self.peer(from).answered();
         if self.transfer.as_ref().is_some_and(|transfer| transfer.is_answered_by(from, page.id)) {
+            step.effects.push(Effect::Transferred { peer: from, bytes: page.objects.bytes() });
             return self.on_copied(step, from, header, page);
         }
         self.on_scrubbed(step, from, header, page)?;

@@ -88,6 +88,9 @@ pub struct Core {
     /// When the replica last probed all peers.
     pub(super) last_round: Option<Mono>,
     pub(super) transfer: Option<Transfer>,
+    /// See [`Core::pause_transfers`].
+    pub(super) is_paused: bool,
+    pub(super) is_disk_full: bool,
     pub(super) scrub: Option<Scrub>,
     /// The next key to remove while the replica discards its data.
     pub(super) discard_from: Bytes,
@@ -133,6 +136,8 @@ impl Core {
             reads_after: Vec::new(),
             last_round: None,
             transfer: None,
+            is_paused: false,
+            is_disk_full: false,
             scrub: None,
             discard_from: Bytes::new(),
             chores: Self::CHORES_PER_TICK,

@@ -64,6 +64,13 @@ pub(super) struct Entry {
     pub object: Bytes,
 }
 
+impl Objects {
+    /// Approximate size of the entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.entries.iter().map(Entry::size).sum()
+    }
+}
+
 impl Entry {
     pub(super) fn new(key: Bytes, object: Bytes) -> Self {
         let (dots, marks) = (Vec::new(), Vec::new());

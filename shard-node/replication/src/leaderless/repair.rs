@@ -5,7 +5,7 @@
 //! report are already on their way, so the replica waits briefly before it pulls, and it pulls from one peer at a time.
 
 use super::clock::Clock;
-use super::contract::{Fault, Table};
+use super::contract::{Effect, Fault, Table};
 use super::copy::Transfer;
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Header, Listed, Objects, Probe, Report, listed_size};
@@ -197,10 +197,13 @@ impl Core {
     }
 
     /// Asks for the next page once the previous one is durable. A slow disk therefore slows the repair down.
-    fn pull(&mut self, now: Mono, from: NodeId) {
-        let (id, clock) = (self.next_id(), self.state.clock.clone());
-        self.transfer = Some(Transfer::new(from, id, now));
-        self.counts.repair_bytes += self.post_when_durable(from, &Body::Pull { id, clock });
+    pub(super) fn pull(&mut self, now: Mono, from: NodeId) {
+        let (id, sent) = (self.next_id(), (!self.must_pause()).then_some(now));
+        self.transfer = Some(Transfer::new(from, id, sent));
+        if sent.is_some() {
+            let clock = self.state.clock.clone();
+            self.counts.repair_bytes += self.post_when_durable(from, &Body::Pull { id, clock });
+        }
     }
 
     pub(super) fn on_pull(&mut self, step: &mut Step<'_>, from: NodeId, id: u64, theirs: &Clock) -> Result<(), Fault> {
@@ -222,6 +225,7 @@ impl Core {
         let objects = self.objects(entries);
         let body = Body::Pulled { id, objects }.encode();
         self.counts.repair_bytes += body.len() as u64;
+        step.effects.push(Effect::Transferred { peer: from, bytes: body.len() });
         self.peer(from).post(body);
         Ok(())
     }
@@ -250,9 +254,10 @@ impl Core {
         id: u64,
         objects: &Objects,
     ) -> Result<(), Fault> {
+        step.effects.push(Effect::Transferred { peer: from, bytes: objects.bytes() });
         if self.transfer.take_if(|transfer| transfer.is_answered_by(from, id)).is_none() {
             // A large page can miss the timeout in every attempt.
-            return if objects.entries.iter().map(Entry::size).sum::<usize>() > LARGE_PAGE_BYTES {
+            return if objects.bytes() > LARGE_PAGE_BYTES {
                 self.on_store(step, from, header, None, objects)
             } else {
                 Ok(())

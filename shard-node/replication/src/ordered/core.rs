@@ -212,7 +212,8 @@ impl OrderedReplica {
             | Body::MoveProbe(_)
             | Body::DiskFull
             | Body::Damaged
-            | Body::Intact => {}
+            | Body::Intact
+            | Body::Pause(_) => {}
         }
     }
 
@@ -460,28 +461,6 @@ impl OrderedReplica {
             Role::Learner
         }
     }
-
-    /// Compacts the log by removing applied entries that no member of the in-sync set needs. A backup removes only
-    /// entries that match the primary's log of this epoch. Unmatched entries may be needed for a loss certificate.
-    fn compact(&mut self, now: Mono, effects: &mut Vec<Effect>) {
-        let retain = self.options.retain_bytes;
-        if self.log.bytes() <= retain + retain / 4 {
-            return;
-        }
-        let needed = match &self.primary {
-            Some(_) => self.needed_by_peers(now),
-            None => self.backup.matched.min(self.backup.held),
-        };
-        let limit = self.applied.min(self.disk.persisted()).min(needed);
-        let Some(through) = self.log.compaction_point(retain, limit) else {
-            return;
-        };
-        if self.hard.epoch_starts != self.log.starts() {
-            self.persist_hard_state(effects);
-        }
-        let time = self.log.compact(through);
-        self.write(LogChange::Compact { through, time }, effects);
-    }
 }
 
 impl Replica for OrderedReplica {
@@ -495,10 +474,12 @@ impl Replica for OrderedReplica {
             Input::Resume { contacts } => self.on_resume(now, contacts),
             Input::Propose { commands } => self.on_propose(now, commands, effects),
             Input::ExpiryTick { due } => self.on_expiry_tick(now, due, effects),
-            Input::Retain { bytes } => {
-                self.options.retain_bytes = bytes;
+            Input::Retain { bytes, catch_up_bytes } => {
+                (self.options.retain_bytes, self.options.catch_up_bytes) = (bytes, catch_up_bytes);
                 self.compact(now.mono, effects);
             }
+            Input::Evict => self.on_evict(now.mono, effects),
+            Input::Entries { to, entries } => self.on_entries(now, to, entries, effects),
             Input::Read { id, wanted } => self.on_read(now, id, wanted, effects),
             Input::Persisted { through } => self.on_persisted(now, through, effects),
             Input::Applied { through } => self.on_applied(now, through, effects),
@@ -557,6 +538,15 @@ impl Replica for OrderedReplica {
 
     fn replicated_time(&self, now: Mono) -> Option<ReplicatedTime> {
         self.current_time(now)
+    }
+
+    fn log_bytes(&self) -> usize {
+        self.log.bytes()
+    }
+
+    fn unconfirmed_bytes(&self, peer: NodeId) -> usize {
+        let peer = self.primary.as_ref().and_then(|primary| primary.peers.get(&peer));
+        peer.map_or(0, |peer| peer.unconfirmed_bytes(self.log.compacted().index))
     }
 
     fn idle(&self, now: Now) -> Option<Idle> {

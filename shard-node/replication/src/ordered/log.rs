@@ -4,14 +4,22 @@
 //! history, including compacted entries. A replica uses the table to compare any position with another replica's
 //! history and to check a session's position (rule "session history").
 //!
+//! **Evicted** entries are compacted, but the runner keeps them on disk for lagging peers.
+//!
 //! If two logs have an entry with the same epoch and index, all earlier entries are also identical. This holds because
 //! an epoch belongs to one incarnation of one primary (rule "new epoch"), and that primary assigns each index once.
 
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, ReplicatedTime};
 use std::collections::VecDeque;
 
+/// Evicted entries are released in ranges of at least this many bytes, or all at once.
+const RANGE_BYTES: usize = 256 * 1024;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
+    /// The ranges of evicted entries, each with the index before it and its size. The last one ends at `compacted`.
+    evicted: VecDeque<(Index, usize)>,
+    evicted_bytes: usize,
     compacted: LogPosition,
     compacted_time: ReplicatedTime,
     entries: VecDeque<Entry>,
@@ -50,6 +58,21 @@ impl Log {
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The index before the evicted entries, if there are any.
+    pub(super) fn evicted_after(&self) -> Option<Index> {
+        self.evicted.front().map(|(after, _)| *after)
+    }
+
+    /// A peer can get all entries after this index, from memory or from the disk.
+    pub(super) fn stored_after(&self) -> Index {
+        self.evicted_after().unwrap_or(self.compacted.index)
+    }
+
+    /// Size of the entries after [`Self::stored_after`].
+    pub(super) fn stored_bytes(&self) -> usize {
+        self.bytes + self.evicted_bytes
     }
 
     /// Size of the entries after `index`.
@@ -162,8 +185,9 @@ impl Log {
         point
     }
 
-    /// Removes the entries through a position, and returns its replicated time.
-    pub(super) fn compact(&mut self, through: LogPosition) -> ReplicatedTime {
+    /// Evicts the entries through a position, and returns its replicated time.
+    pub(super) fn evict(&mut self, through: LogPosition) -> ReplicatedTime {
+        let (after, before) = (self.compacted.index, self.bytes);
         while self.entries.front().is_some_and(|e| e.position.index <= through.index) {
             if let Some(entry) = self.entries.pop_front() {
                 self.bytes -= entry.size();
@@ -171,7 +195,22 @@ impl Log {
                 self.compacted_time = entry.time;
             }
         }
+        let bytes = before - self.bytes;
+        match self.evicted.back_mut().filter(|(_, size)| *size < RANGE_BYTES) {
+            Some((_, size)) => *size += bytes,
+            None => self.evicted.push_back((after, bytes)),
+        }
+        self.evicted_bytes += bytes;
         self.compacted_time
+    }
+
+    /// Forgets the ranges of evicted entries that end at or before `through`.
+    pub(super) fn release(&mut self, through: Index) {
+        while self.evicted.get(1).map_or(self.compacted.index, |(after, _)| *after) <= through
+            && let Some((_, bytes)) = self.evicted.pop_front()
+        {
+            self.evicted_bytes -= bytes;
+        }
     }
 
     /// Replaces the log by an empty one that starts after a snapshot.

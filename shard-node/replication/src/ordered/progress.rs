@@ -189,11 +189,11 @@ impl PeerProgress {
 
     /// The index after which compaction should keep log entries for this peer. During a snapshot transfer, the peer
     /// needs the entries after the snapshot. After the transfer, it needs the entries that it has not persisted.
-    pub(super) fn kept_from(&self, compacted: Index) -> Option<Index> {
+    pub(super) fn kept_from(&self, stored_after: Index) -> Option<Index> {
         match &self.flow {
             Flow::Snapshot(outgoing) => Some(outgoing.holds_from),
             Flow::Probe { .. } | Flow::Stream => {
-                Some(self.persisted).filter(|from| self.transfers > 0 && *from >= compacted)
+                Some(self.persisted).filter(|from| self.transfers > 0 && *from >= stored_after)
             }
         }
     }
@@ -219,6 +219,10 @@ impl PeerProgress {
             self.in_flight_bytes -= bytes;
             self.in_flight.pop_front();
         }
+    }
+
+    pub(super) fn in_flight_messages(&self) -> usize {
+        self.in_flight.len()
     }
 
     pub(super) fn in_flight_bytes(&self) -> usize {

@@ -4,7 +4,7 @@ use super::body::{Body, HeartbeatClocks};
 use super::core::OrderedReplica;
 use super::progress::{Flow, PeerProgress};
 use crate::contract::{Effect, Header};
-use fulcrum_types::{Index, LogPosition, Mono, NodeId, Now};
+use fulcrum_types::{Entry, Index, LogPosition, Mono, NodeId, Now};
 use std::time::Duration;
 
 /// A peer with at least this round-trip time learns of a commit without waiting for the next heartbeat. Its clients
@@ -12,6 +12,8 @@ use std::time::Duration;
 const FAR: Duration = Duration::from_millis(10);
 /// Minimum time between a message to a peer and such a notice. Under load, the next entries carry the commit index.
 const COMMIT_NOTICE_AFTER: Duration = Duration::from_millis(5);
+/// Maximum number of unacknowledged messages to a peer that catches up from evicted entries.
+const EVICTED_WINDOW: usize = 4;
 
 impl OrderedReplica {
     /// Whether the primary may send heartbeats. A primary must not ask for promises if it is unhealthy or has given up
@@ -47,6 +49,23 @@ impl OrderedReplica {
         }
     }
 
+    /// Sends evicted entries that the runner has read. The peer or the log may have changed since the core asked.
+    pub(super) fn on_entries(&mut self, now: Now, to: NodeId, mut entries: Vec<Entry>, effects: &mut Vec<Effect>) {
+        let Some((first, last)) = entries.first().zip(entries.last()).map(|(a, b)| (a.position, b.position)) else {
+            return;
+        };
+        if !self.log.holds(last) || !self.may_send_heartbeats(now.mono) {
+            return;
+        }
+        self.each_peer(now, effects, |sender, peer, effects| {
+            if peer.node == to && peer.next == first.index && matches!(peer.flow, Flow::Stream) {
+                peer.sent(last.index, entries.iter().map(Entry::size).sum());
+                sender.append(peer, first.index.prev(), std::mem::take(&mut entries), effects);
+                sender.pump(peer, effects);
+            }
+        });
+    }
+
     fn each_peer(
         &mut self,
         now: Now,
@@ -57,6 +76,7 @@ impl OrderedReplica {
         let unleased = !self.asks_for_promises(now.mono);
         let held = self.held_by_all(now.mono);
         let round_trip = self.longest_round_trip(now.mono);
+        let is_urgent = self.log.evicted_after().is_some() && self.awaits_catch_up(now.mono);
         let Some(mut primary) = self.primary.take() else { return };
         if unleased {
             primary.release_promises(now.mono);
@@ -69,6 +89,7 @@ impl OrderedReplica {
             lease,
             unleased,
             held,
+            is_urgent,
             round_trip,
         };
         for peer in primary.peers.values_mut() {
@@ -218,6 +239,8 @@ struct Sender<'a> {
     lease: bool,
     unleased: bool,
     held: Index,
+    /// Whether writes wait for evicted entries to reach a peer.
+    is_urgent: bool,
     round_trip: Duration,
 }
 
@@ -255,9 +278,13 @@ impl Sender<'_> {
         let current = self.core.hard.configuration.version;
         let is_near = peer.is_near(self.now, log.last().index, current, options);
         while peer.next <= log.last().index && peer.in_flight_bytes() < options.in_flight_bytes {
-            if peer.next <= log.compacted().index {
+            if peer.next <= log.stored_after() {
                 peer.probe(peer.next);
                 return;
+            }
+            if peer.next <= log.compacted().index {
+                let read = Effect::ReadEntries { to: peer.node, first: peer.next, is_urgent: self.is_urgent };
+                return effects.extend((peer.in_flight_messages() < EVICTED_WINDOW).then_some(read));
             }
             let previous = peer.next.prev();
             let (entries, bytes) = log.batch(previous, options.append_bytes);
@@ -279,23 +306,19 @@ impl Sender<'_> {
             peer.next = log.last().index.next();
         }
         peer.flow = Flow::Probe { asked: Some(self.now) };
-        if peer.next <= log.compacted().index {
+        if peer.next <= log.stored_after() {
             // The peer needs a snapshot. Send a heartbeat without entries, so that the peer still renews its promise
             // not to take over.
             self.append(peer, Index::ZERO, Vec::new(), effects);
             return;
         }
-        let (entries, _) = log.batch(peer.next.prev(), self.core.options.append_bytes);
+        let is_evicted = peer.next <= log.compacted().index;
+        let entries =
+            if is_evicted { Vec::new() } else { log.batch(peer.next.prev(), self.core.options.append_bytes).0 };
         self.append(peer, peer.next.prev(), entries, effects);
     }
 
-    fn append(
-        &self,
-        peer: &mut PeerProgress,
-        previous: Index,
-        entries: Vec<fulcrum_types::Entry>,
-        effects: &mut Vec<Effect>,
-    ) {
+    fn append(&self, peer: &mut PeerProgress, previous: Index, entries: Vec<Entry>, effects: &mut Vec<Effect>) {
         let heartbeat = HeartbeatClocks {
             primary_clock: self.now,
             round: self.round,

@@ -6,7 +6,7 @@
 //! when the epoch ends or the peer restarts.
 //!
 //! The primary keeps the log entries after the snapshot until the peer is in the in-sync set, so that the peer can
-//! continue from the log. `needed_by_peers` limits the size of these entries.
+//! continue from the log. `compaction` limits the size of these entries.
 //!
 //! In `paxos`, a voter can also send a snapshot to the winner of an election (`voting::fetch`).
 
@@ -18,7 +18,7 @@ use fulcrum_types::{BootId, Index, Mono, NodeId, Now};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Maximum number of chunks that the runner has passed and the peer has not confirmed.
+/// Maximum number of chunks that the sender has asked its runner for, and that the peer has not confirmed.
 const WINDOW: u64 = 2;
 
 /// Transfer id of the snapshot that a voter sends to an election winner in `paxos`. An epoch has at most one such
@@ -34,6 +34,8 @@ pub(super) struct Outgoing {
     pub(super) holds_from: Index,
     /// Number of chunks requested from the runner.
     asked: u64,
+    /// Number of chunks that the peer has confirmed.
+    confirmed: u64,
     /// Number of chunks and last index of the snapshot. None until the runner has passed the last chunk.
     end: Option<(u64, Index)>,
     /// Chunks that were sent and not confirmed by the peer.
@@ -51,7 +53,8 @@ impl Outgoing {
         effects: &mut Vec<Effect>,
     ) -> Self {
         effects.push(Effect::SnapshotWanted { to, transfer });
-        Self { transfer, holds_from: applied, asked: 1, end: None, unconfirmed: VecDeque::new(), last_progress: now }
+        let unconfirmed = VecDeque::new();
+        Self { transfer, holds_from: applied, asked: 1, confirmed: 0, end: None, unconfirmed, last_progress: now }
     }
 
     /// Sends the unconfirmed chunks again if the transfer has made no progress for `after`.
@@ -74,14 +77,21 @@ impl Outgoing {
     }
 
     /// Records that the peer has all chunks before `next`. Returns whether the confirmation belongs to this transfer.
-    fn confirm(&mut self, now: Mono, from: NodeId, transfer: TransferId, next: u64, effects: &mut Vec<Effect>) -> bool {
+    fn confirm(&mut self, now: Mono, transfer: TransferId, next: u64) -> bool {
         if self.transfer != transfer || next > self.asked {
             return false;
         }
-        self.last_progress = now;
+        (self.last_progress, self.confirmed) = (now, self.confirmed.max(next));
         self.unconfirmed.retain(|chunk| chunk.number >= next);
-        self.ask(from, effects);
         true
+    }
+
+    /// Asks the runner for another chunk, if the window has room.
+    fn ask(&mut self, to: NodeId, is_urgent: bool, effects: &mut Vec<Effect>) {
+        if self.end.is_none() && self.asked - self.confirmed < WINDOW {
+            effects.push(Effect::SnapshotNext { to, transfer: self.transfer, number: self.asked, is_urgent });
+            self.asked += 1;
+        }
     }
 
     pub(super) fn done(&self, to: NodeId) -> Effect {
@@ -110,7 +120,7 @@ impl OrderedReplica {
     /// chunks, and ends the transfers to silent peers.
     pub(super) fn tend_snapshots(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let envelope = self.envelope(now);
-        let compacted = self.log.compacted().index;
+        let (compacted, stored_after) = (self.log.compacted().index, self.log.stored_after());
         let (silence_timeout, applied) = (self.options.silent_after, self.applied);
         let Some(primary) = &mut self.primary else { return };
         for (node, peer) in &mut primary.peers {
@@ -123,7 +133,7 @@ impl OrderedReplica {
                 }
                 Flow::Snapshot(outgoing) => outgoing.resend(now.mono, silence_timeout / 4, envelope, *node, effects),
                 Flow::Probe { .. }
-                    if peer.next <= compacted && peer.data.is_some() && !silent && applied >= compacted =>
+                    if peer.next <= stored_after && peer.data.is_some() && !silent && applied >= compacted =>
                 {
                     primary.last_transfer += 1;
                     peer.transfers = peer.transfers.saturating_add(1);
@@ -144,7 +154,7 @@ impl OrderedReplica {
         mut chunk: SnapshotChunk,
         effects: &mut Vec<Effect>,
     ) {
-        let envelope = self.envelope(now);
+        let (envelope, is_urgent) = (self.envelope(now), self.is_transfer_urgent(now.mono, to));
         let log = &self.log;
         let peer = self.primary.as_mut().and_then(|p| p.peers.get_mut(&to));
         let outgoing = match (peer.map(|p| &mut p.flow), &mut self.backup.supplied) {
@@ -163,7 +173,7 @@ impl OrderedReplica {
         outgoing.unconfirmed.push_back(chunk.clone());
         outgoing.last_progress = now.mono;
         envelope.send(to, Body::Snapshot { transfer, chunk }, effects);
-        outgoing.ask(to, effects);
+        outgoing.ask(to, is_urgent, effects);
     }
 
     pub(super) fn on_snapshot_progress(
@@ -175,9 +185,11 @@ impl OrderedReplica {
         next: u64,
         effects: &mut Vec<Effect>,
     ) {
+        let is_urgent = self.is_transfer_urgent(now.mono, from);
         if let Some((_, outgoing)) = self.backup.supplied.as_mut().filter(|(winner, _)| *winner == from)
-            && outgoing.confirm(now.mono, from, transfer, next, effects)
+            && outgoing.confirm(now.mono, transfer, next)
         {
+            outgoing.ask(from, is_urgent, effects);
             self.backup.election_timeout_until = now.mono + self.options.grace;
         }
         let Some(peer) = self.primary.as_mut().and_then(|p| p.peers.get_mut(&from)) else {
@@ -187,9 +199,25 @@ impl OrderedReplica {
         let Flow::Snapshot(outgoing) = &mut peer.flow else {
             return;
         };
-        if same_incarnation && outgoing.confirm(now.mono, from, transfer, next, effects) {
+        if same_incarnation && outgoing.confirm(now.mono, transfer, next) {
+            outgoing.ask(from, is_urgent, effects);
             peer.heard = now.mono;
         }
+    }
+
+    /// Whether an election or writes wait for the transfer to this node, or the transfer may be too slow for the log.
+    fn is_transfer_urgent(&self, now: Mono, to: NodeId) -> bool {
+        let Some(peer) = self.primary.as_ref().and_then(|primary| primary.peers.get(&to)) else {
+            return true;
+        };
+        self.awaits_catch_up(now) || peer.transfers > 1 || self.log.stored_bytes() > self.catch_up_log_bytes(peer) / 2
+    }
+
+    /// Whether the peers that follow the log in memory are too few for writes.
+    pub(super) fn awaits_catch_up(&self, now: Mono) -> bool {
+        let compacted = self.log.compacted().index;
+        let follows = |peer: &PeerProgress| peer.answers(now, self.options.silent_after) && peer.next > compacted;
+        self.needs_slow_replicas(now) || !self.reached(true, false, follows)
     }
 
     pub(super) fn on_snapshot(
@@ -273,24 +301,16 @@ impl OrderedReplica {
     }
 }
 
-impl Outgoing {
-    fn ask(&mut self, to: NodeId, effects: &mut Vec<Effect>) {
-        let room = self.unconfirmed.len() as u64 + self.wanted_in_flight() < WINDOW;
-        if self.end.is_none() && room {
-            effects.push(Effect::SnapshotNext { to, transfer: self.transfer, number: self.asked });
-            self.asked += 1;
+impl PeerProgress {
+    /// See [`Replica::unconfirmed_bytes`](crate::Replica::unconfirmed_bytes).
+    pub(super) fn unconfirmed_bytes(&self, compacted: Index) -> usize {
+        match &self.flow {
+            Flow::Snapshot(outgoing) => outgoing.unconfirmed.iter().map(|chunk| chunk.data.len()).sum(),
+            _ if self.persisted < compacted => self.in_flight_bytes(),
+            _ => 0,
         }
     }
 
-    /// Returns the number of chunks that were requested from the runner but not supplied yet. The count starts after
-    /// the last chunk in `unconfirmed`. If `unconfirmed` is empty, the result is 0, even if requests are still pending.
-    fn wanted_in_flight(&self) -> u64 {
-        let supplied = self.unconfirmed.back().map_or(0, |chunk| chunk.number + 1);
-        if self.unconfirmed.is_empty() { 0 } else { self.asked - supplied }
-    }
-}
-
-impl PeerProgress {
     /// Ends the snapshot transfer to this peer, because the peer has restarted.
     pub(super) fn abort_transfer(&mut self, effects: &mut Vec<Effect>) {
         if let Flow::Snapshot(outgoing) = &self.flow {

@@ -6,6 +6,7 @@
 //! | `run MS` | time passes in steps of 25 ms: ticks, disks, network |
 //! | `settle` | disks and network finish all work; no time passes |
 //! | `tick A` | one tick of one node |
+//! | `evict A` | the node lacks memory for its log |
 //! | `propose NODE TEXT...`, `send NODE TEXT...` | client writes; `send` does not wait for disks and network |
 //! | `resolve NODE TEXT...` | like `propose`, for commands that resolve in-doubt transactions |
 //! | `expire NODE MS` | something expires at replicated time MS |
@@ -124,6 +125,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         "run" => world.pass(number(rest.first())?),
         "settle" => world.settle(),
         "tick" => world.tick(node(rest.first())?),
+        "evict" => world.step(node(rest.first())?, Input::Evict),
         "propose" => {
             world.propose(node(rest.first())?, &rest[1..]);
             world.settle();

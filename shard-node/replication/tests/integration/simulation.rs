@@ -30,6 +30,8 @@ struct Simulation {
     writes: u64,
     /// Whether replicas are removed and added in this run.
     replace: bool,
+    /// Whether the nodes lack memory in this run.
+    evicts: bool,
     /// Whether disks can be lost in this run.
     loses_disks: bool,
     /// Whether `async` was requested since the group last completed a change to a voting mode.
@@ -64,6 +66,8 @@ impl Simulation {
             // no-op that follows them.
             options.append_bytes = 1;
         }
+        let evicts = seed % 7 == 3;
+        options.catch_up_bytes = if evicts { 4 * options.retain_bytes } else { 0 };
         options.validate().expect("options");
         let replace = rng.chance(50);
         let mut world = World::new(options, nodes);
@@ -81,7 +85,16 @@ impl Simulation {
             }
             world.restart(*id);
         }
-        Self { rng, world, ids, writes: 0, replace, loses_disks: mode != Mode::Async, was_asked_for_async: false }
+        Self {
+            rng,
+            world,
+            ids,
+            writes: 0,
+            replace,
+            evicts,
+            loses_disks: mode != Mode::Async,
+            was_asked_for_async: false,
+        }
     }
 
     fn node(&mut self) -> NodeId {
@@ -316,6 +329,9 @@ impl Simulation {
             match self.rng.below(100) {
                 0..=24 => {
                     let id = self.node();
+                    if self.evicts {
+                        self.world.step(id, Input::Evict);
+                    }
                     self.world.tick(id);
                 }
                 25..=54 => self.traffic(),

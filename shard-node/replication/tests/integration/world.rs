@@ -213,12 +213,19 @@ impl World {
                     self.later(id, Input::LeaseGone { node });
                 }
             }
+            Effect::KeepEntries { after } => {
+                self.nodes.entry(id).and_modify(|node| node.volatile.keep(after));
+            }
+            Effect::ReadEntries { to, first, .. } => {
+                let entries = self.nodes[&id].volatile.read_kept(first);
+                self.later(id, Input::Entries { to, entries });
+            }
             Effect::SnapshotWanted { to, transfer } => {
                 let snapshot = self.nodes[&id].volatile.clone();
                 self.snapshots.insert((id, transfer, to), snapshot);
                 self.snapshot_part(id, to, transfer, 0);
             }
-            Effect::SnapshotNext { to, transfer, number } => self.snapshot_part(id, to, transfer, number),
+            Effect::SnapshotNext { to, transfer, number, .. } => self.snapshot_part(id, to, transfer, number),
             Effect::SnapshotDone { .. } => {}
             Effect::SnapshotStage { transfer, chunk } => {
                 let from = NodeId(u64::from(chunk.data.first().copied().unwrap_or_default()));

@@ -8,6 +8,7 @@ mod leaderless;
 mod memory;
 mod quiescence;
 mod readiness;
+mod rebuilds;
 mod restarts;
 mod storage;
 mod transactions;

@@ -44,6 +44,14 @@ impl Replica for Scripted {
         None
     }
 
+    fn log_bytes(&self) -> usize {
+        0
+    }
+
+    fn unconfirmed_bytes(&self, _peer: NodeId) -> usize {
+        0
+    }
+
     fn idle(&self, _now: Now) -> Option<fulcrum_replication::Idle> {
         None
     }

@@ -29,11 +29,15 @@ fn part(bench: &mut Bench, effect: Effect) -> Option<SnapshotChunk> {
     })
 }
 
+fn next(number: u64) -> Effect {
+    Effect::SnapshotNext { to: TO, transfer: TRANSFER, number, is_urgent: false }
+}
+
 fn all_parts(bench: &mut Bench) -> Vec<SnapshotChunk> {
     let mut parts = vec![part(bench, Effect::SnapshotWanted { to: TO, transfer: TRANSFER }).unwrap()];
     while parts.last().is_some_and(|last| last.last.is_none()) {
         let number = parts.len() as u64;
-        parts.push(part(bench, Effect::SnapshotNext { to: TO, transfer: TRANSFER, number }).unwrap());
+        parts.push(part(bench, next(number)).unwrap());
     }
     parts
 }
@@ -57,7 +61,7 @@ fn a_snapshot_excludes_writes_during_its_transfer() {
     from.effects(1, vec![append(2, 1, 11, &[put("late", "1")]), Effect::Commit { through: Index(11) }]);
     while parts.last().unwrap().last.is_none() {
         let number = parts.len() as u64;
-        parts.push(part(&mut from, Effect::SnapshotNext { to: TO, transfer: TRANSFER, number }).unwrap());
+        parts.push(part(&mut from, next(number)).unwrap());
     }
     assert!(parts.len() > 2, "{} parts", parts.len());
     let mut to = Bench::new(options(Mode::Sync, Fsync::Always));
@@ -70,15 +74,25 @@ fn a_snapshot_excludes_writes_during_its_transfer() {
 }
 
 #[test]
-fn a_lost_part_is_sent_again_until_the_transfer_ends() {
+fn a_transfer_has_no_part_after_its_last_one_or_after_its_end() {
     let mut from = source(10);
-    let parts = all_parts(&mut from);
-    let last = parts.len() as u64 - 1;
-    let again = part(&mut from, Effect::SnapshotNext { to: TO, transfer: TRANSFER, number: last });
-    assert_eq!(again.as_ref(), parts.last());
-    assert_eq!(part(&mut from, Effect::SnapshotNext { to: TO, transfer: TRANSFER, number: last + 1 }), None);
-    from.effects(2, vec![Effect::SnapshotDone { to: TO, transfer: TRANSFER }]);
-    assert_eq!(part(&mut from, Effect::SnapshotNext { to: TO, transfer: TRANSFER, number: last }), None);
+    let count = all_parts(&mut from).len() as u64;
+    assert_eq!(part(&mut from, next(count)), None);
+    part(&mut from, Effect::SnapshotWanted { to: TO, transfer: TRANSFER }).unwrap();
+    from.effects(1, vec![Effect::SnapshotDone { to: TO, transfer: TRANSFER }]);
+    assert_eq!(part(&mut from, next(1)), None);
+}
+
+#[test]
+fn large_records_beyond_the_memory_for_a_peer_wait() {
+    let mut from = source(10);
+    from.node.context.io.transfer_bytes = 16 * 1024;
+    part(&mut from, Effect::SnapshotWanted { to: TO, transfer: TRANSFER }).unwrap();
+    // Each call is a tick, at which the scripted core reports all parts as confirmed.
+    for effects in [(1..5).map(next).collect(), Vec::new()] {
+        from.effects(1, effects);
+        assert_eq!(from.inputs().iter().filter(|input| matches!(input, Input::SnapshotPart { .. })).count(), 1);
+    }
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn steps_count_the_large_values_that_deletes_hide() {
     let check = |store: &Store| {
         // A part also ends at a block that is not in memory.
         walk(&store.snapshot_of(GROUP), 0);
-        let mut snapshot = SnapshotSource::new(store, GROUP, Generation(0)).unwrap();
+        let mut snapshot = SnapshotSource::new(store, GROUP, Generation(0));
         let parts = std::iter::from_fn(|| snapshot.next_part().unwrap()).count();
         assert_eq!(parts, 3, "a part reads about 8 MiB");
         assert_eq!([(); 2].map(|()| walk(store, 0).1), [LARGE as usize, 1]);

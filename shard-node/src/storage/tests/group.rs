@@ -97,13 +97,24 @@ fn a_log_can_be_truncated_at_any_index_and_extended() {
         for run in [1..=1, 2..=6, 7..=11] {
             change(&mut group, &mut store, LogChange::Append(entries(1, run)));
         }
-        change(&mut group, &mut store, LogChange::Truncate { from: Index(from) });
-        assert_eq!(group.last(), Index(from - 1).min(Index(11)));
-        let next = group.last().next().0;
-        change(&mut group, &mut store, LogChange::Append(entries(2, next..=next + 1)));
         settle(&mut store, &disk);
-        let opened = GroupStore::open(&open(&disk), GROUP).unwrap();
-        assert_eq!(opened.log, [entries(1, 1..=next - 1), entries(2, next..=next + 1)].concat());
+        store.take_accesses();
+        change(&mut group, &mut store, LogChange::Truncate { from: Index(from) });
+        assert_eq!(group.last(), Index(from - 1));
+        assert!(store.take_accesses().iter().all(|(_, is_write)| *is_write), "a truncation must not read");
+        let mut expected = entries(1, 1..=from - 1);
+        // The second truncation removes the run that has ended the first one.
+        for epoch in [2, 3] {
+            change(&mut group, &mut store, LogChange::Truncate { from: Index(from) });
+            expected.truncate(from as usize - 1);
+            assert_eq!(GroupStore::open(&store, GROUP).unwrap().log, expected);
+            expected.extend(entries(epoch, from..=from + 1));
+            change(&mut group, &mut store, LogChange::Append(entries(epoch, from..=from + 1)));
+            let read = group.entries(&store, Index(1), group.last()).unwrap();
+            assert_eq!(Vec::from_iter(read.map(|noted| noted.unwrap().entry)), expected);
+        }
+        settle(&mut store, &disk);
+        assert_eq!(GroupStore::open(&open(&disk), GROUP).unwrap().log, expected);
     }
 }
 
@@ -306,9 +317,10 @@ fn filled(disk: &MemoryDisk, last: u64) -> (Store, GroupStore, StateMachine) {
 }
 
 fn parts(store: &Store, group: &GroupStore) -> (Vec<SnapshotChunk>, SnapshotMeta) {
-    let mut source = SnapshotSource::new(store, GROUP, group.generation()).unwrap();
-    let meta = source.meta().clone();
-    (std::iter::from_fn(|| source.next_part().unwrap()).collect(), meta)
+    let mut source = SnapshotSource::new(store, GROUP, group.generation());
+    let parts: Vec<_> = std::iter::from_fn(|| source.next_part().unwrap()).collect();
+    let meta = parts.last().unwrap().last.clone().unwrap();
+    (parts, meta)
 }
 
 #[test]

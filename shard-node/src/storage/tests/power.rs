@@ -58,7 +58,10 @@ fn write(path: &Path) {
         let (mut group, mut machine) = replay(&mut store, opened);
         for n in batches {
             group.change(&mut store, &LogChange::HardState(HardState::default())).unwrap();
-            group.change(&mut store, &LogChange::Append(vec![entry(1, n)])).unwrap();
+            group.change(&mut store, &LogChange::Append(vec![entry(1, n), entry(1, n + 1)])).unwrap();
+            group.change(&mut store, &LogChange::Truncate { from: Index(n + 1) }).unwrap();
+            // A lagging peer needs the compacted entries during every other ten batches.
+            group.keep_for_peers((n / 10 % 2 == 1).then_some(Index(n - n % 10)));
             machine.apply(&mut store, &entry(1, n)).unwrap();
             if let Some(old) = n.checked_sub(3).map(|old| entry(1, old)) {
                 group.change(&mut store, &LogChange::Compact { through: old.position, time: old.time }).unwrap();

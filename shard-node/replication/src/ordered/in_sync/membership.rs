@@ -17,12 +17,8 @@
 use crate::contract::Effect;
 use crate::ordered::core::OrderedReplica;
 use crate::ordered::progress::{Flow, PeerProgress};
-use fulcrum_types::{GroupConfiguration, Index, Member, Mode, Mono, Now};
+use fulcrum_types::{GroupConfiguration, Member, Mode, Mono, Now};
 use std::time::Duration;
-
-/// The log may grow up to a size limit while a learner catches up. This is the maximum number of times that the limit
-/// doubles.
-const MAX_DOUBLINGS: u32 = 4;
 
 /// Limits within which a member stays in the in-sync set.
 #[derive(Clone, Copy, Debug)]
@@ -199,7 +195,7 @@ impl OrderedReplica {
 
     /// Whether fewer than `min_in_sync` members are responsive. Writes then need the replicas that were removed for
     /// being slow.
-    fn needs_slow_replicas(&self, now: Mono) -> bool {
+    pub(in crate::ordered) fn needs_slow_replicas(&self, now: Mono) -> bool {
         let peers = self.primary.iter().flat_map(|p| p.peers.values());
         let answers = |p: &&PeerProgress| p.answers(now, self.options.silent_after);
         let members = peers.filter(|p| self.listed(p).is_some_and(|member| p.is(member)));
@@ -242,46 +238,5 @@ impl OrderedReplica {
             self.send_configuration(now, node, effects);
         }
         self.advance(now, effects);
-    }
-
-    /// Highest index that every member of the in-sync set has on disk. In `raft` and `paxos`, commits do not wait for
-    /// every voter, so this function ignores voters that are silent or lag too far. The ignored voters get a snapshot
-    /// later.
-    pub(in crate::ordered) fn held_by_all(&self, now: Mono) -> Index {
-        let Some(primary) = &self.primary else {
-            return Index::ZERO;
-        };
-        let own = self.disk.persisted();
-        if !self.is_voting() {
-            return self.reached(own, Index::ZERO, |peer| peer.persisted);
-        }
-        let needs_log = |p: &&PeerProgress| {
-            let is_alive = now.since(p.heard) <= self.options.silent_after;
-            is_alive && p.next > self.log.compacted().index && self.log.bytes() <= self.catch_up_log_bytes(p)
-        };
-        let peers = primary.peers.values().filter(needs_log);
-        peers.fold(own.min(self.commit), |held, peer| held.min(peer.persisted))
-    }
-
-    /// Highest index up to which the primary may compact its log. The primary keeps the entries that members of the
-    /// in-sync set need. Up to a size limit, it also keeps the entries that learners need after their snapshot.
-    ///
-    /// If a learner still cannot catch up after a snapshot transfer, the size limit doubles for the next transfer. The
-    /// learner eventually catches up, unless writes arrive faster than it can persist them.
-    pub(in crate::ordered) fn needed_by_peers(&self, now: Mono) -> Index {
-        let needed = self.held_by_all(now);
-        let Some(primary) = &self.primary else { return needed };
-        let compacted = self.log.compacted().index;
-        let alive = primary.peers.values().filter(|p| now.since(p.heard) <= self.options.silent_after);
-        let within_reason = alive.filter(|p| self.log.bytes() <= self.catch_up_log_bytes(p));
-        let kept = within_reason.filter_map(|p| p.kept_from(compacted));
-        kept.fold(needed, Index::min)
-    }
-
-    /// Maximum size of the log while a learner catches up, in bytes.
-    fn catch_up_log_bytes(&self, peer: &PeerProgress) -> usize {
-        let first = (self.options.retain_bytes.saturating_mul(8)).max(self.options.in_flight_bytes);
-        let doublings = peer.transfers.saturating_sub(1).min(MAX_DOUBLINGS);
-        first.saturating_mul(1 << doublings)
     }
 }

@@ -16,6 +16,8 @@ pub struct Disk {
     pub compacted: LogPosition,
     pub compacted_time: ReplicatedTime,
     pub log: Vec<Entry>,
+    /// The compacted entries after this index can still be read.
+    kept_after: Option<Index>,
     /// The state machine, which is the list of all applied entries.
     pub state: Vec<Entry>,
     /// All records for loss certificates.
@@ -32,6 +34,7 @@ impl Disk {
             compacted: LogPosition::default(),
             compacted_time: ReplicatedTime::default(),
             log: Vec::new(),
+            kept_after: None,
             state: Vec::new(),
             certificates: Vec::new(),
         }
@@ -48,6 +51,18 @@ impl Disk {
     pub fn position_at(&self, index: Index) -> LogPosition {
         let found = self.history_to(index).last().map(|e| e.position);
         found.unwrap_or_default()
+    }
+
+    pub fn keep(&mut self, after: Option<Index>) {
+        let stored_after = self.kept_after.unwrap_or(self.compacted.index);
+        assert!(after.is_none_or(|after| after >= stored_after), "released entries cannot be kept again");
+        self.kept_after = after;
+    }
+
+    /// Returns up to two compacted entries.
+    pub fn read_kept(&self, first: Index) -> Vec<Entry> {
+        assert!(self.kept_after.is_some_and(|after| after < first), "entry {first} was not kept");
+        self.history_to(self.compacted.index).into_iter().filter(|e| e.position.index >= first).take(2).collect()
     }
 
     /// All entries up to an index. Applied ones come from the state, the others from the log.
@@ -124,7 +139,7 @@ impl Disk {
                 let snapshot = snapshot.expect("a staged snapshot");
                 self.state = snapshot.state.clone();
                 assert_eq!(self.applied(), meta.position.index);
-                self.compacted = meta.position;
+                (self.compacted, self.kept_after) = (meta.position, None);
                 self.compacted_time = meta.time;
                 self.log.clear();
             }
@@ -132,7 +147,7 @@ impl Disk {
                 self.apply(&LogChange::HardState(hard_state.clone()), None);
                 self.state.clear();
                 self.log.clear();
-                self.compacted = LogPosition::default();
+                (self.compacted, self.kept_after) = (LogPosition::default(), None);
                 self.compacted_time = ReplicatedTime::default();
             }
         }

@@ -99,6 +99,9 @@ pub fn effect(effect: &Effect) -> Option<String> {
             let shown = configuration(&GroupConfiguration { version: *expected, ..proposal.clone() });
             format!("proposes from {shown}")
         }
+        Effect::KeepEntries { after: Some(after) } => format!("keeps the entries after {after} on disk"),
+        Effect::KeepEntries { after: None } => "releases the entries on disk".to_owned(),
+        Effect::ReadEntries { to, first, .. } => format!("reads from {first} for {to}"),
         Effect::SnapshotWanted { to, .. } => format!("starts a snapshot for {to}"),
         Effect::SnapshotDone { to, .. } => format!("ends the snapshot for {to}"),
         Effect::SnapshotNext { .. } | Effect::SnapshotStage { .. } => return None,

@@ -72,7 +72,7 @@ fn a_data_directory_keeps_its_bytes() {
     done.recv().unwrap();
     store.persisted(batch);
 
-    let snapshot = SnapshotSource::new(&store, GROUP, group.generation()).unwrap().next_part().unwrap().unwrap();
+    let snapshot = SnapshotSource::new(&store, GROUP, group.generation()).next_part().unwrap().unwrap();
     let mut golden = Encodings::default()
         .with_text("identity", &identity)
         .with_text("limits", &format!("{:?}, sweep: {SWEEP_PER_ENTRY}", Limits::default()))

@@ -32,7 +32,7 @@ fn a_snapshot_carries_the_version_and_an_unknown_one_is_not_taken_for_damage() {
     let place = source.machine.place();
     source.store.put(Space::State, place.key(StateKind::ClusterVersion, &[]), codec::encode(&too_new()));
     source.store.put(Space::State, place.key(StateKind::Slots, &[]), "a newer format".into());
-    let chunk = SnapshotSource::new(&source.store, GROUP, place.generation).unwrap().next_part().unwrap().unwrap();
+    let chunk = SnapshotSource::new(&source.store, GROUP, place.generation).next_part().unwrap().unwrap();
 
     let Bench { mut store, .. } = Bench::new(Limits::default());
     let (mut group, transfer) = (GroupStore::open(&store, GROUP).unwrap().storage, TransferId(1));

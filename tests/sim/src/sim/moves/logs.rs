@@ -98,6 +98,14 @@ impl<R: Replica> Replica for TappedCore<R> {
         self.core.replicated_time(now)
     }
 
+    fn log_bytes(&self) -> usize {
+        self.core.log_bytes()
+    }
+
+    fn unconfirmed_bytes(&self, peer: fulcrum_types::NodeId) -> usize {
+        self.core.unconfirmed_bytes(peer)
+    }
+
     fn idle(&self, now: Now) -> Option<Idle> {
         self.core.idle(now)
     }

@@ -128,7 +128,7 @@ fn a_snapshot_contains_intents_and_transaction_records() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
     bench.abort(id(2));
-    let mut source = crate::storage::SnapshotSource::new(&bench.store, GROUP, bench.machine.generation).unwrap();
+    let mut source = crate::storage::SnapshotSource::new(&bench.store, GROUP, bench.machine.generation);
     let mut kinds = std::collections::BTreeSet::new();
     let (start, end) = (GROUP.0.to_be_bytes().to_vec(), (GROUP.0 + 1).to_be_bytes().to_vec());
     for record in bench.store.range(Space::State, &start, &end) {

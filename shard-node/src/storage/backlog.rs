@@ -1,7 +1,7 @@
-//! Log records that replication no longer needs, kept for watches that lag behind.
+//! Log records before the base of the log, kept for watches and peers that lag behind.
 //!
-//! By default nothing is kept. [`WatchBacklog::keep`] sets how many bytes to keep before the base of the log. The kept
-//! records are stored only on disk.
+//! By default nothing is kept. [`Backlog::keep`] sets how many bytes to keep for watches. The kept records are stored
+//! only on disk.
 //!
 //! While entries are appended, the backlog periodically records a mark: an index and the total bytes appended up to it.
 //! The backlog can therefore choose which records to drop without reading them.
@@ -18,18 +18,21 @@ const MOVE_DISCOUNT: usize = 8;
 
 /// Tracks the log records that are kept before the log's base.
 #[derive(Debug)]
-pub(super) struct WatchBacklog {
+pub(super) struct Backlog {
     kept_after: Index,
     /// Pairs of an index and the total bytes appended through that index since the log was opened, in index order.
     marks: VecDeque<(Index, u64)>,
     appended: u64,
     most: u64,
+    /// Peers need the entries after this index.
+    pub(super) needed_after: Option<Index>,
 }
 
-impl WatchBacklog {
+impl Backlog {
     /// Creates the backlog of a log that was just opened and has records after `kept_after`.
     pub(super) fn new(kept_after: Index, base: Index, log: &[Entry]) -> Self {
-        let mut backlog = WatchBacklog { kept_after, marks: VecDeque::from([(base, 0)]), appended: 0, most: 0 };
+        let mut backlog =
+            Backlog { kept_after, marks: VecDeque::from([(base, 0)]), appended: 0, most: 0, needed_after: None };
         for entry in log {
             backlog.append(entry);
         }
@@ -64,9 +67,9 @@ impl WatchBacklog {
         self.appended = self.marks.back().map_or(0, |(_, bytes)| *bytes);
     }
 
-    /// Handles a compaction that moves the log's base to `base`. Returns the index through which records can be deleted.
-    pub(super) fn on_compaction(&mut self, base: Index) -> Index {
-        self.kept_after = self.kept_after.max(self.surplus(base));
+    /// Returns the index through which a log with this base can delete its records.
+    pub(super) fn trim(&mut self, base: Index) -> Index {
+        self.kept_after = self.kept_after.max(self.surplus(base).min(self.needed_after.unwrap_or(base)));
         while self.marks.get(1).is_some_and(|(index, _)| *index <= self.kept_after) {
             self.marks.pop_front();
         }
@@ -103,27 +106,27 @@ mod tests {
         }
     }
 
-    fn appended(entries: u64) -> WatchBacklog {
+    fn appended(entries: u64) -> Backlog {
         let log: Vec<Entry> = (1..=entries).map(entry).collect();
-        WatchBacklog::new(Index::ZERO, Index::ZERO, &log)
+        Backlog::new(Index::ZERO, Index::ZERO, &log)
     }
 
     #[test]
     fn without_watches_no_backlog_is_kept() {
         let mut backlog = appended(100);
-        assert_eq!(backlog.on_compaction(Index(40)), Index(40));
-        assert_eq!(backlog.on_compaction(Index(70)), Index(70));
+        assert_eq!(backlog.trim(Index(40)), Index(40));
+        assert_eq!(backlog.trim(Index(70)), Index(70));
     }
 
     #[test]
     fn the_backlog_keeps_about_the_requested_size() {
         let mut backlog = appended(100);
         backlog.keep(1024 * 1024);
-        assert_eq!(backlog.on_compaction(Index(20)), Index(0), "the backlog is still below its limit");
-        assert_eq!(backlog.on_compaction(Index(60)), Index(28), "32 entries have 1 MiB");
-        assert_eq!(backlog.on_compaction(Index(61)), Index(28));
+        assert_eq!(backlog.trim(Index(20)), Index(0), "the backlog is still below its limit");
+        assert_eq!(backlog.trim(Index(60)), Index(28), "32 entries have 1 MiB");
+        assert_eq!(backlog.trim(Index(61)), Index(28));
         backlog.keep(0);
-        assert_eq!(backlog.on_compaction(Index(62)), Index(62));
+        assert_eq!(backlog.trim(Index(62)), Index(62));
     }
 
     #[test]
@@ -140,7 +143,7 @@ mod tests {
             backlog.append(&Entry { payload, ..entry(index) });
         }
         backlog.keep(1024 * 1024);
-        assert_eq!(backlog.on_compaction(Index(20)), Index(12));
+        assert_eq!(backlog.trim(Index(20)), Index(12));
     }
 
     #[test]
@@ -151,6 +154,6 @@ mod tests {
             backlog.append(&entry(index));
         }
         backlog.keep(1024 * 1024);
-        assert_eq!(backlog.on_compaction(Index(60)), Index(28));
+        assert_eq!(backlog.trim(Index(60)), Index(28));
     }
 }

@@ -1,0 +1,179 @@
+//! What this replica reads from its disk for lagging peers: parts of snapshots, and evicted entries.
+//!
+//! A snapshot contains the state at the sender's applied index at the start of the transfer. The core asks for one page
+//! at a time. A page waits while the disk reads its records, and while the node [pauses](crate::rebuild_pace) the group.
+
+use super::{NodeIo, ReplicaFault};
+use crate::event::Observation;
+use crate::rebuild_pace::{PART_BYTES, Part};
+use crate::storage::{Fetch, GroupStore, SnapshotSource, StorageError};
+use fulcrum_replication::{Input, TransferId};
+use fulcrum_types::{Entry, GroupId, Index, KeyspaceId, Mono, NodeId};
+use std::collections::BTreeMap;
+
+/// Limit for [`LogReader::credit`], in bytes.
+const CREDIT_MAX: usize = 4 * 1024 * 1024;
+
+/// The transfers of one replica.
+pub(super) struct Transfers {
+    keyspace: KeyspaceId,
+    group: GroupId,
+    snapshots: BTreeMap<(NodeId, TransferId), Snapshot>,
+    readers: BTreeMap<NodeId, LogReader>,
+    /// Size limit of the last page, in bytes.
+    page_bytes: usize,
+}
+
+struct Snapshot {
+    source: SnapshotSource,
+    /// Number of parts that the core has asked for, and has not received yet.
+    wanted: u64,
+    is_urgent: bool,
+}
+
+/// Reads evicted entries for one peer.
+#[derive(Default)]
+struct LogReader {
+    /// The first entry that the core waits for.
+    wanted: Option<Index>,
+    is_urgent: bool,
+    /// The growth of the log, in bytes. That much ignores the rate, so that the peer catches up under any load.
+    credit: usize,
+    fetch: Fetch,
+}
+
+impl Transfers {
+    pub(super) fn new(keyspace: KeyspaceId, group: GroupId) -> Self {
+        Self { keyspace, group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), page_bytes: 0 }
+    }
+
+    /// Begins a snapshot. Its first part ignores pauses.
+    pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
+        let source = SnapshotSource::new(&io.store, self.group, store.generation());
+        self.snapshots.insert((to, transfer), Snapshot { source, wanted: 1, is_urgent: true });
+        self.page_bytes = 0;
+        io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
+    }
+
+    /// Records that the core asks for another part.
+    pub(super) fn want_part(&mut self, to: NodeId, transfer: TransferId, is_urgent: bool) {
+        if let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) {
+            (snapshot.wanted, snapshot.is_urgent) = (snapshot.wanted + 1, is_urgent);
+        }
+    }
+
+    /// Ends a transfer and releases its store snapshot.
+    pub(super) fn end(&mut self, io: &mut NodeIo, to: NodeId, transfer: TransferId) {
+        if self.snapshots.remove(&(to, transfer)).is_some() {
+            io.observe(Observation::SnapshotEnded { group: self.group, to, transfer });
+        }
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.snapshots.keys().map(|(peer, _)| peer).chain(self.readers.keys()).copied()
+    }
+
+    /// Records that the core asks for evicted entries.
+    pub(super) fn want_entries(&mut self, to: NodeId, first: Index, is_urgent: bool) {
+        if !self.readers.contains_key(&to) {
+            self.page_bytes = 0;
+        }
+        let reader = self.readers.entry(to).or_default();
+        (reader.wanted, reader.is_urgent) = (Some(first), is_urgent);
+    }
+
+    /// Records that no entry is evicted any more.
+    pub(super) fn end_readers(&mut self) {
+        self.readers.clear();
+    }
+
+    pub(super) fn note_appended(&mut self, bytes: usize) {
+        self.readers.values_mut().for_each(|reader| reader.credit = CREDIT_MAX.min(reader.credit + bytes));
+    }
+
+    /// Whether [`Self::next_input`] has work.
+    pub(super) fn is_due(&self, io: &NodeIo, now: Mono) -> bool {
+        let is_paused = io.rebuilds.is_paused(now, self.group);
+        self.snapshots.iter().any(|((to, _), snapshot)| snapshot.is_due(is_paused) && io.may_send_to(*to))
+            || self.readers.iter().any(|(to, reader)| reader.is_due(is_paused) && io.may_send_to(*to))
+    }
+
+    /// Returns a page for the core, if one may be sent now.
+    pub(super) fn next_input(
+        &mut self,
+        io: &mut NodeIo,
+        store: &GroupStore,
+        now: Mono,
+    ) -> Result<Option<Input>, ReplicaFault> {
+        if !self.is_due(io, now) {
+            return Ok(None);
+        }
+        // Many replicas can begin within one tick, before the node has counted them. Pages therefore start small.
+        self.page_bytes = (2 * self.page_bytes).min(io.page_bytes(io.logs.transfers)).max(io.page_bytes(io.replicas));
+        match self.next_entries(io, store, now).transpose().or_else(|| self.next_part(io, now).transpose()) {
+            // An unreadable table only stalls the transfer. The node then hands the primary role to another replica.
+            Some(Err(StorageError::Unreadable { .. })) => Ok(None),
+            other => Ok(other.transpose()?),
+        }
+    }
+
+    fn next_entries(&mut self, io: &mut NodeIo, store: &GroupStore, now: Mono) -> Result<Option<Input>, StorageError> {
+        let is_paused = io.rebuilds.is_paused(now, self.group);
+        let due = self.readers.iter_mut().find(|(to, reader)| reader.is_due(is_paused) && io.may_send_to(**to));
+        let Some((&to, reader)) = due else {
+            return Ok(None);
+        };
+        let limit = if reader.is_urgent { usize::MAX } else { io.rebuilds.part_bytes(self.group).max(reader.credit) };
+        let (first, mut entries) = (reader.wanted.unwrap_or_default(), Vec::new());
+        let read = reader.fetch.attempt(|| store.read_kept(&io.store, first, self.page_bytes.min(limit), &mut entries));
+        if read.is_none() && entries.is_empty() {
+            return Ok(None);
+        }
+        reader.wanted = None;
+        reader.fetch.forget_earlier();
+        read.transpose()?;
+        let bytes: usize = entries.iter().map(Entry::size).sum();
+        let paid = bytes.min(reader.credit);
+        reader.credit -= paid;
+        self.count(io, now, to, bytes, paid);
+        Ok(Some(Input::Entries { to, entries }))
+    }
+
+    fn next_part(&mut self, io: &mut NodeIo, now: Mono) -> Result<Option<Input>, StorageError> {
+        let is_paused = io.rebuilds.is_paused(now, self.group);
+        let due =
+            self.snapshots.iter_mut().find(|((to, _), snapshot)| snapshot.is_due(is_paused) && io.may_send_to(*to));
+        let Some((&(to, transfer), snapshot)) = due else {
+            return Ok(None);
+        };
+        snapshot.wanted -= 1;
+        let limit = if snapshot.is_urgent { usize::MAX } else { io.rebuilds.part_bytes(self.group) };
+        snapshot.source.part_bytes = self.page_bytes.min(limit);
+        let Some(chunk) = snapshot.source.next_part()? else {
+            return Ok(None);
+        };
+        self.count(io, now, to, chunk.data.len(), 0);
+        Ok(Some(Input::SnapshotPart { to, transfer, chunk }))
+    }
+
+    /// Counts a page, of which `credit` bytes ignore the rate.
+    fn count(&self, io: &mut NodeIo, now: Mono, peer: NodeId, bytes: usize, credit: usize) {
+        // One large record exceeds any size limit, so it must count before the next tick measures the memory.
+        *io.logs.unconfirmed.entry(peer).or_default() += bytes.saturating_sub(self.page_bytes);
+        let bytes = bytes - credit;
+        io.rebuilds.count(now, &Part { keyspace: self.keyspace, group: self.group, peer, bytes }, &mut io.out);
+    }
+}
+
+impl Snapshot {
+    fn is_due(&self, is_paused: bool) -> bool {
+        self.wanted > 0 && !self.source.is_reading() && (self.is_urgent || !is_paused)
+    }
+}
+
+impl LogReader {
+    fn is_due(&self, is_paused: bool) -> bool {
+        let has_credit = self.credit >= PART_BYTES;
+        self.wanted.is_some() && !self.fetch.is_pending() && (self.is_urgent || has_credit || !is_paused)
+    }
+}
