@@ -110,17 +110,17 @@ impl Node {
     /// Creates a node with protocol cores from the caller. Tests use it for scripted cores.
     pub fn with_cores(
         settings: NodeSettings,
-        store: Store,
+        mut store: Store,
         boot: Boot,
-        entropy: impl FnMut() -> u64 + Send + 'static,
+        mut entropy: impl FnMut() -> u64 + Send + 'static,
         now: Now,
         cores: Cores,
     ) -> Result<Self, StorageError> {
+        let disk_version = DiskVersion::read(&mut store, &mut entropy)?;
         let found = hosting::groups_on_disk(&store, Space::Meta)?;
         let certified = hosting::groups_on_disk(&store, Space::Certificates)?;
         let next_sync = now.mono + settings.sync_interval;
         let context = NodeContext::new(settings, boot.id, store);
-        let disk_version = DiskVersion::read(&context)?;
         Ok(Self {
             context,
             replicas: BTreeMap::new(),

@@ -81,6 +81,7 @@ pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
 pub use disk::DiskBackend;
 pub use disk_version::{disk_version, dropped_tail, put_disk_version};
+pub(crate) use disk_version::{is_node_record, replace_node_records};
 pub use engine::DiskOptions;
 pub use error::StorageError;
 pub use fetch::Fetch;

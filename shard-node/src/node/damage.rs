@@ -14,7 +14,7 @@
 use super::Node;
 use crate::event::{CallId, Observation, Output};
 use crate::group_status::GroupStatus;
-use crate::storage::StorageError;
+use crate::storage::{StorageError, is_node_record};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
@@ -114,7 +114,10 @@ impl Node {
 
     pub(super) fn tick_damage(&mut self, now: Now) {
         for error in self.context.io.store.take_damage() {
-            if let StorageError::Unreadable { group, .. } = error {
+            let StorageError::Unreadable { group, .. } = error else { continue };
+            if is_node_record(group) {
+                self.disk_version.repair(&mut self.context.io.store);
+            } else {
                 self.note_damage(now.mono, group, error.to_string());
             }
         }

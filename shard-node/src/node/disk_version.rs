@@ -13,7 +13,9 @@
 
 use super::{Node, NodeContext};
 use crate::event::Output;
-use crate::storage::{BatchId, Durability, StorageError, disk_version, put_disk_version};
+use crate::storage::{
+    BatchId, Durability, StorageError, Store, disk_version, dropped_tail, put_disk_version, replace_node_records,
+};
 use fulcrum_replication::Input;
 use fulcrum_types::{Mono, Now};
 use std::time::Duration;
@@ -21,11 +23,15 @@ use std::time::Duration;
 /// Minimum time between two increments of the disk version. The disk version detects every disk copy that is older than
 /// this interval, unless nothing was written since the copy was made.
 const EVERY: Duration = Duration::from_millis(500);
+/// Replaces a version that was unreadable, until the node receives the recorded one.
+const LOST: u64 = u64::MAX;
 
 /// The disk version of a running node.
 #[derive(Debug, Default)]
 pub(super) struct DiskVersion {
     current: u64,
+    /// See [`dropped_tail`].
+    pub(super) dropped_tail: u64,
     /// The disk is an older copy of this node's disk.
     pub(super) reverted: bool,
     /// The node opens replicas before it has received the recorded disk version.
@@ -41,8 +47,26 @@ pub(super) struct DiskVersion {
 }
 
 impl DiskVersion {
-    pub(super) fn read(node: &NodeContext) -> Result<Self, StorageError> {
-        Ok(Self { current: disk_version(&node.io.store)?, ..Self::default() })
+    /// Reads the records. If one is unreadable, the replicas compare their logs with those of their peers, as after a
+    /// dropped tail of the journal.
+    pub(super) fn read(store: &mut Store, entropy: impl FnOnce() -> u64) -> Result<Self, StorageError> {
+        let readable = |read: Result<u64, StorageError>| match read {
+            Err(StorageError::Unreadable { .. }) => Ok(None),
+            other => other.map(Some),
+        };
+        let (current, tail) = (readable(disk_version(store))?, readable(dropped_tail(store))?);
+        if let Some((current, dropped_tail)) = current.zip(tail) {
+            return Ok(Self { current, dropped_tail, ..Self::default() });
+        }
+        let version = Self { current: current.unwrap_or(LOST), dropped_tail: entropy().max(1), ..Self::default() };
+        version.repair(store);
+        Ok(version)
+    }
+
+    /// Replaces the records on disk.
+    pub(super) fn repair(&self, store: &mut Store) {
+        replace_node_records(store, self.current, self.dropped_tail);
+        store.require(Durability::Synced);
     }
 
     /// Increments the version if an increment is due and something was written since the last one.
@@ -74,7 +98,7 @@ impl Node {
         let version = &mut self.disk_version;
         if version.next.is_none() {
             version.reverted = version.current < recorded;
-            version.current = version.current.max(recorded);
+            version.current = if version.current == LOST { recorded } else { version.current.max(recorded) };
             version.next = Some(now.mono);
         }
         if std::mem::take(&mut version.unchecked) {

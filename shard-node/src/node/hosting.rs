@@ -89,6 +89,7 @@ impl Node {
             clean: self.clean,
             reverted: self.disk_version.reverted,
             unchecked: self.disk_version.unchecked,
+            dropped_tail: self.disk_version.dropped_tail,
         };
         let opened = opener.open(&mut self.context, now, id, keyspace.clone());
         self.context.observe(Observation::ReplicaAdded { group: id });
@@ -116,6 +117,7 @@ impl Node {
             clean: self.clean,
             reverted: self.disk_version.reverted,
             unchecked: self.disk_version.unchecked,
+            dropped_tail: self.disk_version.dropped_tail,
         };
         let opened = opener.rebuild(&mut self.context, now, id, keyspace, reason);
         let started = self.start(now, opened);

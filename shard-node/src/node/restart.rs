@@ -15,7 +15,7 @@ use crate::event::Observation;
 use crate::kv::{KeyValueService, open_machine};
 use crate::leaderless::LeaderlessService;
 use crate::log::{LogStart, ReplicaFault, ReplicatedLog};
-use crate::storage::{GroupStore, OpenedGroup, dropped_tail};
+use crate::storage::{GroupStore, OpenedGroup};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::Start;
 use fulcrum_types::{DataId, Fsync, GroupId, Now};
@@ -30,6 +30,8 @@ pub(super) struct Opener<'a> {
     pub(super) reverted: bool,
     /// The node could not compare its disk version with the metadata store yet.
     pub(super) unchecked: bool,
+    /// See [`crate::storage::dropped_tail`].
+    pub(super) dropped_tail: u64,
 }
 
 impl Opener<'_> {
@@ -99,7 +101,7 @@ impl Opener<'_> {
             let start = Start {
                 data: self.data_id(node, group, &opened, &keyspace),
                 entropy: (self.entropy)(),
-                dropped_tail: dropped_tail(&node.io.store)?,
+                dropped_tail: self.dropped_tail,
             };
             let service = LeaderlessService::open(node, now, opened, keyspace, start, self.unchecked)?;
             return Ok(HostedReplica::Leaderless(Box::new(service)));
@@ -113,7 +115,7 @@ impl Opener<'_> {
             data,
             reverted: self.reverted,
             unchecked: self.unchecked,
-            dropped_tail: dropped_tail(&node.io.store)?,
+            dropped_tail: self.dropped_tail,
             applied: machine.applied().position.index,
             fsync: keyspace.options.fsync,
             initial_mode: keyspace.initial_mode(),

@@ -77,6 +77,11 @@ impl Directory {
         self.tag
     }
 
+    /// Whether the disk still returns a small file.
+    pub(super) fn is_readable(&self) -> bool {
+        fs::read(self.file("identity")).is_ok()
+    }
+
     pub(super) fn shown(&self) -> String {
         shown(&self.path)
     }

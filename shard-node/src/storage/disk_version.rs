@@ -7,12 +7,15 @@
 //! A second record tells the replicas that a recovery has dropped an unreadable tail of the [journal](super::journal).
 
 use super::batch::Batch;
+use super::changes::group_of;
 use super::error::StorageError;
 use super::reader::Reader;
 use super::record::{seal, unseal};
 use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
+use fulcrum_types::range::successor;
+use fulcrum_types::{GroupId, KeyRange};
 
 /// Key of the disk version record. It is shorter than the 8-byte group id that starts every group's keys, so the node
 /// never deletes it as a leftover of a removed group. It sorts after all group records, because group ids begin with
@@ -55,4 +58,17 @@ fn read_number(store: &Store, key: &[u8], name: &str) -> Result<u64, StorageErro
 /// Stages a new version.
 pub fn put_disk_version(store: &mut Store, version: u64) {
     store.put(Space::Meta, Bytes::from_static(KEY), seal(&version));
+}
+
+/// Whether a report of damage with this group concerns one of the two records.
+pub(crate) fn is_node_record(group: GroupId) -> bool {
+    [KEY, TAIL_KEY].map(group_of).contains(&group.0)
+}
+
+/// Stages both records, and removes their old tables.
+pub(crate) fn replace_node_records(store: &mut Store, version: u64, dropped_tail: u64) {
+    for (key, number) in [(KEY, version), (TAIL_KEY, dropped_tail)] {
+        store.clear(Space::Meta, KeyRange::new(Bytes::from_static(key), successor(key)));
+        store.put(Space::Meta, Bytes::from_static(key), seal(&number));
+    }
 }

@@ -152,6 +152,10 @@ impl TableFiles {
         let reason = match file.read_exact_at(&mut stored, handle.offset) {
             Ok(()) if handle.matches(&stored) => return Ok(stored),
             Ok(()) => "wrong checksum".to_owned(),
+            // If no other file is readable either, the disk has failed and the table may be intact.
+            Err(error) if !self.directory.is_readable() => {
+                return Err(self.directory.io_error(error));
+            }
             Err(error) => error.to_string(),
         };
         let reason = format!("block at byte {}: {reason}", handle.offset);

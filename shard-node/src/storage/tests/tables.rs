@@ -4,8 +4,10 @@ use super::crash::number;
 use super::files;
 use super::mirror::open_eager;
 use super::reclaim::{GROUPS, eventually, key, overwrite, records, settle};
+use crate::node::{Boot, Node, NodeSettings};
 use crate::storage::*;
 use fastrand::Rng;
+use fulcrum_types::{BootId, Mono, NodeId, Now};
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
@@ -105,4 +107,31 @@ fn an_attempt_never_waits_for_the_disk() {
         eventually(&mut store, |store| !fetch.is_pending() && fetch.attempt(|| read(store)) == Some(Ok(expected)));
         assert_eq!(store.counts().blocking_reads, 0);
     }
+}
+
+#[test]
+fn a_node_starts_and_replaces_its_own_records_if_their_table_is_unreadable() {
+    let directory = files::temporary();
+    let (mut store, _done) = open_eager(directory.path(), 1 << 20);
+    put_disk_version(&mut store, 7);
+    store.close().unwrap();
+    files::all(&directory.path().join("tables")).iter().for_each(|file| files::edit(file, |bytes| bytes.fill(0)));
+    let (store, _done) = open_eager(directory.path(), 1 << 20);
+    assert!(matches!(disk_version(&store), Err(StorageError::Unreadable { .. })));
+    let (boot, now) = (Boot { id: BootId(1), clean: true }, Now { mono: Mono(0), wall_ms: 0 });
+    Node::open(NodeSettings::new(NodeId(1)), store, boot, || 42, now).unwrap().close().unwrap();
+    let (store, _done) = open_eager(directory.path(), 1 << 20);
+    assert!(disk_version(&store).unwrap() >= 7, "the disk must not look like an older copy");
+    assert_eq!(dropped_tail(&store), Ok(42), "the replicas must compare their logs");
+}
+
+#[test]
+fn a_failed_read_is_no_damage_if_the_whole_disk_fails() {
+    let (intact, file) = one_file();
+    let copy = damaged_copy(intact.path(), &file, Vec::clear);
+    let (backend, _, _done) = super::mirror::open_disk(copy.path());
+    let read = || backend.get(Space::State, &key(GROUPS[0], 0));
+    assert!(matches!(read(), Err(StorageError::Unreadable { .. })));
+    std::fs::remove_file(copy.path().join("identity")).unwrap();
+    assert!(matches!(read(), Err(StorageError::Io { .. })));
 }
