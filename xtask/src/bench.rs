@@ -15,7 +15,7 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
     // Build all programs in one command, so that the dependencies compile only once. Separate builds could select
     // different features.
     let mut build = cargo(&["build", "--locked", "--release", "--workspace"]);
-    for program in ["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"] {
+    for program in ["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router", "fulcrum"] {
         build.args(["--bin", program]);
     }
     let built = process::run(&mut build)?;

@@ -6,15 +6,15 @@
 //! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`sandbox`] runs the processes, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
+pub(crate) mod day;
 pub(crate) mod failover;
 pub(crate) mod floors;
-pub(crate) mod isolation;
 pub(crate) mod leaderless;
-pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod scale;
 pub(crate) mod ycsb;
 
+mod credentials;
 mod driver;
 mod processes;
 mod records;
@@ -24,7 +24,6 @@ mod work;
 mod zones;
 
 mod etcd;
-pub(crate) mod flood;
 mod fulcrum;
 mod postgres;
 mod postgres_protocol;
@@ -60,18 +59,20 @@ pub(crate) struct ClusterOptions {
     /// Measure only this work in the scenario `cluster`. Repeat the flag to select more.
     #[arg(long, value_name = "NAME", value_enum)]
     work: Vec<Work>,
-    /// Directory with fulcrum-shard-node and fulcrum-router. By default, the directory of this program.
+    /// Directory with fulcrum, fulcrum-shard-node and fulcrum-router. By default, the directory of this program.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Path of etcd, which is both a peer and Fulcrum's metadata store.
     #[arg(long, value_name = "FILE", env = "FULCRUM_ETCD", default_value = "etcd")]
     etcd: PathBuf,
     /// Spread the nodes over zones a, b and c with these round trips: a-b, a-c and b-c, in milliseconds. The scenarios
-    /// `floors` and `failover` have a default of 30,80,60. The others run without delays by default.
+    /// `floors` and `failover` have a default of 30,80,60, and the part `far` of `day` of 60,60,60. The others run
+    /// without delays by default.
     #[arg(long, value_name = "AB,AC,BC")]
     round_trips: Option<RoundTrips>,
-    /// The setting `memory` of each shard-node, in MiB. The scenario `ycsb` has a default of 32.
+    /// The setting `memory` of each shard-node, in MiB. The scenario `ycsb` has a default of 32, and `day` of 256.
     #[arg(long, value_parser = clap::value_parser!(u64).range(32..=1 << 20), default_value_if("only", "ycsb", "32"))]
+    #[arg(default_value_if("only", "day", "256"))]
     memory_mib: Option<u64>,
 }
 
@@ -83,7 +84,7 @@ impl ClusterOptions {
     /// The directory with the programs of the services.
     fn programs(&self) -> Result<PathBuf> {
         match &self.programs {
-            Some(directory) => Ok(directory.clone()),
+            Some(directory) => Ok(std::path::absolute(directory)?),
             None => Ok(std::env::current_exe()?.with_file_name("")),
         }
     }
@@ -119,7 +120,7 @@ fn with_delays<T>(
     scenario: impl AsyncFnOnce(&Sandbox, &mut Processes) -> Result<T>,
 ) -> Result<T> {
     let run = until_signal(async |sandbox: &Sandbox| {
-        let mut processes = Processes::start(sandbox, options, nodes, round_trips).await?;
+        let mut processes = Processes::start(sandbox, options, nodes, round_trips, None).await?;
         scenario(sandbox, &mut processes).await
     });
     LocalSet::new().block_on(&crate::runtime()?, run)

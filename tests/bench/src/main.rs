@@ -9,12 +9,11 @@
 //!
 //! The scenarios [`cluster::leaderless`] and [`cluster::repair`] measure the mode `leaderless` on real processes.
 //!
-//! The scenario [`cluster::flood`] measures how keyspaces share real processes.
+//! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
 //! The scenarios [`cluster::floors`] and [`cluster::failover`] measure latencies and pauses across zones.
 //!
-//! The scenarios [`cluster::ycsb`], [`cluster::rebuild`] and [`cluster::isolation`] measure the storage with values of
-//! 1 kB.
+//! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB.
 
 mod cluster;
 mod load;
@@ -25,7 +24,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{failover, flood, floors, isolation, leaderless, rebuild, repair, scale, ycsb};
+use cluster::{day, failover, floors, leaderless, repair, scale, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -41,12 +40,12 @@ struct Options {
     /// Scenario to run. Each starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `leaderless`, `failover`, `ycsb` and `isolation` have
-    /// a default of 3.
+    /// Number of rounds. The medians of all rounds are reported. `leaderless`, `failover` and `ycsb` have a default of
+    /// 3, and `day` of 1.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"), default_value_if("only", "leaderless", "3"))]
     #[arg(default_value_if("only", "failover", "3"), default_value_if("only", "ycsb", "3"))]
-    #[arg(default_value_if("only", "isolation", "3"))]
+    #[arg(default_value_if("only", "day", "1"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
@@ -58,10 +57,7 @@ struct Options {
     /// Size of the large data set in the scenario `ycsb`, as a multiple of --memory-mib.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
     data_factor: u64,
-    /// Amount of data in the scenarios `rebuild` and `isolation`, in MB.
-    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    rebuild_mb: u64,
-    /// Change the defaults to 100,000 keys and 1 round.
+    /// Change the defaults to 100,000 keys and 1 round. The scenario `day` gets less data.
     #[arg(long)]
     short: bool,
     /// Replication mode of the keyspaces: sync, raft or paxos.
@@ -77,6 +73,8 @@ struct Options {
     cluster: cluster::ClusterOptions,
     #[command(flatten)]
     scale: scale::ScaleOptions,
+    #[command(flatten)]
+    day: day::DayOptions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -91,18 +89,14 @@ enum Scenario {
     Leaderless,
     /// Measures the repair of 1,000 differences in a `leaderless` keyspace
     Repair,
-    /// Measures how much a flood slows down another keyspace
-    Flood,
+    /// Measures an ordinary day: the rate of maintenance, and the latency of the clients beside it
+    Day,
     /// Compares latencies across three zones with the round trips that each request needs
     Floors,
     /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
     Failover,
     /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
     Ycsb,
-    /// Measures the rebuild of a node that has lost its disk
-    Rebuild,
-    /// Measures how much a cold scan, a rebuild and a drop slow down another keyspace
-    Isolation,
 }
 
 /// Parameters of all scenarios.
@@ -133,12 +127,14 @@ fn main() -> Result<ExitCode> {
         }
         Scenario::Leaderless => leaderless::run(plan, cluster)?,
         Scenario::Repair => repair::run(plan, cluster)?,
-        Scenario::Flood => flood::run(plan, cluster)?,
+        Scenario::Day => {
+            let verdict = day::run(plan, cluster, &options.day)?;
+            is_correct = verdict.is_correct;
+            verdict.rows
+        }
         Scenario::Floors => floors::run(plan, cluster)?,
         Scenario::Failover => failover::run(plan, cluster)?,
         Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
-        Scenario::Rebuild => rebuild::run(plan, cluster, options.rebuild_mb)?,
-        Scenario::Isolation => isolation::run(plan, cluster, options.rebuild_mb)?,
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);

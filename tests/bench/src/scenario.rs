@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Mode, Mutation, WriteOp};
+use futures::{StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -17,6 +18,7 @@ pub(crate) const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
 pub(crate) const FEW_KEYS: u64 = 10_000;
 
 const BATCH: u64 = 500;
+const BATCH_BYTES: u64 = 512 << 10;
 const LOADERS: u64 = 8;
 /// Time limit for a new keyspace to serve requests.
 const READY_WITHIN: Duration = Duration::from_secs(30);
@@ -86,6 +88,22 @@ pub(crate) async fn fill_with(keyspace: &Keyspace, count: u64, value: Bytes) -> 
     Ok(())
 }
 
+/// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
+pub(crate) fn random_value(number: u64, size: u64) -> Bytes {
+    let mut bytes = vec![0; size as usize];
+    fastrand::Rng::with_seed(number).fill(&mut bytes);
+    bytes.into()
+}
+
+/// Like [`fill`], with a [`random_value`] of `size` bytes for each key.
+pub(crate) async fn fill_random(keyspace: &Keyspace, keys: u64, size: u64) -> Result<()> {
+    let batch = (BATCH_BYTES / size).clamp(1, BATCH);
+    let put = |number| WriteOp::new(key(number), Mutation::put(random_value(number, size)));
+    let batches = stream::iter((0..keys).step_by(batch as usize))
+        .map(|first| write_batch(keyspace, (first..keys.min(first + batch)).map(put).collect()));
+    batches.buffer_unordered(LOADERS as usize).try_collect().await
+}
+
 async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>, value: &Bytes) -> Result<()> {
     let ops = numbers.map(|number| WriteOp::new(key(number), Mutation::put(value.clone())));
     write_batch(keyspace, ops.collect()).await
@@ -128,4 +146,9 @@ pub(crate) fn balance(value: Option<&[u8]>) -> Result<i64> {
 
 pub(crate) fn annotate(error: Error) -> anyhow::Error {
     anyhow::anyhow!("{}: {error}", error.code())
+}
+
+/// Returns the name that a value has on the command line.
+pub(crate) fn name_of(value: &impl clap::ValueEnum) -> String {
+    value.to_possible_value().expect("no variant is skipped").get_name().to_owned()
 }

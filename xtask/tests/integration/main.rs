@@ -71,7 +71,7 @@ fn benchmarks_run_after_one_release_build_with_the_services() {
     let mut xtask = Xtask::new(&["bench", "--json"]).env("FULCRUM_ETCD", FAKE_CARGO);
     assert_eq!(xtask.output().status.code(), Some(0));
     let build = "build --locked --release --workspace \
-                 --bin fulcrum-bench --bin fulcrum-shard-node --bin fulcrum-router";
+                 --bin fulcrum-bench --bin fulcrum-shard-node --bin fulcrum-router --bin fulcrum";
     assert_eq!(xtask.calls(), [build, "--json"]);
 }
 

@@ -81,7 +81,7 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
         [(None, A, [Fault::Kill, Fault::Freeze]), (in_zones, B, [Fault::LostZone, Fault::OneWayDelay])]
     {
         with_delays(options, REPLICAS, round_trips, async |sandbox, processes| {
-            let (_router, client) = processes.router_in(sandbox, zone).await?;
+            let (_router, _, client) = processes.router_in(sandbox, zone).await?;
             for fault in faults {
                 let mut trials = Vec::new();
                 for round in 1..=plan.rounds {

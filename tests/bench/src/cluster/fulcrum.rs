@@ -58,7 +58,7 @@ struct Attempts {
 impl Fulcrum {
     /// Starts the processes, creates the keyspaces and fills them.
     pub(super) async fn start(sandbox: &Sandbox, options: &ClusterOptions, plan: Plan) -> Result<Self> {
-        let processes = Processes::start(sandbox, options, NODES, options.round_trips).await?;
+        let processes = Processes::start(sandbox, options, NODES, options.round_trips, None).await?;
         let config = Config::new(&processes.router_address).deadline(DEADLINE);
         let control = Client::connect(config.clone()).await?;
 

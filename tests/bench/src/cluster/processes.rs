@@ -1,6 +1,7 @@
 //! The processes of a Fulcrum cluster.
 
 use super::ClusterOptions;
+use super::credentials::Credentials;
 use super::etcd::{self, Members};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::zones::{A, RoundTrips, STORE_ZONE, Zone, Zones, zone_name};
@@ -23,7 +24,7 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 const SETTLED_BELOW: f64 = 0.25;
 
 /// One etcd member, the shard-nodes and one router, with their default settings except for `--memory-mib`. With
-/// delays, the router is in zone a.
+/// delays or credentials, the nodes share three zones, and the router is in zone a.
 pub(super) struct Processes {
     pub(super) client: Client,
     pub(super) router_address: String,
@@ -32,6 +33,7 @@ pub(super) struct Processes {
     pub(super) router: Process,
     zones: Option<Rc<Zones>>,
     launcher: Launcher,
+    credentials: Option<Credentials>,
     _metadata: Members,
 }
 
@@ -45,14 +47,15 @@ pub(super) struct Node {
 }
 
 impl Processes {
-    /// Starts the processes, and waits until the router reaches all nodes.
+    /// Starts the processes, and waits until the router reaches all nodes. `credentials` enable TLS and tokens.
     pub(super) async fn start(
         sandbox: &Sandbox,
         options: &ClusterOptions,
         count: u32,
         round_trips: Option<RoundTrips>,
+        credentials: Option<Credentials>,
     ) -> Result<Self> {
-        let programs = std::path::absolute(options.programs()?)?;
+        let programs = options.programs()?;
         let advice = "run `cargo xtask bench`, which builds it, or name its directory with --programs";
         for program in [Role::Node, Role::Router].map(|role| programs.join(role.program())) {
             ensure!(program.is_file(), "cannot find {}; {advice}", program.display());
@@ -63,9 +66,10 @@ impl Processes {
         let mut proxies = round_trips.map(|_| Proxies::default());
         let store = metadata.urls[0].trim_start_matches("http://").parse()?;
         let etcd = format!("http://{}", front(&mut proxies, STORE_ZONE, store).await?);
+        let has_zones = proxies.is_some() || credentials.is_some();
         let mut addresses = Vec::new();
         for number in 1..=u64::from(count) {
-            let zone = if proxies.is_some() { (number - 1) % 3 + 1 } else { number };
+            let zone = if has_zones { (number - 1) % 3 + 1 } else { number };
             let address = free_address(sandbox)?;
             addresses.push((number, zone, address, front(&mut proxies, zone, address).await?));
         }
@@ -77,13 +81,15 @@ impl Processes {
             let mut command = launcher.node(number, zone, Path::new(&name), &address.to_string(), &metrics.to_string());
             command.args(["--advertise", &advertised.to_string()]);
             command.envs(options.memory_mib.map(|mib| ("FULCRUM__SHARD_NODE__MEMORY", format!("{mib}MiB"))));
+            command.envs(credentials.iter().flat_map(Credentials::of_services));
             let node = Node { server: sandbox.launch(&name, command)?, address, metrics, zone, zones: zones.clone() };
             node.register();
             nodes.push(node);
         }
-        let zone = zones.as_ref().map(|_| A);
-        let (router, router_address, client) = start_router(sandbox, &launcher, zones.as_deref(), zone, count).await?;
-        Ok(Self { client, router_address, nodes, router, zones, launcher, _metadata: metadata })
+        let zone = has_zones.then_some(A);
+        let (router, router_address, client) =
+            start_router(sandbox, &launcher, credentials.as_ref(), zones.as_deref(), zone, count).await?;
+        Ok(Self { client, router_address, nodes, router, zones, launcher, credentials, _metadata: metadata })
     }
 
     /// Returns the links of a cluster with delays.
@@ -91,11 +97,10 @@ impl Processes {
         self.zones.as_ref().expect("the scenario has started its cluster with delays")
     }
 
-    /// Starts another router. Returns its process and a client.
-    pub(super) async fn router_in(&self, sandbox: &Sandbox, zone: Zone) -> Result<(Process, Client)> {
-        let (zones, count) = (self.zones.as_deref(), self.nodes.len() as u32);
-        let (router, _, client) = start_router(sandbox, &self.launcher, zones, Some(zone), count).await?;
-        Ok((router, client))
+    /// Starts another router. Returns its process, its address and a client.
+    pub(super) async fn router_in(&self, sandbox: &Sandbox, zone: Zone) -> Result<(Process, String, Client)> {
+        let count = self.nodes.len() as u32;
+        start_router(sandbox, &self.launcher, self.credentials.as_ref(), self.zones.as_deref(), Some(zone), count).await
     }
 
     /// Waits up to 10 s for the nodes to finish their background work. That work would slow down the system that is
@@ -168,6 +173,7 @@ async fn front(proxies: &mut Option<Proxies<Zone>>, zone: Zone, address: SocketA
 async fn start_router(
     sandbox: &Sandbox,
     launcher: &Launcher,
+    credentials: Option<&Credentials>,
     zones: Option<&Zones>,
     zone: Option<Zone>,
     count: u32,
@@ -175,11 +181,15 @@ async fn start_router(
     let address = free_address(sandbox)?;
     let mut command = launcher.service(Role::Router, &address.to_string(), "127.0.0.1:0");
     command.args(zone.into_iter().flat_map(|zone| ["--zone".to_owned(), zone_name(zone)]));
+    command.envs(credentials.into_iter().flat_map(Credentials::of_services));
     let router = sandbox.launch(&format!("router-{}", address.port()), command)?;
     if let Some((zones, zone)) = zones.zip(zone) {
         zones.proxies.set_process(zone, router.pid());
     }
-    let config = Config::new(address.to_string()).deadline(DEADLINE);
+    let mut config = Config::new(address.to_string()).deadline(DEADLINE);
+    if let Some(credentials) = credentials {
+        config = credentials.of_operator(config)?;
+    }
     let client = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, count).await).await?;
     Ok((router, address.to_string(), client))
 }

@@ -14,7 +14,7 @@ use futures::future::try_join_all;
 /// Size of a record's value.
 pub(super) const RECORD_BYTES: usize = 1_000;
 pub(super) const REPLICAS: u32 = 3;
-pub(super) const KEYSPACE: &str = "records";
+const KEYSPACE: &str = "records";
 /// Number of callers that load the records.
 pub(super) const LOADERS: usize = 8;
 const GROUPS: u32 = 8;

@@ -9,7 +9,7 @@
 
 mod copy;
 mod ledger;
-mod moves;
+pub(super) mod moves;
 mod rows;
 mod workload;
 

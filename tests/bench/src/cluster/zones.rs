@@ -41,6 +41,11 @@ impl FromStr for RoundTrips {
 }
 
 impl RoundTrips {
+    /// Returns the same round trip between all zones.
+    pub(super) const fn equal(milliseconds: u32) -> Self {
+        Self([milliseconds; 3])
+    }
+
     /// Returns the round trip between two zones, in milliseconds.
     pub(super) fn between(self, one: Zone, other: Zone) -> u32 {
         match (one.min(other), one.max(other)) {

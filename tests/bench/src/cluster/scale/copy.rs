@@ -5,12 +5,10 @@ use super::{KEYSPACE, REPLICAS, ScaleOptions, Verdict, moves};
 use crate::cluster::processes::Processes;
 use crate::cluster::sandbox::Sandbox;
 use crate::report::{Bar, Row};
-use crate::scenario::{self, annotate};
+use crate::scenario::{self, annotate, random_value};
 use anyhow::{Context, Result};
-use bytes::Bytes;
-use fastrand::Rng;
-use fulcrum_client::{Keyspace, Mode, Mutation, Range, WriteOp};
-use futures::{StreamExt, TryStreamExt, stream};
+use fulcrum_client::{Keyspace, Mode, Range};
+use futures::TryStreamExt;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -21,9 +19,6 @@ const GOAL_MB_PER_SECOND: f64 = 100.0;
 const WRITES_PER_BYTE: f64 = 2.0 * REPLICAS as f64;
 /// The disk is measured with one fdatasync per block. A block is as large as a page of a move.
 const BLOCK_BYTES: u64 = 2 << 20;
-const BATCH_BYTES: u64 = 512 << 10;
-const BATCH_KEYS: u64 = 500;
-const LOADERS: usize = 4;
 
 /// Fills one group and scales the keyspace to two groups, which moves about half of the keys.
 pub(super) async fn run(
@@ -36,7 +31,7 @@ pub(super) async fn run(
     let (keys, size) = (2 * options.copy_mb * 1_000_000 / options.value_bytes, options.value_bytes);
     let keyspace = scenario::keyspace(&nodes.client, KEYSPACE, mode, REPLICAS, 1).await?;
     eprintln!("writing {keys} keys ...");
-    fill(&keyspace, keys, size).await?;
+    scenario::fill_random(&keyspace, keys, size).await?;
     // Let checkpoints and table merges finish.
     sleep(options.baseline).await;
     let before = nodes.written_bytes();
@@ -74,15 +69,8 @@ pub(super) async fn run(
     Ok(Verdict { rows, is_correct })
 }
 
-/// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
-fn value(number: u64, size: u64) -> Bytes {
-    let mut bytes = vec![0; size as usize];
-    Rng::with_seed(number).fill(&mut bytes);
-    bytes.into()
-}
-
 fn disk_mb_per_second(directory: &Path, megabytes: u64) -> std::io::Result<f64> {
-    let (path, block) = (directory.join("disk-probe"), value(0, BLOCK_BYTES));
+    let (path, block) = (directory.join("disk-probe"), random_value(0, BLOCK_BYTES));
     let (mut file, blocks) = (File::create(&path)?, (megabytes * 1_000_000).div_ceil(BLOCK_BYTES));
     let begun = Instant::now();
     for _ in 0..blocks {
@@ -94,20 +82,12 @@ fn disk_mb_per_second(directory: &Path, megabytes: u64) -> std::io::Result<f64> 
     Ok((blocks * BLOCK_BYTES) as f64 / 1e6 / seconds)
 }
 
-async fn fill(keyspace: &Keyspace, keys: u64, size: u64) -> Result<()> {
-    let batch = (BATCH_BYTES / size).clamp(1, BATCH_KEYS);
-    let put = |number| WriteOp::new(scenario::key(number), Mutation::put(value(number, size)));
-    let batches = stream::iter((0..keys).step_by(batch as usize))
-        .map(|first| scenario::write_batch(keyspace, (first..keys.min(first + batch)).map(put).collect()));
-    batches.buffer_unordered(LOADERS).try_collect().await
-}
-
 /// Scans the keyspace. Returns the number of rows that are wrong, missing or surplus.
 async fn wrong_rows(keyspace: &Keyspace, keys: u64, size: u64) -> Result<u64> {
     let mut rows = Box::pin(keyspace.scan(Range::all()).rows());
     let (mut number, mut wrong) = (0, 0);
     while let Some(row) = rows.try_next().await.map_err(annotate)? {
-        wrong += u64::from(row.key != scenario::key(number) || row.value.value != value(number, size));
+        wrong += u64::from(row.key != scenario::key(number) || row.value.value != random_value(number, size));
         number += 1;
     }
     Ok(wrong + keys.abs_diff(number))

@@ -150,6 +150,6 @@ fn victim(groups: &[GroupStatus], of: u64) -> Option<NodeId> {
 }
 
 /// Whether the group serves requests, and all its replicas are reachable and in sync.
-pub(super) fn is_healthy(group: &GroupStatus) -> bool {
+pub(crate) fn is_healthy(group: &GroupStatus) -> bool {
     group.ready && group.in_sync.len() == group.replicas.len() && group.replicas.iter().all(|replica| replica.reachable)
 }

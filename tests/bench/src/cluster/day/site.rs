@@ -1,0 +1,110 @@
+//! The cluster of the day: 4 nodes in 3 zones and 2 routers, with TLS and tokens.
+
+use crate::cluster::ClusterOptions;
+use crate::cluster::credentials::Credentials;
+use crate::cluster::processes::{Node, Processes};
+use crate::cluster::sandbox::{Sandbox, until_ready};
+use crate::cluster::zones::{B, RoundTrips};
+use anyhow::{Context, Result, ensure};
+use fulcrum_client::{Client, Config, GroupStatus};
+use fulcrum_test_support::process::{Process, Signal};
+use std::cell::{RefCell, RefMut};
+use std::path::PathBuf;
+
+/// Nodes 1 and 4 share zone a.
+pub(super) const NODES: u64 = 4;
+pub(super) const REPLICAS: u32 = 3;
+
+/// The running processes.
+pub(super) struct Site<'a> {
+    /// The operator's client.
+    pub(super) client: Client,
+    sandbox: &'a Sandbox,
+    credentials: Credentials,
+    routers: [String; 2],
+    nodes: RefCell<Vec<Node>>,
+    _others: (Process, Processes),
+}
+
+impl<'a> Site<'a> {
+    pub(super) async fn start(
+        sandbox: &'a Sandbox,
+        options: &ClusterOptions,
+        round_trips: Option<RoundTrips>,
+    ) -> Result<Self> {
+        let credentials = Credentials::create(sandbox, options).await?;
+        let mut processes =
+            Processes::start(sandbox, options, NODES as u32, round_trips, Some(credentials.clone())).await?;
+        credentials.admit_application(sandbox, &processes.router_address).await?;
+        let (router, address, _) = processes.router_in(sandbox, B).await?;
+        Ok(Self {
+            client: processes.client.clone(),
+            sandbox,
+            credentials,
+            routers: [processes.router_address.clone(), address],
+            nodes: RefCell::new(std::mem::take(&mut processes.nodes)),
+            _others: (router, processes),
+        })
+    }
+
+    /// Returns the default configuration of an application. Even numbers prefer the router that `fulcrum` uses.
+    pub(super) fn application(&self, number: usize) -> Result<Config> {
+        self.credentials.of_application(Config::new(&self.routers[number % 2]).or(&self.routers[(number + 1) % 2]))
+    }
+
+    /// Runs the command `fulcrum`. `name` names its log.
+    pub(super) async fn fulcrum(&self, name: &str, arguments: &str) -> Result<()> {
+        self.credentials.fulcrum(self.sandbox, &self.routers[0], name, arguments).await
+    }
+
+    /// Returns the path of a file in the working directory of the processes.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.sandbox.path().join(name)
+    }
+
+    pub(super) fn data_directory(&self, node: u64) -> PathBuf {
+        self.path(&format!("node-{node}"))
+    }
+
+    /// Returns the groups that own slots.
+    pub(super) async fn groups(&self) -> Result<Vec<GroupStatus>> {
+        let mut groups = self.client.admin().status(None).await?.groups;
+        groups.retain(|group| group.slots > 0);
+        Ok(groups)
+    }
+
+    /// Ends the process of a node, and waits until its lease has ended too. Only then may it start with an empty disk.
+    pub(super) async fn stop_node(&self, node: u64, signal: Signal) -> Result<()> {
+        self.node(node).server.signal(signal);
+        until_ready("the stop of a node", async || {
+            self.node(node).server.exit_status().context("the process still runs")?;
+            tokio::time::sleep(super::phases::POLL_EVERY).await;
+            let nodes = self.client.admin().status(None).await?.nodes;
+            ensure!(!nodes.iter().any(|other| other.id == node && other.leased()), "n{node} still has its lease");
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) fn start_node(&self, node: u64) -> Result<()> {
+        self.node(node).restart()
+    }
+
+    /// Fails if the process of a node has ended.
+    pub(super) fn check_nodes(&self) -> Result<()> {
+        for node in 1..=NODES {
+            ensure!(self.node(node).server.exit_status().is_none(), "the process of n{node} has ended");
+        }
+        Ok(())
+    }
+
+    fn node(&self, node: u64) -> RefMut<'_, Node> {
+        RefMut::map(self.nodes.borrow_mut(), |nodes| &mut nodes[node as usize - 1])
+    }
+}
+
+/// Returns the size of the keys and values on a node.
+pub(super) fn bytes_on(groups: &[GroupStatus], node: u64) -> u64 {
+    let replicas = groups.iter().flat_map(|group| &group.replicas);
+    replicas.filter(|replica| replica.node == node).map(|replica| replica.data_bytes).sum()
+}
