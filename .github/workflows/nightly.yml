@@ -55,6 +55,18 @@ jobs:
           path: target/chaos/kind
           retention-days: 14
 
+  cost:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: valgrind=3.27
+      - run: cargo xtask cost
+
   audit:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

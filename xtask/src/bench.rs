@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: builds the benchmarks and the services, prepares etcd, and runs `fulcrum-bench`.
+//! `cargo xtask bench` and `cargo xtask cost`: build and run `fulcrum-bench`.
 
 use std::process::Command;
 
@@ -7,26 +7,40 @@ use anyhow::Result;
 use crate::workspace::{cargo, root, target};
 use crate::{etcd, process};
 
+const BENCH: &str = "release/fulcrum-bench";
+
 /// `cargo xtask bench`
 ///
 /// # Errors
 /// A program cannot be started, or etcd is missing.
 pub(crate) fn run(flags: &[String]) -> Result<u8> {
-    // Build all programs in one command, so that the dependencies compile only once. Separate builds could select
-    // different features.
-    let mut build = cargo(&["build", "--locked", "--release", "--workspace"]);
-    for program in ["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router", "fulcrum"] {
-        build.args(["--bin", program]);
-    }
-    let built = process::run(&mut build)?;
+    let built = build(&["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router", "fulcrum"])?;
     if built != 0 {
         return Ok(built);
     }
-    let mut bench = Command::new(target().join("release/fulcrum-bench"));
+    let mut bench = Command::new(target().join(BENCH));
     if needs_etcd(flags) {
         bench.env(etcd::VARIABLE, etcd::required(root())?);
     }
     process::run(bench.args(flags))
+}
+
+/// `cargo xtask cost`
+///
+/// # Errors
+/// A program cannot be started.
+pub(crate) fn cost(flags: &[String]) -> Result<u8> {
+    let built = build(&["fulcrum-bench"])?;
+    if built != 0 {
+        return Ok(built);
+    }
+    process::run(Command::new(target().join(BENCH)).current_dir(root()).args(["--only", "cost"]).args(flags))
+}
+
+/// Builds programs with the features of the whole workspace, so that the dependencies compile only once.
+fn build(programs: &[&str]) -> Result<u8> {
+    let mut build = cargo(&["build", "--locked", "--release", "--workspace"]);
+    process::run(build.args(programs.iter().flat_map(|program| ["--bin", program])))
 }
 
 /// Whether this command must provide etcd: the flags run a scenario and do not include `--etcd`.

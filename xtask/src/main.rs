@@ -115,6 +115,11 @@ enum Command {
         cargo xtask bench --only ycsb --short          the YCSB mixes A to F, with data below and above `memory`\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
+    /// Count instructions, allocations, messages and fsyncs per operation, and fail after a rise of 2 %. Needs valgrind
+    #[command(after_help = "Examples:\n  \
+        cargo xtask cost            compare with tests/bench/cost.json, and write profiles to target/cost\n  \
+        cargo xtask cost --update   record the costs in that file")]
+    Cost(PassThrough),
     /// Inject faults into a cluster of real processes, and check the histories of its clients
     #[command(after_help = "Examples:\n  \
         cargo xtask chaos --list                                 list all scenarios\n  \
@@ -211,6 +216,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Conformance(args) => tasks::run_binary(&tasks::CONFORMANCE, &args.flags),
         Command::Mutants(args) => tasks::mutants(&args.flags),
         Command::Bench(args) => bench::run(&args.flags),
+        Command::Cost(args) => bench::cost(&args.flags),
         Command::Chaos(args) => chaos::run(&args.flags),
         Command::Cluster(args) => cluster::run(&args),
         Command::Compose => compose::run(),

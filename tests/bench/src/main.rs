@@ -14,8 +14,11 @@
 //! The scenarios [`cluster::floors`] and [`cluster::failover`] measure latencies and pauses across zones.
 //!
 //! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB.
+//!
+//! The scenario [`cost`] counts work instead of measuring time.
 
 mod cluster;
+mod cost;
 mod load;
 mod metrics;
 mod process;
@@ -37,7 +40,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Parser)]
 #[command(name = "cargo xtask bench", bin_name = "cargo xtask bench")]
 struct Options {
-    /// Scenario to run. Each starts real processes and stores their data in TMPDIR.
+    /// Scenario to run. Each except `cost` starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
     /// Number of rounds. The medians of all rounds are reported. `leaderless`, `failover` and `ycsb` have a default of
@@ -66,7 +69,7 @@ struct Options {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Exit with code 1 if a scenario misses a requirement, as `floors` always does. `cluster` only reports its goals.
+    /// Exit with code 1 if a scenario misses a requirement, as `floors` and `cost` always do. `cluster` has only goals.
     #[arg(long)]
     enforce: bool,
     #[command(flatten)]
@@ -75,6 +78,8 @@ struct Options {
     scale: scale::ScaleOptions,
     #[command(flatten)]
     day: day::DayOptions,
+    #[command(flatten)]
+    cost: cost::CostOptions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -97,6 +102,8 @@ enum Scenario {
     Failover,
     /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
     Ycsb,
+    /// Counts instructions, allocations, messages and fsyncs per operation. Needs valgrind
+    Cost,
 }
 
 /// Parameters of all scenarios.
@@ -134,6 +141,7 @@ fn main() -> Result<ExitCode> {
         }
         Scenario::Floors => floors::run(plan, cluster)?,
         Scenario::Failover => failover::run(plan, cluster)?,
+        Scenario::Cost => cost::run(&options.cost)?,
         Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
     };
     if options.json {
@@ -141,8 +149,8 @@ fn main() -> Result<ExitCode> {
     } else {
         print!("{}", report::table(&rows));
     }
-    let missed =
-        (options.enforce || options.only == Scenario::Floors) && rows.iter().any(|row| row.passes() == Some(false));
+    let is_enforced = options.enforce || matches!(options.only, Scenario::Floors | Scenario::Cost);
+    let missed = is_enforced && rows.iter().any(|row| row.passes() == Some(false));
     Ok(ExitCode::from(u8::from(missed || !is_correct)))
 }
 
