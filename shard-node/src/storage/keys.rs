@@ -30,7 +30,7 @@ pub enum StateKind {
     Due = 3,
     /// Client and sequence number -> outcome of a write.
     Outcome = 4,
-    /// Client -> its low-water mark and expiry times. The empty key holds the times of the retry table.
+    /// Client -> its low-water mark, expiry times and recent outcomes. The empty key holds the times of the retry table.
     Client = 5,
     /// Key -> value that a prepared transaction would write.
     Intent = 6,

@@ -11,27 +11,34 @@
 //! After that, the group cannot tell a late duplicate from the next write of an idle client, and applies it. Keys with a
 //! low-water mark avoid this. Their client renews its id, so the group rejects an old id before it forgets the mark.
 //!
+//! The outcome of a single write with a low-water mark goes into the client's record, while that has room ([`recent`]).
+//! All other outcomes have records of their own.
+//!
 //! Ages are measured on the table's own clock. It follows replicated time, but leaves out jumps. A wrong wall clock
 //! therefore cannot make the table forget a recent write.
 //!
 //! [`Limits::idle_client`]: super::Limits::idle_client
 
 mod moved;
+mod recent;
 mod record;
 mod sweep;
 
 pub(super) use moved::MovedClient;
+#[cfg(test)]
+pub(super) use recent::RECENT_MAX;
 pub(super) use record::{Client, Recorded};
 
 use super::due::NEVER;
 use super::moves::Listed;
 use super::place::Place;
-use super::{ApplyRejection, StateMachine, read_decoded};
+use super::{ApplyRejection, StateMachine, damaged, read_decoded};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store};
 use bytes::Bytes;
 use fulcrum_types::codec;
 use fulcrum_types::{ClientId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome, WriteRequest};
 use record::slot_bit;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// After this many writes of a client, the table deletes up to twice as many outcomes below the client's mark. Most
@@ -56,8 +63,8 @@ pub(super) struct RetryTable {
     next_due_ms: u64,
     /// The two times above, as they are in the store.
     staged: (u64, u64),
-    /// Client records that are not staged yet.
-    changed: BTreeMap<ClientId, Client>,
+    /// The records of the clients that have sent requests or have changed since the table was last staged.
+    open: BTreeMap<ClientId, Client>,
 }
 
 impl Place {
@@ -78,12 +85,12 @@ impl Place {
 impl RetryTable {
     pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
         let staged = read_decoded(reader, &place.times(), "retry table")?.unwrap_or((0, NEVER));
-        Ok(Self { skipped_ms: staged.0, next_due_ms: staged.1, staged, changed: BTreeMap::new() })
+        Ok(Self { skipped_ms: staged.0, next_due_ms: staged.1, staged, open: BTreeMap::new() })
     }
 
-    /// Stages the changed client records and times.
+    /// Stages the open client records, and the times if they have changed.
     pub(super) fn stage(&mut self, store: &mut Store, place: Place) {
-        while let Some((id, client)) = self.changed.pop_first() {
+        while let Some((id, client)) = self.open.pop_first() {
             store.put(Space::State, place.client(id), codec::encode(&client));
         }
         let times = (self.skipped_ms, self.next_due_ms);
@@ -148,29 +155,68 @@ impl StateMachine {
         store: &mut Store,
         key: &IdempotencyKey,
         now: ReplicatedTime,
-        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
+        mut outcomes: impl ExactSizeIterator<Item = (Slot, WriteOutcome)>,
         is_new: bool,
     ) -> Result<(), StorageError> {
-        let (id, now_ms) = (key.client, self.retries.clock(now));
-        let mut client = self.client(store, id)?.unwrap_or_default();
+        let id = key.client;
+        let now_ms = self.retries.clock(now);
+        let mut client = match self.retries.open.remove(&id) {
+            Some(client) => client,
+            None => self.stored_client(store, id)?.unwrap_or_default(),
+        };
         let life_ms = self.limits.retry_window_ms() + self.limits.idle_client_ms();
         client.forget_ms = client.forget_ms.max(now_ms.saturating_add(life_ms));
-        self.put_outcome(store, id, &mut client, key.sequence.0, outcomes, is_new);
         self.raise_mark(store, id, &mut client, key.low_water.0);
-        client.since_trim += 1;
-        if client.since_trim >= TRIM_EVERY {
-            client.since_trim = 0;
-            self.trim(store, id, &mut client, 2 * TRIM_EVERY as usize)?;
+
+        let is_recent = is_new && client.recent.room() > 0 && self.may_be_recent(key, outcomes.len());
+        if is_recent && let Some((slot, outcome)) = outcomes.next() {
+            client.slots |= slot_bit(slot);
+            client.recent.insert(key.sequence.0, slot, &outcome);
+        } else {
+            self.put_outcome(store, id, &mut client, key.sequence.0, outcomes, is_new);
         }
+
+        client.since_trim = (client.since_trim + 1) % TRIM_EVERY;
+        let trimmed =
+            if client.since_trim == 0 { self.trim(store, id, &mut client, 2 * TRIM_EVERY as usize) } else { Ok(0) };
+        // Keep the client even after an error, because it holds the outcomes of earlier entries.
         self.keep_client(store, id, client, now_ms);
-        Ok(())
+        trimmed.map(drop)
+    }
+
+    /// Whether the outcome of a request with this number of writes may go into its client's record. A move reads such
+    /// outcomes only in its first pass, so its source adds none.
+    fn may_be_recent(&self, key: &IdempotencyKey, writes: usize) -> bool {
+        key.low_water != Sequence::ZERO && writes == 1 && !self.is_move_source()
     }
 
     /// Reads the records that the requests of an entry with replicated time `now` need.
-    pub(super) fn prefetch_retries(&self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
+    pub(super) fn prefetch_retries(&mut self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
+        let mut needs_stored = false;
+        for request in requests {
+            let Some(key) = &request.idempotency else { continue };
+            let has_room = |client: &Client| client.stored.is_empty() && client.recent.room() >= requests.len();
+            let fits = self.open_client(store, key.client).is_some_and(has_room);
+            needs_stored |= !fits || !self.may_be_recent(key, request.ops.len());
+        }
+        if needs_stored {
+            self.prefetch_stored_outcomes(store, requests, now);
+        }
+    }
+
+    /// Keeps a client's record in memory until the table is staged. Returns `None` if it is missing or unreadable.
+    fn open_client(&mut self, store: &Store, id: ClientId) -> Option<&Client> {
+        if !self.retries.open.contains_key(&id) {
+            let client = self.stored_client(store, id).ok()??;
+            self.retries.open.insert(id, client);
+        }
+        self.retries.open.get(&id)
+    }
+
+    fn prefetch_stored_outcomes(&self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
         let mut clients = BTreeMap::new();
         for key in requests.iter().filter_map(|request| request.idempotency.as_ref()) {
-            let load = || self.client(store, key.client).ok().flatten().unwrap_or_default();
+            let load = || self.client(store, key.client).ok().flatten().unwrap_or_default().into_owned();
             let client: &mut Client = clients.entry(key.client).or_insert_with(load);
             drop(self.recorded(store, key.client, client, key.sequence.0));
             client.note_stored(key.sequence.0);
@@ -182,10 +228,14 @@ impl StateMachine {
         }
     }
 
-    fn client(&self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
-        if let Some(client) = self.retries.changed.get(&id) {
-            return Ok(Some(client.clone()));
+    fn client(&self, store: &Store, id: ClientId) -> Result<Option<Cow<'_, Client>>, StorageError> {
+        match self.retries.open.get(&id) {
+            Some(client) => Ok(Some(Cow::Borrowed(client))),
+            None => Ok(self.stored_client(store, id)?.map(Cow::Owned)),
         }
+    }
+
+    fn stored_client(&self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
         read_decoded(store, &self.place().client(id), "client")
     }
 
@@ -197,14 +247,15 @@ impl StateMachine {
         client: &Client,
         sequence: u64,
     ) -> Result<Option<Recorded>, StorageError> {
-        if !client.stored.contains(&sequence) {
-            return Ok(None);
+        let recent = client.recent.get(sequence).map_err(|e| damaged("recent outcome", e))?;
+        if recent.is_some() || !client.stored.contains(&sequence) {
+            return Ok(recent);
         }
         let record: Option<(Index, Recorded)> = read_decoded(store, &self.place().outcome(id, sequence), "outcome")?;
         Ok(record.map(|(_, outcomes)| outcomes))
     }
 
-    /// Stores the outcomes of a request, after the index of the current entry.
+    /// Stores the outcomes of a request in a record of their own, after the index of the current entry.
     fn put_outcome(
         &self,
         store: &mut Store,
@@ -220,6 +271,7 @@ impl StateMachine {
             is_moving |= self.is_leaving(*slot);
         });
         let record = codec::encode(&(index, outcomes.collect::<Recorded>()));
+        client.recent.remove(sequence);
         client.note_stored(sequence);
         let put = if is_new { Store::put_new } else { Store::put };
         put(store, Space::State, self.place().outcome(id, sequence), record);
@@ -234,6 +286,7 @@ impl StateMachine {
             return;
         }
         client.low_water = low_water;
+        client.recent.remove_below(low_water);
         let index = self.next_index();
         if client.raised_at != index {
             self.unlist(store, client.raised_at, Listed::Mark(id));

@@ -175,7 +175,7 @@ fn a_compaction_reaches_the_disk_only_together_with_the_applied_state() {
     let group = GroupStore::open(&reopened, GROUP).unwrap().storage;
     assert_eq!(self::machine(&reopened, &group).applied().position.index, Index(30));
     let (start, end) = state_range(GROUP, group.generation(), StateKind::Outcome);
-    assert_eq!(reopened.range(Space::State, &start, &end).count(), 30);
+    assert_eq!(reopened.range(Space::State, &start, &end).count(), 20, "the clients hold the 10 outcomes with a mark");
 }
 
 #[test]

@@ -44,6 +44,11 @@ impl Listed {
 }
 
 impl StateMachine {
+    /// Whether this group is the source of a move.
+    pub(in crate::kv::state_machine) fn is_move_source(&self) -> bool {
+        matches!(self.ownership.task, Task::Source(_))
+    }
+
     /// Whether `slot` is moving away from this group.
     pub(in crate::kv::state_machine) fn is_leaving(&self, slot: Slot) -> bool {
         matches!(&self.ownership.task, Task::Source(outgoing) if outgoing.moving.contains(slot))

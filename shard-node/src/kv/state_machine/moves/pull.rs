@@ -27,7 +27,8 @@ const RECORD_COST: usize = 32;
 mod section {
     pub(super) const KEYS: u8 = 0;
     pub(super) const OUTCOMES: u8 = 1;
-    /// Marks must follow outcomes. A mark replaces the outcomes that the source deletes during the pass.
+    /// Marks must follow outcomes. A mark replaces the outcomes that the source deletes during the pass. This
+    /// section also has the recent outcomes of each client.
     pub(super) const MARKS: u8 = 2;
     pub(super) const OWN_MARKERS: u8 = 3;
     pub(super) const IMPORTED_MARKERS: u8 = 4;
@@ -231,6 +232,14 @@ impl StateMachine {
             };
             let moved = match decode(&own).map_err(|e| damaged("key of a moving record", e))? {
                 Listed::Outcome(id, sequence) => client(id, Some(sequence))?,
+                Listed::Mark(id) if section == section::MARKS => {
+                    // Only the first pass reads the recent outcomes. They cost work even if none of them moves.
+                    page.overhead += value.len() / 8;
+                    for recent in self.export_recent(store, id, moving, slot_bits)? {
+                        page.push(&MovedRecord::Client(recent));
+                    }
+                    client(id, None)?
+                }
                 Listed::Mark(id) => client(id, None)?,
                 Listed::Transaction(id) => marker(id, true)?,
                 Listed::ImportedMarker(id) => marker(id, false)?,

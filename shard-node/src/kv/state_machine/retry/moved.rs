@@ -3,7 +3,7 @@
 //! A slot takes its outcomes along. The low-water marks of its clients move too, because the destination must reject a
 //! late duplicate whose outcome the source has deleted. A mark is valid in all groups, so marks merge by their maximum.
 
-use super::record::{Recorded, slot_bit};
+use super::record::{Client, Recorded, slot_bit};
 use crate::kv::state_machine::StateMachine;
 use crate::storage::{StorageError, Store};
 use fulcrum_types::{ClientId, ReplicatedTime, SlotSet};
@@ -39,12 +39,38 @@ impl StateMachine {
         moving: &SlotSet,
         slot_bits: u64,
     ) -> Result<Option<MovedClient>, StorageError> {
-        let Some(client) = self.client(store, id)?.filter(|client| client.slots & slot_bits != 0) else {
+        let client = self.client(store, id)?;
+        client.map_or(Ok(None), |client| self.export(store, id, &client, sequence, moving, slot_bits))
+    }
+
+    /// Reads the recent outcomes of a client that concern the `moving` slots.
+    pub(in crate::kv::state_machine) fn export_recent(
+        &self,
+        store: &Store,
+        id: ClientId,
+        moving: &SlotSet,
+        slot_bits: u64,
+    ) -> Result<Vec<MovedClient>, StorageError> {
+        let client = self.client(store, id)?.unwrap_or_default();
+        let export = |sequence| self.export(store, id, &client, Some(sequence), moving, slot_bits).transpose();
+        client.recent.sequences().filter_map(export).collect()
+    }
+
+    fn export(
+        &self,
+        store: &Store,
+        id: ClientId,
+        client: &Client,
+        sequence: Option<u64>,
+        moving: &SlotSet,
+        slot_bits: u64,
+    ) -> Result<Option<MovedClient>, StorageError> {
+        if client.slots & slot_bits == 0 {
             return Ok(None);
-        };
+        }
         let mut request = None;
         if let Some(sequence) = sequence.filter(|sequence| *sequence >= client.low_water) {
-            let mut outcomes = self.recorded(store, id, &client, sequence)?.unwrap_or_default();
+            let mut outcomes = self.recorded(store, id, client, sequence)?.unwrap_or_default();
             outcomes.retain(|(slot, _)| moving.contains(*slot));
             if outcomes.is_empty() {
                 return Ok(None);
@@ -78,7 +104,7 @@ impl StateMachine {
         moving: &SlotSet,
     ) -> Result<(), StorageError> {
         let (id, now_ms) = (moved.id, self.retries.clock(now));
-        let mut client = self.client(store, id)?.unwrap_or_default();
+        let mut client = self.client(store, id)?.unwrap_or_default().into_owned();
         client.forget_ms = client.forget_ms.max(now_ms.saturating_add(moved.life_ms));
         client.slots |= moved.slots;
         self.raise_mark(store, id, &mut client, moved.low_water);

@@ -1,5 +1,6 @@
 //! The records of the retry table.
 
+use super::recent::RecentOutcomes;
 use fulcrum_types::{Index, Slot, WriteOutcome};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -12,7 +13,7 @@ pub(in crate::kv::state_machine) type Recorded = Vec<(Slot, WriteOutcome)>;
 pub(in crate::kv::state_machine) struct Client {
     /// The low-water mark. The group rejects lower sequence numbers.
     pub(super) low_water: u64,
-    /// All stored outcomes have their sequence numbers in this range. A request outside it needs no lookup.
+    /// The sequence numbers of all outcomes with records of their own are in this range. Others need no lookup.
     pub(super) stored: Range<u64>,
     /// Number of outcomes stored since the last attempt to delete those below the mark.
     pub(super) since_trim: u64,
@@ -26,9 +27,17 @@ pub(in crate::kv::state_machine) struct Client {
     pub(super) slots: u64,
     /// Index of the entry that last raised the mark.
     pub(super) raised_at: Index,
+    /// The outcomes without records of their own.
+    pub(super) recent: RecentOutcomes,
 }
 
 impl Client {
+    /// Returns a sequence number above those of all outcomes. `None` if the client has no outcomes.
+    pub(super) fn outcomes_end(&self) -> Option<u64> {
+        let last = self.recent.sequences().next_back().max(self.stored.clone().next_back());
+        last.map(|last| last.saturating_add(1))
+    }
+
     /// Extends [`Client::stored`] to a sequence number.
     pub(super) fn note_stored(&mut self, sequence: u64) {
         let (Range { start, end }, after) = (self.stored.clone(), sequence.saturating_add(1));

@@ -12,6 +12,7 @@ use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store
 use bytes::Bytes;
 use fulcrum_types::codec;
 use fulcrum_types::{ClientId, Index, ReplicatedTime};
+use std::borrow::Cow;
 
 impl StateMachine {
     /// Advances the table's clock to an entry with replicated time `time`. Call it before the entry is executed.
@@ -25,8 +26,8 @@ impl StateMachine {
     /// Keeps a changed client record, and schedules a visit if the client needs an earlier one.
     pub(super) fn keep_client(&mut self, store: &mut Store, id: ClientId, mut client: Client, now_ms: u64) {
         let due_ms = match client.next_low_water {
-            None if !client.stored.is_empty() => {
-                client.next_low_water = Some(client.stored.end);
+            None if client.outcomes_end().is_some() => {
+                client.next_low_water = client.outcomes_end();
                 Some(now_ms.saturating_add(self.limits.retry_window_ms()))
             }
             None if client.due_ms == 0 => Some(client.forget_ms),
@@ -39,7 +40,7 @@ impl StateMachine {
             store.put(Space::State, key, Bytes::new());
             self.retries.next_due_ms = self.retries.next_due_ms.min(client.due_ms);
         }
-        self.retries.changed.insert(id, client);
+        self.retries.open.insert(id, client);
     }
 
     /// Visits the clients that are due. Each visit and each deleted outcome counts towards `most`.
@@ -110,19 +111,20 @@ impl StateMachine {
     ) -> Result<bool, StorageError> {
         *left -= 1;
         // An idle client that writes again leaves an obsolete index entry.
-        let Some(mut client) = self.client(store, id)?.filter(|client| client.due_ms == due_ms) else {
+        let Some(mut client) = self.client(store, id)?.filter(|client| client.due_ms == due_ms).map(Cow::into_owned)
+        else {
             return Ok(true);
         };
         let low_water = client.next_low_water.unwrap_or(0);
         self.raise_mark(store, id, &mut client, low_water);
         *left -= self.trim(store, id, &mut client, *left)?;
         if !client.stored.is_empty() && client.stored.start < low_water {
-            self.retries.changed.insert(id, client);
+            self.retries.open.insert(id, client);
             return Ok(false);
         }
-        if client.stored.is_empty() && client.forget_ms <= now_ms {
+        if client.outcomes_end().is_none() && client.forget_ms <= now_ms {
             self.unlist(store, client.raised_at, Listed::Mark(id));
-            self.retries.changed.remove(&id);
+            self.retries.open.remove(&id);
             store.delete(Space::State, self.place().client(id));
             return Ok(true);
         }

@@ -499,6 +499,24 @@ fn two_groups_that_name_each_other_as_the_home_do_not_wait_forever() {
 }
 
 #[test]
+fn recent_outcomes_move_whether_they_precede_the_move_or_follow_its_first_pass() {
+    let add = |bench: &mut Bench, sequence| bench.write(NOW, request(sequence, NOW, 1), increment("a", 1));
+    let mut source = Bench::new(Limits::default());
+    add(&mut source, 1);
+    source.write(NOW, request(2, NOW, 1), increment("x", 1));
+    let mut run = Move::begin(source);
+    run.catch_up();
+    add(&mut run.source, 3);
+
+    run.switch();
+
+    assert_eq!(run.destination.count(StateKind::Outcome), 2);
+    for sequence in [1, 3] {
+        assert!(matches!(add(&mut run.destination, sequence), ApplyOutcome::Repeated(_)));
+    }
+}
+
+#[test]
 fn the_smallest_page_takes_many_new_outcomes() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.catch_up();

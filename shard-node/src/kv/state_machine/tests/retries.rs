@@ -55,8 +55,45 @@ fn a_low_water_mark_rejects_lower_requests_and_deletes_their_outcomes() {
     assert_eq!(bench.add(10, request(2, 5, 1)), EXPIRED);
     assert!(is_repeated(&bench.add(10, request(3, 5, 1))));
     for sequence in 5..1_000 {
-        bench.add(10, request(sequence, 5, sequence));
-        assert!(bench.count(StateKind::Outcome) <= 64);
+        bench.apply(10, writes(request(sequence, 5, sequence), vec![put("a", "1"), put("b", "1")])).unwrap();
+        assert!((1..=64).contains(&bench.count(StateKind::Outcome)));
+    }
+}
+
+#[test]
+fn outcomes_beyond_the_room_in_a_client_record_are_kept_until_the_mark_passes_them() {
+    let mut bench = Bench::new(Limits::default());
+    let last = retry::RECENT_MAX as u64 + 10;
+    let keys = || (1..=last).rev().map(|sequence| request(sequence, 5, 1));
+    assert!(keys().all(|key| is_written(&bench.add(10, key))));
+    assert_eq!(bench.count(StateKind::Outcome), 10);
+
+    bench.restart();
+    assert!(keys().all(|key| is_repeated(&bench.add(10, key))));
+
+    assert!(bench.accepts(10, (last + 1..=last + 64).map(|sequence| request(sequence, 5, sequence))));
+    assert_eq!(bench.count(StateKind::Outcome), 0);
+    assert!(keys().all(|key| bench.add(10, key) == EXPIRED));
+}
+
+#[test]
+fn pipelined_puts_read_and_write_their_client_once_per_entry() {
+    let mut bench = Bench::new(Limits::default());
+    for index in 1..=100 {
+        let put = |number: u64| {
+            let op = WriteOp::new(format!("key {number}"), Mutation::put(vec![1; 100]));
+            WriteRequest::new(request(16 * index + number, 5, 16 * index - 15), vec![op])
+        };
+        let payload = Payload::Command(encode_writes(&Vec::from_iter((0..16).map(put))));
+        let entry = Entry { position: LogPosition::new(1, index), time: ReplicatedTime(10), payload };
+        bench.store.take_accesses();
+
+        bench.machine.apply_step(&mut bench.store, &entry, Some(&mut Fetch::default())).unwrap();
+        bench.machine.stage_applied(&mut bench.store);
+
+        // The entry writes 16 values and the applied position.
+        let accesses = bench.store.take_accesses().len();
+        assert!(index == 1 || accesses == 16 + 1 + 2, "entry {index} has {accesses} accesses");
     }
 }
 

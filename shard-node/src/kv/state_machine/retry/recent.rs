@@ -1,0 +1,109 @@
+//! The recent outcomes of a client, which are part of its record.
+//!
+//! A client library raises its mark above an outcome within milliseconds. A record for each outcome would cost an
+//! insert, a walk and a delete. The outcomes stay encoded, so loading and staging the client only copies them.
+
+use super::record::Recorded;
+use bytes::{Buf, Bytes, BytesMut};
+use fulcrum_types::codec::{self, Malformed};
+use fulcrum_types::{Slot, WriteOutcome};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of recent outcomes of a client. All replicas must use the same number.
+pub(in crate::kv::state_machine) const RECENT_MAX: usize = 256;
+
+const SEQUENCE_BYTES: usize = 8;
+/// A slot takes at most 2 bytes, and an outcome of an ordered group at most 21.
+const ITEM_BYTES: usize = 32;
+
+/// A sequence number, a slot and an outcome, padded with zeros.
+type Item = [u8; ITEM_BYTES];
+
+fn sequence_of(item: &Item) -> u64 {
+    u64::from_be_bytes(item.as_chunks::<SEQUENCE_BYTES>().0[0])
+}
+
+/// Outcomes of requests with one write, ordered by sequence number.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct RecentOutcomes(BytesMut);
+
+impl RecentOutcomes {
+    fn items(&self) -> &[Item] {
+        self.0.as_chunks().0
+    }
+
+    /// Returns the position of a sequence number, or the position at which it belongs.
+    fn search(&self, sequence: u64) -> Result<usize, usize> {
+        let items = self.items();
+        // Most requests arrive in order.
+        if items.last().is_none_or(|last| sequence_of(last) < sequence) {
+            return Err(items.len());
+        }
+        items.binary_search_by_key(&sequence, sequence_of)
+    }
+
+    /// Number of outcomes that still fit.
+    pub(super) fn room(&self) -> usize {
+        RECENT_MAX.saturating_sub(self.items().len())
+    }
+
+    pub(super) fn sequences(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.items().iter().map(sequence_of)
+    }
+
+    pub(super) fn get(&self, sequence: u64) -> Result<Option<Recorded>, Malformed> {
+        let Ok(at) = self.search(sequence) else {
+            return Ok(None);
+        };
+        let mut padded = Bytes::copy_from_slice(&self.items()[at][SEQUENCE_BYTES..]);
+        Ok(Some(vec![codec::take(&mut padded)?]))
+    }
+
+    /// Adds the outcome of a new request.
+    pub(super) fn insert(&mut self, sequence: u64, slot: Slot, outcome: &WriteOutcome) {
+        let mut item = [0; ITEM_BYTES];
+        item[..SEQUENCE_BYTES].copy_from_slice(&sequence.to_be_bytes());
+        codec::put(&mut &mut item[SEQUENCE_BYTES..], &(slot, outcome));
+
+        let (Ok(at) | Err(at)) = self.search(sequence);
+        self.0.extend_from_slice(&item);
+        self.0[at * ITEM_BYTES..].rotate_right(ITEM_BYTES);
+    }
+
+    pub(super) fn remove(&mut self, sequence: u64) {
+        if let Ok(at) = self.search(sequence) {
+            self.0.copy_within(..at * ITEM_BYTES, ITEM_BYTES);
+            self.0.advance(ITEM_BYTES);
+        }
+    }
+
+    pub(super) fn remove_below(&mut self, low_water: u64) {
+        let (Ok(at) | Err(at)) = self.search(low_water);
+        self.0.advance(at * ITEM_BYTES);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{SLOTS, Version};
+
+    #[test]
+    fn the_largest_outcomes_fit_and_stay_in_order() {
+        let slot = Slot(SLOTS - 1);
+        let outcome = |sequence| WriteOutcome::Incremented { version: Version(u64::MAX - sequence), value: i64::MIN };
+        let mut recent = RecentOutcomes::default();
+        for sequence in [5, 1, 9, 3, 7] {
+            recent.insert(sequence, slot, &outcome(sequence));
+        }
+
+        recent.remove(7);
+        recent.remove_below(3);
+
+        for sequence in 0..11 {
+            let expected = [3, 5, 9].contains(&sequence).then(|| vec![(slot, outcome(sequence))]);
+            assert_eq!(recent.get(sequence), Ok(expected));
+        }
+    }
+}
