@@ -89,7 +89,7 @@ pub use group::{GroupStore, Kept, OpenedGroup};
 pub use health::{Fullness, StorageCounts};
 pub use history::Noted;
 pub use keys::{Generation, StateKind, state_key, state_range};
-pub(crate) use keys::{STATE_PREFIX, group_range};
+pub(crate) use keys::{STATE_PREFIX, StatePrefix, group_range, state_prefix};
 pub use log::LogBase;
 pub use memory::{MemoryBackend, MemoryDisk};
 pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};

@@ -482,26 +482,26 @@ impl StateMachine {
     fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) {
         let summary = Summary::from(record.clone());
         self.applied.size.replace(replaced.size(key), summary.size(key));
-        let encoded = summary.encode();
         let large = match &record.content {
             Content::Value { value, .. } if summary.is_large() => Some(value),
             _ => None,
         };
+        let encoded = self.write_stored(store, key, &summary);
         if replaced.length.is_none() {
-            self.added += added_cost(key, large.unwrap_or(&encoded));
+            self.added += added_cost(key, large.map_or(encoded, |value| value));
         }
         if let Some(value) = large {
             store.put(Space::State, self.place().key(StateKind::LargeValue, key), value.clone());
         } else if replaced.is_large() {
             store.delete(Space::State, self.place().key(StateKind::LargeValue, key));
         }
-        self.write_stored(store, key, encoded);
     }
 
-    /// Writes a record of the kind `Value`.
-    fn write_stored(&mut self, store: &mut Store, key: &[u8], stored: Bytes) {
-        self.cache.update(key, &stored);
-        store.put(Space::State, self.value_key(key), stored);
+    /// Writes a record of the kind `Value`. Returns its encoding.
+    fn write_stored<'a>(&mut self, store: &'a mut Store, key: &[u8], summary: &Summary) -> &'a [u8] {
+        let stored = store.put_encoded(self.place().prefix(StateKind::Value), key, |to| summary.encode(to));
+        self.cache.update(key, stored);
+        stored
     }
 
     /// Deletes the record of a key without leaving a tombstone.

@@ -4,7 +4,7 @@
 //! its position with the positions of logs and snapshots.
 
 use super::error::StorageError;
-use super::keys::{Generation, StateKind, state_key};
+use super::keys::{Generation, StateKind, state_key, state_prefix};
 use super::reader::Reader;
 use super::space::Space;
 use super::store::Store;
@@ -32,6 +32,6 @@ impl Applied {
     }
 
     pub(crate) fn stage(self, store: &mut Store, group: GroupId, generation: Generation) {
-        store.put(Space::State, state_key(group, generation, StateKind::Applied, &[]), codec::encode(&self));
+        store.put_encoded(state_prefix(group, generation, StateKind::Applied), &[], |to| codec::put(to, &self));
     }
 }

@@ -47,6 +47,11 @@ impl Batch {
         self.spaces[space as usize].update(group_of(&key), |part| part.set(&key, value, false));
     }
 
+    /// Adds a copy of a value.
+    pub(super) fn set_copy(&mut self, space: Space, key: &[u8], value: &[u8]) {
+        self.spaces[space as usize].update(group_of(key), |part| part.set_copy(key, value));
+    }
+
     /// Adds a key that exists neither in an older batch nor in the backend.
     pub fn set_new(&mut self, space: Space, key: Bytes, value: Bytes) {
         self.spaces[space as usize].update(group_of(&key), |part| part.set(&key, Some(value), true));

@@ -140,6 +140,15 @@ impl Changes {
         self.insert(Key::new(key), Change { value, fresh });
     }
 
+    /// Adds a copy of a value.
+    pub(super) fn set_copy(&mut self, key: &[u8], value: &[u8]) {
+        if value.len() > SMALL_BYTES {
+            return self.set(key, Some(Bytes::copy_from_slice(value)), false);
+        }
+        let value = Value::push(value, &mut self.small);
+        self.insert(Key::new(key), Change { value, fresh: false });
+    }
+
     /// Removes all records of a range, including older ones.
     pub(super) fn clear(&mut self, range: KeyRange) {
         self.forget(&range);

@@ -61,7 +61,10 @@ impl Gaps {
 
     /// Removes the gap that contains `key`.
     pub(super) fn invalidate(&mut self, key: &[u8]) {
-        if let Some(start) = self.containing(key).map(|(start, _)| start.clone()) {
+        // Every put calls this method, and most stores have no gaps.
+        if !self.ends.is_empty()
+            && let Some(start) = self.containing(key).map(|(start, _)| start.clone())
+        {
             self.remove(&start);
         }
     }

@@ -98,15 +98,21 @@ impl StateKind {
 /// Length of the prefix of a state key: group id, generation and kind.
 pub(crate) const STATE_PREFIX: usize = 8 + 4 + 1;
 
+/// The bytes with which the keys of one kind of state record begin.
+pub(crate) type StatePrefix = [u8; STATE_PREFIX];
+
+pub(crate) fn state_prefix(group: GroupId, generation: Generation, kind: StateKind) -> StatePrefix {
+    let mut prefix = [0; STATE_PREFIX];
+    prefix[..8].copy_from_slice(&group.0.to_be_bytes());
+    prefix[8..12].copy_from_slice(&generation.0.to_be_bytes());
+    prefix[12] = kind as u8;
+    prefix
+}
+
 /// Key of a state record.
 #[must_use]
 pub fn state_key(group: GroupId, generation: Generation, kind: StateKind, key: &[u8]) -> Bytes {
-    let mut buffer = BytesMut::with_capacity(STATE_PREFIX + key.len());
-    buffer.put_u64(group.0);
-    buffer.put_u32(generation.0);
-    buffer.put_u8(kind as u8);
-    buffer.put_slice(key);
-    buffer.freeze()
+    [&state_prefix(group, generation, kind), key].concat().into()
 }
 
 /// Returns the key range of one kind, with an inclusive start and an exclusive end.

@@ -5,6 +5,7 @@ use super::batch::{Batch, get_through, records_through};
 use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::health::{Fullness, StorageCounts};
+use super::keys::StatePrefix;
 use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
@@ -36,6 +37,8 @@ pub struct Store {
     /// Ranges of the state that hold no record which [`Store::visible`] returns.
     hidden: RefCell<Gaps>,
     work: Cell<usize>,
+    /// The buffer of [`Store::put_encoded`].
+    record: Vec<u8>,
     #[cfg(test)]
     accesses: RefCell<Option<Vec<(Bytes, bool)>>>,
 }
@@ -57,6 +60,7 @@ impl Store {
             deleted: RefCell::default(),
             hidden: RefCell::default(),
             work: Cell::default(),
+            record: Vec::new(),
             #[cfg(test)]
             accesses: RefCell::default(),
         }
@@ -103,6 +107,23 @@ impl Store {
     pub fn put(&mut self, space: Space, key: Bytes, value: Bytes) {
         self.before_put(space, &key, &value);
         self.target(space, &key).set(space, key, Some(value));
+    }
+
+    /// Like [`Store::put`], for a record of the state. `encode` appends the value to a buffer, so a small record needs
+    /// no allocation. Returns the value.
+    pub(crate) fn put_encoded(&mut self, prefix: StatePrefix, own: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
+        let mut record = std::mem::take(&mut self.record);
+        record.clear();
+        record.extend_from_slice(&prefix);
+        record.extend_from_slice(own);
+        let key_length = record.len();
+        encode(&mut record);
+
+        let (key, value) = record.split_at(key_length);
+        self.before_put(Space::State, key, value);
+        self.target(Space::State, key).set_copy(Space::State, key, value);
+        self.record = record;
+        &self.record[key_length..]
     }
 
     fn before_put(&mut self, space: Space, key: &[u8], value: &[u8]) {

@@ -1,6 +1,6 @@
 //! The location of a state in the store.
 
-use crate::storage::{Generation, StateKind, state_key};
+use crate::storage::{Generation, StateKind, StatePrefix, state_key, state_prefix};
 use bytes::Bytes;
 use fulcrum_types::GroupId;
 
@@ -12,6 +12,10 @@ pub(super) struct Place {
 }
 
 impl Place {
+    pub(super) fn prefix(self, kind: StateKind) -> StatePrefix {
+        state_prefix(self.group, self.generation, kind)
+    }
+
     pub(super) fn key(self, kind: StateKind, own: &[u8]) -> Bytes {
         state_key(self.group, self.generation, kind, own)
     }

@@ -91,7 +91,7 @@ impl RetryTable {
     /// Stages the open client records, and the times if they have changed.
     pub(super) fn stage(&mut self, store: &mut Store, place: Place) {
         while let Some((id, client)) = self.open.pop_first() {
-            store.put(Space::State, place.client(id), codec::encode(&client));
+            store.put_encoded(place.prefix(StateKind::Client), &id.0.to_be_bytes(), |to| codec::put(to, &client));
         }
         let times = (self.skipped_ms, self.next_due_ms);
         if std::mem::replace(&mut self.staged, times) != times {

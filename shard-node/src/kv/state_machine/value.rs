@@ -48,17 +48,12 @@ impl ValueRecord {
 
     /// Encodes the stored record. It ends with the value, so that reads need not copy the value.
     pub(super) fn encode(&self) -> Bytes {
-        let (tag, due_ms, value) = match &self.content {
-            Content::Value { value, expires_at_ms: 0 } => (VALUE, None, &value[..]),
-            Content::Value { value, expires_at_ms } => (EXPIRING, Some(expires_at_ms), &value[..]),
-            Content::Tombstone { until_ms } => (TOMBSTONE, Some(until_ms), &[][..]),
+        let (value, due_ms) = match &self.content {
+            Content::Value { value, expires_at_ms } => (Some(&value[..]), *expires_at_ms),
+            Content::Tombstone { until_ms } => (None, *until_ms),
         };
-        let mut buffer = Vec::with_capacity(value.len() + 21);
-        codec::put(&mut buffer, &(tag, self.version));
-        if let Some(due_ms) = due_ms {
-            codec::put(&mut buffer, due_ms);
-        }
-        buffer.extend_from_slice(value);
+        let mut buffer = Vec::with_capacity(value.map_or(0, <[u8]>::len) + 21);
+        put_record(&mut buffer, self.version, due_ms, value);
         buffer.into()
     }
 
@@ -72,6 +67,16 @@ impl ValueRecord {
         };
         Ok(ValueRecord { version, content })
     }
+}
+
+/// Appends an encoded [`ValueRecord`]. Without a value, it is a tombstone.
+fn put_record(buffer: &mut Vec<u8>, version: Version, due_ms: u64, value: Option<&[u8]>) {
+    match value {
+        Some(_) if due_ms == 0 => codec::put(buffer, &(VALUE, version)),
+        Some(_) => codec::put(buffer, &(EXPIRING, version, due_ms)),
+        None => codec::put(buffer, &(TOMBSTONE, version, due_ms)),
+    }
+    buffer.extend_from_slice(value.unwrap_or_default());
 }
 
 /// The record of a key without its large value. The default stands for a key without a record.
@@ -123,13 +128,12 @@ impl Summary {
         summary.map_err(|e| damaged("value", e))
     }
 
-    /// Encodes a record of the kind `Value`.
-    pub(super) fn encode(&self) -> Bytes {
+    /// Appends a record of the kind `Value`.
+    pub(super) fn encode(&self, buffer: &mut Vec<u8>) {
+        let version = self.version.unwrap_or_default();
         match self.length {
-            Some(length) if self.is_large() => {
-                codec::encode(&(LARGE, self.version.unwrap_or_default(), length, self.due_ms))
-            }
-            _ => self.record(self.small_value.clone()).encode(),
+            Some(length) if self.is_large() => codec::put(buffer, &(LARGE, version, length, self.due_ms)),
+            _ => put_record(buffer, version, self.due_ms, self.small_value.as_deref()),
         }
     }
 

@@ -164,7 +164,7 @@ impl StateMachine {
         let due_ms = op.mutation.expires_at_ms(moment.time.0, Some(found.due_ms));
         if due_ms != found.due_ms {
             self.touch_renewed(store, &op.key, moment.version)?;
-            self.write_stored(store, &op.key, Summary { due_ms, ..found }.encode());
+            self.write_stored(store, &op.key, &Summary { due_ms, ..found });
         }
         Ok(WriteOutcome::Applied { version, existed: true })
     }
