@@ -2,7 +2,7 @@
 //!
 //! The task submits each operation as it arrives. It sends all available responses as one message. The gets and writes
 //! in one request message are coalesced (see [`crate::coalesce`]). An operation whose trace is recorded is not
-//! coalesced. A batch runs in a task of its own (see [`crate::batch`]).
+//! coalesced. A batch or a [scan](crate::scan) runs in a task of its own.
 //!
 //! The task stops reading the stream while too many operations are in flight, while their memory is spent, or while the
 //! client does not read its responses.
@@ -15,6 +15,7 @@ use crate::coalesce::{CoalescedRequest, Coalescer, SingleGet, SingleWrite, split
 use crate::dispatch::Dispatch;
 use crate::key_issuer::IdempotencyKeyGuard;
 use crate::requests::{self, RoutedRequest};
+use crate::scan::Scan;
 use crate::service::{KvService, map_read, map_seen, misplaced};
 use fulcrum_api::budget::Account;
 use fulcrum_api::routing::RoutingView;
@@ -155,7 +156,7 @@ impl PipelineWaiter {
         self.outbox.deliver(self.id, self.kind, result);
     }
 
-    /// Runs a batch in a new task, and responds with its result. Drops the batch if the stream ends first.
+    /// Runs a batch or a scan in a new task, and responds with its result. Drops the work if the stream ends first.
     fn respond_after(self, work: impl Future<Output = Result<Answer, RequestError>> + Send + 'static) {
         let Self { id, outbox, span, .. } = self;
         Account::current().spawn(async move {
@@ -308,7 +309,7 @@ impl KvService {
                 }
                 Err(error) => outbox.deliver(id, PassthroughKind::Get, Err(error)),
             },
-            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) => {
+            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => {
                 let waiter = PipelineWaiter::new(id, kind_of(&op), outbox);
                 self.submit(view, now, op, until, waiter);
             }
@@ -387,8 +388,21 @@ impl KvService {
                     async move { batch::write(&service, request, until, asked_by).await.map(Answer::BatchWrite) };
                 return waiter.respond_after(work);
             }
+            Op::Scan(request) => return self.submit_scan(request, until, waiter),
         };
         self.submit_request(view, now, request, waiter);
+    }
+
+    /// Responds with the first page of a scan. The scan has its own account, because it keeps the rows of some groups
+    /// while it waits for others.
+    fn submit_scan(&self, request: v1::ScanRequest, until: Instant, waiter: PipelineWaiter) {
+        let asked_by = waiter.span.context();
+        Account::current().for_nested_call().enter(|| match Scan::new(self.clone(), request) {
+            Ok(mut scan) => {
+                waiter.respond_after(async move { scan.next_page(until, asked_by).await.map(Answer::Scan) })
+            }
+            Err(error) => waiter.respond(Err(error)),
+        });
     }
 
     fn submit_request(
@@ -492,6 +506,7 @@ fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
         Op::Increment(_) => "increment",
         Op::BatchGet(_) => "batch_get",
         Op::BatchWrite(_) => "batch_write",
+        Op::Scan(_) => "scan",
     };
     span.set("db.operation.name", operation);
     span
@@ -499,7 +514,7 @@ fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
 
 fn kind_of(op: &Op) -> PassthroughKind {
     match op {
-        Op::Get(_) | Op::BatchGet(_) => PassthroughKind::Get,
+        Op::Get(_) | Op::BatchGet(_) | Op::Scan(_) => PassthroughKind::Get,
         Op::Put(_) | Op::Delete(_) | Op::Increment(_) | Op::BatchWrite(_) => PassthroughKind::Write,
     }
 }
@@ -513,6 +528,7 @@ fn map_of(op: &Op) -> MapVersion {
         Op::Increment(increment) => map_seen(increment.session.as_ref()),
         Op::BatchGet(batch) => map_read(batch.options.as_ref()),
         Op::BatchWrite(batch) => map_seen(batch.session.as_ref()),
+        Op::Scan(scan) => map_read(scan.options.as_ref()),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Sends the calls of many callers over one stream to a server. Transactions have one such stream. Gets, puts and
-//! deletes have another.
+//! Sends the calls of many callers over one stream to a server. Transactions have one such stream. Gets, puts,
+//! deletes and short scans have another.
 //!
 //! A separate gRPC call per request would multiply the work of client and server. On a shared stream, calls that arrive
 //! together share messages.
@@ -106,7 +106,7 @@ macro_rules! calls {
 }
 
 calls!(
-    /// Gets, puts and deletes.
+    /// Gets, puts, deletes and short scans.
     KeyCalls: kv(PipelineOp.op: pipeline_op::Op) -> PipelineAnswer: pipeline_answer
 );
 calls!(

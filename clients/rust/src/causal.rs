@@ -208,9 +208,11 @@ impl ClientInner {
             Op::Put(put) => self.call_borrowed(put, until).await,
             Op::Delete(delete) => self.call_borrowed(delete, until).await,
             Op::Increment(increment) => self.call_borrowed(increment, until).await,
-            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) => Err(FinalError::Rejected(RequestError::Invalid {
-                reason: "internal error: a get or a batch was handled as a write of one key".into(),
-            })),
+            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => {
+                Err(FinalError::Rejected(RequestError::Invalid {
+                    reason: "internal error: a get or a batch was handled as a write of one key".into(),
+                }))
+            }
         }
     }
 

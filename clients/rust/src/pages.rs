@@ -1,6 +1,7 @@
 //! Streams of pages, for scans, range deletes and consistent cuts. If a stream breaks, the client opens a new one at the
 //! current position.
 
+use crate::calls::unexpected_response;
 use crate::client::ClientInner;
 use crate::error::Error;
 use crate::retry::{FinalError, Retries, RetryDecision};
@@ -8,6 +9,7 @@ use crate::rpc;
 use crate::transport::Transport;
 use fulcrum_api::routing::AttemptError;
 use fulcrum_api::trace::Span;
+use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::TraceContext;
 use std::future::Future;
 use tokio::time::Instant;
@@ -116,6 +118,33 @@ impl<T> Pages<T> {
     fn fail(&mut self, final_error: FinalError) -> Error {
         final_error.end(std::mem::take(&mut self.span));
         final_error.into()
+    }
+}
+
+impl Pages<v1::ScanPage> {
+    /// Asks once for a page on the shared stream. Returns `None` if the caller must use [`Self::next`] instead.
+    pub(crate) async fn ask_shared(
+        &mut self,
+        inner: &ClientInner,
+        request: &v1::ScanRequest,
+    ) -> Result<Option<v1::ScanPage>, Error> {
+        let chosen = inner.routers.choose();
+        let link = &chosen.link;
+        if rpc::needs_own_call(request, link, self.context()) {
+            return Ok(None);
+        }
+
+        let left = self.until.saturating_duration_since(Instant::now());
+        let failure = match link.keys.ask(&link.transport, Op::Scan(request.clone()), left, None).await {
+            Ok(Answer::Scan(page)) => return Ok(Some(page)),
+            Ok(_) => unexpected_response(),
+            Err(failure) => failure,
+        };
+        if !matches!(failure, AttemptError::Rejected(_)) {
+            inner.routers.failed(&chosen);
+        }
+        self.recover(inner, failure).await?;
+        Ok(None)
     }
 }
 

@@ -97,7 +97,9 @@ impl Pipeline {
             Op::Put(request) => (&request.keyspace, &request.key),
             Op::Delete(request) => (&request.keyspace, &request.key),
             Op::Increment(request) => (&request.keyspace, &request.key),
-            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) => unreachable!("the caller passes a write of one key"),
+            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => {
+                unreachable!("the caller passes a write of one key")
+            }
         };
         let write =
             Box::new(UnfinishedWrite { keyspace: keyspace.clone(), key: key.clone(), key_guard, is_leaderless: false });

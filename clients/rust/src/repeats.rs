@@ -52,7 +52,7 @@ impl<'a> WriteKinds<'a> {
 
     pub(crate) fn of_op(op: &'a Op) -> Option<Self> {
         match op {
-            Op::Get(_) | Op::BatchGet(_) => None,
+            Op::Get(_) | Op::BatchGet(_) | Op::Scan(_) => None,
             Op::BatchWrite(batch) => Some(Self::of_batch(batch)),
             Op::Put(put) => Some(Self::put(&put.keyspace, &put.context)),
             Op::Delete(delete) => Some(Self::put(&delete.keyspace, &delete.context)),

@@ -95,8 +95,8 @@ pub(crate) fn transactions(channel: Transport) -> TransactionsClient<Transport> 
     TransactionsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Whether a get, put or delete must be a unary call instead of using the shared stream.
-fn needs_own_call(request: &impl Message, link: &Link, trace: Option<TraceContext>) -> bool {
+/// Whether a request needs a gRPC call of its own instead of the shared stream.
+pub(crate) fn needs_own_call(request: &impl Message, link: &Link, trace: Option<TraceContext>) -> bool {
     trace.is_some() || request.encoded_len() > STREAMED_BYTES || !link.takes_key_call()
 }
 

@@ -20,6 +20,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Request;
 
+/// A scan of at most this many rows asks for its first page on the shared stream. That page is usually the only one.
+const SHORT_ROWS: u64 = 256;
+
 /// A range of keys. A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
 ///
 /// ```
@@ -223,6 +226,7 @@ impl Scan {
         };
         let cursor = ScanCursor {
             left: self.limit,
+            asks_shared: self.limit.is_some_and(|rows| rows <= SHORT_ROWS),
             finished: self.limit == Some(0),
             pages: Pages::new(inner.until(self.options.deadline)).under(span),
             scan: self,
@@ -237,6 +241,8 @@ impl Scan {
 struct ScanCursor {
     scan: Scan,
     left: Option<u64>,
+    /// Whether the next page is the first one of a short scan.
+    asks_shared: bool,
     finished: bool,
     pages: Pages<v1::ScanPage>,
 }
@@ -259,6 +265,12 @@ impl ScanCursor {
             keys_only: scan.keys_only,
             count_only: scan.count_only,
         };
+        if std::mem::take(&mut self.asks_shared)
+            && let Some(wire) = self.pages.ask_shared(&scan.keyspace.client.inner, &request).await?
+        {
+            return self.take(wire).map(Some);
+        }
+
         let trace = self.pages.context();
         let open = |router, until: Instant| {
             let mut request = Request::new(request.clone());

@@ -122,6 +122,7 @@ impl ServiceContext {
             Some(Op::Put(put)) => (ResponseKind::Write, frame.write(put)),
             Some(Op::Delete(delete)) => (ResponseKind::Write, frame.write(delete)),
             Some(Op::Increment(increment)) => (ResponseKind::Write, frame.write(increment)),
+            Some(Op::Scan(_)) => (ResponseKind::Get, Err(needs_router("scan"))),
             Some(Op::BatchGet(_) | Op::BatchWrite(_)) => (ResponseKind::Get, Err(needs_router("batch"))),
             None => (
                 ResponseKind::Get,

@@ -231,6 +231,7 @@ async fn batches(calls: &TokenClients, read: Option<&str>, write: Option<&str>, 
 async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Option<&str>) {
     let (mut kv, mut transactions) = (calls.kv.clone(), calls.transactions.clone());
     assert_eq!(needs(kv.scan(scan("a")).await).as_deref(), read);
+    assert_eq!(pipelined(calls, Op::Scan(scan("a"))).await.as_deref(), read);
     assert_eq!(needs(kv.watch(watch("a")).await).as_deref(), read);
     let range = v1::DeleteRangeRequest { keyspace: "a".into(), prefix: "none/".into(), ..Default::default() };
     assert_eq!(needs(kv.delete_range(range).await).as_deref(), write.or(read));

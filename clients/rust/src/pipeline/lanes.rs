@@ -49,7 +49,7 @@ impl Lanes {
             Op::Put(request) => smart.first_choice(request),
             Op::Delete(request) => smart.first_choice(request),
             Op::Increment(request) => smart.first_choice(request),
-            Op::BatchGet(_) | Op::BatchWrite(_) => None,
+            Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => None,
         }
     }
 }

@@ -133,6 +133,21 @@ async fn a_scan_resumes_after_its_stream_has_broken() {
 }
 
 #[tokio::test]
+async fn a_short_scan_needs_its_own_call_only_for_a_second_page_or_after_a_failure() {
+    let (fake, client) = connected().await;
+    let orders = client.keyspace("k");
+    for key in ["a", "b", "c"] {
+        orders.put(key, "v").await.unwrap();
+    }
+    for (limit, reaction, calls) in [(1, Reaction::Answer, 0), (3, Reaction::Answer, 1), (1, Reaction::Lose, 1)] {
+        fake.react([reaction]);
+        let rows: Vec<_> = orders.scan(Range::all()).limit(limit).rows().try_collect().await.unwrap();
+        assert!(rows.iter().map(|row| &row.key).eq(&["a", "b", "c"][..limit as usize]));
+        assert_eq!(fake.with(|state| std::mem::take(&mut state.unary_calls)), calls);
+    }
+}
+
+#[tokio::test]
 async fn a_range_delete_resumes_after_a_broken_stream_and_never_hides_deleted_keys() {
     let (fake, client) = connected().await;
     let orders = client.keyspace("orders");

@@ -257,6 +257,35 @@ impl FakeServer {
         let receipt = Some(receipt);
         v1::WriteResponse { outcome, receipt }
     }
+
+    fn pages(&self, request: &v1::ScanRequest) -> Vec<Result<v1::ScanPage, Status>> {
+        let state = self.state.lock().unwrap();
+        let behind = |key: &[u8]| request.resume_token.is_empty() || key > request.resume_token.as_ref();
+        let wanted = state.values.iter().filter(|(key, _)| key.starts_with(&request.prefix) && behind(key));
+        let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+        let rows: Vec<_> = wanted.take(limit).collect();
+        let last = rows.len().saturating_sub(1);
+        let mut pages: Vec<Result<v1::ScanPage, Status>> = Vec::new();
+        for (at, (key, value)) in rows.into_iter().enumerate() {
+            let value = v1::Value { value: value.clone().into(), version: 1, expires_at_ms: 0, written_at_ms: 0 };
+            let token = if at == last { Vec::new() } else { key.clone() };
+            pages.push(Ok(v1::ScanPage {
+                rows: vec![v1::scan_page::Row {
+                    key: key.clone().into(),
+                    value: Some(value),
+                    siblings: Vec::new(),
+                    context: Default::default(),
+                }],
+                resume_token: token.into(),
+                count: 1,
+                receipts: vec![self.receipt(state.index)],
+            }));
+        }
+        if pages.is_empty() {
+            pages.push(Ok(v1::ScanPage::default()));
+        }
+        pages
+    }
 }
 
 fn lost() -> Status {
@@ -322,31 +351,8 @@ impl Kv for FakeServer {
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let request = request.into_inner();
         let reaction = self.next_reaction();
-        let state = self.state.lock().unwrap();
-        let behind = |key: &[u8]| request.resume_token.is_empty() || key > request.resume_token.as_ref();
-        let wanted = state.values.iter().filter(|(key, _)| key.starts_with(&request.prefix) && behind(key));
-        let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
-        let rows: Vec<_> = wanted.take(limit).collect();
-        let last = rows.len().saturating_sub(1);
-        let mut pages: Vec<Result<v1::ScanPage, Status>> = Vec::new();
-        for (at, (key, value)) in rows.into_iter().enumerate() {
-            let value = v1::Value { value: value.clone().into(), version: 1, expires_at_ms: 0, written_at_ms: 0 };
-            let token = if at == last { Vec::new() } else { key.clone() };
-            pages.push(Ok(v1::ScanPage {
-                rows: vec![v1::scan_page::Row {
-                    key: key.clone().into(),
-                    value: Some(value),
-                    siblings: Vec::new(),
-                    context: Default::default(),
-                }],
-                resume_token: token.into(),
-                count: 1,
-                receipts: vec![self.receipt(state.index)],
-            }));
-        }
-        if pages.is_empty() {
-            pages.push(Ok(v1::ScanPage::default()));
-        }
+        self.with(|state| state.unary_calls += 1);
+        let mut pages = self.pages(&request);
         if let Reaction::Lose = reaction {
             pages.truncate(1);
             pages.push(Err(lost()));
@@ -449,6 +455,7 @@ impl FakeServer {
         let answer = match op.op.unwrap() {
             Op::Increment(increment) => Answer::Write(self.add(&increment, &reaction)),
             Op::Get(get) => Answer::Get(self.read(&get)),
+            Op::Scan(scan) => Answer::Scan(self.pages(&scan).remove(0)?),
             Op::Put(put) => {
                 reaction = self.check_mode(&put).map_or(reaction, Reaction::Refuse);
                 Answer::Write(self.write(&put, reaction.applies()))

@@ -387,6 +387,7 @@ pub fn payload_bytes(op: &Op) -> usize {
         Op::Increment(increment) => increment.key.len(),
         Op::BatchGet(batch) => batch.encoded_len(),
         Op::BatchWrite(batch) => batch.encoded_len(),
+        Op::Scan(scan) => scan.encoded_len(),
     }
 }
 

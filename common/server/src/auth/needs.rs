@@ -117,6 +117,7 @@ impl Needs for v1::pipeline_op::Op {
             Self::Increment(increment) => increment.check(caller),
             Self::BatchGet(batch) => batch.check(caller),
             Self::BatchWrite(batch) => batch.check(caller),
+            Self::Scan(scan) => scan.check(caller),
         }
     }
 }
