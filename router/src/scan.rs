@@ -88,7 +88,7 @@ impl Scan {
         // An oversized range can fill the pool by itself. The charge below would then report a retryable error.
         validate_bound(&range.start).and(validate_bound(&range.end))?;
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-        let groups = if slot.is_some() { 1 } else { service.dispatch.table.view().map.groups_of(keyspace.id).count() };
+        let groups = if slot.is_some() { 1 } else { keyspace.slots.sets().len() };
         let rows = limit.min(groups as u64 * UNRESERVED_ROWS) as usize;
         charge_call(groups * GROUP_BYTES + rows * DECODED_ROW_BYTES)?;
         Ok(Self {
@@ -190,10 +190,10 @@ impl Scan {
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
         if self.assigned.replace(map.version()) != Some(map.version()) {
-            let (groups, owners) = (map.groups_of(keyspace.id), &keyspace.slots);
+            let owners = &keyspace.slots;
             match self.slot {
                 Some(slot) => self.merge.assign(once((owners.group_of(slot), once(slot).collect()))),
-                None => self.merge.assign(groups.map(|group| (group, owners.set_of(group)))),
+                None => self.merge.assign(owners.sets().iter().map(|(group, slots)| (*group, *slots))),
             }
         }
         let mut responses = FuturesUnordered::new();

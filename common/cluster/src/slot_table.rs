@@ -2,20 +2,34 @@
 
 use fulcrum_types::{GroupId, SLOTS, Slot, SlotSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The group of each slot of a keyspace.
-#[derive(Clone, PartialEq, Eq)]
-pub struct SlotTable(Arc<[GroupId]>);
+#[derive(Clone, Eq)]
+pub struct SlotTable {
+    groups: Arc<[GroupId]>,
+    /// The slots of each group, computed on first use. Every scan needs them.
+    sets: Arc<OnceLock<BTreeMap<GroupId, SlotSet>>>,
+}
+
+impl PartialEq for SlotTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.groups == other.groups
+    }
+}
 
 impl SlotTable {
+    fn of(groups: Vec<GroupId>) -> Self {
+        Self { groups: groups.into(), sets: Arc::default() }
+    }
+
     /// Creates a table from the groups of all slots, in order. Returns `None` unless there is exactly one group per
     /// slot.
     #[must_use]
     pub fn new(groups: Vec<GroupId>) -> Option<Self> {
-        (groups.len() == usize::from(SLOTS)).then(|| Self(groups.into()))
+        (groups.len() == usize::from(SLOTS)).then(|| Self::of(groups))
     }
 
     /// Creates a table from ranges `(first slot, number of slots, group)`. Returns `None` unless they cover every slot
@@ -36,7 +50,7 @@ impl SlotTable {
     #[must_use]
     pub fn ranges(&self) -> Vec<(u16, u16, GroupId)> {
         let mut ranges: Vec<(u16, u16, GroupId)> = Vec::new();
-        for (slot, group) in (0..SLOTS).zip(self.0.iter()) {
+        for (slot, group) in (0..SLOTS).zip(self.groups.iter()) {
             match ranges.last_mut() {
                 Some((_, count, last)) if last == group => *count += 1,
                 _ => ranges.push((slot, 1, *group)),
@@ -51,7 +65,7 @@ impl SlotTable {
     /// If the slot is not below [`SLOTS`]. `slot_of` never returns such a slot.
     #[must_use]
     pub fn group_of(&self, slot: Slot) -> GroupId {
-        self.0[usize::from(slot.0)]
+        self.groups[usize::from(slot.0)]
     }
 
     /// Returns the slots of a group, in order.
@@ -62,23 +76,36 @@ impl SlotTable {
     /// Returns the slots of a group as a set.
     #[must_use]
     pub fn set_of(&self, group: GroupId) -> SlotSet {
-        self.slots_of(group).collect()
+        self.sets().get(&group).copied().unwrap_or_default()
+    }
+
+    /// Returns the slots of each group that has any.
+    #[must_use]
+    pub fn sets(&self) -> &BTreeMap<GroupId, SlotSet> {
+        self.sets.get_or_init(|| {
+            let mut sets = BTreeMap::<_, SlotSet>::new();
+            for slot in (0..SLOTS).map(Slot) {
+                sets.entry(self.group_of(slot)).or_default().insert(slot);
+            }
+            sets
+        })
     }
 
     /// Returns a table in which `group` owns `slots`.
     #[must_use]
     pub fn assigned(&self, slots: SlotSet, group: GroupId) -> Self {
-        let mut groups = self.0.to_vec();
+        let mut groups = self.groups.to_vec();
         slots.iter().for_each(|slot| groups[usize::from(slot.0)] = group);
-        Self(groups.into())
+        Self::of(groups)
     }
 }
 
 /// Lists the groups, and then the position of each slot's group in that list. Positions are shorter than ids.
 impl Serialize for SlotTable {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let groups = Vec::from_iter(self.0.iter().collect::<BTreeSet<_>>());
-        let positions: Vec<usize> = self.0.iter().map(|group| groups.partition_point(|other| *other < group)).collect();
+        let groups = Vec::from_iter(self.groups.iter().collect::<BTreeSet<_>>());
+        let positions: Vec<usize> =
+            self.groups.iter().map(|group| groups.partition_point(|other| *other < group)).collect();
         (groups, positions).serialize(to)
     }
 }

@@ -182,9 +182,11 @@ impl Merge {
         };
         // Reads grow with the number of returned rows, because a client can cancel the scan at any time.
         let wanted = self.left.min(self.returned.max(PAGE_ROWS as u64));
-        // One standard deviation above a group's expected share saves most further rounds.
+        // One standard deviation above a group's expected share saves most further rounds. A short scan takes two,
+        // because a single group with more rows would double its duration.
+        let deviations: u64 = if self.returned == 0 && self.left < PAGE_ROWS as u64 { 2 } else { 1 };
         let share = wanted.div_ceil(open.len() as u64);
-        let rows = (share + share.saturating_sub(1).isqrt()).min(READ_ROWS);
+        let rows = (share + (deviations.pow(2) * share.saturating_sub(1)).isqrt()).min(READ_ROWS);
         let parallel = (self.step_bytes / SMALL_BYTES).clamp(1, PARALLEL_READS);
         let read_bytes = READ_BYTES.min(self.step_bytes / parallel);
         let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(read_bytes);
@@ -406,6 +408,14 @@ mod tests {
             let cost = keyspace(10_000, 64, value_bytes).scan(limit, 0);
             assert!(cost.rows <= most && cost.rounds <= 20, "limit {limit}: {cost:?}");
         }
+    }
+
+    #[test]
+    fn most_short_scans_need_one_round() {
+        let scan = |deleted| Keyspace { deleted, ..keyspace(1_000, 8, 100) }.scan(50, 0).rounds;
+        let rounds: u64 = (0..500).step_by(5).map(scan).sum();
+        // With one standard deviation, 73 of these scans need further rounds.
+        assert!(rounds <= 140, "100 scans took {rounds} rounds");
     }
 
     #[test]
