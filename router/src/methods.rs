@@ -34,7 +34,8 @@ const PAGES_AHEAD: usize = 2;
 impl KvService {
     /// Returns the deadline of a unary call. It also limits how long the call holds memory.
     fn until<T>(&self, request: &Request<T>) -> Instant {
-        until(request, self.default_deadline).min(Instant::now() + timeout::LONGEST_DEADLINE)
+        let time = timeout::asked(request).map_or(self.default_deadline, timeout::in_time);
+        Instant::now() + time.min(timeout::LONGEST_DEADLINE)
     }
 
     /// Runs a put, delete or increment. `name` is its gRPC method.

@@ -78,13 +78,17 @@ where
             Ok(charge) => Arc::new(charge),
             Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
         };
-        let messages = StreamMessages::new(account.clone());
-        head.extensions.insert(messages.clone());
+        let method = Method::at(head.uri.path());
+        let has_stream = method.is_some_and(|method| method.is_pipeline || method.is_long_lived);
+        let messages = StreamMessages::new(account.clone(), has_stream);
+        if has_stream {
+            head.extensions.insert(messages.clone());
+        }
         let time = timeout::in_headers(&head.headers).map(timeout::in_time);
         let intake = Intake {
             body,
             rest: Bytes::new(),
-            method: Method::at(head.uri.path()),
+            method,
             messages: messages.clone(),
             until: Instant::now() + time.unwrap_or(timeout::LONGEST_DEADLINE).min(timeout::LONGEST_DEADLINE),
             window_bytes: self.window_bytes,
@@ -121,6 +125,11 @@ struct Intake {
 
 fn invalid(reason: String) -> Status {
     error_to_status(&RequestError::Invalid { reason })
+}
+
+/// Length of the message at the start of `bytes`, with its prefix. Without a whole prefix, the message counts as empty.
+fn framed_length(bytes: &[u8]) -> usize {
+    PREFIX_BYTES + bytes.get(1..PREFIX_BYTES).map_or(0, |mut length| length.get_u32() as usize)
 }
 
 impl Intake {
@@ -174,9 +183,10 @@ impl Intake {
 
     /// Reads one message with its prefix. The charge also covers the copy that goes to a shard-node.
     async fn receive(&mut self) -> Result<(Bytes, Charge), Status> {
-        let mut framed = BytesMut::new();
+        // A small message usually arrives as one frame, and then needs one allocation.
+        let mut framed = BytesMut::with_capacity(framed_length(&self.rest).min(self.rest.len()).min(FIRST_BYTES));
         self.fill(&mut framed, PREFIX_BYTES).await?;
-        let length = (&framed[1..]).get_u32() as usize;
+        let length = framed_length(&framed) - PREFIX_BYTES;
         let limit = self.method.map_or(OPEN_MESSAGE_BYTES, |_| MAX_MESSAGE_BYTES);
         if length > limit {
             let reason = format!("the message has {length} bytes, the limit is {limit}; it was not applied");

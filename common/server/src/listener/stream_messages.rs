@@ -38,8 +38,9 @@ struct Diverted {
 }
 
 impl StreamMessages {
-    pub(super) fn new(account: Account) -> Self {
-        let diverted = Some(Arc::default());
+    /// A call without a stream needs no detour.
+    pub(super) fn new(account: Account, has_stream: bool) -> Self {
+        let diverted = has_stream.then(Arc::default);
         Self { account, diverted }
     }
 
