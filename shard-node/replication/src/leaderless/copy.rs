@@ -3,6 +3,8 @@
 //! The replica copies the marks of one peer and then merges all its objects, page by page. A key that a page lacks
 //! counts as an empty object under the peer's floor, so the copy also removes values that were deleted meanwhile. At
 //! the end, the replica takes over the floor of the first page, and repairs the rest through the dot index.
+//!
+//! Any peer with that floor has all writes below it. If the source falls silent, such a peer supplies the other objects.
 
 use super::codec::{mix, mix_bytes};
 use super::contract::{Effect, Fault, Table};
@@ -18,6 +20,8 @@ pub(super) const PAGE_OBJECTS: usize = 4096;
 pub(super) const MAX_PAGE_BYTES: usize = 8 * 1024 * 1024;
 /// A copy ends if its source leaves a page unanswered so many times.
 const ATTEMPTS: u32 = 10;
+/// A copy looks for another source after so many attempts.
+const ATTEMPTS_PER_SOURCE: u32 = 4;
 
 /// A request for the next page of a repair or of a full copy.
 #[derive(Debug)]
@@ -155,11 +159,29 @@ impl Core {
         }
         match transfer.copy.filter(|copy| copy.floor.is_some() && copy.attempts < ATTEMPTS) {
             Some(mut copy) => {
-                copy.attempts += 1;
-                self.fetch_page(now, transfer.from, transfer.id, copy);
+                // A replica that reaches no peer gains nothing by starting over.
+                let partners = self.partners();
+                let is_isolated =
+                    partners.contains(&transfer.from) && !partners.iter().any(|node| self.is_reachable(*node));
+                copy.attempts += u32::from(!is_isolated);
+                let from = self.other_source(transfer.from, &copy).unwrap_or(transfer.from);
+                self.fetch_page(now, from, transfer.id, copy);
             }
             None => self.peer(transfer.from).ahead.clear(),
         }
+    }
+
+    /// A peer that can continue a copy whose source is silent. All marks must come from one source.
+    fn other_source(&self, source: NodeId, copy: &FullCopy) -> Option<NodeId> {
+        let is_silent = self.peers.get(&source).is_none_or(|peer| peer.is_silent);
+        if !is_silent || !copy.has_marks || copy.attempts < ATTEMPTS_PER_SOURCE {
+            return None;
+        }
+        let floor = copy.floor.as_ref()?;
+        let mut reachable = self.peers.iter().filter(|(_, peer)| !peer.is_silent);
+        let (node, _) =
+            reachable.find(|(_, peer)| peer.latest().is_some_and(|report| report.floor.covers_all(floor)))?;
+        Some(*node)
     }
 
     pub(super) fn on_fetch(&mut self, step: &mut Step<'_>, from: NodeId, fetch: &Fetch) -> Result<(), Fault> {
