@@ -239,6 +239,7 @@ impl KeyValueService {
         if self.log.has_committed() || self.log.has_due_part(&node.io, now.mono) {
             self.drain(node, now)?;
         }
+        self.log.end_iteration();
         self.apply_work = 0;
         self.release_reads(node, now)?;
         self.release_writes(node, now);
@@ -251,6 +252,7 @@ impl KeyValueService {
         self.evaluate_due(node)?;
         Ok(self.reads.is_evaluated()
             || (self.log.has_committed() && !self.awaits_records())
+            || self.log.has_due_part(&node.io, now.mono)
             || self.has_due_read()
             || self.writes.is_queued()
             || self.watches.is_behind(self.applied().index))

@@ -129,7 +129,7 @@ impl ReplicatedLog {
         now: Now,
         make_core: impl FnOnce(Restored) -> Box<dyn Replica + Send>,
     ) -> Self {
-        let OpenedGroup { storage, hard_state, base, log } = opened;
+        let OpenedGroup { storage, hard_state, base, log, evicted } = opened;
         let starts = hard_state.as_ref().map_or(&[][..], |h| &h.epoch_starts);
         let history = History::new(starts, base.position, &log);
         let is_unapplied = |entry: &&Entry| entry.position.index > start.applied;
@@ -145,6 +145,7 @@ impl ReplicatedLog {
             compacted: base.position,
             compacted_time: base.time,
             log,
+            evicted,
             applied: start.applied,
         });
         Self {
@@ -229,7 +230,7 @@ impl ReplicatedLog {
                 return Ok(Some(LogEvent::Committed));
             }
             let input = match self.inputs.pop_front() {
-                None => self.transfers.next_input(io, &self.store, now.mono)?,
+                None => self.transfers.next_input(io, &*self.core, &self.store, now.mono)?,
                 queued => queued,
             };
             let Some(input) = input else {
@@ -240,6 +241,9 @@ impl ReplicatedLog {
     }
 
     fn step(&mut self, node: NodeId, now: Now, input: Input) {
+        if matches!(input, Input::Tick { .. }) {
+            self.transfers.note_tick();
+        }
         self.core.step(now, input, &mut self.effects);
         if cfg!(debug_assertions)
             && let Err(broken) = self.core.check_invariants()
@@ -256,7 +260,12 @@ impl ReplicatedLog {
 
     /// Whether data for a lagging peer has waited, and [`ReplicatedLog::next_event`] would send it now.
     pub(crate) fn has_due_part(&self, io: &NodeIo, now: Mono) -> bool {
-        self.transfers.is_due(io, now)
+        self.transfers.is_due(io, &*self.core, now)
+    }
+
+    /// Ends an iteration of the event loop. Each one reads only a few pages for lagging peers.
+    pub(crate) fn end_iteration(&mut self) {
+        self.transfers.end_iteration();
     }
 
     /// Takes the next committed entry. The service must apply it.

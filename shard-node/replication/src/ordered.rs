@@ -61,7 +61,7 @@
 //!
 //! # Files
 //! - All roles: `core` (fields, dispatch of inputs), `log`, `durability`, `disconnect` (closed connections).
-//! - Primary: `primary`, `replicate`, `progress` (state per peer), `quorum`, `pace` (slow disks), `hand_over`.
+//! - Primary: `primary`, `replicate`, `progress` (state per peer), `quorum`, `pace` (slow disks), `hand_over`, `window`.
 //! - Other replicas: `backup`, `campaign`, `staleness`.
 //! - Elections and changes of the members: `in_sync` for `sync` and `async`, `voting` for `raft` and `paxos`.
 //! - Idle groups: `quiescence`.
@@ -78,7 +78,7 @@
 //!   `slow.remove_after`. After a change of primary, these waits start again.
 //! - A primary that reaches the metadata store but not its peers stays primary, unless another member takes over in
 //!   time.
-//! - The retained log is in memory. A replica that needs entries older than the retained log gets a snapshot.
+//! - A snapshot transfer starts over if its sender or its receiver restarts.
 //! - Not implemented: witnesses, chain replication, and reads at backups by lease.
 
 mod backup;
@@ -110,6 +110,7 @@ mod snapshot;
 mod staleness;
 mod voting;
 mod wall;
+mod window;
 
 pub use body::{Body, HeartbeatClocks, LogExtent};
 pub use core::OrderedReplica;

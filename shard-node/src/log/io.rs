@@ -41,9 +41,14 @@ pub(crate) struct LogLoad {
 }
 
 impl NodeIo {
-    /// Size limit for a page of a rebuild, if this many transfers run. Each has up to 4 unconfirmed pages.
+    /// Memory for the unconfirmed pages of one transfer, if this many transfers run.
+    pub(crate) fn transfer_share(&self, transfers: usize) -> usize {
+        self.transfer_bytes / transfers.max(1)
+    }
+
+    /// Size limit for a page of a rebuild, if this many transfers run.
     pub(crate) fn page_bytes(&self, transfers: usize) -> usize {
-        (self.transfer_bytes / transfers.max(1) / 4).clamp(PAGE_BYTES_MIN, SNAPSHOT_PART_BYTES)
+        (self.transfer_share(transfers) / 4).clamp(PAGE_BYTES_MIN, SNAPSHOT_PART_BYTES)
     }
 
     /// Whether the memory allows another page for this peer.

@@ -2,17 +2,20 @@
 //!
 //! A snapshot contains the state at the sender's applied index at the start of the transfer. The core asks for one page
 //! at a time. A page waits while the disk reads its records, and while the node [pauses](crate::rebuild_pace) the group.
+//! It also waits while the unconfirmed pages of its transfer fill their share of the node's memory.
 
 use super::{NodeIo, ReplicaFault};
 use crate::event::Observation;
 use crate::rebuild_pace::{PART_BYTES, Part};
 use crate::storage::{Fetch, GroupStore, SnapshotSource, StorageError};
-use fulcrum_replication::{Input, TransferId};
+use fulcrum_replication::{Input, Replica, TransferId};
 use fulcrum_types::{Entry, GroupId, Index, KeyspaceId, Mono, NodeId};
 use std::collections::BTreeMap;
 
 /// Limit for [`LogReader::credit`], in bytes.
 const CREDIT_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of pages that a replica reads in one iteration of the event loop.
+const PAGES_PER_ITERATION: usize = 4;
 
 /// The transfers of one replica.
 pub(super) struct Transfers {
@@ -20,8 +23,10 @@ pub(super) struct Transfers {
     group: GroupId,
     snapshots: BTreeMap<(NodeId, TransferId), Snapshot>,
     readers: BTreeMap<NodeId, LogReader>,
-    /// Size limit of the last page, in bytes.
-    page_bytes: usize,
+    /// Whether the node has counted all these transfers. It does so before each tick.
+    is_counted: bool,
+    /// Number of pages in this iteration of the event loop.
+    pages: usize,
 }
 
 struct Snapshot {
@@ -44,14 +49,14 @@ struct LogReader {
 
 impl Transfers {
     pub(super) fn new(keyspace: KeyspaceId, group: GroupId) -> Self {
-        Self { keyspace, group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), page_bytes: 0 }
+        Self { keyspace, group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), is_counted: false, pages: 0 }
     }
 
     /// Begins a snapshot. Its first part ignores pauses.
     pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
         let source = SnapshotSource::new(&io.store, self.group, store.generation());
         self.snapshots.insert((to, transfer), Snapshot { source, wanted: 1, is_urgent: true });
-        self.page_bytes = 0;
+        self.is_counted = false;
         io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
     }
 
@@ -76,7 +81,7 @@ impl Transfers {
     /// Records that the core asks for evicted entries.
     pub(super) fn want_entries(&mut self, to: NodeId, first: Index, is_urgent: bool) {
         if !self.readers.contains_key(&to) {
-            self.page_bytes = 0;
+            self.is_counted = false;
         }
         let reader = self.readers.entry(to).or_default();
         (reader.wanted, reader.is_urgent) = (Some(first), is_urgent);
@@ -91,41 +96,81 @@ impl Transfers {
         self.readers.values_mut().for_each(|reader| reader.credit = CREDIT_MAX.min(reader.credit + bytes));
     }
 
+    pub(super) fn note_tick(&mut self) {
+        self.is_counted = true;
+    }
+
+    pub(super) fn end_iteration(&mut self) {
+        self.pages = 0;
+    }
+
+    /// Number of transfers that share the node's memory. All replicas can begin one before the node counts again.
+    fn sharers(&self, io: &NodeIo) -> usize {
+        if self.is_counted { io.logs.transfers } else { io.logs.transfers.max(io.replicas) }
+    }
+
+    fn page_bytes(&self, io: &NodeIo) -> usize {
+        io.page_bytes(self.sharers(io))
+    }
+
+    /// Whether this iteration and the memory allow another page for a peer.
+    fn has_room(&self, io: &NodeIo, core: &dyn Replica, to: NodeId) -> bool {
+        let limit = io.transfer_share(self.sharers(io)).saturating_sub(self.page_bytes(io));
+        self.pages < PAGES_PER_ITERATION && core.unconfirmed_bytes(to) <= limit && io.may_send_to(to)
+    }
+
+    fn due_reader(&self, io: &NodeIo, core: &dyn Replica, now: Mono) -> Option<NodeId> {
+        let due = self.readers.iter().filter(|(_, reader)| reader.is_due(io.rebuilds.is_paused(now, self.group)));
+        due.map(|(to, _)| *to).find(|to| self.has_room(io, core, *to))
+    }
+
+    fn due_snapshot(&self, io: &NodeIo, core: &dyn Replica, now: Mono) -> Option<(NodeId, TransferId)> {
+        let due = self.snapshots.iter().filter(|(_, snapshot)| snapshot.is_due(io.rebuilds.is_paused(now, self.group)));
+        due.map(|(key, _)| *key).find(|(to, _)| self.has_room(io, core, *to))
+    }
+
     /// Whether [`Self::next_input`] has work.
-    pub(super) fn is_due(&self, io: &NodeIo, now: Mono) -> bool {
-        let is_paused = io.rebuilds.is_paused(now, self.group);
-        self.snapshots.iter().any(|((to, _), snapshot)| snapshot.is_due(is_paused) && io.may_send_to(*to))
-            || self.readers.iter().any(|(to, reader)| reader.is_due(is_paused) && io.may_send_to(*to))
+    pub(super) fn is_due(&self, io: &NodeIo, core: &dyn Replica, now: Mono) -> bool {
+        self.due_reader(io, core, now).is_some() || self.due_snapshot(io, core, now).is_some()
     }
 
     /// Returns a page for the core, if one may be sent now.
     pub(super) fn next_input(
         &mut self,
         io: &mut NodeIo,
+        core: &dyn Replica,
         store: &GroupStore,
         now: Mono,
     ) -> Result<Option<Input>, ReplicaFault> {
-        if !self.is_due(io, now) {
+        let page = if let Some(to) = self.due_reader(io, core, now) {
+            self.next_entries(io, store, now, to)
+        } else if let Some((to, transfer)) = self.due_snapshot(io, core, now) {
+            self.next_part(io, now, to, transfer)
+        } else {
             return Ok(None);
-        }
-        // Many replicas can begin within one tick, before the node has counted them. Pages therefore start small.
-        self.page_bytes = (2 * self.page_bytes).min(io.page_bytes(io.logs.transfers)).max(io.page_bytes(io.replicas));
-        match self.next_entries(io, store, now).transpose().or_else(|| self.next_part(io, now).transpose()) {
+        };
+        self.pages += 1;
+        match page {
             // An unreadable table only stalls the transfer. The node then hands the primary role to another replica.
-            Some(Err(StorageError::Unreadable { .. })) => Ok(None),
-            other => Ok(other.transpose()?),
+            Err(StorageError::Unreadable { .. }) => Ok(None),
+            other => Ok(other?),
         }
     }
 
-    fn next_entries(&mut self, io: &mut NodeIo, store: &GroupStore, now: Mono) -> Result<Option<Input>, StorageError> {
-        let is_paused = io.rebuilds.is_paused(now, self.group);
-        let due = self.readers.iter_mut().find(|(to, reader)| reader.is_due(is_paused) && io.may_send_to(**to));
-        let Some((&to, reader)) = due else {
+    fn next_entries(
+        &mut self,
+        io: &mut NodeIo,
+        store: &GroupStore,
+        now: Mono,
+        to: NodeId,
+    ) -> Result<Option<Input>, StorageError> {
+        let page_bytes = self.page_bytes(io);
+        let Some(reader) = self.readers.get_mut(&to) else {
             return Ok(None);
         };
         let limit = if reader.is_urgent { usize::MAX } else { io.rebuilds.part_bytes(self.group).max(reader.credit) };
         let (first, mut entries) = (reader.wanted.unwrap_or_default(), Vec::new());
-        let read = reader.fetch.attempt(|| store.read_kept(&io.store, first, self.page_bytes.min(limit), &mut entries));
+        let read = reader.fetch.attempt(|| store.read_kept(&io.store, first, page_bytes.min(limit), &mut entries));
         if read.is_none() && entries.is_empty() {
             return Ok(None);
         }
@@ -139,16 +184,20 @@ impl Transfers {
         Ok(Some(Input::Entries { to, entries }))
     }
 
-    fn next_part(&mut self, io: &mut NodeIo, now: Mono) -> Result<Option<Input>, StorageError> {
-        let is_paused = io.rebuilds.is_paused(now, self.group);
-        let due =
-            self.snapshots.iter_mut().find(|((to, _), snapshot)| snapshot.is_due(is_paused) && io.may_send_to(*to));
-        let Some((&(to, transfer), snapshot)) = due else {
+    fn next_part(
+        &mut self,
+        io: &mut NodeIo,
+        now: Mono,
+        to: NodeId,
+        transfer: TransferId,
+    ) -> Result<Option<Input>, StorageError> {
+        let page_bytes = self.page_bytes(io);
+        let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) else {
             return Ok(None);
         };
         snapshot.wanted -= 1;
         let limit = if snapshot.is_urgent { usize::MAX } else { io.rebuilds.part_bytes(self.group) };
-        snapshot.source.part_bytes = self.page_bytes.min(limit);
+        snapshot.source.part_bytes = page_bytes.min(limit);
         let Some(chunk) = snapshot.source.next_part()? else {
             return Ok(None);
         };
@@ -159,7 +208,7 @@ impl Transfers {
     /// Counts a page, of which `credit` bytes ignore the rate.
     fn count(&self, io: &mut NodeIo, now: Mono, peer: NodeId, bytes: usize, credit: usize) {
         // One large record exceeds any size limit, so it must count before the next tick measures the memory.
-        *io.logs.unconfirmed.entry(peer).or_default() += bytes.saturating_sub(self.page_bytes);
+        *io.logs.unconfirmed.entry(peer).or_default() += bytes.saturating_sub(self.page_bytes(io));
         let bytes = bytes - credit;
         io.rebuilds.count(now, &Part { keyspace: self.keyspace, group: self.group, peer, bytes }, &mut io.out);
     }

@@ -104,6 +104,7 @@ mod tests {
             compacted: LogPosition::default(),
             compacted_time: ReplicatedTime::default(),
             log: Vec::new(),
+            evicted: Vec::new(),
             applied: Index::ZERO,
         };
         let core = OrderedReplica::new(Options::new(GroupId(1), NodeId(3), Mode::Sync), restored, now);

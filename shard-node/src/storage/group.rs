@@ -14,7 +14,7 @@ use super::backlog::Backlog;
 use super::certificates::{self, EpochNeverLed, Opening};
 use super::error::StorageError;
 use super::keys::{Generation, MetaField, generation_range, group_range, group_until, meta_key};
-use super::log::{Log, LogBase};
+use super::log::{LoadedLog, Log, LogBase};
 use super::reader::Reader;
 use super::record::{seal, unseal};
 use super::snapshot::Staging;
@@ -34,6 +34,8 @@ pub struct OpenedGroup {
     pub base: LogBase,
     /// The retained log, without gaps.
     pub log: Vec<Entry>,
+    /// See [`fulcrum_replication::Restored::evicted`].
+    pub evicted: Vec<(Index, usize)>,
 }
 
 /// What remains of a group that is removed from this node.
@@ -76,7 +78,7 @@ impl GroupStore {
             state.commit = state.commit.max(noted.unwrap_or_default());
         }
         let base = LogBase { position, time };
-        let (log, entries) = Log::read(store, group, base)?;
+        let LoadedLog { log, entries, evicted } = Log::read(store, group, base)?;
         let last = log.last();
         if let Some(state) = &hard_state
             && state.commit > last
@@ -100,7 +102,7 @@ impl GroupStore {
             staging: None,
             has_leftovers: first_staged.is_some(),
         };
-        Ok(OpenedGroup { storage, hard_state, base, log: entries })
+        Ok(OpenedGroup { storage, hard_state, base, log: entries, evicted })
     }
 
     /// Reads only the hard state. Returns `None` if it is missing or damaged.

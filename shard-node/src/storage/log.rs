@@ -41,6 +41,15 @@ pub(super) struct Log {
     last: Index,
 }
 
+/// The result of reading a log.
+pub(super) struct LoadedLog {
+    pub(super) log: Log,
+    /// The entries after the base.
+    pub(super) entries: Vec<Entry>,
+    /// The runs that begin at or before the base, each with the index before it and its size.
+    pub(super) evicted: Vec<(Index, usize)>,
+}
+
 impl Log {
     /// Creates an empty log after `base`.
     pub(super) fn empty(group: GroupId, base: Index) -> Self {
@@ -49,7 +58,7 @@ impl Log {
 
     /// Reads a log. Checks that it has no gaps, and that epochs and times never decrease. Entries before the base are
     /// not returned.
-    pub(super) fn read(store: &Store, group: GroupId, base: LogBase) -> Result<(Self, Vec<Entry>), StorageError> {
+    pub(super) fn read(store: &Store, group: GroupId, base: LogBase) -> Result<LoadedLog, StorageError> {
         let mut loader = LogLoader {
             log: Self::empty(group, base.position.index),
             base: base.position.index,
@@ -61,10 +70,14 @@ impl Log {
         // Process each run only after reading the next run's key, which shows where the run ends. Skip runs that end
         // before the log's base.
         let mut pending: Option<(Index, Bytes)> = None;
+        let mut evicted = Vec::new();
         for record in store.range(Space::Log, &start, &end) {
             let (key, record) = record?;
             let due = loader.before.index.next();
             let first = first_of(&key).ok_or_else(|| loader.log.corrupt(due, "a key has the wrong length"))?;
+            if first <= base.position.index {
+                evicted.push((first.prev(), record.len()));
+            }
             if let Some((run, record)) = pending.replace((first, record))
                 && first > due
             {
@@ -76,7 +89,7 @@ impl Log {
             loader.take(run..Index(u64::MAX), &record)?;
         }
         loader.log.last = loader.before.index;
-        Ok((loader.log, loader.entries))
+        Ok(LoadedLog { log: loader.log, entries: loader.entries, evicted })
     }
 
     /// First index that is still stored.

@@ -33,6 +33,7 @@ fn append(epoch: u64, indexes: std::ops::RangeInclusive<u64>) -> Message {
         entries: entries.collect(),
         commit: Index::ZERO,
         held: Index::ZERO,
+        needed_after: Index::ZERO,
         heartbeat: HeartbeatClocks::default(),
     };
     message(epoch, body)
@@ -41,6 +42,7 @@ fn append(epoch: u64, indexes: std::ops::RangeInclusive<u64>) -> Message {
 fn acknowledge(persisted: u64) -> Message {
     let body = Body::Acknowledge {
         persisted: Index(persisted),
+        awaited_snapshot: None,
         matched: Index(persisted),
         applied: Index::ZERO,
         heartbeat_ack: Mono(0),

@@ -285,7 +285,7 @@ pub enum Effect {
         /// The node.
         node: NodeId,
     },
-    /// Keep compacted entries on disk, until this effect names others, the state is replaced or the replica restarts.
+    /// Keep compacted entries on disk, until this effect names others or the state is replaced.
     KeepEntries {
         /// The entries after this index stay. `None` releases all.
         after: Option<Index>,

@@ -76,6 +76,9 @@ pub struct Restored {
     pub compacted_time: fulcrum_types::ReplicatedTime,
     /// The retained log entries, without gaps.
     pub log: Vec<Entry>,
+    /// The compacted entries that are still on disk, as consecutive ranges that end at `compacted`. Each has the index
+    /// before it and its size in bytes.
+    pub evicted: Vec<(Index, usize)>,
     /// Last index that the stored state contains.
     pub applied: Index,
 }

@@ -84,14 +84,13 @@ pub struct Options {
     /// Limit for the total size of the entries that were sent to one peer and not acknowledged, in bytes. The limit is
     /// checked before each message is sent, so the total can exceed it by up to one message.
     pub in_flight_bytes: usize,
-    /// How many bytes of applied entries the log retains for lagging peers. A peer that lags further receives a
-    /// snapshot.
+    /// How many bytes of applied entries the log retains although no peer needs them.
     ///
-    /// During a snapshot transfer, the log may grow to 8 times this size or to `in_flight_bytes`, whichever is larger.
-    /// This limit doubles after each transfer that was too slow for the write load, up to 16 times its initial value.
+    /// While a peer catches up, the log may grow to 64 times this size, 16 times `in_flight_bytes` or twice
+    /// `catch_up_bytes`, whichever is largest. Evicted entries count towards all limits.
     pub retain_bytes: usize,
-    /// The log may also grow to this size for any peer that was heard in the last 5 minutes, and to twice this size
-    /// after a transfer that was too slow. Evicted entries count towards all these limits.
+    /// For a peer that has been silent for up to 5 minutes, the log may grow to this size or to 8 times `retain_bytes`.
+    /// With 0, the replica keeps neither entries nor snapshots for silent peers, and less for slow ones.
     pub catch_up_bytes: usize,
     /// Maximum difference between the wall clocks of two nodes. If a node's clock differs from those of most peers by
     /// more than this, the node lets other replicas campaign first (rule "replicated time").

@@ -40,8 +40,8 @@ pub struct Idle {
     pub silent_after: Duration,
     /// See [`super::Options::drift_ppm`].
     pub drift_ppm: u32,
-    /// Whether the core still needs ticks, because a compare-and-swap has no known outcome. A backup accepts node
-    /// heartbeats even then.
+    /// Whether the core still needs ticks, because a compare-and-swap has no known outcome, or because it has entries
+    /// or snapshots to release. A backup accepts node heartbeats even then.
     pub needs_ticks: bool,
 }
 

@@ -22,6 +22,8 @@ pub(super) struct Backup {
     pub(super) matched: Index,
     /// Highest index that every member of the in-sync set has on disk, as last reported in this epoch.
     pub(super) held: Index,
+    /// Learners and absent peers need the entries after this index, as last reported.
+    pub(super) needed_after: Index,
     /// The primary's commit index, as last reported in this epoch.
     pub(super) leader_commit: Index,
     /// The newest unverified epoch that a heartbeat has named.
@@ -55,7 +57,7 @@ pub(super) struct Backup {
     pub(super) staleness: Staleness,
     pub(super) incoming: Option<Incoming>,
     /// The snapshot that this voter sends to the winner of this epoch's election. `paxos` only.
-    pub(super) supplied: Option<(NodeId, Outgoing)>,
+    pub(super) supplied: Option<Outgoing>,
     pub(super) campaign: Campaign,
 }
 
@@ -75,6 +77,7 @@ impl Backup {
             entered: None,
             matched: Index::ZERO,
             held: Index::ZERO,
+            needed_after: Index::ZERO,
             leader_commit: Index::ZERO,
             unverified: Epoch::ZERO,
             heartbeat_ack: None,
@@ -109,7 +112,7 @@ impl Backup {
         self.pace.interrupt();
         self.election_timeout_until = election_timeout_until;
         self.staleness = Staleness::default();
-        self.incoming = None;
+        self.incoming = self.incoming.take().and_then(Incoming::into_next_epoch);
         self.campaign.reset();
     }
 
@@ -269,11 +272,12 @@ impl OrderedReplica {
 
     /// Tells the primary that this log does not contain the position `refused`. The reply suggests the next position to
     /// try in the search for the last common entry.
-    fn refuse(&self, now: Now, from: NodeId, refused: LogPosition, effects: &mut Vec<Effect>) {
+    fn refuse(&mut self, now: Now, from: NodeId, refused: LogPosition, effects: &mut Vec<Effect>) {
         let below = if refused.index <= self.log.last().index { refused.index.prev() } else { refused.index };
         let try_next = self.log.last_within(below, refused.epoch);
         let heartbeat_ack = self.backup.heartbeat_ack.unwrap_or_default();
-        let body = Body::Mismatch { refused, try_next, heartbeat_ack };
+        let awaited_snapshot = self.awaited_snapshot(now.mono);
+        let body = Body::Mismatch { refused, try_next, heartbeat_ack, awaited_snapshot };
         self.envelope(now).send(from, body, effects);
     }
 
@@ -313,6 +317,7 @@ impl OrderedReplica {
             round: self.backup.round,
             own_clock: now.mono,
             leaving: self.leaving,
+            awaited_snapshot: self.awaited_snapshot(now.mono),
         };
         self.envelope_after_appends(now).send(leader, body, effects);
     }

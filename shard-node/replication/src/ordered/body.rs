@@ -76,6 +76,8 @@ pub enum Body {
         /// Highest index that every member of the in-sync set has on disk. No replica compacts its log beyond it. If a
         /// later primary lacks entries, another replica can then still list them in a loss certificate.
         held: Index,
+        /// Learners and absent peers need the entries after this index. A backup keeps them in case it becomes primary.
+        needed_after: Index,
         /// Heartbeat data.
         heartbeat: HeartbeatClocks,
     },
@@ -104,6 +106,9 @@ pub enum Body {
         /// The backup's node is about to stop. The primary should remove the backup from the in-sync set, so that
         /// commits do not wait for a stopped node.
         leaving: bool,
+        /// Set while a former primary sends a snapshot that covers this index. The primary should keep the later
+        /// entries, and start no snapshot of its own.
+        awaited_snapshot: Option<Index>,
     },
     /// Backup to primary: the log does not contain the `previous` entry of a [`Body::Append`].
     Mismatch {
@@ -114,6 +119,8 @@ pub enum Body {
         /// Newest reading of the primary's clock that the backup has received, as in [`Body::Acknowledge`]. The primary
         /// uses it to tell a newer incarnation of the backup from an older one.
         heartbeat_ack: Mono,
+        /// As in [`Body::Acknowledge`].
+        awaited_snapshot: Option<Index>,
     },
     /// Sent by any replica to a peer that has an older epoch or configuration. Contains the newest configuration that
     /// the sender has accepted.
@@ -121,19 +128,23 @@ pub enum Body {
         /// The configuration. The recipient can trust it like one from the metadata store, and need not read the store.
         configuration: GroupConfiguration,
     },
-    /// Primary to learner: a chunk of a snapshot.
+    /// Primary or former primary to learner: a chunk of a snapshot.
     Snapshot {
         /// The transfer.
         transfer: TransferId,
         /// The chunk.
         chunk: SnapshotChunk,
+        /// The snapshot contains at least the entries through this index.
+        covers: Index,
     },
-    /// Learner to primary: the learner has all chunks before `next`.
+    /// Answer to a chunk: the learner has all chunks before `next`.
     SnapshotProgress {
         /// The transfer.
         transfer: TransferId,
         /// Number of the next chunk that the learner needs.
         next: u64,
+        /// Whether the learner has dropped a later chunk. The sender then repeats all chunks from `next` on.
+        has_gap: bool,
     },
     /// Sent to all peers by a replica that receives no heartbeats. Asks for the extent of their logs and whether they
     /// can campaign.

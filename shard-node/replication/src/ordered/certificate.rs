@@ -379,6 +379,7 @@ impl OrderedReplica {
         self.applied = Index::ZERO;
         self.backup.matched = Index::ZERO;
         self.backup.incoming = None;
+        self.end_former_transfers(effects, |_| true);
         self.backup.staleness = super::staleness::Staleness::default();
         let hard_state = self.updated_hard_state();
         let id = self.write(LogChange::DropState { hard_state }, effects);

@@ -2,6 +2,8 @@
 //!
 //! The log keeps the entries that lagging peers need, up to a size limit. When the node lacks memory, the replica evicts
 //! them. A peer then catches up from the disk, so the memory of a rebuild depends on neither its duration nor the load.
+//!
+//! Backups keep the same entries as their primary, and a restart keeps them too. Any later primary can thus send them.
 
 use super::core::OrderedReplica;
 use super::progress::PeerProgress;
@@ -9,8 +11,7 @@ use crate::contract::{Effect, LogChange};
 use fulcrum_types::{Index, Mono};
 use std::time::Duration;
 
-/// The log may grow up to a size limit while a learner catches up. This is the maximum number of times that the limit
-/// doubles.
+/// How often the size limit of a log on a full disk can double.
 const MAX_DOUBLINGS: u32 = 4;
 /// The log keeps nothing for a peer that has been silent for longer.
 const ABSENCE_MAX: Duration = Duration::from_secs(300);
@@ -32,9 +33,24 @@ impl OrderedReplica {
             (Some(_), true) => self.commit,
             (Some(_), false) => self.held_by_all(now),
             (None, true) => self.backup.matched,
-            (None, false) => unneeded,
+            (None, false) => self.backup.matched.min(self.backup.held),
         };
         self.shorten_log(limit, unneeded, effects);
+    }
+
+    /// Whether the log still keeps entries for a peer that was absent. Only an active replica releases them.
+    pub(super) fn has_surplus_entries(&self) -> bool {
+        self.serves_absent_peers() && (self.is_log_long() || self.log.evicted_after().is_some())
+    }
+
+    /// False while the disk is full.
+    pub(super) fn serves_absent_peers(&self) -> bool {
+        self.options.catch_up_bytes > 0
+    }
+
+    /// How long this replica keeps entries and snapshots for a silent peer.
+    pub(super) fn absence_max(&self) -> Duration {
+        if self.serves_absent_peers() { ABSENCE_MAX } else { self.options.silent_after }
     }
 
     fn is_log_long(&self) -> bool {
@@ -44,10 +60,11 @@ impl OrderedReplica {
     /// Highest index that no peer needs. A backup also keeps the entries that do not match the primary's log of this
     /// epoch yet, because they may be needed for a loss certificate.
     fn unneeded(&self, now: Mono) -> Index {
-        match &self.primary {
-            Some(_) => self.needed_by_peers(now),
-            None => self.backup.matched.min(self.backup.held),
+        if self.primary.is_some() {
+            return self.needed_after(now, self.held_by_all(now));
         }
+        let held = self.backup.matched.min(self.backup.held);
+        if self.serves_absent_peers() { held.min(self.backup.needed_after) } else { held }
     }
 
     /// Removes entries up to `limit` from memory, and those up to `unneeded` also from the disk.
@@ -67,8 +84,7 @@ impl OrderedReplica {
     }
 
     /// Highest index that every member of the in-sync set has on disk. In `raft` and `paxos`, commits do not wait for
-    /// every voter, so this function ignores voters that are silent or lag too far. The ignored voters get a snapshot
-    /// later.
+    /// every voter, so this function ignores voters that are silent or lag too far.
     pub(super) fn held_by_all(&self, now: Mono) -> Index {
         let Some(primary) = &self.primary else {
             return Index::ZERO;
@@ -79,35 +95,47 @@ impl OrderedReplica {
         }
         let needs_log = |p: &&PeerProgress| {
             let is_alive = now.since(p.heard) <= self.options.silent_after;
-            is_alive && p.next > self.log.stored_after() && self.log.stored_bytes() <= self.catch_up_log_bytes(p)
+            is_alive && p.next > self.log.stored_after() && self.may_keep(p.persisted, self.catch_up_log_bytes(p.transfers))
         };
         let peers = primary.peers.values().filter(needs_log);
         peers.fold(own.min(self.commit), |held, peer| held.min(peer.persisted))
     }
 
-    /// Highest index up to which the primary may compact its log. The primary keeps the entries that members of the
-    /// in-sync set need. Up to a size limit, it also keeps the entries that learners and absent peers need.
-    ///
-    /// If a learner still cannot catch up after a snapshot transfer, the size limit doubles for the next transfer. The
-    /// learner eventually catches up, unless writes arrive faster than it can persist them.
-    fn needed_by_peers(&self, now: Mono) -> Index {
-        let needed = self.held_by_all(now);
-        let Some(primary) = &self.primary else { return needed };
-        let alive = primary.peers.values().filter(|p| now.since(p.heard) <= self.options.silent_after);
-        let within_reason = alive.filter(|p| self.log.stored_bytes() <= self.catch_up_log_bytes(p));
-        let kept = within_reason.filter_map(|p| p.kept_from(self.log.stored_after()));
-        let is_short = self.log.stored_bytes() < self.options.catch_up_bytes;
-        let may_return = primary.peers.values().filter(|p| is_short && now.since(p.heard) <= ABSENCE_MAX);
-        // A peer that has not answered in this epoch, such as the last primary, may lack any entry.
-        let persisted = may_return.map(|p| if p.data.is_some() { p.persisted } else { self.log.stored_after() });
-        let lacked = persisted.filter(|persisted| *persisted >= self.log.stored_after());
-        kept.chain(lacked).fold(needed, Index::min)
+    /// Highest index up to which the replicas may compact their logs. The in-sync set needs the entries after `held`.
+    /// Up to a size limit, the logs also keep the entries that learners and absent peers need.
+    pub(super) fn needed_after(&self, now: Mono, held: Index) -> Index {
+        let peers = self.primary.iter().flat_map(|primary| primary.peers.values());
+        peers.filter_map(|peer| self.kept_for(now, peer)).fold(held, Index::min)
     }
 
-    /// Maximum size of the log while a learner catches up, in bytes.
-    pub(super) fn catch_up_log_bytes(&self, peer: &PeerProgress) -> usize {
-        let first = (self.options.retain_bytes.saturating_mul(8)).max(self.options.in_flight_bytes);
-        let doublings = peer.transfers.saturating_sub(1).min(MAX_DOUBLINGS);
-        first.saturating_mul(1 << doublings).max(self.options.catch_up_bytes.saturating_mul(1 << doublings.min(1)))
+    fn kept_for(&self, now: Mono, peer: &PeerProgress) -> Option<Index> {
+        let after = peer.kept_from(self.log.stored_after())?;
+        let silence = now.since(peer.heard);
+        let limit = if silence <= self.options.silent_after || peer.is_catching_up() {
+            self.catch_up_log_bytes(peer.transfers)
+        } else {
+            self.options.catch_up_bytes.max(self.options.retain_bytes.saturating_mul(8))
+        };
+        (silence <= self.absence_max() && self.may_keep(after, limit)).then_some(after)
+    }
+
+    /// Whether the log may keep the entries after an index. A log above `limit` first gives up older entries, so that
+    /// the lag of one peer does not count against another.
+    fn may_keep(&self, after: Index, limit: usize) -> bool {
+        self.log.stored_bytes() <= limit || self.log.can_shrink_to(after)
+    }
+
+    /// Maximum size of the log while a peer catches up, in bytes. It can exceed the size of a snapshot, because the peer
+    /// would have to catch up again after that snapshot.
+    ///
+    /// On a full disk, the limit starts small. It doubles with each of the peer's `transfers` that was too slow.
+    pub(super) fn catch_up_log_bytes(&self, transfers: u32) -> usize {
+        let options = &self.options;
+        if !self.serves_absent_peers() {
+            let first = options.retain_bytes.saturating_mul(8).max(options.in_flight_bytes);
+            return first.saturating_mul(1 << transfers.saturating_sub(1).min(MAX_DOUBLINGS));
+        }
+        let least = options.retain_bytes.saturating_mul(64).max(options.in_flight_bytes.saturating_mul(16));
+        least.max(options.catch_up_bytes.saturating_mul(2))
     }
 }

@@ -10,8 +10,10 @@ use super::log::Log;
 use super::primary::Primary;
 use super::replicated_time::GroupTime;
 use super::restart::Restart;
+use super::snapshot::Outgoing;
 use crate::contract::{
     CasOutcome, Effect, HardState, Header, Idle, Input, LogChange, Message, Options, Replica, Restored, Status,
+    TransferId,
 };
 use fulcrum_types::{
     BootId, Epoch, GroupConfiguration, Index, Member, Mode, Mono, NodeId, Now, ReplicatedTime, Role, WriteId,
@@ -37,6 +39,10 @@ pub struct OrderedReplica {
     pub(super) primary: Option<Primary>,
     /// State as a backup, including its promises. The promises stay valid when the role changes.
     pub(super) backup: Backup,
+    /// The last snapshot transfer that this incarnation has begun as primary.
+    pub(super) last_transfer: TransferId,
+    /// The unfinished transfers that it has begun in earlier epochs.
+    pub(super) former_transfers: Vec<Outgoing>,
     /// The epoch that this incarnation has written to the hard state as `led`. The write may still be in flight. An
     /// incarnation cannot lead an epoch that an earlier incarnation led (rule "new epoch").
     pub(super) claimed_epoch: Epoch,
@@ -112,7 +118,8 @@ impl OrderedReplica {
         if restored.reverted && !hard.configuration.has_member(given_up) {
             hard.reverted_from = found;
         }
-        let log = Log::new(restored.compacted, restored.compacted_time, &hard.epoch_starts, restored.log);
+        let mut log = Log::new(restored.compacted, restored.compacted_time, &hard.epoch_starts, restored.log);
+        restored.evicted.into_iter().for_each(|(after, bytes)| log.add_evicted(after, bytes));
         let applied = restored.applied.max(log.compacted().index).min(log.last().index);
         let commit = hard.commit.min(log.last().index).max(applied);
         let me = Member { node: options.node, data: restored.data };
@@ -127,6 +134,8 @@ impl OrderedReplica {
             changes: Changes::default(),
             primary: None,
             backup,
+            last_transfer: TransferId::default(),
+            former_transfers: Vec::new(),
             claimed_epoch: Epoch::ZERO,
             won_epoch: Epoch::ZERO,
             // Only an empty disk proves that this replica acknowledged nothing. A stored hard state with epoch 0 is no
@@ -156,6 +165,9 @@ impl OrderedReplica {
             self.persist_hard_state(effects);
             self.recorded = true;
         }
+        if let after @ Some(_) = self.log.evicted_after() {
+            effects.push(Effect::KeepEntries { after });
+        }
         if self.commit > self.applied {
             effects.push(Effect::Commit { through: self.commit });
         }
@@ -181,19 +193,22 @@ impl OrderedReplica {
         }
         self.observe_epoch(now, header.epoch, effects);
         match message.body {
-            Body::Append { previous, entries, commit, held, heartbeat } => {
+            Body::Append { previous, entries, commit, held, needed_after, heartbeat } => {
                 if self.on_append(now, from, header, (previous, entries, commit, heartbeat), effects) {
                     self.backup.held = self.backup.held.max(held);
+                    self.backup.needed_after = needed_after;
                 }
             }
             Body::Acknowledge { .. } => self.on_acknowledge(now, from, header, &message.body, effects),
-            Body::Mismatch { refused, try_next, heartbeat_ack } => {
-                self.on_mismatch(now, from, header, (refused, try_next, heartbeat_ack), effects);
+            Body::Mismatch { refused, try_next, heartbeat_ack, awaited_snapshot } => {
+                self.on_mismatch(now, from, header, (refused, try_next, heartbeat_ack, awaited_snapshot), effects);
             }
             Body::Stale { configuration } => self.adopt(now, configuration, effects),
-            Body::Snapshot { transfer, chunk } => self.on_snapshot(now, from, header, transfer, chunk, effects),
-            Body::SnapshotProgress { transfer, next } => {
-                self.on_snapshot_progress(now, from, header, transfer, next, effects)
+            Body::Snapshot { transfer, chunk, covers } => {
+                self.on_snapshot(now, from, header, (transfer, chunk, covers), effects)
+            }
+            Body::SnapshotProgress { transfer, next, has_gap } => {
+                self.on_snapshot_progress(now, from, header, (transfer, next, has_gap), effects)
             }
             Body::Probe { extent } => self.on_probe(now, from, header, extent, effects),
             Body::ProbeReply { extent, eligible, healthy } => {
@@ -254,6 +269,7 @@ impl OrderedReplica {
         if self.changes.has_unsettled() || missed_change {
             self.read_configuration(now, effects);
         }
+        self.tend_former_transfers(now, effects);
         if self.primary.is_some() {
             self.tick_primary(now, effects);
         } else {
@@ -545,8 +561,7 @@ impl Replica for OrderedReplica {
     }
 
     fn unconfirmed_bytes(&self, peer: NodeId) -> usize {
-        let peer = self.primary.as_ref().and_then(|primary| primary.peers.get(&peer));
-        peer.map_or(0, |peer| peer.unconfirmed_bytes(self.log.compacted().index))
+        self.bytes_in_transfer(peer)
     }
 
     fn idle(&self, now: Now) -> Option<Idle> {

@@ -15,6 +15,9 @@ use fulcrum_types::{Mono, NodeId, Now};
 
 impl OrderedReplica {
     pub(super) fn on_disconnected(&mut self, now: Now, node: NodeId, effects: &mut Vec<Effect>) {
+        if let Some(incoming) = &mut self.backup.incoming {
+            incoming.note_disconnected(node);
+        }
         let Some(primary) = &mut self.primary else {
             return self.suspect_primary(now.mono, node);
         };

@@ -195,18 +195,31 @@ impl Log {
                 self.compacted_time = entry.time;
             }
         }
-        let bytes = before - self.bytes;
+        self.add_evicted(after, before - self.bytes);
+        self.compacted_time
+    }
+
+    /// Records that the disk keeps a range of this size after an index. It follows the last range.
+    pub(super) fn add_evicted(&mut self, after: Index, bytes: usize) {
         match self.evicted.back_mut().filter(|(_, size)| *size < RANGE_BYTES) {
             Some((_, size)) => *size += bytes,
             None => self.evicted.push_back((after, bytes)),
         }
         self.evicted_bytes += bytes;
-        self.compacted_time
+    }
+
+    /// Whether the log can give up its oldest entry and still keep all entries after `index`.
+    pub(super) fn can_shrink_to(&self, index: Index) -> bool {
+        index > self.stored_after() && index >= self.end_of_first_range()
+    }
+
+    fn end_of_first_range(&self) -> Index {
+        self.evicted.get(1).map_or(self.compacted.index, |(after, _)| *after)
     }
 
     /// Forgets the ranges of evicted entries that end at or before `through`.
     pub(super) fn release(&mut self, through: Index) {
-        while self.evicted.get(1).map_or(self.compacted.index, |(after, _)| *after) <= through
+        while self.end_of_first_range() <= through
             && let Some((_, bytes)) = self.evicted.pop_front()
         {
             self.evicted_bytes -= bytes;

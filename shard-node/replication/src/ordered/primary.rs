@@ -77,7 +77,6 @@ pub(super) struct Primary {
     /// Number of hand-overs that this primary began because its disk is slow. None of them has succeeded so far,
     /// because a successful hand-over ends the primary role.
     pub(super) slow_hand_overs: u32,
-    pub(super) last_transfer: u64,
     /// An index that must be replicated before the primary proceeds. In `raft` and `paxos`, it is the no-op after the
     /// last change of the voters, and the next change waits until it is committed. In `async`, it is the last index
     /// that every member must hold (rule "protected entries").
@@ -140,7 +139,6 @@ impl OrderedReplica {
             hand_over: None,
             pace: Pace::default(),
             slow_hand_overs: 0,
-            last_transfer: 0,
             barrier: noop,
             has_protected: false,
             to_sync: ChangeToSync::default(),
@@ -172,9 +170,9 @@ impl OrderedReplica {
         for read in &primary.reads {
             effects.push(read.refused(ReadError::NotPrimary));
         }
-        for (to, peer) in &primary.peers {
-            if let Flow::Snapshot(outgoing) = &peer.flow {
-                effects.push(outgoing.done(*to));
+        for peer in primary.peers.into_values() {
+            if let Flow::Snapshot(outgoing) = peer.flow {
+                self.keep_transfer(*outgoing, effects);
             }
         }
     }
@@ -421,7 +419,7 @@ impl OrderedReplica {
             silent_for: now.since(peer.heard),
             lag_entries: last.0.saturating_sub(peer.persisted.0),
             lag: peer.behind.map_or(std::time::Duration::ZERO, |since| now.since(since)),
-            snapshot: matches!(peer.flow, Flow::Snapshot(_)),
+            snapshot: peer.receives_snapshot(),
         };
         peers.map(status).collect()
     }

@@ -3,6 +3,7 @@
 use super::pace::Pace;
 use super::round_trip::RoundTrip;
 use super::snapshot::Outgoing;
+use super::window::Window;
 use crate::contract::Options;
 use fulcrum_types::{BootId, ConfigVersion, DataId, Index, Member, Mono, NodeId};
 use std::collections::VecDeque;
@@ -19,7 +20,7 @@ pub(super) enum Flow {
     /// The primary sends entries without waiting for acknowledgements, up to `in_flight_bytes`.
     Stream,
     /// The log no longer contains the entries that the peer needs, so the primary sends a snapshot.
-    Snapshot(Outgoing),
+    Snapshot(Box<Outgoing>),
 }
 
 /// What the primary knows about one peer.
@@ -45,6 +46,10 @@ pub(super) struct PeerProgress {
     pub(super) last_append: (Mono, Index),
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
+    /// The messages with evicted entries among those in flight.
+    pub(super) evicted: Window,
+    /// The index that the snapshot covers which the peer still receives from a former primary.
+    pub(super) awaited_snapshot: Option<Index>,
     /// Send time, on this node's clock, of the newest heartbeat that the peer acknowledged with a promise not to take
     /// over.
     pub(super) heartbeat_ack: Option<Mono>,
@@ -71,6 +76,8 @@ pub(super) struct PeerProgress {
     /// Number of snapshots sent to the peer since it was last in the in-sync set. In `raft` and `paxos`: since it last
     /// held all committed entries.
     pub(super) transfers: u32,
+    /// Whether the peer has needed evicted entries since then.
+    pub(super) reads_evicted: bool,
     /// When the primary last began to delay commits so that this learner can catch up.
     pub(super) awaited: Option<Mono>,
     /// How fast the peer's disk is.
@@ -96,6 +103,8 @@ impl PeerProgress {
             last_append: (now, Index::ZERO),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            evicted: Window::default(),
+            awaited_snapshot: None,
             heartbeat_ack: None,
             lease_until: None,
             round_trip: RoundTrip::default(),
@@ -108,6 +117,7 @@ impl PeerProgress {
             lagging: None,
             behind: None,
             transfers: 0,
+            reads_evicted: false,
             awaited: None,
             pace: Pace::default(),
             leaving: false,
@@ -135,7 +145,16 @@ impl PeerProgress {
 
     /// Whether the peer needs no snapshot, and lacks few enough entries to receive them during a short pause.
     pub(super) fn is_close_to(&self, last: Index, options: &Options) -> bool {
-        last.0.saturating_sub(self.persisted.0) <= options.lag_entries / 4 && !matches!(self.flow, Flow::Snapshot(_))
+        last.0.saturating_sub(self.persisted.0) <= options.lag_entries / 4 && !self.receives_snapshot()
+    }
+
+    /// Whether the peer receives a snapshot, from this primary or from a former one.
+    pub(super) fn receives_snapshot(&self) -> bool {
+        match self.flow {
+            Flow::Snapshot(_) => true,
+            Flow::Probe { .. } => self.awaited_snapshot.is_some(),
+            Flow::Stream => false,
+        }
     }
 
     /// Whether the peer has acknowledged a heartbeat that was sent at most `silent_after` ago. Other messages from the
@@ -182,20 +201,26 @@ impl PeerProgress {
         self.data = Some(data);
         self.forget_promise();
         self.round = 0;
+        self.awaited_snapshot = None;
         self.own_clock = None;
         self.pace = Pace::default();
         self.leaving = false;
     }
 
-    /// The index after which compaction should keep log entries for this peer. During a snapshot transfer, the peer
-    /// needs the entries after the snapshot. After the transfer, it needs the entries that it has not persisted.
+    /// The index after which compaction should keep log entries for this peer. None if the peer needs a new snapshot.
     pub(super) fn kept_from(&self, stored_after: Index) -> Option<Index> {
-        match &self.flow {
-            Flow::Snapshot(outgoing) => Some(outgoing.holds_from),
-            Flow::Probe { .. } | Flow::Stream => {
-                Some(self.persisted).filter(|from| self.transfers > 0 && *from >= stored_after)
-            }
-        }
+        let after = match &self.flow {
+            Flow::Snapshot(outgoing) => outgoing.holds_from,
+            // A peer that has acknowledged nothing in this epoch may lack any entry.
+            _ if self.next > stored_after => self.persisted.max(stored_after),
+            _ => self.awaited_snapshot?,
+        };
+        (after >= stored_after).then_some(after)
+    }
+
+    /// Whether the peer has begun to catch up from a snapshot or from evicted entries, and has not finished.
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.receives_snapshot() || self.transfers > 0 || self.reads_evicted
     }
 
     /// Resets the timers for the peer's silence and lack of progress.
@@ -211,7 +236,8 @@ impl PeerProgress {
         self.in_flight_bytes += bytes;
     }
 
-    pub(super) fn arrived(&mut self, through: Index) {
+    pub(super) fn arrived(&mut self, now: Mono, through: Index) {
+        self.evicted.confirm(now, through.next().0);
         while let Some((last, bytes)) = self.in_flight.front().copied() {
             if last > through {
                 break;
@@ -219,10 +245,6 @@ impl PeerProgress {
             self.in_flight_bytes -= bytes;
             self.in_flight.pop_front();
         }
-    }
-
-    pub(super) fn in_flight_messages(&self) -> usize {
-        self.in_flight.len()
     }
 
     pub(super) fn in_flight_bytes(&self) -> usize {
@@ -235,5 +257,6 @@ impl PeerProgress {
         self.flow = Flow::Probe { asked: None };
         self.in_flight.clear();
         self.in_flight_bytes = 0;
+        self.evicted = Window::default();
     }
 }

@@ -44,7 +44,7 @@ impl OrderedReplica {
             silent_at,
             silent_after,
             drift_ppm: options.drift_ppm,
-            needs_ticks: !self.changes.is_settled(),
+            needs_ticks: !self.changes.is_settled() || self.has_surplus_entries() || !self.former_transfers.is_empty(),
         })
     }
 
@@ -119,6 +119,9 @@ impl OrderedReplica {
 
     fn promise_for(&mut self, contact: Contact) {
         self.backup.promise(contact.received, &self.options, contact.clock, contact.promise);
+        // All peers of an idle primary have its whole log.
+        self.backup.held = self.commit;
+        self.backup.needed_after = self.commit;
         if let Some(t0) = contact.returned {
             self.backup.staleness.prove(t0, self.commit, self.applied);
         }

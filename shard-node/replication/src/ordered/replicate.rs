@@ -12,8 +12,6 @@ use std::time::Duration;
 const FAR: Duration = Duration::from_millis(10);
 /// Minimum time between a message to a peer and such a notice. Under load, the next entries carry the commit index.
 const COMMIT_NOTICE_AFTER: Duration = Duration::from_millis(5);
-/// Maximum number of unacknowledged messages to a peer that catches up from evicted entries.
-const EVICTED_WINDOW: usize = 4;
 
 impl OrderedReplica {
     /// Whether the primary may send heartbeats. A primary must not ask for promises if it is unhealthy or has given up
@@ -59,7 +57,10 @@ impl OrderedReplica {
         }
         self.each_peer(now, effects, |sender, peer, effects| {
             if peer.node == to && peer.next == first.index && matches!(peer.flow, Flow::Stream) {
-                peer.sent(last.index, entries.iter().map(Entry::size).sum());
+                let bytes = entries.iter().map(Entry::size).sum();
+                peer.sent(last.index, bytes);
+                peer.evicted.add(now.mono, last.index.0, bytes);
+                peer.reads_evicted = true;
                 sender.append(peer, first.index.prev(), std::mem::take(&mut entries), effects);
                 sender.pump(peer, effects);
             }
@@ -75,6 +76,7 @@ impl OrderedReplica {
         let lease = self.serving_lease(now.mono).is_some();
         let unleased = !self.asks_for_promises(now.mono);
         let held = self.held_by_all(now.mono);
+        let needed_after = self.needed_after(now.mono, held);
         let round_trip = self.longest_round_trip(now.mono);
         let is_urgent = self.log.evicted_after().is_some() && self.awaits_catch_up(now.mono);
         let Some(mut primary) = self.primary.take() else { return };
@@ -89,6 +91,7 @@ impl OrderedReplica {
             lease,
             unleased,
             held,
+            needed_after,
             is_urgent,
             round_trip,
         };
@@ -149,6 +152,7 @@ impl OrderedReplica {
             round,
             own_clock,
             leaving,
+            awaited_snapshot,
         } = *body
         else {
             return;
@@ -179,19 +183,20 @@ impl OrderedReplica {
         }
         peer.applied = peer.applied.max(applied);
         peer.leaving = leaving;
+        peer.awaited_snapshot = awaited_snapshot;
         if !promise.is_zero() && Some(heartbeat_ack) > released {
             peer.note_promise(heartbeat_ack, lease);
         }
         peer.round = peer.round.max(round);
         peer.own_clock = peer.own_clock.max(Some(own_clock));
-        peer.arrived(peer.persisted);
+        peer.arrived(now.mono, peer.persisted);
         match &peer.flow {
             Flow::Probe { .. } if matched >= peer.next.prev() => {
                 peer.next = matched.next();
                 peer.flow = Flow::Stream;
             }
             Flow::Snapshot(outgoing) if outgoing.is_covered_by(persisted) => {
-                effects.push(outgoing.done(from));
+                effects.push(outgoing.done());
                 peer.probe(persisted.next());
                 peer.flow = Flow::Stream;
             }
@@ -205,7 +210,7 @@ impl OrderedReplica {
         now: Now,
         from: NodeId,
         header: Header,
-        (refused, try_next, heartbeat_ack): (LogPosition, LogPosition, Mono),
+        (refused, try_next, heartbeat_ack, awaited_snapshot): (LogPosition, LogPosition, Mono, Option<Index>),
         effects: &mut Vec<Effect>,
     ) {
         let holds = self.log.holds(try_next);
@@ -224,6 +229,7 @@ impl OrderedReplica {
         if !current || common.index >= refused.index {
             return;
         }
+        peer.awaited_snapshot = awaited_snapshot;
         peer.probe(common.index.next());
         self.replicate(now, effects);
         self.tend_snapshots(now, effects);
@@ -239,6 +245,7 @@ struct Sender<'a> {
     lease: bool,
     unleased: bool,
     held: Index,
+    needed_after: Index,
     /// Whether writes wait for evicted entries to reach a peer.
     is_urgent: bool,
     round_trip: Duration,
@@ -284,7 +291,7 @@ impl Sender<'_> {
             }
             if peer.next <= log.compacted().index {
                 let read = Effect::ReadEntries { to: peer.node, first: peer.next, is_urgent: self.is_urgent };
-                return effects.extend((peer.in_flight_messages() < EVICTED_WINDOW).then_some(read));
+                return effects.extend(peer.evicted.has_room().then_some(read));
             }
             let previous = peer.next.prev();
             let (entries, bytes) = log.batch(previous, options.append_bytes);
@@ -337,6 +344,7 @@ impl Sender<'_> {
             entries,
             commit: self.core.commit,
             held: self.held,
+            needed_after: self.needed_after,
             heartbeat,
         };
         peer.last_append = (self.now, self.core.commit);

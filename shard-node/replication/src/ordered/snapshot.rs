@@ -1,148 +1,112 @@
 //! Snapshot transfers to peers that need entries which the log no longer contains.
 //!
-//! The primary's runner takes a snapshot at the applied index and passes it to the core chunk by chunk. At most
-//! [`WINDOW`] chunks are in flight. The primary resends chunks that the peer does not confirm. The peer stages the
-//! chunks separately from its state, and installs the snapshot atomically when the last chunk arrives. A transfer ends
-//! when the epoch ends or the peer restarts.
+//! The primary's runner takes a snapshot at the applied index and passes it to the core chunk by chunk. The peer stages
+//! the chunks separately from its state, and installs the snapshot atomically when the last chunk arrives. The logs keep
+//! the entries after the snapshot, within the limits of `compaction`.
 //!
-//! The primary keeps the log entries after the snapshot until the peer is in the in-sync set, so that the peer can
-//! continue from the log. `compaction` limits the size of these entries.
+//! A transfer survives lost messages and stalls. It ends if either side restarts, or if those entries are gone.
+//!
+//! A stalled primary loses its role, so a transfer also survives its epoch. The **former** primary continues once it
+//! knows that the snapshot is committed in the history of the new epoch. The receiver asks the new primary to wait.
 //!
 //! In `paxos`, a voter can also send a snapshot to the winner of an election (`voting::fetch`).
 
-use super::body::Body;
-use super::core::{Envelope, OrderedReplica};
-use super::progress::{Flow, PeerProgress};
-use crate::contract::{Effect, Header, LogChange, SnapshotChunk, SnapshotMeta, TransferId};
-use fulcrum_types::{BootId, Index, Mono, NodeId, Now};
-use std::collections::VecDeque;
-use std::time::Duration;
+mod incoming;
+mod outgoing;
 
-/// Maximum number of chunks that the sender has asked its runner for, and that the peer has not confirmed.
-const WINDOW: u64 = 2;
+pub(super) use incoming::Incoming;
+pub(super) use outgoing::Outgoing;
+
+use super::core::OrderedReplica;
+use super::progress::{Flow, PeerProgress};
+use crate::contract::{Effect, Header, SnapshotChunk, TransferId};
+use fulcrum_types::{Index, Mono, NodeId, Now};
 
 /// Transfer id of the snapshot that a voter sends to an election winner in `paxos`. An epoch has at most one such
 /// transfer. A receiver prefers the transfer with the higher id, so a transfer from the primary (id 1 or higher)
 /// replaces this one.
 pub(super) const FROM_VOTER: TransferId = TransferId(0);
 
-/// State of a transfer at the sender.
-#[derive(Clone, Debug)]
-pub(super) struct Outgoing {
-    transfer: TransferId,
-    /// Compaction keeps the log entries after this index.
-    pub(super) holds_from: Index,
-    /// Number of chunks requested from the runner.
-    asked: u64,
-    /// Number of chunks that the peer has confirmed.
-    confirmed: u64,
-    /// Number of chunks and last index of the snapshot. None until the runner has passed the last chunk.
-    end: Option<(u64, Index)>,
-    /// Chunks that were sent and not confirmed by the peer.
-    unconfirmed: VecDeque<SnapshotChunk>,
-    last_progress: Mono,
-}
-
-impl Outgoing {
-    /// Asks the runner for a snapshot of the state machine, which has applied all entries through `applied`.
-    pub(super) fn begin(
-        now: Mono,
-        to: NodeId,
-        transfer: TransferId,
-        applied: Index,
-        effects: &mut Vec<Effect>,
-    ) -> Self {
-        effects.push(Effect::SnapshotWanted { to, transfer });
-        let unconfirmed = VecDeque::new();
-        Self { transfer, holds_from: applied, asked: 1, confirmed: 0, end: None, unconfirmed, last_progress: now }
-    }
-
-    /// Sends the unconfirmed chunks again if the transfer has made no progress for `after`.
-    pub(super) fn resend(
-        &mut self,
-        now: Mono,
-        after: Duration,
-        envelope: Envelope,
-        to: NodeId,
-        effects: &mut Vec<Effect>,
-    ) {
-        if now.since(self.last_progress) <= after {
-            return;
-        }
-        self.last_progress = now;
-        for chunk in &self.unconfirmed {
-            let (transfer, chunk) = (self.transfer, chunk.clone());
-            envelope.send(to, Body::Snapshot { transfer, chunk }, effects);
-        }
-    }
-
-    /// Records that the peer has all chunks before `next`. Returns whether the confirmation belongs to this transfer.
-    fn confirm(&mut self, now: Mono, transfer: TransferId, next: u64) -> bool {
-        if self.transfer != transfer || next > self.asked {
-            return false;
-        }
-        (self.last_progress, self.confirmed) = (now, self.confirmed.max(next));
-        self.unconfirmed.retain(|chunk| chunk.number >= next);
-        true
-    }
-
-    /// Asks the runner for another chunk, if the window has room.
-    fn ask(&mut self, to: NodeId, is_urgent: bool, effects: &mut Vec<Effect>) {
-        if self.end.is_none() && self.asked - self.confirmed < WINDOW {
-            effects.push(Effect::SnapshotNext { to, transfer: self.transfer, number: self.asked, is_urgent });
-            self.asked += 1;
-        }
-    }
-
-    pub(super) fn done(&self, to: NodeId) -> Effect {
-        Effect::SnapshotDone { to, transfer: self.transfer }
-    }
-
-    /// Whether the peer already has everything that the snapshot contains.
-    pub(super) fn is_covered_by(&self, persisted: Index) -> bool {
-        self.end.is_some_and(|(_, index)| persisted >= index)
-    }
-}
-
-/// State of a transfer at the receiver.
-#[derive(Clone, Debug)]
-pub(super) struct Incoming {
-    transfer: TransferId,
-    /// The sender and its incarnation. The receiver accepts chunks only from this source, so that it does not mix
-    /// chunks of different snapshots.
-    pub(super) source: (NodeId, BootId),
-    pub(super) is_complete: bool,
-    next: u64,
-}
-
 impl OrderedReplica {
     /// Starts a snapshot transfer to each peer that needs entries which are no longer in the log. Resends unconfirmed
-    /// chunks, and ends the transfers to silent peers.
+    /// chunks, and ends the transfers that cannot succeed.
     pub(super) fn tend_snapshots(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let envelope = self.envelope(now);
-        let (compacted, stored_after) = (self.log.compacted().index, self.log.stored_after());
-        let (silence_timeout, applied) = (self.options.silent_after, self.applied);
+        let stored_after = self.log.stored_after();
+        let silent_after = self.options.silent_after;
+        let absence_max = self.absence_max();
+        // On a full disk, each new transfer doubles the log's limit, so a slow one first runs to its end.
+        let may_restart = self.serves_absent_peers();
         let Some(primary) = &mut self.primary else { return };
-        for (node, peer) in &mut primary.peers {
-            let silent = now.mono.since(peer.heard) > silence_timeout;
+        for peer in primary.peers.values_mut() {
+            let silence = now.mono.since(peer.heard);
+            let needs_snapshot = peer.data.is_some() && peer.kept_from(stored_after).is_none();
             match &mut peer.flow {
-                Flow::Snapshot(outgoing) if silent => {
-                    effects.push(outgoing.done(*node));
-                    let next = peer.next;
-                    peer.probe(next);
+                Flow::Snapshot(outgoing) if (needs_snapshot && may_restart) || silence > absence_max => {
+                    effects.push(outgoing.done());
+                    peer.probe(peer.next);
                 }
-                Flow::Snapshot(outgoing) => outgoing.resend(now.mono, silence_timeout / 4, envelope, *node, effects),
-                Flow::Probe { .. }
-                    if peer.next <= stored_after && peer.data.is_some() && !silent && applied >= compacted =>
-                {
-                    primary.last_transfer += 1;
+                _ if silence > silent_after => {}
+                Flow::Snapshot(outgoing) => outgoing.resend(now.mono, silent_after / 4, envelope, effects),
+                Flow::Probe { .. } if needs_snapshot => {
+                    self.last_transfer.0 += 1;
                     peer.transfers = peer.transfers.saturating_add(1);
-                    let transfer = TransferId(primary.last_transfer);
-                    peer.flow = Flow::Snapshot(Outgoing::begin(now.mono, *node, transfer, applied, effects));
+                    let outgoing = Outgoing::begin(now.mono, peer.node, self.last_transfer, self.applied, effects);
+                    peer.flow = Flow::Snapshot(Box::new(outgoing));
                 }
                 Flow::Probe { .. } | Flow::Stream => {}
             }
         }
+    }
+
+    /// Continues a transfer after this replica has stepped down, if the peer has a part of it.
+    pub(super) fn keep_transfer(&mut self, outgoing: Outgoing, effects: &mut Vec<Effect>) {
+        if outgoing.is_under_way() {
+            self.former_transfers.push(outgoing);
+        } else {
+            effects.push(outgoing.done());
+        }
+    }
+
+    /// Resends the chunks of transfers from earlier epochs, and ends those that are no longer needed.
+    pub(super) fn tend_former_transfers(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if self.former_transfers.is_empty() {
+            return;
+        }
+        let absence_max = self.absence_max();
+        let peers: Vec<_> = self.peers().collect();
+        self.end_former_transfers(effects, |outgoing| {
+            !outgoing.is_under_way() || outgoing.stalled_for(now.mono) > absence_max || !peers.contains(&outgoing.to)
+        });
+
+        let envelope = self.envelope(now);
+        let committed = self.committed_in_epoch();
+        for outgoing in self.former_transfers.iter_mut().filter(|outgoing| outgoing.reach() <= committed) {
+            outgoing.resend(now.mono, self.options.silent_after / 4, envelope, effects);
+        }
+    }
+
+    /// Ends the selected transfers from earlier epochs. All must end when the log is replaced, because the new log
+    /// proves nothing about their snapshots.
+    pub(super) fn end_former_transfers(&mut self, effects: &mut Vec<Effect>, ends: impl Fn(&Outgoing) -> bool) {
+        let ended = self.former_transfers.extract_if(.., |outgoing| ends(outgoing));
+        effects.extend(ended.map(|outgoing| outgoing.done()));
+    }
+
+    /// The index through which this log is known to be committed in the history of the current epoch. A failover in
+    /// `async` can lose entries that this replica has applied.
+    fn committed_in_epoch(&self) -> Index {
+        if self.primary.is_some() { self.commit } else { self.backup.matched.min(self.backup.leader_commit) }
+    }
+
+    fn outgoing(&mut self, to: NodeId, transfer: TransferId) -> Option<&mut Outgoing> {
+        let peer = self.primary.as_mut().and_then(|primary| primary.peers.get_mut(&to));
+        let current = match peer.map(|peer| &mut peer.flow) {
+            Some(Flow::Snapshot(outgoing)) => Some(&mut **outgoing),
+            _ => self.backup.supplied.as_mut(),
+        };
+        let mut all = current.into_iter().chain(&mut self.former_transfers);
+        all.find(|outgoing| outgoing.to == to && outgoing.transfer == transfer)
     }
 
     /// Sends the peer a snapshot chunk that the runner has supplied.
@@ -154,26 +118,15 @@ impl OrderedReplica {
         mut chunk: SnapshotChunk,
         effects: &mut Vec<Effect>,
     ) {
-        let (envelope, is_urgent) = (self.envelope(now), self.is_transfer_urgent(now.mono, to));
-        let log = &self.log;
-        let peer = self.primary.as_mut().and_then(|p| p.peers.get_mut(&to));
-        let outgoing = match (peer.map(|p| &mut p.flow), &mut self.backup.supplied) {
-            (Some(Flow::Snapshot(outgoing)), _) => outgoing,
-            (None, Some((winner, outgoing))) if *winner == to => outgoing,
-            _ => return effects.push(Effect::SnapshotDone { to, transfer }),
-        };
-        if outgoing.transfer != transfer || chunk.number >= outgoing.asked {
-            return;
-        }
         if let Some(meta) = &mut chunk.last {
             let end = meta.position.index;
-            meta.epoch_starts = log.starts().iter().copied().filter(|(_, first)| *first <= end).collect();
-            outgoing.end = Some((chunk.number + 1, end));
+            meta.epoch_starts = self.log.starts().iter().copied().filter(|(_, first)| *first <= end).collect();
         }
-        outgoing.unconfirmed.push_back(chunk.clone());
-        outgoing.last_progress = now.mono;
-        envelope.send(to, Body::Snapshot { transfer, chunk }, effects);
-        outgoing.ask(to, is_urgent, effects);
+        let Some(outgoing) = self.outgoing(to, transfer) else {
+            return effects.push(Effect::SnapshotDone { to, transfer });
+        };
+        outgoing.add(now.mono, chunk);
+        self.continue_transfer(now, to, transfer, effects);
     }
 
     pub(super) fn on_snapshot_progress(
@@ -181,36 +134,48 @@ impl OrderedReplica {
         now: Now,
         from: NodeId,
         header: Header,
-        transfer: TransferId,
-        next: u64,
+        (transfer, next, has_gap): (TransferId, u64, bool),
         effects: &mut Vec<Effect>,
     ) {
-        let is_urgent = self.is_transfer_urgent(now.mono, from);
-        if let Some((_, outgoing)) = self.backup.supplied.as_mut().filter(|(winner, _)| *winner == from)
-            && outgoing.confirm(now.mono, transfer, next)
-        {
-            outgoing.ask(from, is_urgent, effects);
-            self.backup.election_timeout_until = now.mono + self.options.grace;
+        if next == 0 {
+            // The peer has restarted, or has begun another transfer.
+            self.end_former_transfers(effects, |outgoing| outgoing.to == from && outgoing.transfer == transfer);
         }
-        let Some(peer) = self.primary.as_mut().and_then(|p| p.peers.get_mut(&from)) else {
-            return;
-        };
-        let same_incarnation = peer.boot == Some(header.boot);
-        let Flow::Snapshot(outgoing) = &mut peer.flow else {
-            return;
-        };
-        if same_incarnation && outgoing.confirm(now.mono, transfer, next) {
-            outgoing.ask(from, is_urgent, effects);
+        if let Some(peer) = self.primary.as_mut().and_then(|primary| primary.peers.get_mut(&from))
+            && matches!(&peer.flow, Flow::Snapshot(outgoing) if outgoing.transfer == transfer)
+        {
+            if peer.boot != Some(header.boot) {
+                return;
+            }
             peer.heard = now.mono;
         }
+
+        let Some(outgoing) = self.outgoing(from, transfer) else { return };
+        outgoing.confirm(now.mono, next, has_gap);
+        if transfer == FROM_VOTER {
+            self.backup.election_timeout_until = now.mono + self.options.grace;
+        }
+        self.continue_transfer(now, from, transfer, effects);
     }
 
-    /// Whether an election or writes wait for the transfer to this node, or the transfer may be too slow for the log.
+    fn continue_transfer(&mut self, now: Now, to: NodeId, transfer: TransferId, effects: &mut Vec<Effect>) {
+        let envelope = self.envelope(now);
+        let is_urgent = transfer == FROM_VOTER || self.is_transfer_urgent(now.mono, to);
+        let committed = self.committed_in_epoch();
+        let Some(outgoing) = self.outgoing(to, transfer) else { return };
+        if transfer == FROM_VOTER || outgoing.reach() <= committed {
+            outgoing.send(now.mono, envelope, effects);
+        }
+        outgoing.ask(is_urgent, effects);
+    }
+
+    /// Whether writes wait for the transfer to this node, or the transfer may be too slow for the log.
     fn is_transfer_urgent(&self, now: Mono, to: NodeId) -> bool {
-        let Some(peer) = self.primary.as_ref().and_then(|primary| primary.peers.get(&to)) else {
-            return true;
+        let is_needed = match self.primary.as_ref().and_then(|primary| primary.peers.get(&to)) {
+            Some(peer) => self.awaits_catch_up(now) || peer.transfers > 1,
+            None => self.hard.configuration.in_sync.len() < self.options.min_in_sync,
         };
-        self.awaits_catch_up(now) || peer.transfers > 1 || self.log.stored_bytes() > self.catch_up_log_bytes(peer) / 2
+        is_needed || self.log.stored_bytes() > self.catch_up_log_bytes(1) / 4
     }
 
     /// Whether the peers that follow the log in memory are too few for writes.
@@ -220,101 +185,24 @@ impl OrderedReplica {
         self.needs_slow_replicas(now) || !self.reached(true, false, follows)
     }
 
-    pub(super) fn on_snapshot(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        header: Header,
-        transfer: TransferId,
-        chunk: SnapshotChunk,
-        effects: &mut Vec<Effect>,
-    ) {
-        let is_wanted = match transfer {
-            FROM_VOTER => self.has_vote_of(from, header),
-            _ => self.follows(from),
-        };
-        if !is_wanted {
-            return;
-        }
-        let source = (from, header.boot);
-        // Transfers of an epoch have ascending ids. A delayed chunk 0 must not restart an earlier transfer.
-        if chunk.number == 0 && self.backup.incoming.as_ref().is_none_or(|i| i.transfer < transfer) {
-            self.backup.incoming = Some(Incoming { transfer, source, next: 0, is_complete: false });
-        }
-        let Some(incoming) = self.backup.incoming.as_ref().filter(|i| (i.transfer, i.source) == (transfer, source))
-        else {
-            return;
-        };
-        if chunk.number == incoming.next {
-            let replaced = chunk.last.as_ref().filter(|meta| !self.log.holds(meta.position));
-            let diverged = replaced.and_then(|meta| self.first_beyond(meta));
-            // Only a heartbeat tells whether the replaced entries belong in a loss certificate.
-            let is_uninformed = transfer != FROM_VOTER && self.backup.heartbeat_ack.is_none();
-            if diverged.is_some_and(|from| is_uninformed || self.must_keep(from)) {
-                self.read_configuration(now, effects);
-                return;
-            }
-            let Some(incoming) = &mut self.backup.incoming else {
-                return;
-            };
-            incoming.next += 1;
-            incoming.is_complete = chunk.last.is_some();
-            if transfer == FROM_VOTER {
-                self.backup.election_timeout_until = now.mono + self.options.grace;
-            }
-            let meta = chunk.last.clone();
-            effects.push(Effect::SnapshotStage { transfer, chunk });
-            if let Some(meta) = meta {
-                self.install(now, transfer, meta, effects);
-            }
-        }
-        let next = self.backup.incoming.as_ref().map_or(0, |i| i.next);
-        let body = Body::SnapshotProgress { transfer, next };
-        self.envelope_after_appends(now).send(from, body, effects);
-    }
-
-    /// Replaces state and log by the complete snapshot, unless the log already contains its last entry.
-    fn install(&mut self, now: Now, transfer: TransferId, meta: SnapshotMeta, effects: &mut Vec<Effect>) {
-        let position = meta.position;
-        if position.index == Index::ZERO || position.epoch > self.hard.epoch {
-            return;
-        }
-        if self.log.holds(position) {
-            // The log already contains the snapshot's last entry. Keep the log, because this replica may have
-            // acknowledged later entries by now.
-            self.backup.matched = self.backup.matched.max(position.index);
-            self.backup.leader_commit = self.backup.leader_commit.max(position.index);
-            self.advance_as_backup(now, effects);
-            self.acknowledge(now, effects);
-            return;
-        }
-        self.yield_to_snapshot(&meta, effects);
-        self.log.reset(position, meta.time, &meta.epoch_starts);
-        self.commit = position.index;
-        self.applied = position.index;
-        let change = LogChange::InstallSnapshot { transfer, meta, hard_state: self.updated_hard_state() };
-        let id = self.write(change, effects);
-        self.disk.wrote_hard_state(id);
-        self.disk.replaced(id, position.index);
-        self.backup.matched = position.index;
-        self.acknowledge(now, effects);
+    /// See [`Replica::unconfirmed_bytes`](crate::Replica::unconfirmed_bytes).
+    pub(super) fn bytes_in_transfer(&self, to: NodeId) -> usize {
+        let peer = self.primary.as_ref().and_then(|primary| primary.peers.get(&to));
+        let as_primary = peer.map_or(0, |peer| match &peer.flow {
+            Flow::Snapshot(outgoing) => outgoing.unconfirmed_bytes(),
+            _ if peer.persisted < self.log.compacted().index => peer.in_flight_bytes(),
+            _ => 0,
+        });
+        let others = self.former_transfers.iter().chain(&self.backup.supplied).filter(|outgoing| outgoing.to == to);
+        as_primary + others.map(Outgoing::unconfirmed_bytes).sum::<usize>()
     }
 }
 
 impl PeerProgress {
-    /// See [`Replica::unconfirmed_bytes`](crate::Replica::unconfirmed_bytes).
-    pub(super) fn unconfirmed_bytes(&self, compacted: Index) -> usize {
-        match &self.flow {
-            Flow::Snapshot(outgoing) => outgoing.unconfirmed.iter().map(|chunk| chunk.data.len()).sum(),
-            _ if self.persisted < compacted => self.in_flight_bytes(),
-            _ => 0,
-        }
-    }
-
     /// Ends the snapshot transfer to this peer, because the peer has restarted.
     pub(super) fn abort_transfer(&mut self, effects: &mut Vec<Effect>) {
         if let Flow::Snapshot(outgoing) = &self.flow {
-            effects.push(outgoing.done(self.node));
+            effects.push(outgoing.done());
         }
     }
 }

@@ -21,6 +21,7 @@ fn new_replica(group: GroupId, node: NodeId) -> OrderedReplica {
         compacted: LogPosition::default(),
         compacted_time: ReplicatedTime::default(),
         log: Vec::new(),
+        evicted: Vec::new(),
         applied: Index::ZERO,
     };
     let mut replica = OrderedReplica::new(Options::new(group, node, Mode::Sync), restored, at(0));

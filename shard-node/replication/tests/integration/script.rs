@@ -2,7 +2,7 @@
 //!
 //! | command | effect |
 //! | --- | --- |
-//! | `cluster MODE N [min=N] [retain=BYTES] [append=BYTES] [lag=ENTRIES] [waiting=N]` | new group on N empty nodes |
+//! | `cluster MODE N [min=N] [retain/catchup/append=BYTES] [lag=ENTRIES] [waiting=N]` | new group on N empty nodes |
 //! | `run MS` | time passes in steps of 25 ms: ticks, disks, network |
 //! | `settle` | disks and network finish all work; no time passes |
 //! | `tick A` | one tick of one node |
@@ -17,6 +17,7 @@
 //! | `heal` | ends `partition`, `isolate` and `blind` |
 //! | `deliver A B [twice]`, `drop A B`, `overtake A B` | delivers or loses the next message; moves the newest first |
 //! | `deliver A B through INDEX` | delivers messages of a held link until B has the entry |
+//! | `chunk A B` | delivers messages of a held link through the next chunk of a snapshot |
 //! | `stall A`, `slow A`, `resume A` | the disk stops, noticed by the node or not; it works again |
 //! | `persist A [N]` | the disk completes all writes, or the next N |
 //! | `holdapply A`, `apply A` | the state machine stops; it continues |
@@ -33,6 +34,7 @@
 //! `silently` as the last word of a command hides its output.
 
 use crate::world::{Metadata, World, show};
+use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Options, PeerStatus, ReadWanted};
 use fulcrum_test_support::golden;
 use fulcrum_types::{Epoch, GroupId, Index, LogPosition, Mode, NodeId, ReplicatedTime};
@@ -108,6 +110,7 @@ fn group(words: &[&str]) -> Result<World, String> {
         match word.split_once('=') {
             Some(("min", n)) => options.min_in_sync = number(Some(&n))?,
             Some(("retain", n)) => options.retain_bytes = number(Some(&n))?,
+            Some(("catchup", n)) => options.catch_up_bytes = number(Some(&n))?,
             Some(("append", n)) => options.append_bytes = number(Some(&n))?,
             Some(("lag", n)) => options.lag_entries = number(Some(&n))?,
             Some(("waiting", n)) => options.waiting_max = number(Some(&n))?,
@@ -188,6 +191,10 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
             let count = rest.get(1).map(|_| number(rest.get(1))).transpose()?;
             world.persist(node(rest.first())?, count.unwrap_or(usize::MAX));
         }
+        "chunk" => {
+            let link = (node(rest.first())?, node(rest.get(1))?);
+            deliver_chunk(world, link)?;
+        }
         "land" => {
             let wanted = rest.first().map(|_| node(rest.first())).transpose()?;
             let late = std::mem::take(&mut world.late);
@@ -230,6 +237,19 @@ fn deliver_through(world: &mut World, from: NodeId, to: NodeId, last: Index) -> 
         world.settle();
     }
     Ok(())
+}
+
+/// Delivers the messages queued on a held-back link, up to and including the next chunk of a snapshot.
+fn deliver_chunk(world: &mut World, link: (NodeId, NodeId)) -> Result<(), String> {
+    loop {
+        let next = world.wires.get(&link).and_then(|wire| wire.front()).ok_or("the link has no chunk")?;
+        let is_chunk = matches!(next.body, Body::Snapshot { .. });
+        world.deliver(link.0, link.1);
+        world.settle();
+        if is_chunk {
+            return Ok(());
+        }
+    }
 }
 
 /// Runs a script command that injects or repairs a fault.

@@ -494,7 +494,10 @@ impl Simulation {
 /// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
 /// the protocol core. The simulation of whole nodes or a golden script finds them.
 #[cfg(planted)]
-const TOO_RARE: [&str; 19] = [
+const TOO_RARE: [&str; 22] = [
+    "CompleteLostSnapshot",
+    "StallEndsSnapshot",
+    "BackupForgetsAbsentPeer",
     // The simulation misses this bug, because a restarted replica still waits longer than `grace` before it campaigns.
     "ForgetGrace",
     "RestartWithShortPromise",
@@ -527,7 +530,7 @@ const IN_CHANGE_TO_SYNC: [&str; 4] =
 
 /// Seeds that have found rare bugs. The search tries them first.
 #[cfg(planted)]
-const FIRST_SEEDS: [u64; 8] = [39, 56, 98, 140, 155, 166, 266, 559];
+const FIRST_SEEDS: [u64; 10] = [39, 56, 98, 140, 155, 166, 266, 430, 559, 2113];
 
 #[cfg(planted)]
 #[test]

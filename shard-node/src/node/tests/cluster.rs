@@ -12,6 +12,7 @@ mod rebuilds;
 mod restarts;
 mod storage;
 mod transactions;
+mod transfers;
 mod voting;
 mod watches;
 
@@ -45,6 +46,8 @@ struct World {
     stalled: Option<NodeId>,
     /// Number of messages between the group's replicas. Node heartbeats do not count.
     group_messages: usize,
+    /// If set, the messages between nodes wait here until the test delivers them.
+    wire: Option<Vec<(NodeId, Event)>>,
 }
 
 /// A request to the group, with a deadline of 5 s.
@@ -78,6 +81,7 @@ impl World {
             isolated: None,
             stalled: None,
             group_messages: 0,
+            wire: None,
         };
         nodes.for_each(|node| world.start(node));
         world
@@ -153,7 +157,11 @@ impl World {
             Output::Send { to, .. } if self.isolated.is_some_and(|node| node == from || node == to) => {}
             Output::Send { to, group, message } => {
                 self.group_messages += usize::from(group == GROUP);
-                self.inbox.push_back((to, Event::Peer { from, group, message }));
+                let delivery = (to, Event::Peer { from, group, message });
+                match &mut self.wire {
+                    Some(wire) => wire.push(delivery),
+                    None => self.inbox.push_back(delivery),
+                }
             }
             Output::Reply { id, result } => {
                 let before = self.replies.insert(id.0, result);

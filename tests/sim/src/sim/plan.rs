@@ -264,7 +264,10 @@ impl Plan {
         let (nodes, factor) = sizes(&mut rng, mode);
         let nodes: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         let options = options(&mut rng, mode, factor);
-        let options = if choice.distant { distance::with_default_timers(&options) } else { options };
+        let mut options = if choice.distant { distance::with_default_timers(&options) } else { options };
+        if evicts(seed) {
+            options.catch_up_bytes = 4_000;
+        }
         // Voting groups always sync before they respond.
         let fsync = if rng.percent(8) && !mode.is_voting() { Fsync::Interval } else { Fsync::Always };
         let beyond = profile == Profile::BeyondBound;
@@ -389,8 +392,7 @@ impl Plan {
         NodeSettings {
             quiesce_after: self.quiescence.then_some(self.options.heartbeat),
             resume_every: Duration::from_secs(3),
-            // These seeds always lack memory. No regression seed is among them.
-            log_bytes_max: if matches!(self.seed % 29, 17 | 21) { 0 } else { defaults.log_bytes_max },
+            log_bytes_max: if evicts(self.seed) { 0 } else { defaults.log_bytes_max },
             ..defaults
         }
     }
@@ -471,6 +473,11 @@ pub(super) fn groups(map: &ClusterMap, keyspace: KeyspaceId, keys: usize) -> Vec
     };
     let groups = map.groups_of(keyspace);
     groups.map(|group| GroupPlan { keyspace, group, replicas: map.replicas(group).to_vec(), keys: of(group) }).collect()
+}
+
+/// Whether the nodes always lack memory, and keep entries and snapshots for absent peers. No regression seed does.
+fn evicts(seed: u64) -> bool {
+    matches!(seed % 29, 17 | 21)
 }
 
 fn options(rng: &mut Rng, mode: Mode, replicas: usize) -> Options {

@@ -111,8 +111,8 @@ pub fn words_of(message: &Message) -> [u64; 6] {
         Body::Append { previous, entries, commit, .. } => (1, previous.index.0 << 20 | entries.len() as u64, commit.0),
         Body::Acknowledge { persisted, applied, .. } => (2, persisted.0, applied.0),
         Body::Mismatch { try_next, .. } => (3, try_next.index.0, try_next.epoch.0),
-        Body::Snapshot { transfer, chunk } => (5, transfer.0, chunk.number),
-        Body::SnapshotProgress { transfer, next } => (6, transfer.0, *next),
+        Body::Snapshot { transfer, chunk, .. } => (5, transfer.0, chunk.number),
+        Body::SnapshotProgress { transfer, next, .. } => (6, transfer.0, *next),
         Body::Leaderless(message) => (8, message.len() as u64, 0),
         _ => (7, 0, 0),
     };

@@ -117,6 +117,7 @@ impl OrderedReplica {
             let is_recovered = if is_voting { peer.persisted >= commit } else { !outside };
             if is_recovered {
                 peer.transfers = 0;
+                peer.reads_evicted = false;
             }
             let welcome = outside && !peer.leaving && (needs_slow || !peer.pace.is_held(now));
             if may_admit && rested && welcome && peer.is_near(now, last, c.version, &self.options) {
@@ -226,7 +227,7 @@ impl OrderedReplica {
         primary.peers.retain(|node, peer| {
             let stays = nodes.contains(node);
             if let (false, Flow::Snapshot(outgoing)) = (stays, &peer.flow) {
-                effects.push(outgoing.done(*node));
+                effects.push(outgoing.done());
             }
             stays
         });

@@ -18,7 +18,7 @@ use crate::ordered::backup::is_well_formed;
 use crate::ordered::body::Body;
 use crate::ordered::campaign::log_order;
 use crate::ordered::core::OrderedReplica;
-use crate::ordered::snapshot::{FROM_VOTER, Outgoing};
+use crate::ordered::snapshot::{FROM_VOTER, Incoming, Outgoing};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
 
 /// Number of `grace` periods that a voter waits before it votes for a candidate that needs a snapshot. The wait starts
@@ -44,20 +44,20 @@ impl OrderedReplica {
     fn supply_snapshot(&mut self, now: Now, winner: NodeId, effects: &mut Vec<Effect>) {
         let envelope = self.envelope(now);
         match &mut self.backup.supplied {
-            Some((_, outgoing)) => outgoing.resend(now.mono, self.options.heartbeat, envelope, winner, effects),
+            Some(outgoing) => outgoing.resend(now.mono, self.options.heartbeat, envelope, effects),
             // Ignore a request that arrives after the election has ended.
             None if self.hard.configuration.epoch == self.hard.epoch => {}
             None => {
                 let outgoing = Outgoing::begin(now.mono, winner, FROM_VOTER, self.applied, effects);
-                self.backup.supplied = Some((winner, outgoing));
+                self.backup.supplied = Some(outgoing);
             }
         }
     }
 
     /// Releases the snapshot that this voter was sending to the election winner, because the election is over.
     pub(in crate::ordered) fn stop_supplying(&mut self, effects: &mut Vec<Effect>) {
-        if let Some((winner, outgoing)) = self.backup.supplied.take() {
-            effects.push(outgoing.done(winner));
+        if let Some(outgoing) = self.backup.supplied.take() {
+            effects.push(outgoing.done());
         }
     }
 
@@ -72,8 +72,7 @@ impl OrderedReplica {
         // Prefer a voter that is already sending a snapshot to this replica, because that voter resends lost chunks
         // only on request. The preference must end with the transfer. Otherwise this replica could switch between two
         // voters forever, each time overwriting the entries of one with those of the other.
-        let incomplete = self.backup.incoming.as_ref().filter(|incoming| !incoming.is_complete);
-        let sending = incomplete.map(|incoming| incoming.source.0);
+        let sending = self.backup.incoming.as_ref().and_then(Incoming::sending_voter);
         let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, log_order(*last))) else {
             return false;
         };

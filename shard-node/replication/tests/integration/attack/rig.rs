@@ -38,6 +38,7 @@ impl Rig {
             compacted: LogPosition::default(),
             compacted_time: ReplicatedTime::default(),
             log: Vec::new(),
+            evicted: Vec::new(),
             applied: Index::ZERO,
         };
         change(&mut options, &mut restored);
@@ -146,6 +147,7 @@ impl Rig {
     pub fn acknowledge_late(&mut self, from: u64, version: u64, persisted: u64, age: u64) -> Vec<Effect> {
         let body = Body::Acknowledge {
             persisted: Index(persisted),
+            awaited_snapshot: None,
             matched: Index(persisted),
             applied: Index::ZERO,
             heartbeat_ack: moment(self.ms - age).mono,
@@ -228,7 +230,7 @@ pub fn hard(configuration: GroupConfiguration, commit: u64, led: u64) -> HardSta
 }
 
 pub fn append(previous: LogPosition, entries: Vec<Entry>, commit: u64, heartbeat: HeartbeatClocks) -> Body {
-    Body::Append { previous, entries, commit: Index(commit), held: Index::ZERO, heartbeat }
+    Body::Append { previous, entries, commit: Index(commit), held: Index::ZERO, needed_after: Index::ZERO, heartbeat }
 }
 
 /// Heartbeat data that asks the backup to promise not to take over. It does not return a reading of the backup's clock,

@@ -21,6 +21,7 @@ fn part(transfer: u64, number: u64, last: Option<u64>) -> Body {
     Body::Snapshot {
         transfer: TransferId(transfer),
         chunk: SnapshotChunk { number, data: Bytes::from_static(b"part"), last: last.map(meta) },
+        covers: Index(1),
     }
 }
 
@@ -94,7 +95,7 @@ impl SlowLearner {
         let to = NodeId(3);
         rig.take(Input::SnapshotPart { to, transfer, chunk });
         self.persisted = end;
-        rig.hear(3, 1, 3, Body::SnapshotProgress { transfer, next: 1 })
+        rig.hear(3, 1, 3, Body::SnapshotProgress { transfer, next: 1, has_gap: false })
     }
 }
 
@@ -103,6 +104,7 @@ fn a_slow_learner_catches_up_under_load_even_if_the_log_retains_little() {
     let mut rig = Rig::new(Mode::Sync, |options, _| {
         options.retain_bytes = 200;
         options.in_flight_bytes = 400;
+        options.catch_up_bytes = 400;
     });
     rig.configure(new_group(&[1, 2, 3]));
     rig.win();
@@ -122,10 +124,13 @@ fn a_slow_learner_catches_up_under_load_even_if_the_log_retains_little() {
         if let Some((transfer, end, _)) = learner.transfer.take_if(|(.., done)| *done <= round) {
             effects.extend(learner.install(&mut rig, transfer, end));
         }
-        effects.extend(rig.acknowledge(3, 3, learner.persisted));
+        // The learner is absent at first, so that it needs a snapshot.
+        if round >= 4 * ROUNDS {
+            effects.extend(rig.acknowledge(3, 3, learner.persisted));
+        }
         learner.look(round, &rig, &effects);
         if learner.joins {
-            assert!(learner.transfers > 1, "the learner must need more than one transfer");
+            assert_eq!(learner.transfers, 1, "the log must outlast the first transfer");
             return;
         }
     }

@@ -164,6 +164,7 @@ impl Disk {
             compacted: self.compacted,
             compacted_time: self.compacted_time,
             log: self.log.clone(),
+            evicted: Vec::new(),
             applied: self.applied(),
         }
     }

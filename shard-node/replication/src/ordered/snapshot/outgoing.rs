@@ -1,0 +1,160 @@
+//! The chunks of one transfer at its sender: flow control, and retransmission.
+
+use crate::contract::{Effect, SnapshotChunk, TransferId};
+use crate::ordered::body::Body;
+use crate::ordered::core::Envelope;
+use crate::ordered::window::Window;
+use fulcrum_types::{Index, Mono, NodeId};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// State of a transfer at the sender.
+#[derive(Clone, Debug)]
+pub(in crate::ordered) struct Outgoing {
+    pub(super) to: NodeId,
+    pub(super) transfer: TransferId,
+    /// Compaction keeps the log entries after this index.
+    pub(in crate::ordered) holds_from: Index,
+    /// Whether the runner owes the next chunk.
+    has_asked: bool,
+    /// Number of chunks that the peer has confirmed.
+    confirmed: u64,
+    /// Last index of the snapshot. None until the runner has passed the last chunk.
+    end: Option<Index>,
+    unconfirmed: VecDeque<SnapshotChunk>,
+    /// Number of the next chunk to send.
+    next: u64,
+    /// Whether the sender has repeated its chunks since the last progress or timeout. Each chunk after a lost one
+    /// reports the same gap.
+    has_repeated: bool,
+    window: Window,
+    last_sent: Mono,
+    last_progress: Mono,
+}
+
+impl Outgoing {
+    /// Asks the runner for a snapshot of the state machine, which has applied all entries through `applied`.
+    pub(in crate::ordered) fn begin(
+        now: Mono,
+        to: NodeId,
+        transfer: TransferId,
+        applied: Index,
+        effects: &mut Vec<Effect>,
+    ) -> Self {
+        effects.push(Effect::SnapshotWanted { to, transfer });
+        Self {
+            to,
+            transfer,
+            holds_from: applied,
+            has_asked: true,
+            confirmed: 0,
+            end: None,
+            unconfirmed: VecDeque::new(),
+            next: 0,
+            has_repeated: false,
+            window: Window::default(),
+            last_sent: now,
+            last_progress: now,
+        }
+    }
+
+    /// Number of chunks that the runner has passed.
+    fn supplied(&self) -> u64 {
+        self.confirmed + self.unconfirmed.len() as u64
+    }
+
+    /// Takes the next chunk from the runner.
+    pub(super) fn add(&mut self, now: Mono, chunk: SnapshotChunk) {
+        if !self.has_asked || chunk.number != self.supplied() {
+            return;
+        }
+        self.has_asked = false;
+        self.end = chunk.last.as_ref().map(|meta| meta.position.index);
+        self.window.add(now, chunk.number, chunk.data.len());
+        self.unconfirmed.push_back(chunk);
+    }
+
+    /// Sends the chunks that wait.
+    pub(super) fn send(&mut self, now: Mono, envelope: Envelope, effects: &mut Vec<Effect>) {
+        for chunk in self.unconfirmed.iter().skip((self.next - self.confirmed) as usize) {
+            let body = Body::Snapshot { transfer: self.transfer, chunk: chunk.clone(), covers: self.holds_from };
+            envelope.send(self.to, body, effects);
+            self.last_sent = now;
+        }
+        self.next = self.supplied();
+    }
+
+    /// Sends the newest chunk again if nothing has happened for `after`, or for up to 4 times as long during a stall.
+    /// The answer shows whether earlier chunks are lost or only late.
+    pub(in crate::ordered) fn resend(
+        &mut self,
+        now: Mono,
+        after: Duration,
+        envelope: Envelope,
+        effects: &mut Vec<Effect>,
+    ) {
+        let timeout = (self.stalled_for(now) / 2).clamp(after, after * 4);
+        if let Some(newest) = self.unconfirmed.back()
+            && now.since(self.last_sent.max(self.last_progress)) > timeout
+        {
+            self.next = self.next.min(newest.number);
+            self.has_repeated = false;
+        }
+        self.send(now, envelope, effects);
+    }
+
+    /// Records that the peer has all chunks before `next`. With `has_gap`, it has dropped a later one.
+    pub(super) fn confirm(&mut self, now: Mono, next: u64, has_gap: bool) {
+        if !(self.confirmed..=self.supplied()).contains(&next) {
+            return;
+        }
+        if next > self.confirmed {
+            self.unconfirmed.drain(..(next - self.confirmed) as usize);
+            self.window.confirm(now, next);
+            self.confirmed = next;
+            self.next = self.next.max(next);
+            self.last_progress = now;
+            self.has_repeated = false;
+        }
+        if has_gap && !self.has_repeated {
+            self.has_repeated = true;
+            self.next = next;
+        }
+    }
+
+    /// Asks the runner for another chunk, if the window has room.
+    pub(super) fn ask(&mut self, is_urgent: bool, effects: &mut Vec<Effect>) {
+        if self.end.is_none() && !self.has_asked && self.window.has_room() {
+            let number = self.supplied();
+            effects.push(Effect::SnapshotNext { to: self.to, transfer: self.transfer, number, is_urgent });
+            self.has_asked = true;
+        }
+    }
+
+    pub(in crate::ordered) fn done(&self) -> Effect {
+        Effect::SnapshotDone { to: self.to, transfer: self.transfer }
+    }
+
+    /// Whether the peer has confirmed some chunks, but not all.
+    pub(super) fn is_under_way(&self) -> bool {
+        self.confirmed > 0 && (self.end.is_none() || !self.unconfirmed.is_empty())
+    }
+
+    pub(super) fn stalled_for(&self, now: Mono) -> Duration {
+        now.since(self.last_progress)
+    }
+
+    /// The last index that the snapshot is known to contain.
+    pub(super) fn reach(&self) -> Index {
+        self.end.unwrap_or(self.holds_from)
+    }
+
+    pub(super) fn unconfirmed_bytes(&self) -> usize {
+        self.window.bytes()
+    }
+
+    /// Whether the peer already has everything that the snapshot contains.
+    pub(in crate::ordered) fn is_covered_by(&self, persisted: Index) -> bool {
+        self.end.is_some_and(|end| persisted >= end)
+    }
+}
