@@ -2,7 +2,7 @@
 //! Groups identify a key by its position in their own part of the request.
 
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_range_limit};
-use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
@@ -84,12 +84,6 @@ pub(crate) fn split_read(
         positions.ranges.push((part, parts[part].ranges.len()));
         parts[part].ranges.push(query);
     }
-    if parts.len() > MAX_PARTICIPANTS {
-        return Err(invalid(format!(
-            "the keys are in {} shard groups, at most {MAX_PARTICIPANTS} are allowed; read them in several requests",
-            parts.len()
-        )));
-    }
     Ok((parts, positions))
 }
 
@@ -97,18 +91,12 @@ impl Positions {
     /// Returns the groups' results in the order of the request.
     ///
     /// # Errors
-    /// The results exceed the maximum response size, or a group did not answer for every key and range.
+    /// A group did not answer for every key and range.
     pub(crate) fn arrange(
         &self,
         mut parts: Vec<Observations>,
         receipts: Vec<Receipt>,
     ) -> Result<TransactionValues, RequestError> {
-        let values = parts.iter().flat_map(|part| &part.observed).flat_map(|observed| &observed.value);
-        let rows = parts.iter().flat_map(|part| &part.ranges).flat_map(|range| &range.rows);
-        let sizes = values.map(|found| found.value.len()).chain(rows.map(|(key, row)| key.len() + row.value.len()));
-        if sizes.sum::<usize>() > MAX_TRANSACTION_BYTES {
-            return Err(LimitError::ReadTooLarge.into());
-        }
         let value = |&(part, key): &(usize, usize)| parts.get(part)?.observed.get(key).cloned();
         let observed: Option<Vec<_>> = self.keys.iter().map(value).collect();
         let range = |&(part, range): &(usize, usize)| {

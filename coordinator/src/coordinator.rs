@@ -1,6 +1,7 @@
 //! The coordinator's API for reads and commits. A request that meets a moved slot is planned again with the newer map.
 
 use crate::contents::{Contents, split_read};
+use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
 use crate::event::{ClientRequest, Event, Wanted};
 use crate::event_loop::EventLoop;
@@ -10,20 +11,21 @@ use crate::read_locks::ReadLocks;
 use crate::slot_history::SlotHistory;
 use fulcrum_api::Clock;
 use fulcrum_api::budget::Account;
+use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
+use fulcrum_cluster::limits::{LARGE_BYTES, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_server::routing::GroupClient;
-use fulcrum_two_phase::{Options, Reply, RequestId, TwoPhase};
+use fulcrum_two_phase::{Options, Plan, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Participant, Receipt, RequestError, SessionToken,
-    TraceContext, TransactionId, TransactionRead, TransactionValues,
+    AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Locking, Participant, Priority, Receipt,
+    RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Capacity of the event loop's queue, in events.
@@ -37,8 +39,10 @@ const CALLS_PER_TRANSACTION: usize = 8;
 /// Maximum number of concurrent requests to list in-doubt transactions. Each request queries all groups.
 const LISTS: usize = 4;
 
-/// A consistent read takes shared locks after this many failed validations.
+/// A consistent read takes read locks after this many failed validations. A commit without writes is aborted instead.
 const VALIDATIONS_WITHOUT_LOCKS: u32 = 4;
+/// A consistent read takes its locks no earlier than this. Reads in a loop thus leave most of the time to the writers.
+const TIME_WITHOUT_LOCKS: Duration = Duration::from_millis(100);
 
 /// Longest wait for a newer cluster map before a request that met a moved slot is planned again.
 const MAP_WAIT: Duration = Duration::from_millis(10);
@@ -54,6 +58,7 @@ struct Inner {
     table: Arc<RoutingTable>,
     clock: Arc<dyn Clock>,
     lists: Semaphore,
+    counters: CounterQueues,
     slot_history: SlotHistory,
     last: AtomicU64,
     _task: AbortOnDropHandle<()>,
@@ -90,6 +95,7 @@ impl Coordinator {
         let options = Options {
             open_max: transactions_max,
             failed_validations_max: Some(VALIDATIONS_WITHOUT_LOCKS),
+            read_bytes_max: MAX_TRANSACTION_BYTES,
             ..Options::default()
         };
         let calls_max = transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
@@ -101,6 +107,7 @@ impl Coordinator {
             table,
             clock,
             lists: Semaphore::new(LISTS),
+            counters: CounterQueues::default(),
             slot_history: SlotHistory::default(),
             last: AtomicU64::new(0),
             _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())),
@@ -111,7 +118,7 @@ impl Coordinator {
     /// traced.
     ///
     /// # Errors
-    /// The values could not be read. The caller needs to release nothing.
+    /// The values could not be read. The caller needs to release only the locks that it asked for.
     pub async fn read(
         &self,
         read: TransactionRead,
@@ -130,16 +137,34 @@ impl Coordinator {
     ) -> Result<TransactionValues, RequestError> {
         self.check_not_of_the_future(read.id)?;
         let mut map = self.map_for(&read.session, until).await?;
-        let (id, consistent) = (read.id, read.consistent);
+        let began = Instant::now();
+        let priority = Priority(read.first_attempt.unwrap_or(read.id));
         let mut starved = None;
         let (reply, positions) = loop {
             let (parts, positions) = split_read(&map, &read)?;
-            let _locks = match starved {
-                Some(_) => ReadLocks::acquire(self.groups(), id, &parts, until).await,
-                None => None,
+            let lock_id = match (read.locking, starved) {
+                (Locking::Acquire | Locking::Release, _) => Some(read.id),
+                (Locking::None, None) => None,
+                (Locking::None, Some(_)) => {
+                    sleep_until(began + TIME_WITHOUT_LOCKS.min(until.saturating_duration_since(began) / 4)).await;
+                    // The release aborts this id, and the client may still commit under its own.
+                    let now_ms = read.id.begun_at_ms.saturating_add(began.elapsed().as_millis() as u64);
+                    Some(TransactionId::new(now_ms, random_u64(), 0_u64))
+                }
             };
-            let wanted = Wanted::Read { id, parts, consistent };
-            match (self.ask(wanted, until, trace).await, starved) {
+            let locks = lock_id.map(|id| ReadLocks::new(self.groups(), id, &parts));
+            if read.locking == Locking::Release {
+                drop(locks);
+                return Ok(TransactionValues::default());
+            }
+            if let Some(locks) = &locks {
+                locks.acquire(priority, &parts, until).await;
+            }
+            let reply = self.ask(Wanted::Read { id: read.id, parts, consistent: read.consistent }, until, trace).await;
+            if let (Some(locks), Locking::Acquire) = (locks, read.locking) {
+                locks.keep();
+            }
+            match (reply, starved) {
                 (Err(RequestError::WrongGroup { .. }), _) => map = self.map_after(&map).await,
                 (Err(RequestError::Aborted { cause, .. }), _) => starved = Some(cause),
                 (Err(RequestError::DeadlineExceeded), Some(AbortCause::LockTimeout { by })) => {
@@ -181,8 +206,10 @@ impl Coordinator {
         self.check_not_of_the_future(request.id)?;
         let mut map = self.map_for(&request.session, until).await?;
         let reply = loop {
-            let wanted = Wanted::Commit(plan(&map, request.clone())?);
-            match self.ask(wanted, until, trace).await {
+            let plan = plan(&map, request.clone())?;
+            reserve_prepares(&plan, until).await?;
+            let _permits = self.0.counters.enter(&plan, until).await;
+            match self.ask(Wanted::Commit(plan), until, trace).await {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
                 reply => break reply?,
             }
@@ -296,6 +323,18 @@ impl Coordinator {
         guard.request = None;
         result.unwrap_or_else(|_| Err(RequestError::Unknown { reason: "the coordinator is shutting down".into() }))
     }
+}
+
+/// Reserves memory for the prepares of a transaction in many groups. Each of them lists all participants.
+async fn reserve_prepares(plan: &Plan, until: Instant) -> Result<(), RequestError> {
+    let bytes = plan.parts.len().pow(2) * size_of::<Participant>();
+    if bytes < LARGE_BYTES || plan.is_read_only() {
+        return Ok(());
+    }
+    let account = Account::current();
+    let charge = timeout_at(until, account.reserve_request(bytes, true)).await;
+    account.keep(charge.map_err(|_| RequestError::Overloaded)??);
+    Ok(())
 }
 
 /// Adds the transaction id and the CLI lookup command to the message of an `Unknown` error. Returns other errors

@@ -21,6 +21,7 @@
 
 mod contents;
 mod coordinator;
+mod counter_queues;
 mod effects;
 mod event;
 mod event_loop;

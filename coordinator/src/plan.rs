@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
-use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_cluster::{ClusterMap, Keyspace, lock_queue};
 use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
@@ -217,12 +217,9 @@ impl<'a> Split<'a> {
     }
 
     fn check_size(&self) -> Result<(), RequestError> {
-        let groups = self.parts.len();
-        for (what, found, most) in [
-            ("keys", self.keys, MAX_TRANSACTION_KEYS),
-            ("bytes of keys and values", self.bytes, MAX_TRANSACTION_BYTES),
-            ("shard groups", groups, MAX_PARTICIPANTS),
-        ] {
+        for (what, found, most) in
+            [("keys", self.keys, MAX_TRANSACTION_KEYS), ("bytes of keys and values", self.bytes, MAX_TRANSACTION_BYTES)]
+        {
             if found > most {
                 return Err(invalid(format!(
                     "the transaction has {found} {what}, at most {most} are allowed; split it into several transactions"
@@ -284,6 +281,20 @@ mod tests {
         assert_eq!((plan.shape(), plan.parts.len()), (Shape::Spanning, 2));
         let home = plan.parts.iter().find(|part| part.participant == plan.home).unwrap();
         assert_eq!((home.part.reads.len(), home.part.writes.len()), (0, 2));
+    }
+
+    #[test]
+    fn the_largest_transaction_fits_any_number_of_groups() {
+        let mut map = map();
+        let names: Vec<_> = (0..9).map(|number| format!("wide{number}")).collect();
+        for name in &names {
+            map.add_keyspace(name, KeyspaceOptions { groups: 127, ..KeyspaceOptions::of(Mode::Sync, 3) }).unwrap();
+        }
+        let puts: Vec<_> = (0..MAX_TRANSACTION_KEYS).map(|n| put(&names[n % 9], &n.to_string())).collect();
+        let keys = puts.iter().map(|put| InKeyspace { keyspace: put.keyspace.clone(), what: put.what.key.clone() });
+        let read = fulcrum_types::TransactionRead { keys: keys.collect(), ..Default::default() };
+        assert!(crate::contents::split_read(&map, &read).unwrap().0.len() > 512);
+        assert!(plan(&map, writes(puts)).unwrap().parts.len() > 512);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! 1. The closure reads from the groups and buffers its writes (`handle`). It takes no locks and sends no writes.
 //! 2. One commit request carries the conditions, the writes and the versions of all reads (`commit`).
 //! 3. If the transaction is aborted, the closure runs again after a pause. The new attempt has a new id and keeps the
-//!    age of the first attempt (`controller`).
+//!    age of the first attempt (`controller`). It reads a snapshot or takes read locks, so it cannot starve (`reader`).
 //!
 //! The closure can therefore run several times, so its side effects must be repeatable.
 //!
@@ -22,7 +22,9 @@ mod controller;
 mod handle;
 mod increment;
 mod look_up;
+mod nested;
 mod one_shot;
+mod reader;
 
 pub use answer::{ConditionFailed, PhaseTimes, Snapshot, TransactionResult};
 pub use handle::{Put, Transaction, TransactionScan};
@@ -38,13 +40,11 @@ use commit::CommitError;
 use controller::AttemptController;
 use fulcrum_types::{InKeyspace, NamedKey, RangeRead, RequestError};
 use handle::FinishedAttempt;
+use nested::Scope;
+use reader::ReadSet;
 use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-
-/// Default maximum number of attempts. Transactions rarely reach it. Pauses last up to 200 ms, so the deadline usually
-/// expires first, and wait-die lets the oldest transaction win its conflicts.
-const ATTEMPTS: u32 = 32;
 
 /// Runs transactions with common options. Created by [`Client::transactions`]. Clones are cheap.
 #[derive(Clone)]
@@ -63,7 +63,7 @@ struct TransactionOptions {
 
 impl Default for TransactionOptions {
     fn default() -> Self {
-        Self { session: None, deadline: None, attempts: ATTEMPTS }
+        Self { session: None, deadline: None, attempts: u32::MAX }
     }
 }
 
@@ -82,7 +82,7 @@ macro_rules! options {
             self
         }
 
-        /// Sets the maximum number of attempts, including the first. Default: 32.
+        /// Sets the maximum number of attempts, including the first. By default, only the deadline limits them.
         pub fn attempts(mut self, attempts: u32) -> Self {
             self.options.attempts = attempts.max(1);
             self
@@ -94,7 +94,7 @@ use options;
 impl Client {
     /// Runs a transaction. See [`Transactions::run`].
     ///
-    /// A transaction has at most 1,024 keys and 8 MiB, in at most 32 groups. Each attempt must be decided within 30 s.
+    /// A transaction has at most 1,024 keys and 8 MiB. Each attempt must be decided within 30 s.
     ///
     /// ```no_run
     /// # async fn example(client: fulcrum_client::Client) -> Result<(), fulcrum_client::Error> {
@@ -143,8 +143,11 @@ impl Transactions {
     /// an error, the transaction ends and nothing is sent.
     ///
     /// Two reads of one attempt can see inconsistent states. The commit aborts such an attempt, so act on the values
-    /// read only after the commit succeeds. Transactions without writes and conditions take no locks. They commit if
-    /// all reads are valid at one moment.
+    /// read only after the commit succeeds. A transaction without writes commits if all reads are valid at one moment.
+    ///
+    /// Inside the closure of another transaction of this client, in the same task, the call joins that transaction.
+    /// So do [`Client::commit`] and [`Transactions::snapshot`]. The outer call's options apply, and only its result
+    /// tells whether the conditions held and the writes were committed.
     ///
     /// # Errors
     /// Returns the error of the closure. [`Error::GaveUp`] means that every attempt was aborted. After
@@ -155,14 +158,19 @@ impl Transactions {
         Fut: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
+        if let Some(outer) = Scope::current(&self.client) {
+            return outer.join(run).await;
+        }
         let mut controller = self.controller();
+        let mut aborted = None;
         loop {
-            let attempt = controller.begin(&self.client, &self.options).await?;
+            let attempt = controller.begin(&self.client, &self.options, aborted.take()).await?;
             let begun = Instant::now();
-            let ran = timeout_at(controller.until, run(Transaction::of(&attempt))).await;
+            let ran = timeout_at(controller.until, Scope::enter(&attempt, run(Transaction::of(&attempt)))).await;
             controller.took.running += begun.elapsed();
-            let finished = handle::close(attempt)?;
+            let (finished, reader) = handle::close(attempt)?;
             if let Some(over) = finished.over() {
+                drop(reader);
                 controller.again(&self.client, over).await?;
                 continue;
             }
@@ -173,7 +181,10 @@ impl Transactions {
                     return Err(controller.explained(Error::Request(RequestError::DeadlineExceeded)).into());
                 }
             };
-            match self.commit(&mut controller, finished).await {
+            let committed = self.commit(&mut controller, &finished).await;
+            drop(reader);
+            aborted = Some(finished);
+            match committed {
                 Ok(committed) => return Ok(controller.transacted(value, committed)?),
                 Err(CommitError::Again(error)) => controller.again(&self.client, error).await?,
                 Err(CommitError::TooLate(error)) => return Err(controller.gave_up(error).into()),
@@ -223,10 +234,14 @@ impl Transactions {
             .into_iter()
             .map(|(keyspace, range)| InKeyspace { keyspace: keyspace.into(), what: range.into() })
             .collect();
+        let wanted = ReadSet { keys, ranges };
+        if let Some(outer) = Scope::current(&self.client) {
+            return Box::pin(outer.transaction().snapshot(wanted)).await;
+        }
         let mut controller = self.controller();
         loop {
-            let attempt = controller.begin(&self.client, &self.options).await?;
-            match attempt.read(keys.clone(), ranges.clone(), true).await {
+            let reader = controller.begin_reads(&self.client, &self.options).await?;
+            match reader.send(wanted.clone(), true).await {
                 Ok(values) => return Ok(Snapshot::new(values)),
                 Err(Error::Request(error)) if handle::is_over(&error) => controller.again(&self.client, error).await?,
                 Err(error) => return Err(controller.explained(error)),
@@ -241,7 +256,7 @@ impl Transactions {
     async fn commit(
         &self,
         controller: &mut AttemptController,
-        finished: FinishedAttempt,
+        finished: &FinishedAttempt,
     ) -> Result<fulcrum_types::Committed, CommitError> {
         let Some(request) = finished.request(controller.priority()) else {
             return finished.nothing_to_ask();

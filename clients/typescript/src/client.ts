@@ -92,6 +92,7 @@ export class Client implements AsyncDisposable {
   /**
    * Runs `work` as a strictly serializable transaction, and returns its result after the commit. `work` runs again
    * after a conflict, so it must have no other effects. If it throws, nothing is written.
+   * Inside another transaction of this client, the call joins that one, which commits both or neither.
    *
    * Throws a `ConditionFailedError` if a condition, a bound or a fence does not hold, a `TransactionAbortedError` if
    * conflicts last until the time limit, and an `UnknownOutcomeError` if the transaction may have committed.

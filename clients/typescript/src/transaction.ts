@@ -1,10 +1,12 @@
-// Transactions. Reads take no locks, the client buffers the writes, and the commit checks that no read has changed.
+// Transactions. The client buffers the writes, and the commit checks that no read has changed.
 
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import { ConditionFailedError, InvalidError, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
 import type { IncrementOptions, Keyspace, Row } from './keyspace.js';
 import type { Lock } from './lease.js';
+import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
 import * as wire from './wire.js';
 import { type Bytes, hasCode, toBinary, toBuffer, toUnsigned, v1, type Value } from './wire.js';
@@ -14,6 +16,16 @@ const RANGE_MAX_ROWS = 1024;
 const ATTEMPT_MAX_MS = 30_000;
 /** The end of the time limit is reserved for looking up an unknown outcome: a quarter of it, and at most this much. */
 const LOOK_UP_MAX_MS = 1000;
+/** A transaction takes read locks after this many attempts and this much time. Writers thus keep most of the time. */
+const ATTEMPTS_WITHOUT_LOCKS = 2;
+const WITHOUT_LOCKS_MS = 100;
+
+type Work<T> = (t: Transaction) => T | Promise<T>;
+/** A running function of a transaction. The transactions that it starts with the same client join that one. */
+type Scope = { transaction: Transaction; core: Core; lastInnerCall?: Promise<unknown> };
+const scopes = new AsyncLocalStorage<Scope[]>();
+/** Innermost first. A timer inherits the scopes of its creator. After a failed attempt, it must not commit alone. */
+const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
 export interface RangeOptions extends wire.KeyRange {
   /** It must contain a whole partition key, such as `order/{1001}/`. */
@@ -87,12 +99,17 @@ export class Transaction {
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
   /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
   private failure?: unknown;
+  private writeCount = 0;
+  /** Inner calls that are running, or have failed after a write. A commit would apply a part of them. */
+  private incompleteCalls = 0;
   private hasEnded = false;
+  /** @internal */
+  hasCommitted = false;
 
   /** @internal */
   constructor(
     private readonly core: Core,
-    private readonly ids: Pick<v1.ICommitRequest, 'id' | 'firstAttempt'>,
+    private readonly reader: Reader,
     private readonly limits: { deadline: Deadline; lookUp: Deadline; options: CallOptions },
   ) {}
 
@@ -131,7 +148,7 @@ export class Transaction {
       reverse,
       limit: needed > RANGE_MAX_ROWS ? 0 : toUnsigned(needed),
     };
-    const { rows, check } = (await this.read({ ranges: [range] })).ranges[0]!;
+    const { rows, check } = (await this.read([], [range])).ranges[0]!;
     this.ranges.push({ keyspace: name, check });
     const stored = new Map(rows.map(({ key, value }) => [toBinary(key), value]));
     const unwritten = rows.map(({ key }) => ({ keyspace: name, key: wire.bufferOf(key), steps: [] }));
@@ -174,11 +191,36 @@ export class Transaction {
     this.require(lock, lock.key, { version: lock.token });
   }
 
+  /** @internal */
+  get isReadOnly(): boolean {
+    return this.written.size + this.conditions.length === 0;
+  }
+
+  /** @internal Runs inner calls one at a time. Two that read and write one key would otherwise lose an update. */
+  join<T>(outer: Scope, work: Work<T>): Promise<T> {
+    this.incompleteCalls++;
+    const run = async () => {
+      const writesBefore = this.writeCount;
+      const result = await this.enter(work).catch((error) => {
+        if (this.writeCount === writesBefore) this.incompleteCalls--;
+        throw error;
+      });
+      this.incompleteCalls--;
+      return result;
+    };
+    const call = outer.lastInnerCall?.then(run) ?? run();
+    outer.lastInnerCall = call.catch(() => {});
+    return call;
+  }
+
   /** @internal Runs the function and commits. */
-  async run<T>(work: (t: Transaction) => T | Promise<T>): Promise<T> {
+  async run<T>(work: Work<T>): Promise<T> {
     let [result, writes] = [undefined as T, [] as v1.CommitRequest.IKeyWrite[]];
     try {
-      result = await (async () => work(this))().finally(() => (this.hasEnded = true));
+      result = await this.enter(work).finally(() => (this.hasEnded = true));
+      if (this.incompleteCalls > 0) {
+        throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
+      }
       // The client checks the bounds of increments that a put or delete has replaced.
       await this.observe(
         [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
@@ -190,7 +232,12 @@ export class Transaction {
       throw canRestart(failure) ? failure : error;
     }
     await this.commit(writes, this.conditions);
+    this.hasCommitted = true;
     return result;
+  }
+
+  private async enter<T>(work: Work<T>): Promise<T> {
+    return scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
   }
 
   private use(requests: Requests): string {
@@ -210,34 +257,39 @@ export class Transaction {
     const needsEarlier = isIncrement(step) || state.steps.some(({ atLeast }) => atLeast !== undefined);
     state.steps = needsEarlier ? [...state.steps, step] : [step];
     this.written.add(state);
+    this.writeCount++;
   }
 
   /** Reads the keys that were not read yet. Of two concurrent reads of a key, the first response counts. */
   private async observe(states: KeyState[]): Promise<void> {
     const keys = [...new Set(states.filter((state) => !state.observed))];
     if (keys.length === 0) return;
-    const { observed } = await this.read({ keys });
+    const { observed } = await this.read(keys, []);
     keys.forEach((state, index) => (state.observed ??= observed[index]));
   }
 
-  private async read(request: v1.ITransactionReadRequest): Promise<v1.TransactionReadResponse> {
+  private async read(keys: KeyState[], ranges: v1.IRangeRead[]) {
     try {
-      return (await this.send({ read: { id: this.ids.id, ...request } })).read!;
+      const results = await this.reader.read(keys, ranges);
+      this.addToSessions(results.receipts);
+      return results;
     } catch (error) {
       this.failure ??= error;
       throw error;
     }
   }
 
-  private async send(call: v1.ITransactionCall): Promise<v1.TransactionAnswer> {
-    const retries = new Retries(this.limits.deadline, call.commit?.writes?.length ? () => true : undefined);
-    const answer = await this.core.call((router) => router.transactions.send(call, retries.deadline), retries);
-    // A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups.
-    for (const receipt of (answer.read ?? answer.commit)!.receipts) {
-      for (const { session } of this.keyspaces) session.observe(receipt);
-      if (answer.commit) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
-    }
+  private async send(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
+    const retries = new Retries(this.limits.deadline, commit.writes?.length ? () => true : undefined);
+    const answer = await this.core.call((router) => router.transactions.send({ commit }, retries.deadline), retries);
+    this.addToSessions(answer.commit!.receipts);
+    for (const receipt of answer.commit!.receipts) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
     return answer;
+  }
+
+  /** A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups. */
+  private addToSessions(receipts: v1.Receipt[]): void {
+    for (const { session } of this.keyspaces) for (const receipt of receipts) session.observe(receipt);
   }
 
   private async commit(writes: v1.CommitRequest.IKeyWrite[], conditions: v1.CommitRequest.IKeyCondition[]) {
@@ -246,10 +298,11 @@ export class Transaction {
       observed ? { keyspace, key, version: observed.version, exists: Boolean(observed.value) } : [],
     );
     // A single read is consistent by itself.
-    if (writes.length + conditions.length + this.ranges.length === 0 && reads.length <= 1) return;
+    const isConsistent = this.reader.isSnapshot || (this.ranges.length === 0 && reads.length <= 1);
+    if (writes.length + conditions.length === 0 && isConsistent) return;
     if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
-    const commit = { ...this.ids, reads, ranges: this.ranges, conditions, writes };
-    const answer = await this.send({ commit }).catch((error) => {
+    const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, writes };
+    const answer = await this.send(commit).catch((error) => {
       // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
       if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;
       return this.settle({ keyspace: writes[0].keyspace, key: writes[0].write?.key }, error);
@@ -262,7 +315,7 @@ export class Transaction {
   private async settle(home: v1.IKeyRef, cause: Error): Promise<undefined> {
     // The home group aborts the transaction if it is still undecided.
     const lookUp = async (deadline = this.core.deadline()) => {
-      const request = { id: this.ids.id, firstWritten: home, firstWrittenVerified: true, settle: true };
+      const request = { id: this.reader.ids.id, firstWritten: home, firstWrittenVerified: true, settle: true };
       const { state, parts } = await this.core.unary(wire.rpc.transactionOutcome, request, new Retries(deadline));
       for (const { session } of this.keyspaces)
         for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));
@@ -277,18 +330,27 @@ export class Transaction {
   }
 }
 
-export async function transact<T>(core: Core, work: (t: Transaction) => T | Promise<T>, options: CallOptions = {}) {
+export async function transact<T>(core: Core, work: Work<T>, options: CallOptions = {}) {
+  const outer = uncommittedScopes().find((scope) => scope.core === core);
+  if (outer) return outer.transaction.join(outer, work);
+  const locksFrom = now() + WITHOUT_LOCKS_MS;
+  let aborted: { reader: Reader; isReadOnly: boolean } | undefined;
   const lookUp = core.deadline(options);
   const deadline = new Deadline(lookUp.leftMs - Math.min(lookUp.leftMs / 4, LOOK_UP_MAX_MS), options.signal);
   let firstAttempt: v1.ITransactionId | undefined;
   for (let count = 1; ; count++) {
     const id = (await core.clientId(deadline)).beginTransaction();
+    const takesLocks = count > ATTEMPTS_WITHOUT_LOCKS && now() >= locksFrom;
+    const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks);
+    const transaction = new Transaction(core, reader, { deadline, lookUp, options });
+    if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader);
     try {
-      return await new Transaction(core, { id, firstAttempt }, { deadline, lookUp, options }).run(work);
+      return await transaction.run(work).finally(() => reader.release());
     } catch (cause) {
       if (!canRestart(cause)) throw cause;
       // Older transactions win conflicts, so every attempt keeps the age of the first one.
       firstAttempt ??= id;
+      aborted = { reader, isReadOnly: transaction.isReadOnly };
       await deadline.sleep(backoffMs(count));
       if (deadline.signal?.aborted) throw deadline.error();
       const message = `gave up after ${count} attempts; the transaction was not applied; retry with a longer timeout`;

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { AbortError, BatchError, ConditionFailedError, connect, LeaseLostError } from 'fulcrum-client';
 import type { Receipt, Transaction } from 'fulcrum-client';
 import { cluster, db, PATIENT, plain, range, until } from './support.js';
@@ -77,6 +78,42 @@ describe('keys', () => {
 });
 
 describe('transactions', () => {
+  it('commits inner calls with the outer one', async () => {
+    const charge = () =>
+      db.transact(async (t) => {
+        const before = Number((await t.get(plain, 'inner'))?.value ?? 0);
+        await sleep(5);
+        t.put(plain, 'inner', `${before + 1}`);
+      });
+    const fail = () => db.transact(() => charge().then(() => Promise.reject(new RangeError())));
+    await assert.rejects(fail(), RangeError);
+    await assert.rejects(
+      db.transact(() => fail().catch(() => {})),
+      /inner transaction/,
+    );
+    await assert.rejects(
+      db.transact(() => void charge().catch(() => {})),
+      /inner transaction/,
+    );
+    await db.transact(() => Promise.all([charge(), charge()]));
+    assert.equal(await read('inner'), '2');
+  });
+
+  it('commits although a write arrives during each attempt', async () => {
+    const increments: Promise<unknown>[] = [];
+    for (const writes of [false, true]) {
+      const difference = await db.transact(async (t) => {
+        const first = Number((await t.get(plain, '{audit}'))?.value ?? 0);
+        increments.push(plain.increment('{audit}'));
+        await Promise.race([increments.at(-1), sleep(300)]);
+        if (writes) t.put(plain, '{audit}', `${first}`);
+        return first - Number((await t.scan(plain, { prefix: '{audit}' }))[0]?.value ?? 0);
+      });
+      assert.equal(difference, 0);
+    }
+    await Promise.all(increments);
+  });
+
   it('keeps the bound of each increment of a key', async () => {
     await plain.put('bound', '1');
     const take = (t: Transaction, by: number) => t.increment(plain, 'bound', by, { atLeast: 0 });
@@ -92,7 +129,7 @@ describe('transactions', () => {
   });
 
   it('runs again if the function threw because of inconsistent reads', async () => {
-    const setBoth = (value: string) => db.transact((t) => ['pair/a', 'pair/b'].map((key) => t.put(plain, key, value)));
+    const setBoth = (value: string) => Promise.all(['pair/a', 'pair/b'].map((key) => plain.put(key, value)));
     await setBoth('old');
     let attempts = 0;
     const result = await db.transact(async (t) => {

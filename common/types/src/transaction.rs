@@ -171,6 +171,8 @@ pub struct Part {
 pub struct Transact {
     /// Id of the attempt.
     pub id: TransactionId,
+    /// Priority of the transaction against read locks.
+    pub priority: Priority,
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
     /// The newest position of this group that the client has seen.
@@ -209,7 +211,7 @@ impl PrepareRequest {
         !self.votes.is_empty()
     }
 
-    /// Whether the request only takes shared locks for a consistent read. The recipient is its only participant. It
+    /// Whether the request only takes read locks. The recipient is its only participant. It
     /// checks no reads, and the request always ends as an abort.
     #[must_use]
     pub fn only_locks(&self) -> bool {

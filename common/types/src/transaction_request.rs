@@ -40,8 +40,24 @@ pub struct TransactionRead {
     pub ranges: Vec<InKeyspace<RangeRead>>,
     /// Whether all values must come from one consistent snapshot.
     pub consistent: bool,
+    /// Id of the first attempt, which determines the priority of read locks. `None` means `id`.
+    pub first_attempt: Option<TransactionId>,
+    /// What the request does with read locks.
+    pub locking: Locking,
     /// The client's session token.
     pub session: SessionToken,
+}
+
+/// What a [`TransactionRead`] does with read locks. The id of the read names its locks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Locking {
+    /// No lock outlasts the request.
+    #[default]
+    None,
+    /// Locks the keys and ranges before the read, and keeps the locks.
+    Acquire,
+    /// Releases the locks, and reads nothing.
+    Release,
 }
 
 /// Response to a [`TransactionRead`].

@@ -74,9 +74,8 @@ async fn a_read_follows_its_keys() {
     let read = TransactionRead {
         id: attempt(1),
         keys: NAMES.map(|name| named(key(name))).to_vec(),
-        ranges: Vec::new(),
         consistent: true,
-        session: SessionToken::default(),
+        ..TransactionRead::default()
     };
     let values = start(earlier_map(1), map(), None).read(read, late(), None).await.unwrap();
     assert_eq!(values.observed.len(), NAMES.len());

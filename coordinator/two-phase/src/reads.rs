@@ -27,8 +27,6 @@ pub(crate) struct MultiGroupRead {
     pub(crate) parts: Vec<ReadPart>,
     /// How many times the read has restarted.
     times: u32,
-    /// How many validations have found a change or an intent.
-    failed_validations: u32,
     began: Mono,
     /// When the second round began.
     validating: Mono,
@@ -77,6 +75,12 @@ pub(crate) struct ReadPart {
     pub(crate) clearing: BTreeSet<CallId>,
     /// Whether an intent on these keys belongs to a transaction whose decision is not known yet.
     undecided: bool,
+    /// The oldest transaction whose intent the last validation found.
+    last_intent: Option<TransactionId>,
+    /// How many validations have found another such transaction. A hot key can have a new intent each time.
+    new_intents: u32,
+    /// Size of `values`.
+    bytes: usize,
 }
 
 impl MultiGroupRead {
@@ -112,7 +116,7 @@ impl MultiGroupRead {
     }
 
     fn new(id: TransactionId, wanted: Wanted, parts: Vec<ReadPart>, now: Mono) -> Self {
-        Self { id, wanted, parts, times: 0, failed_validations: 0, began: now, validating: now, last: None }
+        Self { id, wanted, parts, times: 0, began: now, validating: now, last: None }
     }
 
     /// Returns whether the read needs no second round. This holds if consistency was not requested, or if a single
@@ -154,6 +158,9 @@ impl ReadPart {
         let check = |(key, seen): (&Bytes, &fulcrum_types::Observed)| seen.check(key.clone());
         self.checks = self.keys.iter().zip(&values.observed).map(check).collect();
         self.range_checks = values.ranges.iter().map(|range| range.check.clone()).collect();
+        let found = values.observed.iter().flat_map(|observed| &observed.value).map(|found| found.value.len());
+        let rows = values.ranges.iter().flat_map(|range| &range.rows).map(|(key, row)| key.len() + row.value.len());
+        self.bytes = found.chain(rows).sum();
         self.values = values;
         self.receipt = Some(receipt);
         self.done = true;
@@ -214,6 +221,7 @@ impl TwoPhase {
                     && (values.observed.len(), values.ranges.len()) == (asked.keys.len(), asked.ranges.len()) =>
             {
                 asked.take_values(values, receipt);
+                self.end_if_too_large(request);
             }
             Ok((TransactionAnswer::Validation(Validation::Valid), receipt)) if asked.second => {
                 asked.receipt.get_or_insert(receipt);
@@ -222,14 +230,19 @@ impl TwoPhase {
             Ok((TransactionAnswer::Validation(Validation::Invalidated { read }), _)) if asked.second => {
                 let group = asked.participant.group;
                 let cause = AbortCause::ReadInvalidated { group, read };
-                if !self.end_if_starving(request, cause) {
+                let earlier = asked.new_intents;
+                if !self.end_if_starving(request, earlier, cause) {
                     self.invalidated(request, cause);
                 }
                 return;
             }
             Ok((TransactionAnswer::Validation(Validation::Intents(intents)), _)) if asked.second => {
-                let cause = intents.first().map(|intent| AbortCause::LockTimeout { by: intent.id });
-                if !cause.is_some_and(|cause| self.end_if_starving(request, cause)) {
+                let oldest = intents.first().map(|intent| intent.id);
+                let new = oldest.filter(|id| asked.last_intent != Some(*id));
+                let earlier = asked.new_intents;
+                asked.last_intent = oldest;
+                asked.new_intents += u32::from(new.is_some());
+                if !new.is_some_and(|by| self.end_if_starving(request, earlier, AbortCause::LockTimeout { by })) {
                     self.clear_intents(request, part, intents);
                 }
                 return;
@@ -297,14 +310,25 @@ impl TwoPhase {
         self.end_read(request, reply, Ended::Committed);
     }
 
-    /// Counts a failed validation of a read request. Ends the request at the limit, and returns whether it did.
-    fn end_if_starving(&mut self, request: RequestId, cause: AbortCause) -> bool {
-        let Some(read) = self.reads.get_mut(&request).filter(|read| matches!(read.wanted, Wanted::Values { .. }))
-        else {
+    /// Ends a read whose values exceed the limit. Waiting for all groups could gather 1 GiB.
+    fn end_if_too_large(&mut self, request: RequestId) {
+        let most = self.options.read_bytes_max;
+        let parts = self.reads.get(&request).into_iter().flat_map(|read| &read.parts);
+        if parts.filter(|part| part.done).map(|part| part.bytes).sum::<usize>() > most {
+            let reason = format!("the values exceed the limit of {most} bytes; read fewer keys or rows per request");
+            self.end_read(request, Err(RequestError::Invalid { reason }), Ended::Refused);
+        }
+    }
+
+    /// Handles a failed validation of a part that has found `new_intents` before. Ends the request at the limit, and
+    /// returns whether it did.
+    fn end_if_starving(&mut self, request: RequestId, new_intents: u32, cause: AbortCause) -> bool {
+        let Some(read) = self.reads.get(&request) else {
             return false;
         };
-        read.failed_validations += 1;
-        let (id, is_starving) = (read.id, Some(read.failed_validations) == self.options.failed_validations_max);
+        let id = read.id;
+        let failures = read.times + new_intents + 1;
+        let is_starving = self.options.failed_validations_max.is_some_and(|most| failures >= most);
         if is_starving {
             self.end_read(request, Err(RequestError::Aborted { id, cause }), Ended::Aborted(cause));
         }

@@ -176,7 +176,13 @@ impl Transaction {
         let (seen, part) = (planned.seen, planned.part.clone());
         let to_home = planned.participant == self.plan.home;
         let operation = if self.is_of_one_group() {
-            TransactionOperation::Transact(Box::new(Transact { id, fingerprint, seen, part }))
+            TransactionOperation::Transact(Box::new(Transact {
+                id,
+                priority: self.plan.priority,
+                fingerprint,
+                seen,
+                part,
+            }))
         } else {
             TransactionOperation::Prepare(Box::new(PrepareRequest {
                 id,

@@ -190,7 +190,11 @@ impl KeyValueService {
     /// Starts to track a transaction that was prepared here. It is in doubt until its decision is known.
     pub(super) fn track_doubt(&mut self, node: &NodeContext, now: Mono, id: TransactionId) {
         if self.log.is_primary() {
-            let next = now + node.settings.in_doubt_timeout;
+            // Read locks get no heartbeats. They last as long as the earlier attempts of their transaction took.
+            let read_locks = self.machine.promise_to(id).filter(|promise| promise.only_locks());
+            let age_ms = read_locks.map_or(0, |locks| id.begun_at_ms.saturating_sub(locks.priority.0.begun_at_ms));
+            let lifetime = Duration::from_millis(age_ms).min(node.settings.in_doubt_max);
+            let next = now + node.settings.in_doubt_timeout.max(lifetime);
             self.transactions.in_doubt.insert(id, now, next);
         }
     }
@@ -247,7 +251,7 @@ impl KeyValueService {
     /// because a drained group has no unresolved commits. A new primary first applies the entries of earlier epochs,
     /// because one of them may commit the transaction.
     ///
-    /// Also releases the locks of a consistent read, which name this group as their home and never commit.
+    /// Also releases read locks, which name this group as their home and never commit.
     fn abort_without_home(&mut self, id: TransactionId) {
         let is_current = self.log.last_status().ready && !self.log.has_committed();
         if is_current {

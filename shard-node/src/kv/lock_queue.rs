@@ -2,10 +2,15 @@
 //! requests again. See `lock_waits` for the rules.
 
 use crate::event::RequestId;
-use crate::kv::state_machine::{Command, LockKeys};
+use crate::kv::state_machine::{Command, LockKeys, waits_for_any_holder};
 use bytes::Bytes;
 use fulcrum_types::{KeyRange, Mono, PrepareRequest, Priority, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long a prepare waits before it gets precedence over new ones. It exceeds the time of a commit within one zone,
+/// where waking in order avoids these aborts.
+const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
 
 /// Orders transactions by age. A smaller rank means an older transaction.
 pub(super) type Rank = (Priority, TransactionId);
@@ -38,13 +43,19 @@ fn contains_any(range: &KeyRange, sorted: &[Bytes]) -> bool {
 /// The rank of a waiting prepare and the keys that it needs to lock.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
-    rank: Rank,
+    pub(super) rank: Rank,
     pub(super) keys: LockKeys,
+    /// See [`waits_for_any_holder`].
+    pub(super) waits_for_any: bool,
 }
 
 impl Claim {
     pub(super) fn of(request: &PrepareRequest) -> Self {
-        Self { rank: (request.priority, request.id), keys: LockKeys::of(&request.part) }
+        Self {
+            rank: (request.priority, request.id),
+            keys: LockKeys::of(&request.part),
+            waits_for_any: waits_for_any_holder(request),
+        }
     }
 }
 
@@ -76,6 +87,17 @@ pub(super) struct LockWaiter {
     pub(super) precedence: LockKeys,
 }
 
+impl LockWaiter {
+    /// Gives a prepare precedence if it has waited long. Read locks get it at once, because their reader is starving.
+    pub(super) fn update_precedence(&mut self, now: Mono) {
+        let Some(claim) = &self.claim else { return };
+        let only_locks = claim.waits_for_any && claim.keys.exclusive.is_empty();
+        if only_locks || now.since(self.arrived) >= PREPARE_PRECEDENCE_AFTER {
+            self.precedence = claim.keys.clone();
+        }
+    }
+}
+
 /// The requests of a replica that wait for locks.
 #[derive(Debug, Default)]
 pub(super) struct LockQueue {
@@ -83,7 +105,7 @@ pub(super) struct LockQueue {
     by_holder: BTreeMap<TransactionId, BTreeSet<RequestId>>,
     deadlines: BTreeSet<(Mono, RequestId)>,
     /// Keys that waiting prepares want to lock exclusively.
-    claimed: BTreeMap<Bytes, BTreeSet<Rank>>,
+    claimed: BTreeMap<Bytes, BTreeSet<(Rank, RequestId)>>,
     /// Keys on which a waiting request has precedence over new prepares.
     precedences: BTreeMap<Bytes, BTreeMap<RequestId, Precedence>>,
     /// Ranges in which a waiting request has precedence over new prepares that write. See [`Precedence::oldest`].
@@ -111,21 +133,33 @@ impl LockQueue {
         if self.claimed.is_empty() && self.precedences.is_empty() && self.range_precedences.is_empty() {
             return None;
         }
-        let claim = Claim::of(request);
+        self.older_rival(&Claim::of(request)).map(|((_, transaction), _)| transaction)
+    }
+
+    /// For a prepare that queues instead of giving way: the transaction for which the request ahead of it waits.
+    pub(super) fn queued_behind(&self, claim: &Claim) -> Option<TransactionId> {
+        let (_, ahead) = self.older_rival(claim)?;
+        self.blocked_by(ahead).filter(|by| *by != claim.rank.1)
+    }
+
+    /// The oldest waiting request that a prepare must not overtake.
+    fn older_rival(&self, claim: &Claim) -> Option<(Rank, RequestId)> {
         let oldest_claim = |key: &Bytes| self.claimed.get(key)?.first().copied();
-        let claims = claim.keys.shared.iter().filter_map(oldest_claim);
+        let queued: &[Bytes] = if claim.waits_for_any { &claim.keys.exclusive } else { &[] };
+        let claims = claim.keys.shared.iter().chain(queued).filter_map(oldest_claim);
         let claimed_in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.claimed, range));
         let claims = claims.chain(claimed_in_ranges.filter_map(|ranks| ranks.first().copied()));
-        let precedences = |key: &Bytes| self.precedences.get(key).into_iter().flat_map(BTreeMap::values);
+        let precedences = |key: &Bytes| self.precedences.get(key).into_iter().flatten();
         let of_shared = claim.keys.shared.iter().flat_map(precedences);
         let in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.precedences, range));
-        let of_shared = of_shared.chain(in_ranges.flat_map(BTreeMap::values)).filter(|precedence| precedence.exclusive);
+        let of_shared = of_shared.chain(in_ranges.flatten()).filter(|(_, precedence)| precedence.exclusive);
         let of_exclusive = claim.keys.exclusive.iter().flat_map(precedences);
-        let holders = of_shared.chain(of_exclusive).map(|precedence| precedence.oldest);
+        let holders = of_shared.chain(of_exclusive).map(|(id, precedence)| (precedence.oldest, *id));
         let is_written = |range: &KeyRange| contains_any(range, &claim.keys.exclusive);
-        let of_ranges = self.range_precedences.values().filter(|(ranges, _)| ranges.iter().any(is_written));
-        let rival = claims.chain(holders).chain(of_ranges.map(|(_, oldest)| *oldest)).min()?;
-        (rival < claim.rank).then_some(rival.1)
+        let of_ranges = self.range_precedences.iter().filter(|(_, (ranges, _))| ranges.iter().any(is_written));
+        let rival = claims.chain(holders).chain(of_ranges.map(|(id, (_, oldest))| (*oldest, *id))).min();
+        // A request that waits for the transaction's own read locks has the same priority, and is no rival.
+        rival.filter(|((priority, _), _)| *priority < claim.rank.0)
     }
 
     /// Queues a plain write or one-group transaction. From now on, it has precedence over new prepares on `keys`.
@@ -160,7 +194,7 @@ impl LockQueue {
         if let Some(claim) = &waiter.claim {
             self.add_precedence(id, &waiter.precedence, claim.rank);
             for key in &claim.keys.exclusive {
-                self.claimed.entry(key.clone()).or_default().insert(claim.rank);
+                self.claimed.entry(key.clone()).or_default().insert((claim.rank, id));
             }
         }
         self.waiters.insert(id, waiter);
@@ -179,7 +213,7 @@ impl LockQueue {
         if let Some(claim) = &waiter.claim {
             for key in &claim.keys.exclusive {
                 if let Some(ranks) = self.claimed.get_mut(key) {
-                    ranks.remove(&claim.rank);
+                    ranks.remove(&(claim.rank, id));
                     if ranks.is_empty() {
                         self.claimed.remove(key);
                     }
@@ -209,26 +243,39 @@ impl LockQueue {
     }
 
     /// Removes and returns the waiters to propose again after `holder` has released its locks or failed to acquire
-    /// them.
-    pub(super) fn wake(&mut self, holder: TransactionId) -> Vec<(RequestId, LockWaiter)> {
+    /// them. `blocker_of` names another holder for which a prepare must wait. Such a prepare stays in the queue, because
+    /// new prepares would take its other keys while it is in the log.
+    pub(super) fn wake(
+        &mut self,
+        now: Mono,
+        holder: TransactionId,
+        blocker_of: impl Fn(&Claim) -> Option<TransactionId>,
+    ) -> Vec<(RequestId, LockWaiter)> {
         let Some(ids) = self.by_holder.get(&holder).cloned() else {
             return Vec::new();
         };
-        let (mut woken, mut prepares) = (Vec::new(), Vec::new());
+        let mut woken = Vec::new();
+        let mut prepares = Vec::new();
+        let mut by_age = Vec::new();
         for id in ids {
             let Some(waiter) = self.take(id) else { continue };
             match &waiter.claim {
                 None => woken.push((id, waiter)),
+                Some(claim) if claim.waits_for_any => by_age.push((claim.rank, id, waiter)),
                 Some(claim) => prepares.push((claim.rank, id, waiter)),
             }
         }
         prepares.sort_by_key(|(rank, id, _)| std::cmp::Reverse((*rank, *id)));
+        by_age.sort_by_key(|(rank, id, _)| (*rank, *id));
         let mut granted = Granted::default();
-        for (rank, id, mut waiter) in prepares {
-            let rival = waiter.claim.as_ref().and_then(|claim| granted.rival_of(claim));
-            match rival {
+        for (rank, id, mut waiter) in prepares.into_iter().chain(by_age) {
+            let ahead = |claim: &Claim| if claim.waits_for_any { self.queued_behind(claim) } else { None };
+            let rival_of =
+                |claim: &Claim| granted.rival_of(claim).or_else(|| blocker_of(claim)).or_else(|| ahead(claim));
+            match waiter.claim.as_ref().and_then(rival_of) {
                 Some(rival) => {
                     waiter.by = rival;
+                    waiter.update_precedence(now);
                     self.insert(id, waiter);
                 }
                 None => {

@@ -18,28 +18,59 @@
 //! - to a plain write or one-group transaction that has waited for [`PRECEDENCE_AFTER`] and is blocked by a transaction
 //!   older than the new prepare. Wait-die would also abort the new prepare if that prepare wanted an exclusive lock on
 //!   the key,
-//! - to an older prepare that was still blocked [`PREPARE_PRECEDENCE_AFTER`] after its arrival. A woken prepare enters
+//! - to an older prepare that was still blocked 50 ms after its arrival. A woken prepare enters
 //!   the log behind all prepares in flight. If a commit takes long, one of those would always get the lock first.
 //!
 //! A range counts like a shared lock on each key in it. A prepare that yields aborts instead of waiting for the
 //! writer, so these rules cause no deadlock.
+//!
+//! **Increments and read locks** may wait for any holder ([`waits_for_any_holder`]). They queue behind an older waiter
+//! instead of yielding. The primary proposes them after the other prepares, oldest first.
 
 use super::KeyValueService;
 use super::lock_queue::{Claim, LockWaiter, keys_of_writer};
 use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
-use crate::kv::state_machine::{ApplyOutcome, Command};
+use crate::kv::state_machine::{ApplyOutcome, Command, LockKeys, waits_for_any_holder};
 use bytes::Bytes;
-use fulcrum_types::{Mono, Now, RequestError, TransactionAnswer, TransactionId, Vote};
+use fulcrum_types::{Mono, Now, PrepareRequest, RequestError, TransactionAnswer, TransactionId, Vote};
 use std::time::Duration;
 
 /// How long a plain write or one-group transaction waits before it gets precedence over new prepares.
 const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
-/// The same for a prepare. It exceeds the time of a commit within one zone, where waking in order avoids these aborts.
-const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
 
 impl KeyValueService {
-    /// Queues a request that ran into a lock when its command was applied.
+    /// Returns the older transaction to which a new prepare must yield, if any.
+    pub(super) fn gives_way_to(&self, request: &PrepareRequest) -> Option<TransactionId> {
+        // The home group's prepare decides immediately and keeps no locks, so it cannot delay waiting requests.
+        if request.decides() || waits_for_any_holder(request) {
+            return None;
+        }
+        let rival = self.transactions.lock_queue.gives_way_to(request)?;
+        // A transaction with read locks has already queued for them.
+        let mut held = self.machine.prepared().map(|(_, held)| held);
+        let has_read_locks = held.any(|held| held.priority == request.priority && held.only_locks());
+        (!has_read_locks).then_some(rival)
+    }
+
+    /// Returns the transaction for which a new command must wait before it enters the log, if any.
+    pub(super) fn queued_behind(&self, command: &Command) -> Option<TransactionId> {
+        let Command::Prepare { request, .. } = command else { return None };
+        let queue = &self.transactions.lock_queue;
+        let only_locks = request.only_locks() && self.log.is_primary();
+        let may_wait = only_locks || (!queue.is_empty() && waits_for_any_holder(request));
+        if !may_wait || self.machine.promise_to(request.id).is_some() {
+            return None;
+        }
+        let claim = Claim::of(request);
+        // A request in the log has no precedence. If commits are slow, writers would overtake each retry of read locks.
+        if only_locks && let Some((_, holder)) = self.machine.blockers(&claim.keys, Some(request.priority)).min() {
+            return Some(holder);
+        }
+        queue.queued_behind(&claim)
+    }
+
+    /// Queues a request that must wait for the transaction `by`.
     pub(super) fn wait_for_lock(
         &mut self,
         node: &mut NodeContext,
@@ -61,10 +92,11 @@ impl KeyValueService {
             _ => None,
         };
         let is_prepare = claim.is_some();
-        let overdue = claim.as_ref().filter(|_| now.mono.since(arrived) >= PREPARE_PRECEDENCE_AFTER);
-        let precedence = overdue.map(|claim| claim.keys.clone()).unwrap_or_default();
-        let waiter = LockWaiter { command: command.clone(), arrived, since: now.mono, until, by, claim, precedence };
+        let precedence = LockKeys::default();
+        let mut waiter =
+            LockWaiter { command: command.clone(), arrived, since: now.mono, until, by, claim, precedence };
         if is_prepare {
+            waiter.update_precedence(now.mono);
             self.transactions.lock_queue.insert(id, waiter);
         } else if let Some(waiter) = self.wait_without_locks(now, id, waiter) {
             self.queue(id, waiter.arrived, waiter.command, false);
@@ -77,8 +109,12 @@ impl KeyValueService {
         let Ok(command) = Command::decode(&waiter.command) else {
             return Some(waiter);
         };
+        let priority = match &command {
+            Command::Transact { request, .. } => Some(request.priority),
+            _ => None,
+        };
         let keys = keys_of_writer(command);
-        let Some(oldest) = self.machine.oldest_holder(&keys) else {
+        let Some(oldest) = self.machine.blockers(&keys, priority).min() else {
             return Some(waiter);
         };
         let queue = &mut self.transactions.lock_queue;
@@ -93,7 +129,13 @@ impl KeyValueService {
 
     /// Proposes again the requests that waited for a transaction.
     pub(super) fn wake(&mut self, node: &mut NodeContext, now: Now, holder: TransactionId) {
-        for (id, waiter) in self.transactions.lock_queue.wake(holder) {
+        let machine = &self.machine;
+        let blocker_of = |claim: &Claim| {
+            let oldest = machine.blockers(&claim.keys, Some(claim.rank.0)).min()?;
+            let is_prepared = machine.promise_to(claim.rank.1).is_some();
+            (!is_prepared && (claim.waits_for_any || claim.rank < oldest)).then_some(oldest.1)
+        };
+        for (id, waiter) in self.transactions.lock_queue.wake(now.mono, holder, blocker_of) {
             let waiter = match waiter.claim {
                 Some(_) => Some(waiter),
                 // Other transactions may have locked the request's keys in the meantime.

@@ -50,7 +50,9 @@ pub(super) use moves::check_records;
 pub(crate) use moves::{TOUCHED_PREFIX, added_cost, touched_end, touched_key};
 pub use read::Rows;
 pub(crate) use transactions::pinned::verdicts;
-pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent, TransactionReadError};
+pub use transactions::{
+    Committed, Intent, LockKeys, Prepared, TransactionEvent, TransactionReadError, waits_for_any_holder,
+};
 pub use versions::VersionBases;
 
 use crate::storage::{Fetch, Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};

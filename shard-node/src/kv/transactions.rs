@@ -60,12 +60,9 @@ impl KeyValueService {
                 .check_part(node, &request.part)
                 .and_then(|()| self.check_seen(node, request.seen))
                 .map(|()| Command::Transact { at: self.as_participant(), request }),
-            TransactionOperation::Prepare(request) => self.check_prepare(node, &request).map(|()| Command::Prepare {
-                // The home group's prepare never has to yield to waiting requests: it decides immediately and keeps no
-                // locks, so it cannot delay them.
-                give_way: if request.decides() { None } else { self.transactions.lock_queue.gives_way_to(&request) },
-                request,
-            }),
+            TransactionOperation::Prepare(request) => self
+                .check_prepare(node, &request)
+                .map(|()| Command::Prepare { give_way: self.gives_way_to(&request), request }),
             TransactionOperation::Decide(decide) => {
                 let served = decide.home_slot.map_or(Ok(()), |slot| self.check_slot(node, slot));
                 served.map(|()| Command::Decide(decide))
@@ -86,7 +83,12 @@ impl KeyValueService {
                     _ => {}
                 }
                 node.requests.insert(arrival.id, self.id, arrival.deadline);
-                self.queue(arrival.id, arrival.now.mono, command.encode(), ends_doubt);
+                match self.queued_behind(&command) {
+                    Some(by) => {
+                        self.wait_for_lock(node, arrival.now, arrival.id, arrival.now.mono, by, &command.encode())
+                    }
+                    None => self.queue(arrival.id, arrival.now.mono, command.encode(), ends_doubt),
+                }
             }
             Err(error) => node.reply(arrival.id, Err(error)),
         }

@@ -64,6 +64,8 @@ class Client:
 
         After a conflict, the function runs again, so it should have no other effects. If it raises an exception,
         nothing is applied. After `timeout`, the call raises `TransactionAbortedError` or `UnknownOutcomeError`.
+
+        Inside another transaction of this client, the call joins that one, which commits both or neither.
         """
         return await transact(self._core, function, timeout)
 

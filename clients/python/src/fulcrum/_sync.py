@@ -10,6 +10,7 @@ from fulcrum import aio
 from fulcrum._keyspace import Merge
 from fulcrum._results import Batch, Change, Row, Written
 from fulcrum._runtime import Opening, Pending, in_caller, run
+from fulcrum._transaction import Scope
 from fulcrum._wire import Data, Seconds
 
 __all__ = ["Client", "Keyspace", "Lease", "Lock", "Scan", "Transaction", "Watch", "connect"]
@@ -171,16 +172,22 @@ class Client(_Wrapper[aio.Client]):
 
         After a conflict, the function runs again, so it should have no other effects. If it raises an exception,
         nothing is applied. After `timeout`, the call raises `TransactionAbortedError` or `UnknownOutcomeError`.
+
+        Inside another transaction of this client, the call joins that one, which commits both or neither.
         """
 
-        async def attempt(t: aio.Transaction) -> T:
-            result = await in_caller(function, Transaction(t))
+        def attempt(t: aio.Transaction) -> T:
+            with Scope(t).entered():
+                result = function(Transaction(t))
             if inspect.iscoroutine(result) or inspect.isgenerator(result):
                 result.close()
                 raise TypeError("the function must be neither async nor a generator; see fulcrum.aio")
             return result
 
-        return run(self._inner.transact(attempt, timeout=timeout))
+        if outer := Scope.current(self._inner._core):
+            with outer.joined() as t:
+                return attempt(t)
+        return run(self._inner.transact(lambda t: in_caller(attempt, t), timeout=timeout))
 
     def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]:
         """Decorates a function whose first parameter is the transaction. Each call runs it with `transact`."""

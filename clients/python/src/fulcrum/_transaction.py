@@ -1,13 +1,15 @@
-"""Transactions. Reads take no locks, the client buffers the writes, and the commit checks that no read has changed."""
+"""Transactions. The client buffers the writes, and the commit checks that no read has changed."""
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Protocol, TypeVar, Unpack
 
 from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries, backoff
+from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, receipt_of
 from fulcrum._runtime import now
 from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, to_bytes, ttl_ms
@@ -15,10 +17,15 @@ from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, Transacti
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
 T = TypeVar("T")
-Place = tuple[str, bytes]
 AGE_MAX = 30.0
 # Seconds before the deadline that are reserved for looking up a commit whose response was lost.
 LOOKUP_RESERVE = 1.0
+# A transaction takes read locks after this many attempts and seconds. Writers thus keep most of the time.
+ATTEMPTS_WITHOUT_LOCKS = 2
+TIME_WITHOUT_LOCKS = 0.1
+
+# The running functions of transactions, innermost first.
+_scopes: contextvars.ContextVar[tuple["Scope", ...]] = contextvars.ContextVar("scopes", default=())
 
 
 class Named(Protocol):
@@ -34,7 +41,7 @@ class Fence(Protocol):
 class Transaction:
     """One attempt of a transaction. Its reads include its own writes. A keyspace is a handle or a name."""
 
-    def __init__(self, core: Core, request: txn.CommitRequest, attempt: int, deadline: float) -> None:
+    def __init__(self, core: Core, request: txn.CommitRequest, reader: Reader, attempt: int, deadline: float) -> None:
         self.attempt = attempt
         """The number of this attempt, from 1."""
         self.receipts: list[Receipt] = []
@@ -46,6 +53,11 @@ class Transaction:
         # The function may have continued without the result of a failed read, so the attempt must not commit.
         self._failure: FulcrumError | None = None
         self._has_ended = False
+        self._has_committed = False
+        self._reader = reader
+        self._write_count = 0
+        # Inner calls that are running, or have failed after a write. A commit would apply a part of them.
+        self._incomplete_calls = 0
 
     async def get(self, keyspace: Named | str, key: Data) -> Row | None:
         """Reads a key. The commit checks that it has not changed."""
@@ -56,9 +68,8 @@ class Transaction:
         places = [self._place(keyspace, key) for key in keys]
         unread = (place for place in dict.fromkeys(places) if place not in self._reads)
         if missing := [at for at in unread if at not in self._writes or self._writes[at].HasField("increment")]:
-            refs = [txn.KeyRef(keyspace=name, key=key) for name, key in missing]
-            response = await self._read(txn.TransactionReadRequest(keys=refs), missing[0][0])
-            self._reads = dict(zip(missing, response.observed, strict=True)) | self._reads
+            observed = await self._read(self._reader.get(missing))
+            self._reads = dict(zip(missing, observed, strict=True)) | self._reads
         return [self._overlay(place, self._reads.get(place)) for place in places]
 
     async def scan(self, keyspace: Named | str, prefix: Data, **options: Unpack[wire.Range]) -> list[Row]:
@@ -76,7 +87,7 @@ class Transaction:
         asked = limit + sum(self._writes[name, key].HasField("delete") for key in own) if limit else 0
         asked = 0 if limit and limit <= BATCH_MAX < asked else asked
         read = txn.RangeRead(keyspace=name, prefix=prefix, start=start, end=end, reverse=reverse, limit=asked)
-        found = (await self._read(txn.TransactionReadRequest(ranges=[read]), name)).ranges[0]
+        found = await self._read(self._reader.scan(read))
         self._request.ranges.add(keyspace=name, check=found.check)
         stored = {row.key: row for row in found.rows}
         rows = (self._overlay((name, key), stored.get(key)) for key in sorted({*stored, *own}, reverse=reverse))
@@ -109,6 +120,7 @@ class Transaction:
         else:
             base = earlier.put if earlier.HasField("put") else pb.Write.Put(value=b"0", ttl_ms=step.ttl_ms)
             self._writes[place] = pb.Write(put={"value": _sum(place, base.value, step), "ttl_ms": base.ttl_ms})
+        self._write_count += 1
 
     def require(self, keyspace: Named | str, key: Data, **must: Unpack[Condition]) -> None:
         """Commits only if the condition holds before the writes. Otherwise raises `ConditionFailedError`."""
@@ -141,20 +153,25 @@ class Transaction:
                 raise InvalidError(f"a write would drop the bound of an increment; read {place[1]!r} first")
             self._overlay(place, self._reads[place])
         self._writes[place] = write
+        self._write_count += 1
 
-    async def _read(self, request: txn.TransactionReadRequest, keyspace: str) -> txn.TransactionReadResponse:
-        request.id.CopyFrom(self._request.id)
+    async def _read(self, read: Awaitable[T]) -> T:
         try:
-            response = await self._core.call(wire.READ, request, Retries(self._deadline))
+            return await read
         except FulcrumError as error:
             self._failure = self._failure or error
             raise
-        self._core.sessions[keyspace].observe(response.receipts)
-        return response
+
+    def _is_read_only(self) -> bool:
+        return not (self._writes or self._request.conditions)
 
     async def _run(self, function: Callable[["Transaction"], Awaitable[T]], lookup_deadline: float) -> T:
         try:
-            result = await function(self)
+            with Scope(self).entered():
+                result = await function(self)
+            if self._incomplete_calls:
+                reason = "an inner transaction is still running, or failed after a write; nothing was applied"
+                raise InvalidError(f"{reason}; wait for it, and do not catch its exception")
         except Exception:
             # Reads from different moments may have caused the exception. The function then runs again.
             self._writes.clear()
@@ -166,13 +183,15 @@ class Transaction:
                     raise
             raise
         await self._commit(lookup_deadline)
+        self._has_committed = True
         return result
 
     async def _commit(self, lookup_deadline: float) -> None:
         request, self._has_ended = self._request, True
         if self._failure:
             raise self._failure
-        if not (self._writes or request.conditions or request.ranges or len(self._reads) > 1):
+        is_consistent = self._reader.is_snapshot or not (request.ranges or len(self._reads) > 1)
+        if self._is_read_only() and is_consistent:
             return
         if now() > self._begun + AGE_MAX:
             raise TransactionAbortedError(f"the attempt took more than {AGE_MAX:g} s")
@@ -209,6 +228,45 @@ class Transaction:
         return txn.CommitResponse(committed={})
 
 
+class Scope:
+    """A running function of a transaction. The transactions that it starts with the same client join that one."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        self.transaction = transaction
+        # Inner calls run one at a time. Two that read and write one key would otherwise lose an update.
+        self.inner_call = asyncio.Lock()
+
+    @staticmethod
+    def current(core: Core) -> "Scope | None":
+        """A task inherits the scopes of its creator. If it outlives a failed attempt, it must not commit alone."""
+        uncommitted = (scope for scope in _scopes.get() if not scope.transaction._has_committed)
+        return next((scope for scope in uncommitted if scope.transaction._core is core), None)
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        token = _scopes.set((self, *(scope for scope in _scopes.get() if not scope.transaction._has_committed)))
+        try:
+            yield
+        finally:
+            # The garbage collector closes an abandoned coroutine in another context.
+            with contextlib.suppress(ValueError):
+                _scopes.reset(token)
+
+    @contextlib.contextmanager
+    def joined(self) -> Iterator[Transaction]:
+        """Surrounds an inner call."""
+        transaction = self.transaction
+        writes_before = transaction._write_count
+        transaction._incomplete_calls += 1
+        try:
+            yield transaction
+        except BaseException:
+            if transaction._write_count == writes_before:
+                transaction._incomplete_calls -= 1
+            raise
+        transaction._incomplete_calls -= 1
+
+
 def _sum(place: Place, counter: bytes, increment: pb.Write.Increment) -> bytes:
     """Applies an increment like a group does."""
     if not counter.removeprefix(b"-").isdigit():
@@ -234,6 +292,12 @@ async def look_up(core: Core, commit: txn.CommitRequest, deadline: float) -> boo
 
 
 async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None) -> T:
+    if outer := Scope.current(core):
+        with outer.joined() as transaction, Scope(transaction).entered():
+            async with outer.inner_call:
+                return await function(transaction)
+    locks_from = now() + TIME_WITHOUT_LOCKS
+    aborted: Transaction | None = None
     lookup_deadline = core.deadline(timeout)
     deadline = lookup_deadline - min((lookup_deadline - now()) / 4, LOOKUP_RESERVE)
     first, attempt = None, 0
@@ -241,12 +305,21 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         request = txn.CommitRequest(id=(await core.client_id(deadline)).begin_transaction(), first_attempt=first)
         # Every attempt has the age of the first one, so it eventually wins its conflicts.
         first, attempt = first or request.id, attempt + 1
+        takes_locks = attempt > ATTEMPTS_WITHOUT_LOCKS and now() >= locks_from
+        reader = Reader(core, request, deadline, takes_locks)
+        transaction = Transaction(core, request, reader, attempt, deadline)
         try:
-            return await Transaction(core, request, attempt, deadline)._run(function, lookup_deadline)
+            if aborted and (takes_locks or aborted._is_read_only()):
+                await reader.prefetch(aborted._reader)
+            return await transaction._run(function, lookup_deadline)
         except FulcrumError as error:
             if not _may_run_again(error):
                 raise
             if now() + 2 * (pause := backoff(attempt)) >= deadline:
                 reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"
                 raise TransactionAbortedError(reason) from error
+        finally:
+            transaction._has_ended = True
+            reader.release()
+        aborted = transaction
         await asyncio.sleep(pause)

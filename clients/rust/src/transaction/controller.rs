@@ -6,17 +6,24 @@
 
 use super::TransactionOptions;
 use super::answer::{ConditionFailed, PhaseTimes, TransactionResult};
-use super::handle::Attempt;
+use super::handle::{Attempt, FinishedAttempt};
+use super::reader::Reader;
 use crate::client::Client;
 use crate::error::Error;
 use fulcrum_types::{CommitOutcome, Committed, Priority, RequestError, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// A transaction takes read locks after this many attempts and this much time. Writers thus keep most of the time.
+const ATTEMPTS_WITHOUT_LOCKS: u32 = 2;
+const TIME_WITHOUT_LOCKS: Duration = Duration::from_millis(100);
 
 pub(super) struct AttemptController {
     pub(super) until: Instant,
     pub(super) took: PhaseTimes,
+    began: Instant,
     attempts_max: u32,
     attempts: u32,
     first: Option<TransactionId>,
@@ -31,6 +38,7 @@ impl AttemptController {
         Self {
             until,
             took: PhaseTimes::default(),
+            began: Instant::now(),
             attempts_max,
             attempts: 0,
             first: None,
@@ -40,14 +48,40 @@ impl AttemptController {
         }
     }
 
-    pub(super) async fn begin(&mut self, client: &Client, options: &TransactionOptions) -> Result<Arc<Attempt>, Error> {
+    /// Begins an attempt of a closure. `aborted` is the attempt before it.
+    pub(super) async fn begin(
+        &mut self,
+        client: &Client,
+        options: &TransactionOptions,
+        aborted: Option<FinishedAttempt>,
+    ) -> Result<Arc<Attempt>, Error> {
+        let mut reader = self.begin_reads(client, options).await?;
+        let begun = Instant::now();
+        reader.takes_locks = self.attempts > ATTEMPTS_WITHOUT_LOCKS && begun >= self.began + TIME_WITHOUT_LOCKS;
+        if let Some(aborted) = aborted.filter(|aborted| reader.takes_locks || aborted.is_read_only()) {
+            Box::pin(reader.prefetch(aborted.into_read_set())).await;
+        }
+        Ok(Arc::new(Attempt::new(reader, begun)))
+    }
+
+    /// Begins an attempt that only reads, without locks.
+    pub(super) async fn begin_reads(&mut self, client: &Client, options: &TransactionOptions) -> Result<Reader, Error> {
         let id = client.inner.transaction_id(self.until).await;
         let id = id.map_err(|error| self.explained(error))?;
         self.attempts += 1;
         self.last = id;
+        let first_attempt = self.first;
         self.first.get_or_insert(id);
         let session = options.session.clone();
-        Ok(Arc::new(Attempt::new(client.clone(), id, self.until, session)))
+        Ok(Reader {
+            client: client.clone(),
+            id,
+            first_attempt,
+            until: self.until,
+            session,
+            takes_locks: false,
+            state: Default::default(),
+        })
     }
 
     pub(super) fn priority(&self) -> Priority {

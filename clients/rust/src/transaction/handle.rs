@@ -7,20 +7,17 @@ pub use scan::TransactionScan;
 
 use super::commit::CommitError;
 use super::increment::{self, Increment};
-use crate::answer::check_count;
+use super::reader::{ReadSet, Reader};
 use crate::client::Client;
 use crate::error::Error;
 use crate::keyspace::IntoBytes;
 use crate::lock::Lock;
-use crate::retry::Retries;
-use crate::session::Session;
 use bytes::Bytes;
-use fulcrum_api::wire::v1;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, Condition, ErrorAction, InKeyspace, KeyCondition, KeyWrite,
     Mutation, NamedKey, Observed, Priority, RangeRead, Receipt, RequestError, SessionToken, TransactionId,
-    TransactionRead, TransactionValues, Version,
+    TransactionValues, Version, Versioned,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,11 +41,8 @@ pub struct Put<'a> {
 
 /// The state of one attempt.
 pub(super) struct Attempt {
-    client: Client,
-    id: TransactionId,
+    reader: Reader,
     begun: Instant,
-    until: Instant,
-    session: Option<Session>,
     contents: Mutex<AttemptContents>,
 }
 
@@ -57,6 +51,8 @@ struct AttemptContents {
     reads: BTreeMap<NamedKey, Observed>,
     /// The check of each range read.
     ranges: Vec<InKeyspace<Bytes>>,
+    /// The request of each range read.
+    range_reads: Vec<InKeyspace<RangeRead>>,
     receipts: Vec<Receipt>,
     conditions: Vec<InKeyspace<KeyCondition>>,
     writes: Vec<InKeyspace<KeyWrite>>,
@@ -65,6 +61,10 @@ struct AttemptContents {
     /// The error of the first read or increment that failed. The closure may have made decisions without that result,
     /// so the attempt must not commit.
     failed: Option<Error>,
+    /// Number of writes, including repeated ones of a key.
+    write_count: usize,
+    /// Inner calls that are running, were cancelled, or failed after a write. A commit would apply a part of them.
+    incomplete_calls: usize,
 }
 
 /// An attempt whose closure has returned.
@@ -72,6 +72,7 @@ pub(super) struct FinishedAttempt {
     id: TransactionId,
     begun: Instant,
     session: SessionToken,
+    is_snapshot: bool,
     contents: AttemptContents,
 }
 
@@ -83,7 +84,7 @@ impl Transaction {
     /// The id of this attempt, for logs.
     #[must_use]
     pub fn id(&self) -> TransactionId {
-        self.attempt.id
+        self.attempt.reader.id
     }
 
     /// Returns the value of a key. If this transaction has written the key, returns the written value. Repeated reads
@@ -107,7 +108,7 @@ impl Transaction {
         let keys: Vec<NamedKey> = keys.into_iter().map(named).collect();
         let missing = self.attempt.with(|contents| contents.missing(&keys));
         if !missing.is_empty() {
-            match self.attempt.read(missing.clone(), Vec::new(), false).await {
+            match self.attempt.reader.read(ReadSet { keys: missing.clone(), ranges: Vec::new() }).await {
                 Ok(values) => self.attempt.with(|contents| contents.take(missing, values)),
                 Err(error) => {
                     self.attempt.with(|contents| contents.fail(&error));
@@ -215,37 +216,26 @@ pub(super) fn is_over(error: &RequestError) -> bool {
 }
 
 impl Attempt {
-    pub(super) fn new(client: Client, id: TransactionId, until: Instant, session: Option<Session>) -> Self {
-        Self { client, id, begun: Instant::now(), until, session, contents: Mutex::default() }
+    pub(super) fn new(reader: Reader, begun: Instant) -> Self {
+        Self { reader, begun, contents: Mutex::default() }
     }
 
-    /// Reads the current values of `keys` and `ranges` from the servers, even if this attempt has read them before.
-    pub(super) async fn read(
-        &self,
-        keys: Vec<NamedKey>,
-        ranges: Vec<InKeyspace<RangeRead>>,
-        consistent: bool,
-    ) -> Result<TransactionValues, Error> {
-        let asked = (keys.len(), ranges.len());
-        let request = v1::TransactionReadRequest::from(TransactionRead {
-            id: self.id,
-            keys,
-            ranges,
-            consistent,
-            session: self.seen(),
-        });
-        let answer = self.client.inner.call_router(request, self.until, Retries::new(false)).await?;
-        let values = TransactionValues::try_from(answer)?;
-        check_count("values", values.observed.len(), asked.0)?;
-        check_count("ranges", values.ranges.len(), asked.1)?;
-        if let Some(session) = &self.session {
-            values.receipts.iter().for_each(|receipt| session.observe(receipt));
+    pub(super) fn belongs_to(&self, client: &Client) -> bool {
+        Arc::ptr_eq(&self.reader.client.inner, &client.inner)
+    }
+
+    /// Returns the number of writes so far.
+    pub(super) fn begin_inner_call(&self) -> usize {
+        let mut contents = self.contents.lock();
+        contents.incomplete_calls += 1;
+        contents.write_count
+    }
+
+    pub(super) fn end_inner_call(&self, writes_before: usize, has_succeeded: bool) {
+        let mut contents = self.contents.lock();
+        if has_succeeded || contents.write_count == writes_before {
+            contents.incomplete_calls -= 1;
         }
-        Ok(values)
-    }
-
-    fn seen(&self) -> SessionToken {
-        self.session.as_ref().map(Session::token).unwrap_or_default()
     }
 
     fn write(&self, key: NamedKey, mutation: Mutation) {
@@ -323,6 +313,7 @@ impl AttemptContents {
     }
 
     fn write(&mut self, key: NamedKey, mutation: Mutation) {
+        self.write_count += 1;
         if let Some(&at) = self.written.get(&key) {
             return self.write_again(key, at, mutation);
         }
@@ -332,32 +323,51 @@ impl AttemptContents {
         self.writes.push(InKeyspace { keyspace, what });
     }
 
-    /// Whether the attempt needs no commit request: it has no writes, no conditions and at most one read of a key. Such
-    /// a read is always consistent. A range may have been read in the middle of a commit.
-    fn asks_nothing(&self) -> bool {
-        self.writes.is_empty() && self.conditions.is_empty() && self.ranges.is_empty() && self.reads.len() <= 1
+    fn is_read_only(&self) -> bool {
+        self.writes.is_empty() && self.conditions.is_empty()
+    }
+
+    /// Like `value_over`, with the version. A value that the transaction has written has version 0 and no expiry.
+    fn versioned_over(&mut self, key: &NamedKey, stored: Option<Versioned>) -> Result<Option<Versioned>, Error> {
+        if self.mutation(key).is_none() {
+            return Ok(stored);
+        }
+        let value = self.value_over(key, stored.map(|stored| stored.value))?;
+        Ok(value.map(|value| Versioned { value, version: Version(0), expires_at_ms: 0 }))
     }
 }
 
-/// Takes the reads and writes of a finished closure.
+/// Takes the reads and writes of a finished closure. The reader keeps its locks until it is dropped.
 ///
 /// # Errors
 /// A handle of the transaction outlived the closure. Later writes through that handle would be lost.
-pub(super) fn close(attempt: Arc<Attempt>) -> Result<FinishedAttempt, Error> {
+pub(super) fn close(attempt: Arc<Attempt>) -> Result<(FinishedAttempt, Reader), Error> {
     let Some(attempt) = Arc::into_inner(attempt) else {
         return Err(Error::Config {
             reason: "the transaction was not committed: its handle outlived the closure; drop the handle before the closure returns".into(),
         });
     };
-    Ok(FinishedAttempt {
-        id: attempt.id,
-        begun: attempt.begun,
-        session: attempt.seen(),
-        contents: attempt.contents.into_inner(),
-    })
+    let Attempt { reader, begun, contents } = attempt;
+    let mut contents = contents.into_inner();
+    if contents.incomplete_calls > 0 {
+        let reason =
+            "an inner transaction was cancelled or failed after a write; nothing was applied; return its error";
+        contents.fail(&Error::Config { reason: reason.into() });
+    }
+    let finished =
+        FinishedAttempt { id: reader.id, begun, session: reader.seen(), is_snapshot: reader.is_snapshot(), contents };
+    Ok((finished, reader))
 }
 
 impl FinishedAttempt {
+    pub(super) fn is_read_only(&self) -> bool {
+        self.contents.is_read_only()
+    }
+
+    pub(super) fn into_read_set(self) -> ReadSet {
+        ReadSet { keys: self.contents.reads.into_keys().collect(), ranges: self.contents.range_reads }
+    }
+
     /// Returns the read error that makes this attempt impossible to commit, if there is one.
     pub(super) fn over(&self) -> Option<RequestError> {
         let error = self.contents.failed.as_ref()?.request_error()?;
@@ -380,7 +390,9 @@ impl FinishedAttempt {
     /// Builds the commit request. Returns `None` if there is nothing to commit or check, or if a read failed.
     pub(super) fn request(&self, priority: Priority) -> Option<CommitRequest> {
         let AttemptContents { reads, ranges, conditions, writes, failed, .. } = &self.contents;
-        if failed.is_some() || self.contents.asks_nothing() {
+        // One read of a key is always consistent. A range may have been read in the middle of a commit.
+        let is_consistent = self.is_snapshot || (ranges.is_empty() && reads.len() <= 1);
+        if failed.is_some() || (self.is_read_only() && is_consistent) {
             return None;
         }
         let checked = |(key, observed): (&NamedKey, &Observed)| InKeyspace {
@@ -399,12 +411,12 @@ impl FinishedAttempt {
     }
 
     /// The result of an attempt that needs no commit request.
-    pub(super) fn nothing_to_ask(self) -> Result<Committed, CommitError> {
-        match self.contents.failed {
+    pub(super) fn nothing_to_ask(&self) -> Result<Committed, CommitError> {
+        match self.contents.failed.clone() {
             Some(error) => Err(CommitError::Final(error)),
             None => Ok(Committed {
                 outcome: CommitOutcome::Committed { versions: Vec::new(), rounds: 0 },
-                receipts: self.contents.receipts,
+                receipts: self.contents.receipts.clone(),
             }),
         }
     }
@@ -420,6 +432,7 @@ mod tests {
             id: TransactionId::default(),
             begun: Instant::now(),
             session: SessionToken::default(),
+            is_snapshot: false,
             contents: AttemptContents::default(),
         };
         assert_eq!(finished.past_max_age(finished.begun + MAX_TRANSACTION_AGE), None);

@@ -529,3 +529,53 @@ async fn an_abort_without_a_response_has_an_unknown_outcome() {
     let error = look_up().await.unwrap_err();
     assert_eq!(error.action(), ErrorAction::Retry, "a plain lookup changes nothing: {error}");
 }
+
+#[tokio::test]
+async fn inner_calls_join_the_outer_transaction() {
+    let (fake, client) = connected().await;
+    let charge = || {
+        client.transaction(async |t| -> Result<_, Error> {
+            let balance: u64 = text(t.get("accounts", "anne").await?).parse().unwrap();
+            tokio::task::yield_now().await;
+            t.put("accounts", "anne", (balance - 1).to_string());
+            Ok(())
+        })
+    };
+    let outer = client.transaction(async |_| -> Result<_, Error> {
+        tokio::try_join!(charge(), charge())?;
+        client.commit().put("savings", "bert", "2").await?;
+        client.transactions().snapshot([("accounts", "anne")]).await
+    });
+    let snapshot = outer.await.unwrap().outcome.unwrap();
+    assert_eq!(snapshot.values[0].as_ref().unwrap().value, "8");
+    assert_eq!(commits(&fake).iter().map(|commit| commit.writes.len()).collect::<Vec<_>>(), [2]);
+}
+
+#[tokio::test]
+async fn half_of_an_inner_call_is_never_committed() {
+    let (fake, client) = connected().await;
+    let outer = client.transaction(async |_| -> Result<_, Error> {
+        let inner = client.transaction(async |t| -> Result<(), Error> {
+            t.put("accounts", "anne", "0");
+            Err(Error::Request(RequestError::Overloaded))
+        });
+        Ok(inner.await.is_ok())
+    });
+    assert_eq!(outer.await.unwrap_err().code(), "CONFIG");
+    assert!(commits(&fake).is_empty());
+}
+
+#[tokio::test]
+async fn a_repeated_audit_reads_a_snapshot_and_validates_only_if_it_reads_more() {
+    for (later_key, validations) in [("bert", 1), ("carl", 2)] {
+        let (fake, client) = connected().await;
+        fake.react([Reaction::Answer, Reaction::Answer, Reaction::Refuse(conflict())]);
+        let audit = client.transaction(async |t| -> Result<_, Error> {
+            t.get("accounts", "anne").await?;
+            t.get("savings", if commits(&fake).is_empty() { "bert" } else { later_key }).await
+        });
+        assert_eq!(audit.await.unwrap().attempts, 2);
+        assert!(fake.with(|state| state.transactions.reads[2].consistent));
+        assert_eq!(commits(&fake).len(), validations);
+    }
+}

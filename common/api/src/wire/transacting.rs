@@ -4,13 +4,14 @@ use super::transactions::{pending_from_wire, pending_to_wire};
 use super::{Malformed, types, v1};
 use fulcrum_types::{
     CommitOutcome, CommitRequest, Committed, CommittedPart, Condition, Direction, GroupId, InDoubt, InKeyspace,
-    KeyCondition, KeyRange, KeyWrite, ListInDoubt, NamedKey, OutcomeRequest, OutcomeResponse, Participant, Priority,
-    RangeRead, RangeRows, ReadCheck, Receipt, ResolveRequest, SessionToken, TransactionId, TransactionOutcome,
-    TransactionRead, TransactionValues, Version, WriteOp,
+    KeyCondition, KeyRange, KeyWrite, ListInDoubt, Locking, NamedKey, OutcomeRequest, OutcomeResponse, Participant,
+    Priority, RangeRead, RangeRows, ReadCheck, Receipt, ResolveRequest, SessionToken, TransactionId,
+    TransactionOutcome, TransactionRead, TransactionValues, Version, WriteOp,
 };
 use v1::commit_request as r;
 use v1::commit_response as c;
 use v1::transaction_outcome_response as o;
+use v1::transaction_read_request::Locking as WireLocking;
 
 fn id(wire: Option<v1::TransactionId>) -> Result<TransactionId, Malformed> {
     Ok(wire.ok_or_else(|| Malformed::missing("id"))?.into())
@@ -78,12 +79,19 @@ impl TryFrom<v1::RangeRows> for RangeRows {
 
 impl From<TransactionRead> for v1::TransactionReadRequest {
     fn from(read: TransactionRead) -> Self {
+        let locking = match read.locking {
+            Locking::None => WireLocking::Unspecified,
+            Locking::Acquire => WireLocking::Acquire,
+            Locking::Release => WireLocking::Release,
+        };
         Self {
             id: Some(read.id.into()),
             keys: read.keys.into_iter().map(Into::into).collect(),
             ranges: read.ranges.into_iter().map(Into::into).collect(),
             session: session_to_wire(&read.session),
             consistent: read.consistent,
+            first_attempt: read.first_attempt.map(Into::into),
+            locking: locking.into(),
         }
     }
 }
@@ -91,11 +99,18 @@ impl From<TransactionRead> for v1::TransactionReadRequest {
 impl TryFrom<v1::TransactionReadRequest> for TransactionRead {
     type Error = Malformed;
     fn try_from(wire: v1::TransactionReadRequest) -> Result<Self, Malformed> {
+        let locking = match wire.locking() {
+            WireLocking::Unspecified => Locking::None,
+            WireLocking::Acquire => Locking::Acquire,
+            WireLocking::Release => Locking::Release,
+        };
         Ok(Self {
             id: id(wire.id)?,
             keys: wire.keys.into_iter().map(Into::into).collect(),
             ranges: wire.ranges.into_iter().map(Into::into).collect(),
             consistent: wire.consistent,
+            first_attempt: wire.first_attempt.map(Into::into),
+            locking,
             session: session_from_wire(wire.session),
         })
     }
@@ -450,6 +465,8 @@ mod tests {
                 limit: 3,
             })],
             consistent: true,
+            first_attempt: Some(attempt(0)),
+            locking: Locking::Acquire,
             session: session(),
         });
         survives::<_, v1::CommitRequest>(commit());

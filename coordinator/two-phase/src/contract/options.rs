@@ -26,9 +26,11 @@ pub struct Options {
     pub forget_every: Duration,
     /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub open_max: usize,
-    /// After this many failed validations, a consistent read ends as `Aborted`, so that the caller can lock its keys. With
+    /// After this many failed validations, a request ends as `Aborted`, so that the caller can lock its keys. With
     /// `None`, it continues until its deadline.
     pub failed_validations_max: Option<u32>,
+    /// A read fails as soon as the values and rows from its groups exceed this many bytes.
+    pub read_bytes_max: usize,
 }
 
 impl Default for Options {
@@ -43,6 +45,7 @@ impl Default for Options {
             forget_every: Duration::from_millis(250),
             open_max: 10_000,
             failed_validations_max: None,
+            read_bytes_max: usize::MAX,
         }
     }
 }

@@ -1,7 +1,10 @@
 //! A client's request, split by group. The caller builds the plan from the request and the cluster map.
 
 use bytes::Bytes;
-use fulcrum_types::{Fingerprint, LogPosition, Part, Participant, Priority, RangeQuery, Slot, TransactionId};
+use fulcrum_types::{
+    AbortCause, Fingerprint, LogPosition, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
+    RangeQuery, Resolution, Slot, TransactionId, TransactionOperation, Verdict,
+};
 
 /// A transaction to commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +49,37 @@ pub struct PlannedRead {
     pub keys: Vec<Bytes>,
     /// The ranges.
     pub ranges: Vec<RangeQuery>,
+}
+
+impl PlannedRead {
+    /// Returns the request that takes read locks on the keys and ranges. `id` names the locks.
+    #[must_use]
+    pub fn lock(&self, id: TransactionId, priority: Priority) -> TransactionOperation {
+        let unchecked = |query: &RangeQuery| RangeCheck { range: query.range.clone(), ..RangeCheck::default() };
+        let part = Part {
+            reads: self.keys.iter().map(|key| Observed::default().check(key.clone())).collect(),
+            ranges: self.ranges.iter().map(unchecked).collect(),
+            ..Part::default()
+        };
+        TransactionOperation::Prepare(Box::new(PrepareRequest {
+            id,
+            priority,
+            fingerprint: Fingerprint::default(),
+            home: self.participant,
+            participants: vec![self.participant],
+            seen: None,
+            votes: Vec::new(),
+            part,
+        }))
+    }
+
+    /// Returns the request that releases the read locks `id`. Its marker also rejects a lock request in flight.
+    /// A client chooses `id`, so the fingerprint must protect a prepared transaction with the same id.
+    #[must_use]
+    pub fn unlock(id: TransactionId) -> TransactionOperation {
+        let verdict = Verdict::Abort { of: Some(Fingerprint::default()), cause: AbortCause::Client };
+        TransactionOperation::Resolve(vec![Resolution { id, verdict }])
+    }
 }
 
 /// How a plan is executed.

@@ -35,7 +35,7 @@ mod sweep;
 mod table;
 
 pub use intents::Intent;
-pub use prepare::LockKeys;
+pub use prepare::{LockKeys, waits_for_any_holder};
 pub use ranges::TransactionReadError;
 pub use record::{Committed, Prepared};
 pub use table::TransactionEvent;

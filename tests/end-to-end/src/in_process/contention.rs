@@ -1,4 +1,4 @@
-//! Many transactions read one key, such as a configuration, while a client occasionally writes that key.
+//! Transactions and writes that compete for the same keys.
 
 use crate::in_process::support::World;
 use fulcrum_client::Error;
@@ -47,4 +47,36 @@ async fn puts_succeed_while_many_transactions_read_their_key() {
     // each other.
     let (commits, attempts) = (commits.get(), attempts.get());
     assert!(attempts < 2 * commits + (PUTS * READERS) as u32, "{attempts} attempts for {commits} commits");
+}
+
+#[tokio::test]
+async fn slow_transactions_commit_beside_steady_increments() {
+    let world = World::new().await;
+    let client = &world.client;
+    let pay = async |customer: usize| {
+        loop {
+            let payment = client.commit().increment("accounts", customer.to_string(), -1);
+            payment.increment("stock", "merchant", 1).await.unwrap();
+        }
+    };
+    let number = |value: Option<bytes::Bytes>| value.map_or(0, |v| String::from_utf8_lossy(&v).parse::<i64>().unwrap());
+    let slow = async {
+        for pays_out in [false, true, false] {
+            let done = client.transaction(async |t| {
+                let earned = number(t.get("stock", "merchant").await?);
+                sleep(Duration::from_millis(100)).await;
+                let balances = t.get_many(["0", "1", "2"].map(|key| ("accounts", key))).await?;
+                if pays_out {
+                    t.put("stock", "merchant", "0");
+                    t.increment("accounts", "0", earned);
+                }
+                Ok::<_, Error>(earned + balances.into_iter().map(number).sum::<i64>())
+            });
+            assert_eq!(done.await.unwrap().outcome, Ok(0));
+        }
+    };
+    tokio::select! {
+        _ = join_all((0..3).map(&pay)) => {}
+        () = slow => {}
+    }
 }

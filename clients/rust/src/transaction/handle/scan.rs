@@ -3,14 +3,16 @@
 use super::{Attempt, AttemptContents, Transaction};
 use crate::error::Error;
 use crate::scan::Range;
+use crate::transaction::Snapshot;
+use crate::transaction::reader::ReadSet;
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_RANGE_ROWS;
-use fulcrum_types::{Direction, InKeyspace, KeyRange, Mutation, NamedKey, RangeRead, RangeRows};
+use fulcrum_types::{Direction, InKeyspace, KeyRange, Mutation, NamedKey, RangeRead, RangeRows, Versioned};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 
 /// Keys with their values.
-type Rows = Vec<(Bytes, Bytes)>;
+type Rows = Vec<(Bytes, Versioned)>;
 
 /// A scan in a transaction. Await it to receive the keys with their values. See [`Transaction::scan`].
 #[must_use = "a request is sent when awaited"]
@@ -53,6 +55,22 @@ impl Transaction {
     pub fn scan(&self, keyspace: &str, range: Range) -> TransactionScan<'_> {
         TransactionScan { attempt: &self.attempt, keyspace: keyspace.to_owned(), read: range.into(), limit: None }
     }
+
+    /// Reads a snapshot as a part of this transaction, whose commit validates it.
+    pub(in crate::transaction) async fn snapshot(&self, wanted: ReadSet) -> Result<Snapshot, Error> {
+        let keys: Vec<_> = wanted.keys.iter().map(|key| (key.keyspace.clone(), key.what.clone())).collect();
+        self.get_many(keys).await?;
+        let mut snapshot = Snapshot { values: Vec::new(), ranges: Vec::new(), receipts: Vec::new() };
+        for key in &wanted.keys {
+            let stored = self.attempt.with(|contents| contents.reads.get(key)?.value.clone());
+            snapshot.values.push(self.attempt.with(|contents| contents.versioned_over(key, stored))?);
+        }
+        for InKeyspace { keyspace, what: read } in wanted.ranges {
+            let limit = (read.limit > 0).then_some(read.limit);
+            snapshot.ranges.push(TransactionScan { attempt: &self.attempt, keyspace, read, limit }.run().await?);
+        }
+        Ok(snapshot)
+    }
 }
 
 impl TransactionScan<'_> {
@@ -66,6 +84,12 @@ impl TransactionScan<'_> {
     pub fn reverse(mut self) -> Self {
         self.read.direction = Direction::Reverse;
         self
+    }
+
+    /// Returns the rows. After an error, the attempt cannot commit.
+    async fn run(self) -> Result<Rows, Error> {
+        let attempt = self.attempt;
+        self.rows().await.inspect_err(|error| attempt.with(|contents| contents.fail(error)))
     }
 
     /// Reads until it has enough rows. One read is enough, unless the limit and the buffered deletes together exceed
@@ -82,13 +106,14 @@ impl TransactionScan<'_> {
                 read.limit = (wanted - rows.len()).saturating_add(deletes).min(MAX_RANGE_ROWS.max(wanted)) as u32;
             }
             let named = InKeyspace { keyspace: keyspace.clone(), what: read.clone() };
-            let mut values = attempt.read(Vec::new(), vec![named], false).await?;
+            let mut values = attempt.reader.read(ReadSet { keys: Vec::new(), ranges: vec![named.clone()] }).await?;
             let found = values.ranges.pop().unwrap_or_default();
             let last = found.rows.last().filter(|_| found.rows.len() == read.limit as usize);
             let next = last.map(|(key, _)| direction.after(key));
             let covered = range.covered(direction, next.as_ref());
             let page = attempt.with(|contents| {
                 contents.receipts.extend(values.receipts);
+                contents.range_reads.push(named);
                 contents.take_range(&keyspace, &covered, found)
             })?;
             rows.extend(direction.order(page.into_iter()));
@@ -105,8 +130,7 @@ impl<'a> IntoFuture for TransactionScan<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let attempt = self.attempt;
-        Box::pin(async move { self.rows().await.inspect_err(|error| attempt.with(|contents| contents.fail(error))) })
+        Box::pin(async move { Ok(self.run().await?.into_iter().map(|(key, row)| (key, row.value)).collect()) })
     }
 }
 
@@ -125,9 +149,9 @@ impl AttemptContents {
     /// Stores the check of a range read. Returns the rows that the transaction sees in the covered range, in key order.
     fn take_range(&mut self, keyspace: &str, covered: &KeyRange, found: RangeRows) -> Result<Rows, Error> {
         self.ranges.push(InKeyspace { keyspace: keyspace.to_owned(), what: found.check });
-        let mut rows: BTreeMap<Bytes, Bytes> = found.rows.into_iter().map(|(key, row)| (key, row.value)).collect();
+        let mut rows: BTreeMap<Bytes, Versioned> = found.rows.into_iter().collect();
         for key in self.written_in(keyspace, covered) {
-            if let Some(value) = self.value_over(&key, rows.remove(&key.what))? {
+            if let Some(value) = self.versioned_over(&key, rows.remove(&key.what))? {
                 rows.insert(key.what, value);
             }
         }

@@ -280,6 +280,7 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
         at: here(),
         request: Box::new(fulcrum_types::Transact {
             id: id(n),
+            priority: fulcrum_types::Priority(id(n)),
             fingerprint: fingerprint(id(n)),
             seen: None,
             part: wanted.0,

@@ -148,7 +148,13 @@ fn commit(number: u64) -> Command {
 }
 
 fn transact(number: u64) -> Command {
-    let request = Transact { id: transaction(number), fingerprint: Fingerprint(1), seen: None, part: part("a") };
+    let request = Transact {
+        id: transaction(number),
+        priority: Priority(transaction(number)),
+        fingerprint: Fingerprint(1),
+        seen: None,
+        part: part("a"),
+    };
     Command::Transact { at: Participant::new(1, GROUP), request: Box::new(request) }
 }
 

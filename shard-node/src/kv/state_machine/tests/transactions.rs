@@ -123,7 +123,8 @@ impl Bench {
     }
 
     fn transact(&mut self, time: u64, id: TransactionId, wanted: Wanted) -> ApplyOutcome {
-        let request = Box::new(Transact { id, fingerprint: fingerprint(id), seen: None, part: wanted.0 });
+        let request =
+            Box::new(Transact { id, priority: Priority(id), fingerprint: fingerprint(id), seen: None, part: wanted.0 });
         self.command(time, Command::Transact { at: here(), request })
     }
 

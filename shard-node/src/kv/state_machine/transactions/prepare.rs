@@ -14,7 +14,7 @@ use crate::storage::{StorageError, Store};
 use bytes::Bytes;
 use fulcrum_types::command::writes_of;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, KeyRange, Part, Participant, PrepareRequest, Priority, Transact,
+    AbortCause, CommittedPart, Decision, KeyRange, Mutation, Part, Participant, PrepareRequest, Priority, Transact,
     TransactionId, Vote, WriteOp,
 };
 use std::collections::BTreeSet;
@@ -64,6 +64,19 @@ impl LockKeys {
     }
 }
 
+/// Whether a prepare also waits for older transactions, instead of following wait-die. Such a wait cannot close a cycle:
+///
+/// - A transaction in two groups holds no locks before the prepare outside its home group. The wait pays only for
+///   increments, because the holder would invalidate a read.
+/// - A transaction that holds locks never waits for read locks. It breaks them or is aborted.
+#[must_use]
+pub fn waits_for_any_holder(request: &PrepareRequest) -> bool {
+    let Part { reads, ranges, writes, .. } = &request.part;
+    let holds_no_locks = request.participants.len() == 2 && !request.decides();
+    let increments = writes.iter().any(|write| matches!(write.mutation, Mutation::Increment { .. }));
+    request.only_locks() || (holds_no_locks && increments && reads.is_empty() && ranges.is_empty())
+}
+
 impl StateMachine {
     /// Applies a transaction that touches only this group. `at` is this group.
     pub(in crate::kv::state_machine) fn transact(
@@ -102,13 +115,14 @@ impl StateMachine {
         if !self.serves_keys(keys.iter()) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
-        if let Judged::Blocked(by) | Judged::Dies(by) = self.judge(&keys, None) {
+        if let Some((_, by)) = self.blockers(&keys, Some(request.priority)).next() {
             return Ok(ApplyOutcome::Blocked { by });
         }
         if let Some(cause) = self.objection(store, moment, &request.part)? {
             self.record_abort(store, moment, id, cause);
             return Ok(vote(Vote::Decided(Decision::Aborted(cause))));
         }
+        self.break_read_locks(store, moment, &keys, id)?;
         let version = moment.version;
         self.write_part(store, moment, &request.part)?;
         let committed = Committed {
@@ -153,7 +167,7 @@ impl StateMachine {
         if !self.serves_keys(keys.iter()) || (!request.decides() && self.awaits_seal(moment.time, keys.iter())) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
-        let cause = match self.judge(&keys, Some((request.priority, id))) {
+        let cause = match self.judge(&keys, request) {
             Judged::Blocked(by) if give_way.is_none() => return Ok(ApplyOutcome::Blocked { by }),
             Judged::Dies(with) | Judged::Blocked(with) => Some(AbortCause::Conflict { with }),
             Judged::Free => match give_way {
@@ -167,6 +181,7 @@ impl StateMachine {
             self.transactions.events.push(TransactionEvent::Refused(id, cause));
             return Ok(vote(Vote::Refused(cause)));
         }
+        self.break_read_locks(store, moment, &keys, id)?;
         if request.decides() {
             return self.commit_at_home(store, moment, request);
         }
@@ -239,17 +254,16 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Checks `keys` for lock conflicts. Without a `rank`, the request waits for any holder. With a `rank`, wait-die
-    /// applies: the request waits for younger holders and is rejected if a holder is older.
-    fn judge(&self, keys: &LockKeys, rank: Option<(Priority, TransactionId)>) -> Judged {
+    /// Checks the `keys` of a prepare for lock conflicts. By wait-die, it waits for younger holders and is rejected if a
+    /// holder is older.
+    fn judge(&self, keys: &LockKeys, request: &PrepareRequest) -> Judged {
         if self.transactions.locks.is_empty() {
             return Judged::Free;
         }
+        let may_die = !waits_for_any_holder(request);
         let mut judged = Judged::Free;
-        for holder in self.holders(keys) {
-            let held_by = self.transactions.prepared.get(&holder);
-            let older = held_by.is_some_and(|held| rank.is_some_and(|rank| (held.priority, holder) < rank));
-            if older {
+        for (priority, holder) in self.blockers(keys, Some(request.priority)) {
+            if may_die && (priority, holder) < (request.priority, request.id) {
                 return Judged::Dies(holder);
             }
             if matches!(judged, Judged::Free) {
@@ -266,10 +280,31 @@ impl StateMachine {
         of_keys.chain(keys.ranges.iter().flat_map(move |range| locks.writers_in(range)))
     }
 
-    /// Returns the oldest transaction that holds a conflicting lock on one of these keys.
-    pub fn oldest_holder(&self, keys: &LockKeys) -> Option<(Priority, TransactionId)> {
-        let rank = |id| self.transactions.prepared.get(&id).map(|held| (held.priority, id));
-        self.holders(keys).filter_map(rank).min()
+    /// Returns the holders that block a request. A plain write has no `priority`. A transaction is not blocked by its
+    /// own read locks, or by those of a younger one.
+    pub fn blockers(
+        &self,
+        keys: &LockKeys,
+        priority: Option<Priority>,
+    ) -> impl Iterator<Item = (Priority, TransactionId)> {
+        self.holders(keys).filter_map(move |id| {
+            let held = self.transactions.prepared.get(&id)?;
+            let is_breakable = held.only_locks() && priority.is_some_and(|own| own <= held.priority);
+            (!is_breakable).then_some((held.priority, id))
+        })
+    }
+
+    /// Releases the read locks that conflict with the transaction `with`, which has no blockers.
+    fn break_read_locks(
+        &mut self,
+        store: &mut Store,
+        moment: Moment,
+        keys: &LockKeys,
+        with: TransactionId,
+    ) -> Result<(), StorageError> {
+        let only_locks = |id: &TransactionId| self.promise_to(*id).is_some_and(|held| held.only_locks());
+        let broken: BTreeSet<_> = self.holders(keys).filter(only_locks).collect();
+        broken.into_iter().try_for_each(|id| self.abort_prepared(store, moment, id, AbortCause::Conflict { with }))
     }
 
     /// Returns a transaction that holds a lock on one of the written keys. A shared lock does not block a renewal,

@@ -46,6 +46,12 @@ pub struct Prepared {
 }
 
 impl Prepared {
+    /// Whether the record holds only read locks. It never commits, and no result depends on its locks.
+    #[must_use]
+    pub fn only_locks(&self) -> bool {
+        self.participants == [self.home] && self.exclusive.is_empty()
+    }
+
     /// Number of locked keys and ranges.
     #[must_use]
     pub fn keys(&self) -> usize {

@@ -74,7 +74,7 @@ impl StateMachine {
     }
 
     /// Aborts a prepared transaction: releases its locks, deletes its intents and stores a marker.
-    fn abort_prepared(
+    pub(super) fn abort_prepared(
         &mut self,
         store: &mut Store,
         moment: Moment,

@@ -91,6 +91,7 @@ fn yes(participant: Participant, version: u64) -> CommittedPart {
 fn transact(id: TransactionId, part: Part) -> Operation {
     Operation::Transaction(TransactionOperation::Transact(Box::new(Transact {
         id,
+        priority: Priority(id),
         fingerprint: fingerprint(id),
         seen: None,
         part,

@@ -82,6 +82,7 @@ fn one_coordinator(seed: u64) -> TransactionPlan {
         clients: 1,
         crash_ppm: 0,
         backups: false,
+        read_locks: false,
         options: fulcrum_two_phase::Options::default(),
         ..drawn.expect("the plan has transactions")
     }

@@ -14,8 +14,8 @@ use crate::sim::time::{MS, NodeClock, Time};
 use crate::sim::world::{SimulationEvent, World, rate};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::{CommitRequest, plan};
-use fulcrum_two_phase::{Coordinate, Effect, Input, Options, Plan, Reply, RequestId, Status, TwoPhase};
-use fulcrum_types::{Mono, Operation, RequestError, TransactionId};
+use fulcrum_two_phase::{Coordinate, Effect, Input, Options, Plan, PlannedRead, Reply, RequestId, Status, TwoPhase};
+use fulcrum_types::{Mono, Operation, Priority, RequestError, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -200,6 +200,25 @@ impl World {
         Ok(plan)
     }
 
+    /// Asks for read locks beside every third read. The requests race with the read and the commit, because no result
+    /// may depend on them. Each lock is released, is broken by a commit, or expires.
+    fn lock_read(&mut self, reader: TransactionId, parts: &[PlannedRead]) {
+        let is_enabled = self.load && self.plan.transactions.as_ref().is_some_and(|plan| plan.read_locks);
+        if !is_enabled || !self.transactions.rng.percent(33) {
+            return;
+        }
+        self.record.reached("read locks requested");
+        let id = TransactionId::new(reader.begun_at_ms, !reader.client.0, reader.sequence);
+        // No client waits for an attempt with the number 0.
+        let owner = Owner::Client(0, 0);
+        for part in parts {
+            let unlock = self.transactions.rng.percent(60).then(|| PlannedRead::unlock(id));
+            for operation in [part.lock(id, Priority(reader))].into_iter().chain(unlock) {
+                self.ask_group(owner, part.participant, Operation::Transaction(operation), 500 * MS);
+            }
+        }
+    }
+
     fn input_of(
         &mut self,
         number: usize,
@@ -209,6 +228,7 @@ impl World {
     ) -> Result<Input, RequestError> {
         Ok(match want {
             CoordinatorRequest::Read { id, parts, consistent } => {
+                self.lock_read(id, &parts);
                 Input::Read { request, id, parts, consistent, deadline }
             }
             CoordinatorRequest::Commit(asked) => {

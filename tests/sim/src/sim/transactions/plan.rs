@@ -41,6 +41,8 @@ pub struct TransactionPlan {
     pub plain: u32,
     /// Whether the simulation takes backups while the transactions run.
     pub backups: bool,
+    /// Whether some reads ask for read locks.
+    pub read_locks: bool,
     /// How far the issue time of a new transaction id is backdated, in milliseconds. One value is chosen at random.
     /// Some are close to the maximum transaction age, so that attempts exceed that age while in flight.
     pub issued_before_ms: Vec<u64>,
@@ -72,7 +74,8 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     // Enable backups based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds still
     // reproduce their bugs.
     let backups = matches!(seed % 11, 4 | 6 | 8 | 10);
-    plan.transactions = Some(TransactionPlan { backups, ..chosen(&mut rng) });
+    plan.transactions =
+        Some(TransactionPlan { backups, read_locks: seed % 13 == 10 && !choice.distant, ..chosen(&mut rng) });
     if choice.distant {
         plan.safety *= 3;
         plan.transactions = plan.transactions.take().map(|drawn| in_zones(drawn, plan.profile));
@@ -143,6 +146,7 @@ fn chosen(rng: &mut Rng) -> TransactionPlan {
         repeated: rng.one_of(&[0, 5, 20]),
         plain: rng.one_of(&[0, 20, 40]),
         backups: false,
+        read_locks: false,
         issued_before_ms: match rng.below(4) {
             0 => vec![0, max_age - 3_000, max_age - 1_500],
             _ => vec![0],

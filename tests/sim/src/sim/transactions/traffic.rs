@@ -124,11 +124,11 @@ impl World {
 
     pub(super) fn client_is_answered(&mut self, number: usize, attempt: u64, result: Result<Answered, RequestError>) {
         let now = self.now;
-        if self.plan.applications {
+        if self.plan.applications && attempt > 0 {
             self.application_is_answered(number, attempt, &result);
         } else if attempt > FIRST_ASIDE {
             self.transactions.answered = Some(result);
-        } else if self.client(number).awaits(attempt) {
+        } else if attempt > 0 && self.client(number).awaits(attempt) {
             self.with_client(number, |client| client.is_answered(now, result));
         }
     }

@@ -198,7 +198,8 @@ fn a_long_run_of_tombstones_is_passed_in_bounded_steps_and_then_skipped() {
     assert!(primary.store.take_work() < 1_000);
 
     let part = part().range(&check).put("x", "1").0;
-    let request = Box::new(Transact { id: id(1), fingerprint: fingerprint(id(1)), seen: None, part });
+    let request =
+        Box::new(Transact { id: id(1), priority: Priority(id(1)), fingerprint: fingerprint(id(1)), seen: None, part });
     let payload = Payload::Command(Command::Transact { at: here(), request }.encode());
     let entry = Entry { position: LogPosition::new(1, 3), time: ReplicatedTime(T), payload };
     for (bench, unfinished) in [(&mut primary, 0), (&mut backup, 2)] {

@@ -202,6 +202,7 @@ fn any_command(random: &mut Rng, time: u64) -> Command {
             at: here(),
             request: Box::new(Transact {
                 id: super::id(n / 4 * 4 + 1),
+                priority: Priority(super::id(n / 4 * 4 + 1)),
                 fingerprint: Fingerprint(1),
                 seen: None,
                 part: wanted.0,

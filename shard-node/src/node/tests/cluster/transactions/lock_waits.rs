@@ -300,3 +300,99 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
         assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "the replicas differ: {sums:?}");
     }
 }
+
+fn changed(operation: Operation, change: impl FnOnce(&mut PrepareRequest)) -> Operation {
+    let Operation::Transaction(TransactionOperation::Prepare(mut request)) = operation else { panic!("no prepare") };
+    change(&mut request);
+    Operation::Transaction(TransactionOperation::Prepare(request))
+}
+
+fn increment(id: TransactionId, keys: &[&'static str]) -> Operation {
+    let writes = keys.iter().map(|key| KeyWrite::new(*key, fulcrum_types::Mutation::increment(1))).collect();
+    prepare(id, Part { writes, ..Part::default() })
+}
+
+fn read_lock(id: TransactionId, first_attempt: TransactionId, keys: &[&'static str]) -> Operation {
+    changed(prepare(id, part(keys, &[])), |request| {
+        request.priority = Priority(first_attempt);
+        request.home = here();
+        request.participants = vec![here()];
+    })
+}
+
+#[test]
+fn increments_and_read_locks_queue_by_age_and_are_not_overtaken() {
+    let (mut world, primary) = World::settled();
+    let ids = [0, 1, 2, 3, 4].map(|n| world.id(n));
+    assert!(is_prepared(world.ask(primary, increment(ids[0], &["a"]))));
+    let queued = [increment(ids[1], &["a", "b"]), read_lock(ids[2], ids[2], &["b", "c"]), increment(ids[3], &["c"])];
+    let queued = queued.map(|operation| world.begin(primary, operation));
+    let may_hold_locks =
+        changed(increment(ids[4], &["a"]), |request| request.participants.push(Participant::new(KEYSPACE, 78)));
+    assert!(!is_prepared(world.ask(primary, may_hold_locks)), "this wait could close a cycle");
+    for (next, release) in [commit(ids[0]), commit(ids[1]), abort(ids[2])].into_iter().enumerate() {
+        world.pass(60);
+        assert!(queued[next..].iter().all(|request| world.is_waiting(*request)));
+        world.ask(primary, release).unwrap();
+        assert!(is_prepared(world.reply(queued[next]).expect("the oldest request must get its locks")));
+    }
+    assert_eq!(world.value(primary, "a").as_deref(), Some("2"));
+}
+
+#[test]
+fn read_locks_stop_only_younger_transactions() {
+    let (mut world, primary) = World::settled();
+    for (round, key) in (0..).zip(["a", "b", "c"]) {
+        let [own, younger, lock, younger_lock] = [0, 1, 2, 3].map(|n| world.id(10 * round + n));
+        assert!(is_prepared(world.ask(primary, read_lock(lock, own, &[key]))));
+        assert!(is_prepared(world.ask(primary, read_lock(younger_lock, younger, &[key]))));
+        assert!(!is_prepared(world.ask(primary, prepare(younger, part(&[], &[(key, "younger")])))));
+        let plain = world.begin(primary, write(vec![put(key, "plain")]));
+        let wanted = part(&[key], &[(key, "own")]);
+        match round {
+            0 => assert!(is_committed(world.ask(primary, transact(own, wanted)))),
+            1 => assert!(is_committed(world.ask(primary, commit_here(own, wanted)))),
+            _ => {
+                assert!(is_prepared(world.ask(primary, prepare(own, wanted))));
+                assert!(world.is_waiting(plain));
+                world.ask(primary, commit(own)).unwrap();
+            }
+        }
+        assert!(matches!(world.reply(plain), Some(Ok(_))), "the commit must release both read locks");
+    }
+}
+
+#[test]
+fn read_locks_last_as_long_as_the_earlier_attempts_within_the_in_doubt_limits() {
+    let (mut world, primary) = World::settled();
+    for (age_ms, lifetime_ms) in [(0, 1_000), (2_000, 2_000), (20_000, 4_000)] {
+        let id = world.id(1);
+        let first_attempt = TransactionId { begun_at_ms: id.begun_at_ms - age_ms, ..id };
+        assert!(is_prepared(world.ask(primary, read_lock(id, first_attempt, &["a"]))));
+        world.pass(lifetime_ms - 200);
+        assert!(!world.has_no_locks(primary));
+        world.pass(400);
+        assert!(world.has_no_locks(primary));
+    }
+}
+
+#[test]
+fn a_transaction_with_read_locks_does_not_give_way() {
+    let (mut world, primary) = World::settled();
+    let [writer, holder, reader, lock] = [0, 1, 2, 3].map(|n| world.id(n));
+    assert!(is_prepared(world.ask(primary, prepare(holder, part(&["a"], &[])))));
+    assert!(is_prepared(world.ask(primary, read_lock(lock, reader, &["a"]))));
+    let waiting = world.begin(primary, prepare(writer, part(&[], &[("a", "1")])));
+    assert!(world.is_waiting(waiting));
+    assert!(is_prepared(world.ask(primary, prepare(reader, part(&["a"], &[])))));
+}
+
+#[test]
+fn blocked_read_locks_wait_without_a_log_entry() {
+    let (mut world, primary) = World::settled();
+    let [holder, reader] = [0, 1].map(|n| world.id(n));
+    let prepared = world.ask(primary, increment(holder, &["a"])).unwrap().receipt.index;
+    let waiting = world.begin(primary, read_lock(reader, reader, &["a"]));
+    assert_eq!(world.ask(primary, commit(holder)).unwrap().receipt.index, prepared.next());
+    assert!(is_prepared(world.reply(waiting).expect("the reader must get its locks")));
+}

@@ -1,0 +1,81 @@
+import asyncio
+import contextlib
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any
+
+import pytest
+from support import done, transact
+
+import fulcrum
+
+
+def count(row: fulcrum.Row | None) -> int:
+    return int(row.value) if row else 0
+
+
+async def test_an_inner_call_commits_with_the_outer_one(connect: Any, shared: fulcrum.Keyspace, prefix: str) -> None:
+    db = await connect()
+
+    async def charge(t: Any) -> None:
+        t.increment(shared, prefix + "charges")
+
+    async def buy(t: Any) -> None:
+        await done(t.get(shared, prefix + "stock"))
+        await transact(db, charge)
+        if t.attempt == 1:
+            shared.increment(prefix + "stock")
+
+    async def fail(t: Any) -> None:
+        await transact(db, charge)
+        raise KeyError
+
+    async def ignore_failure(t: Any) -> None:
+        with contextlib.suppress(KeyError):
+            await transact(db, fail)
+
+    await transact(db, buy)
+    with pytest.raises(KeyError):
+        await transact(db, fail)
+    with pytest.raises(fulcrum.InvalidError, match="inner transaction"):
+        await transact(db, ignore_failure)
+    assert count(shared.get(prefix + "charges")) == 1
+
+
+@pytest.mark.parametrize("flavour", ["asyncio"])
+async def test_concurrent_inner_calls_lose_no_update(connect: Any, shared: fulcrum.Keyspace, prefix: str) -> None:
+    db = await connect()
+
+    async def add(t: Any) -> None:
+        before = count(await t.get(shared, prefix))
+        await asyncio.sleep(0.01)
+        t.put(shared, prefix, str(before + 1))
+
+    await db.transact(lambda _: asyncio.gather(db.transact(add), db.transact(add)))
+    assert count(shared.get(prefix)) == 2
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_write_during_each_attempt_starves_no_transaction(
+    fulcrum_db: fulcrum.Client, shared: fulcrum.Keyspace, prefix: str, writes: bool
+) -> None:
+    def audit(t: fulcrum.Transaction) -> int:
+        first = count(t.get(shared, prefix + "{a}"))
+        wait([pool.submit(shared.increment, prefix + "{a}")], timeout=0.3)
+        if writes:
+            t.put(shared, prefix + "{a}", str(first))
+        return first - sum(map(count, t.scan(shared, prefix + "{a}")))
+
+    with ThreadPoolExecutor() as pool:
+        assert fulcrum_db.transact(audit, timeout=30) == 0
+
+
+def test_increments_do_not_abort_each_other(fulcrum_db: fulcrum.Client, shared: fulcrum.Keyspace, prefix: str) -> None:
+    @fulcrum_db.transactional
+    def add(t: fulcrum.Transaction, first: int) -> int:
+        for account in range(first, first + 4):
+            t.increment(shared, f"{prefix}{account % 6}")
+        return t.attempt - 1
+
+    # A commit stops waiting for the earlier ones after half of its timeout, which a stalled machine can cause.
+    with ThreadPoolExecutor(4) as pool:
+        assert any(sum(pool.map(add, range(24))) == 0 for _ in range(3))

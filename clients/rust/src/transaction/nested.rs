@@ -1,0 +1,63 @@
+//! A transaction that starts inside the closure of another one joins it, if both use the same client in the same task.
+//! It would otherwise commit alone, once for each attempt of the outer closure.
+
+use super::answer::{PhaseTimes, TransactionResult};
+use super::handle::{Attempt, Transaction};
+use crate::client::Client;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+use tokio::task::futures::TaskLocalFuture;
+
+tokio::task_local! {
+    static CURRENT: Arc<Scope>;
+}
+
+/// A running closure of a transaction.
+pub(super) struct Scope {
+    attempt: Arc<Attempt>,
+    /// Inner calls run one at a time. Two that read and write one key would otherwise lose an update.
+    inner_call: Mutex<()>,
+    outer: Option<Arc<Scope>>,
+}
+
+impl Scope {
+    /// Returns the innermost running closure of this client.
+    pub(super) fn current(client: &Client) -> Option<Arc<Self>> {
+        let mut scopes = std::iter::successors(CURRENT.try_with(Arc::clone).ok(), |scope| scope.outer.clone());
+        scopes.find(|scope| scope.attempt.belongs_to(client))
+    }
+
+    /// Runs the future of a closure, so that inner calls find `attempt`.
+    pub(super) fn enter<F: Future>(attempt: &Arc<Attempt>, closure: F) -> TaskLocalFuture<Arc<Self>, F> {
+        let outer = CURRENT.try_with(Arc::clone).ok();
+        CURRENT.scope(Arc::new(Self { attempt: attempt.clone(), inner_call: Mutex::new(()), outer }), closure)
+    }
+
+    pub(super) fn transaction(&self) -> Transaction {
+        Transaction::of(&self.attempt)
+    }
+
+    /// Runs an inner closure as a part of this transaction.
+    pub(super) async fn join<T, E, Fut>(&self, run: impl FnOnce(Transaction) -> Fut) -> Result<TransactionResult<T>, E>
+    where
+        Fut: Future<Output = Result<T, E>>,
+    {
+        let _alone = self.inner_call.lock().await;
+        let transaction = self.transaction();
+        let id = transaction.id();
+        let writes_before = self.attempt.begin_inner_call();
+        let result = Self::enter(&self.attempt, run(transaction)).await;
+        self.attempt.end_inner_call(writes_before, result.is_ok());
+        Ok(TransactionResult {
+            outcome: Ok(result?),
+            versions: Vec::new(),
+            rounds: 0,
+            id,
+            receipts: Vec::new(),
+            attempts: 1,
+            retries: BTreeMap::new(),
+            took: PhaseTimes::default(),
+        })
+    }
+}
