@@ -52,9 +52,6 @@ pub struct RouterConfig {
     pub watched_groups_max: u32,
     /// Maximum number of transactions in flight. Further transactions are rejected as overload.
     pub transactions_max: u32,
-    /// Data that one long scan returns per second while another keyspace is in use on the router, at least 1 MiB. Each
-    /// row counts with 128 further bytes.
-    pub scan_rate: ByteSize,
     /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the memory
     /// of the machine or container, from 64 MiB to 256 MiB.
     pub memory: Option<ByteSize>,
@@ -90,7 +87,6 @@ impl Default for RouterConfig {
             requests_max: 20_000,
             watched_groups_max: 2_048,
             transactions_max: 4_000,
-            scan_rate: ByteSize(16 * MIB),
             memory: None,
             connections: ConnectionsConfig::default(),
             auth: AuthConfig::default(),
@@ -135,9 +131,6 @@ impl Validate for RouterConfig {
         }
         if !is_path_prefix(&self.console_prefix) {
             return Err(invalid("console_prefix", "use a path such as /fulcrum, of letters, digits, - and _"));
-        }
-        if self.scan_rate.0 < MIB {
-            return Err(invalid("scan_rate", "must be 1MiB or more"));
         }
         check_most("requests_max", self.requests_max, "request")
     }

@@ -15,18 +15,18 @@ use fulcrum_api::trace::{self, Span};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
-use fulcrum_server::fair_queue::{FairQueue, Ticket, reply_cost};
+use fulcrum_server::fair_queue::{FairQueue, Response, Ticket, reply_cost};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
 use fulcrum_types::{
-    Answered, KeyspaceId, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, Slot,
-    TraceContext, WriteRequest,
+    Answered, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, Slot, TraceContext,
+    WriteRequest,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 /// Sends decoded requests to the groups and checks the responses.
@@ -38,6 +38,8 @@ pub(crate) struct Dispatch {
     rotation: AtomicU64,
     in_flight_max: u32,
     paced: Mutex<Paced>,
+    /// Wakes [`Dispatch::release_paced`] when a request has left its window.
+    completed: Notify,
     /// The origin of the times in `paced`.
     started: Instant,
     /// Limits the log lines about violated receipts.
@@ -45,7 +47,7 @@ pub(crate) struct Dispatch {
 }
 
 /// Sends a request that has waited.
-type Start = Box<dyn FnOnce(&RoutingView, Instant) + Send>;
+type Start = Box<dyn FnOnce(&RoutingView, Instant, Ticket) + Send>;
 
 /// The requests that wait before their first attempt.
 #[derive(Default)]
@@ -80,15 +82,19 @@ struct InFlightGuard {
     dispatch: Arc<Dispatch>,
     requests: i64,
     ticket: Ticket,
-    /// The work of the response, once the request has succeeded.
-    response_cost: Option<u64>,
+    /// Set once the request has succeeded.
+    response: Option<Response>,
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.dispatch.metrics.requests_in_flight.sub(self.requests);
         let now = self.dispatch.mono(Instant::now());
-        self.dispatch.paced.lock().queue.complete(now, &self.ticket, self.response_cost);
+        let mut paced = self.dispatch.paced.lock();
+        paced.queue.complete(now, &self.ticket, self.response);
+        if paced.has_task {
+            self.dispatch.completed.notify_one();
+        }
     }
 }
 
@@ -143,7 +149,8 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         }
         request.trace(self.span, first, count, &result);
         request.in_doubt = attempts.is_in_doubt();
-        self.in_flight.response_cost = result.as_ref().ok().map(reply_cost);
+        let node = attempts.last_node();
+        self.in_flight.response = result.as_ref().ok().map(|reply| Response { cost: reply_cost(reply), node });
         // Release the in-flight count before calling `done`. `done` may split the request and resend its operations,
         // and they must not be counted twice.
         drop(self.in_flight);
@@ -300,6 +307,7 @@ impl Dispatch {
             rotation: AtomicU64::new(0),
             in_flight_max,
             paced: Mutex::default(),
+            completed: Notify::new(),
             started: Instant::now(),
             log_limiter: Mutex::default(),
         }
@@ -344,11 +352,12 @@ impl Dispatch {
         };
         let (ticket, deadline) = (submitted.in_flight.ticket, submitted.request.until - now);
         let mut paced = self.paced.lock();
-        if paced.queue.start(&ticket) {
+        if paced.queue.start(&mut submitted.in_flight.ticket) {
             drop(paced);
             return InFlightRequest::submit(&self.backends, view, now, attempts, submitted);
         }
-        let start = move |view: &RoutingView, later: Instant| {
+        let start = move |view: &RoutingView, later: Instant, started: Ticket| {
+            submitted.in_flight.ticket = started;
             let dispatch = submitted.in_flight.dispatch.clone();
             submitted.earlier_time = later - now;
             InFlightRequest::submit(&dispatch.backends, view, later, attempts, submitted);
@@ -366,7 +375,7 @@ impl Dispatch {
             let (view, now) = (self.table.view(), Instant::now());
             // The lock must be free while a request starts, because the request can complete at once.
             let next = || self.paced.lock().queue.pop(self.mono(now));
-            std::iter::from_fn(next).for_each(|start| start(&view, now));
+            std::iter::from_fn(next).for_each(|(ticket, start)| start(&view, now, ticket));
             let pause = {
                 let mut paced = self.paced.lock();
                 let pause = paced.queue.idle_for(self.mono(now));
@@ -374,18 +383,13 @@ impl Dispatch {
                 pause
             };
             let Some(pause) = pause else { return };
-            tokio::time::sleep_until(now + pause).await;
+            let _ = tokio::time::timeout_at(now + pause, self.completed.notified()).await;
         }
     }
 
     /// Whether more than half of the allowed requests are in flight.
     pub(crate) fn is_crowded(&self) -> bool {
         self.metrics.requests_in_flight.get() > i64::from(self.in_flight_max / 2)
-    }
-
-    /// Whether any other keyspace is in use on this router.
-    pub(crate) fn is_shared(&self, keyspace: KeyspaceId) -> bool {
-        self.paced.lock().queue.is_shared(self.mono(Instant::now()), keyspace)
     }
 
     fn mono(&self, now: Instant) -> Mono {
@@ -465,7 +469,7 @@ impl Dispatch {
             dispatch: self.clone(),
             requests,
             ticket: paced.queue.arrive(self.mono(now), keyspace, &request.operation),
-            response_cost: None,
+            response: None,
         })
     }
 

@@ -10,7 +10,6 @@
 //! fails, and the scan continues with the new map.
 
 mod merge;
-mod pace;
 
 use crate::dispatch::validate_bound;
 use crate::requests::RoutedRequest;
@@ -26,7 +25,6 @@ use fulcrum_types::{
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use merge::{Merge, Page, Read, Row, rank};
-use pace::Pace;
 use std::collections::BTreeMap;
 use std::iter::once;
 use std::sync::Arc;
@@ -65,7 +63,6 @@ pub(crate) struct Scan {
     /// Maximum number of rows in a page.
     page_rows: usize,
     merge: Merge,
-    pace: Pace,
     /// The map version by which the slots in `merge` are assigned.
     assigned: Option<MapVersion>,
     /// The receipt of each group's latest read.
@@ -92,7 +89,6 @@ impl Scan {
         let rows = limit.min(groups as u64 * UNRESERVED_ROWS) as usize;
         charge_call(groups * GROUP_BYTES + rows * DECODED_ROW_BYTES)?;
         Ok(Self {
-            pace: Pace::new(service.scan_rate, Instant::now()),
             service,
             keyspace,
             consistency,
@@ -114,20 +110,15 @@ impl Scan {
         Self { page_rows, ..self }
     }
 
-    /// Sends all pages. The span ends with the scan. Unless the client has set a deadline, each page under the rate
-    /// limit gets the default one.
+    /// Sends all pages. The span ends with the scan. Unless the client has set a deadline, each page gets the
+    /// default one.
     pub(crate) async fn run(mut self, mut until: Instant, has_deadline: bool, span: Span, pages: PageSender) {
         let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
         if let Err(error) = self.service.catch_up(seen, until).await {
             return end(span, 0, Err(error), &pages).await;
         }
         for given in 0.. {
-            let limit = self.pace.limit().filter(|_| self.service.dispatch.is_shared(self.keyspace.id));
-            self.merge.step_bytes = limit.map_or(usize::MAX, |(_, bytes)| bytes);
-            if let Some((due, _)) = limit.filter(|(due, _)| *due > Instant::now()) {
-                tokio::time::sleep_until(due.min(until)).await;
-            }
-            if limit.is_some() && !has_deadline {
+            if given > 0 && !has_deadline {
                 until = Instant::now() + self.service.default_deadline;
             }
             match self.next_page(until, span.context()).await {
@@ -149,18 +140,15 @@ impl Scan {
         until: Instant,
         asked_by: Option<TraceContext>,
     ) -> Result<v1::ScanPage, RequestError> {
-        let (mut page, begun) = (Page::new(self.page_rows), Instant::now());
+        let mut page = Page::new(self.page_rows);
         self.merge.fill(&mut page);
         for _ in 0..ROUNDS_PER_PAGE {
             if page.is_ready() || (self.assigned.is_some() && self.merge.is_finished()) {
                 break;
             }
-            let asked = Instant::now();
             self.read_round(until, asked_by).await?;
-            self.pace.note_round(asked.elapsed());
             self.merge.fill(&mut page);
         }
-        self.pace.note_page(begun, page.rows.len(), page.bytes);
         let resume_token = match page.rows.last() {
             _ if self.merge.is_exhausted() => Bytes::new(),
             Some((key, _)) => token(key),

@@ -95,15 +95,8 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
     };
     tokio::spawn(admin.clone().follow_losses());
     let watches = WatchLimiter::new(dispatch.metrics.clone(), config.watched_groups_max);
-    let kv = KvService {
-        dispatch,
-        clock: cluster_clock,
-        watches,
-        locks: LockQueues::new(),
-        default_deadline,
-        scan_rate: config.scan_rate.0,
-        lifecycle,
-    };
+    let kv =
+        KvService { dispatch, clock: cluster_clock, watches, locks: LockQueues::new(), default_deadline, lifecycle };
 
     let kv_server = KvServer::new(kv.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let backup_server = BackupServer::new(backup).max_decoding_message_size(MAX_MESSAGE_BYTES);

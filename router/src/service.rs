@@ -26,8 +26,6 @@ pub(crate) struct KvService {
     pub(crate) clock: Arc<ClusterClock>,
     /// Deadline of requests that specify none.
     pub(crate) default_deadline: Duration,
-    /// The setting `scan_rate`, in bytes per second.
-    pub(crate) scan_rate: u64,
     /// The open watches.
     pub(crate) watches: WatchLimiter,
     /// The clients that wait for locks.

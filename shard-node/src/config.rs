@@ -21,9 +21,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The lowest value of `limits.move_rate_min` and `limits.rebuild_rate`.
-const RATE_MIN: ByteSize = ByteSize(64 * 1024);
-
 /// All settings of a shard-node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -83,12 +80,6 @@ pub struct LimitsConfig {
     pub queued_peer_messages: usize,
     /// Bytes that wait to be sent to one peer. The limit is at most a sixth of `memory`, from 16 MiB to 64 MiB.
     pub queued_bytes_per_peer: usize,
-    /// Lowest rate of a slot move per second, at least 64 KiB. The move keeps this rate even if it slows client writes
-    /// down.
-    pub move_rate_min: ByteSize,
-    /// Data that rebuilds send and receive per second while another keyspace is in use on the node, at least 64 KiB.
-    /// A rebuild ignores the limit if its group cannot accept writes or cannot wait.
-    pub rebuild_rate: ByteSize,
 }
 
 /// When a replica that delays commits leaves the in-sync set, and when it returns.
@@ -177,8 +168,6 @@ impl Default for LimitsConfig {
             outstanding_per_stream: 8_192,
             queued_peer_messages: 16_384,
             queued_bytes_per_peer: 32 * 1024 * 1024,
-            move_rate_min: ByteSize(fulcrum_replication::slot_move::Settings::default().min_rate),
-            rebuild_rate: ByteSize(NodeSettings::new(NodeId(1)).rebuild_rate),
         }
     }
 }
@@ -277,10 +266,6 @@ impl Validate for LimitsConfig {
             ("limits.queued_peer_messages", self.queued_peer_messages),
             ("limits.queued_bytes_per_peer", self.queued_bytes_per_peer),
         ];
-        let rates = [("limits.move_rate_min", self.move_rate_min), ("limits.rebuild_rate", self.rebuild_rate)];
-        if let Some((name, _)) = rates.into_iter().find(|(_, rate)| *rate < RATE_MIN) {
-            return Err(invalid(name, format!("must be {RATE_MIN} or more, so that the work finishes")));
-        }
         match counts.into_iter().find(|(_, bound)| *bound == 0) {
             Some((key, _)) => Err(invalid(key, "must be 1 or more")),
             None => Ok(()),
@@ -368,8 +353,6 @@ mod tests {
         );
         rejects(|c| c.metrics_listen = Some("10.0.0.1:1".parse().unwrap()), &["metrics_listen"]);
         rejects(|c| c.limits.outstanding_per_stream = 0, &["limits.outstanding_per_stream"]);
-        rejects(|c| c.limits.move_rate_min.0 = 1, &["limits.move_rate_min", "64KiB"]);
-        rejects(|c| c.limits.rebuild_rate.0 = 0, &["limits.rebuild_rate", "64KiB"]);
         rejects(|c| c.memory = Some(ByteSize(1 << 20)), &["memory", "32MiB"]);
         rejects(|c| c.times.tick = Duration::ZERO, &["times.tick"]);
         rejects(|c| c.times.placement_check = Duration::ZERO, &["times.placement_check"]);

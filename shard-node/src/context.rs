@@ -2,7 +2,6 @@
 
 mod requests;
 mod settings;
-mod write_latencies;
 
 pub use settings::NodeSettings;
 
@@ -20,7 +19,7 @@ use fulcrum_types::{
 use requests::{PendingCalls, Requests};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use write_latencies::WriteLatencies;
+use std::time::Duration;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
 /// the two kinds of id do not collide.
@@ -32,6 +31,8 @@ const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
 const WORK_PER_ITERATION: usize = 32_768;
 /// Each replica may do this much work in every iteration, so that other groups cannot starve it.
 const WORK_RESERVED: usize = 64;
+/// Clients count as writing for this long after a write.
+const WRITING_FOR: Duration = Duration::from_secs(2);
 
 /// The parts of a node that its replicas share.
 pub(crate) struct NodeContext {
@@ -45,7 +46,8 @@ pub(crate) struct NodeContext {
     pub(crate) requests: Requests,
     /// Calls to other groups that are in flight.
     pub(crate) calls: PendingCalls,
-    pub(crate) write_latencies: WriteLatencies,
+    /// When the node last completed a write of a client.
+    pub(crate) last_write: Option<Mono>,
     own_proposals: u64,
     read_results: Budget,
     /// The shares of the read results in `io.out`.
@@ -77,7 +79,7 @@ impl NodeContext {
             map: None,
             requests: Default::default(),
             calls: Default::default(),
-            write_latencies: Default::default(),
+            last_write: None,
             own_proposals: 0,
             work: 0,
             full_peers: BTreeMap::new(),
@@ -137,9 +139,10 @@ impl NodeContext {
     }
 
     /// Whether the disk keeps up well enough for a page of a slot move. A move alone leaves room for client writes.
-    /// While these complete, the throttle limits the move instead, because a flood of them would starve it.
+    /// While these complete, its window limits the move instead, because a flood of them would starve it.
     pub(crate) fn may_import(&self, group: GroupId, now: Mono) -> bool {
-        let (max, has_writes) = (self.settings.staged_bytes_max, self.write_latencies.p90(now).is_some());
+        let max = self.settings.staged_bytes_max;
+        let has_writes = self.last_write.is_some_and(|last| now.since(last) <= WRITING_FOR);
         self.full_node(group).is_none() && self.io.store.pending_bytes() <= max / 2 + if has_writes { max } else { 0 }
     }
 

@@ -13,7 +13,7 @@ use crate::event::{Event, RequestId};
 use crate::inquiry::Inquiry;
 use crate::traces::Traced;
 use fulcrum_replication::Message;
-use fulcrum_server::fair_queue::{FairQueue, Ticket};
+use fulcrum_server::fair_queue::{FairQueue, Response, Ticket};
 use fulcrum_types::{Answered, GroupId, GroupRequest, Mono, NodeId, RequestError, TraceContext};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
@@ -89,8 +89,8 @@ pub(crate) struct InboxBatch {
     pub(crate) requests: VecDeque<Submission>,
     pub(crate) cancelled: Vec<RequestId>,
     pub(crate) tick: bool,
-    /// The time after which more requests may start, if any are queued.
-    more_after: Option<Duration>,
+    /// Whether requests were left in the queue.
+    has_more: bool,
 }
 
 impl InboxBatch {
@@ -127,11 +127,11 @@ impl Queues {
         let (mut requests, mut cost) = (0, 0);
         while requests < REQUESTS_PER_ITERATION
             && cost < COST_PER_ITERATION
-            && let Some(submission) = self.requests.pop(now)
+            && let Some((ticket, submission)) = self.requests.pop(now)
         {
             requests += submission.request.operation.requests();
-            cost += submission.ticket.cost();
-            into.push_back(submission);
+            cost += ticket.cost();
+            into.push_back(Submission { ticket, ..submission });
         }
     }
 
@@ -153,7 +153,7 @@ impl Queues {
 
     fn complete(&mut self, now: Mono, (ticket, response_cost): Completed) {
         self.outstanding -= 1;
-        self.requests.complete(now, &ticket, response_cost);
+        self.requests.complete(now, &ticket, response_cost.map(|cost| Response { cost, node: None }));
     }
 }
 
@@ -260,7 +260,9 @@ impl Inbox {
     /// Waits for events and moves them into `into`, which must be empty. If requests were left by the last iteration,
     /// this method only yields once to the other tasks of this thread.
     pub(crate) async fn take(&self, into: &mut InboxBatch, clock: impl Fn() -> Mono) {
-        match into.more_after {
+        // The requests that the last iteration has answered can have opened a window.
+        let more_after = if into.has_more { self.queues().requests.idle_for(clock()) } else { None };
+        match more_after {
             None => self.wake.notified().await,
             Some(Duration::ZERO) => tokio::task::yield_now().await,
             Some(pause) => drop(tokio::time::timeout(pause, self.wake.notified()).await),
@@ -270,7 +272,7 @@ impl Inbox {
         std::mem::swap(&mut queues.waiting, into);
         queues.take_requests(now, &mut into.requests);
         queues.drop_cancelled(now, &mut into.cancelled);
-        into.more_after = queues.requests.idle_for(now);
+        into.has_more = queues.requests.queued() > 0;
     }
 
     /// Reports requests that were answered or cancelled.
@@ -419,7 +421,7 @@ mod tests {
         let cancelled = std::mem::take(&mut batch.cancelled);
         assert_eq!(cancelled.len(), 3, "the node must still receive all three cancellations");
         assert_eq!(next_ids(&inbox, &mut batch).await, [ids[2]]);
-        assert_eq!((inbox.outstanding(), batch.more_after), (2, None));
+        assert_eq!((inbox.outstanding(), batch.has_more), (2, false));
     }
 
     #[test]

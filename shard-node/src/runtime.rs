@@ -307,8 +307,7 @@ pub(crate) async fn start(
         clock: clock.clone(),
         reports: scales.clone(),
         metrics: MoveMetrics::new(metrics.served()),
-        min_rate: config.limits.move_rate_min.0,
-        page_bytes: memory.move_page_bytes,
+        burst_bytes: memory.move_burst_bytes,
     };
     let slot_moves = tokio::spawn(runner.run(cluster.store.clone()));
     let effects = Effects::new(transport, cluster.clone(), metrics.clone(), group_caller);
@@ -385,7 +384,6 @@ fn open_node(
         log_bytes: Some(memory.logs),
         log_bytes_max: 2 * memory.logs,
         staged_bytes_max: memory.staged,
-        rebuild_rate: config.limits.rebuild_rate.0,
         failover_pause: config.times.failover_pause,
         failover_pause_max: config.times.failover_pause_max,
         slow_replicas: config.slow_replicas.limits(),

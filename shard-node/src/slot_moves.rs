@@ -12,7 +12,7 @@ use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::Keyspace;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_replication::slot_move::{CALL_TIMEOUT, Driver, Effect, Input, Progress, Settings};
-use fulcrum_server::routing::GroupClient;
+use fulcrum_server::routing::{GroupCall, GroupClient};
 use fulcrum_types::{
     Answer, KeyspaceId, MoveAssignment, MoveChange, MoveId, MoveOperation, NodeId, Operation, Participant,
     RequestError, SlotMove,
@@ -58,10 +58,8 @@ pub(crate) struct MoveRunner {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) reports: Arc<ScaleReports>,
     pub(crate) metrics: MoveMetrics,
-    /// See [`Settings::min_rate`].
-    pub(crate) min_rate: u64,
-    /// Upper limit for [`Settings::page_bytes`].
-    pub(crate) page_bytes: u32,
+    /// Upper limit for [`Settings::burst_bytes`].
+    pub(crate) burst_bytes: u32,
 }
 
 /// A driver that runs in its own task.
@@ -128,8 +126,8 @@ impl MoveRunner {
             *report = ScaleProgress { first_move, ..ScaleProgress::default() };
         }
         report.driver = Some((id, Progress::default()));
-        let mut settings = Settings { min_rate: self.min_rate, ..Settings::for_move(&assignment) };
-        settings.page_bytes = settings.page_bytes.min(self.page_bytes);
+        let mut settings = Settings::for_move(&assignment);
+        settings.burst_bytes = settings.burst_bytes.min(self.burst_bytes);
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),
@@ -175,6 +173,7 @@ impl DriverTask {
                     let keyspace = self.keyspace;
                     self.call(Participant { keyspace, group }, operation).await
                 }
+                Effect::Send { to, operation } => self.send(Participant::new(self.keyspace, to), operation),
                 Effect::Store { round, change } => self.store(round, &change).await,
                 Effect::Sleep(time) => {
                     tokio::time::sleep(time).await;
@@ -183,6 +182,13 @@ impl DriverTask {
                 Effect::Done => return,
             };
         }
+    }
+
+    fn send(&self, to: Participant, operation: MoveOperation) -> Input {
+        let operation = Operation::Move(Box::new(operation));
+        let call = GroupCall { to, operation, deadline: CALL_TIMEOUT, trace: None };
+        self.runner.groups.clone().submit(call, Box::new(drop));
+        Input::Wake
     }
 
     async fn call(&self, to: Participant, operation: MoveOperation) -> Input {

@@ -196,13 +196,10 @@ fn whole_time(seconds: u64) -> String {
 }
 
 fn state(one: &MoveInfo) -> String {
-    match (&one.waiting, one.rate_limit_bytes) {
-        (Some(reason), _) => match one.waiting_ms {
-            Some(ms) => format!("waiting for {}: {reason}", whole_time(ms / 1000)),
-            None => format!("waiting: {reason}"),
-        },
-        (None, Some(limit)) => format!("{} at up to {}/s", one.phase, bytes(limit)),
-        (None, None) => one.phase.clone(),
+    match (&one.waiting, one.waiting_ms) {
+        (Some(reason), Some(ms)) => format!("waiting for {}: {reason}", whole_time(ms / 1000)),
+        (Some(reason), None) => format!("waiting: {reason}"),
+        (None, _) => one.phase.clone(),
     }
 }
 

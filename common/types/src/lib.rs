@@ -19,6 +19,7 @@
 //! - [`slots`] and [`slot_move`]: sets of slots, and how they move between groups.
 //! - [`transaction_request`] - transactions as clients see them, without groups.
 //! - [`range_read`] - range reads in transactions.
+//! - [`window`] - the congestion window of floods, scans, slot moves and rebuilds.
 //! - [`codec`] - the binary encoding of all these types.
 //! - [`release`] - releases, and the cluster versions that they support.
 
@@ -50,6 +51,7 @@ pub mod traffic;
 pub mod transaction;
 pub mod transaction_request;
 pub mod watch;
+pub mod window;
 pub mod write;
 
 pub use causal::{Dot, MAX_SIBLINGS, Sibling, Siblings, VersionVector};

@@ -13,7 +13,6 @@ use crate::time::ReplicatedTime;
 use crate::write::Version;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 /// A move in progress, as the cluster map records it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,8 +257,6 @@ pub struct MovePage {
 pub struct MoveAnswer {
     /// The state of the move in the group, after the operation.
     pub state: MoveState,
-    /// 90th percentile of the latency of recent client writes at the primary's node. `None` if there were too few.
-    pub write_latency: Option<Duration>,
     /// The total [`MovePage::cost`] of the keys that clients have created at this replica. Only its growth counts.
     pub added: u64,
     /// The group's replicated time while it handled the request. `None` in a leaderless group.

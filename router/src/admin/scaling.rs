@@ -157,7 +157,6 @@ fn describe_current(
     };
     line.driver = Some(node.0);
     line.phase.clone_from(&driver.phase);
-    line.rate_limit_bytes = driver.rate_limit;
     line.waiting.clone_from(&driver.waiting);
     line.waiting_ms = driver.waiting_ms;
     let keys = reports_of(answers, record.from).map(|report| report.data().keys).max();

@@ -15,7 +15,6 @@ pub(crate) fn service() -> KvService {
         dispatch,
         clock: ClusterClock::new(Arc::new(SystemClock)),
         default_deadline: Duration::from_secs(5),
-        scan_rate: u64::MAX,
         lifecycle: Lifecycle::of("router"),
     }
 }

@@ -7,7 +7,6 @@
 //! A group returns a row above the byte limit only if the read starts at that row's key. The scan therefore learns the
 //! keys of large rows first, and reads only those that it needs next.
 
-use super::pace::SMALL_BYTES;
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet};
@@ -66,7 +65,7 @@ pub(super) struct Read {
 pub(super) struct Page {
     pub(super) rows: Vec<Row>,
     rows_max: usize,
-    pub(super) bytes: usize,
+    bytes: usize,
     /// The next row did not fit.
     is_full: bool,
 }
@@ -106,8 +105,6 @@ impl Buffer {
 
 /// The state of a scan between its reads.
 pub(super) struct Merge {
-    /// Further limit for a page and for a round of reads, in bytes.
-    pub(super) step_bytes: usize,
     buffers: BTreeMap<GroupId, Buffer>,
     direction: Direction,
     /// All rows before this boundary were returned.
@@ -122,15 +119,7 @@ pub(super) struct Merge {
 impl Merge {
     pub(super) fn new(range: &KeyRange, direction: Direction, limit: u64) -> Self {
         let position = if direction == Direction::Forward { range.start.clone() } else { range.end.clone() };
-        Self {
-            step_bytes: usize::MAX,
-            buffers: BTreeMap::new(),
-            direction,
-            position,
-            left: limit,
-            returned: 0,
-            streak: (GroupId(0), 0),
-        }
+        Self { buffers: BTreeMap::new(), direction, position, left: limit, returned: 0, streak: (GroupId(0), 0) }
     }
 
     /// Sets the groups and their slots. A group whose slots have changed starts again at the position, so that each key
@@ -187,9 +176,7 @@ impl Merge {
         let deviations: u64 = if self.returned == 0 && self.left < PAGE_ROWS as u64 { 2 } else { 1 };
         let share = wanted.div_ceil(open.len() as u64);
         let rows = (share + (deviations.pow(2) * share.saturating_sub(1)).isqrt()).min(READ_ROWS);
-        let parallel = (self.step_bytes / SMALL_BYTES).clamp(1, PARALLEL_READS);
-        let read_bytes = READ_BYTES.min(self.step_bytes / parallel);
-        let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(read_bytes);
+        let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
         let free = BUFFER_BYTES.saturating_sub(self.buffered());
         // Consecutive keys with one partition key are all in one group. Its reads double while it stays at the frontier.
         let doublings = if self.streak.0 == first { self.streak.1 + 1 } else { 0 }.min(9);
@@ -197,7 +184,7 @@ impl Merge {
         let mut reads = Vec::new();
         for &(from, group, buffer) in &open {
             let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
-            let has_room = free > 0 && (reads.len() as u64) < self.left.min(parallel as u64);
+            let has_room = free > 0 && (reads.len() as u64) < self.left.min(PARALLEL_READS as u64);
             let (limit, max_bytes) = match buffer.was_read {
                 false if wanted < open.len() as u64 => (1, PEEK_BYTES),
                 false => (rows, bytes),
@@ -210,7 +197,7 @@ impl Merge {
                 slots: buffer.slots,
                 from: from.clone(),
                 limit: limit.min(READ_ROWS).min(self.left) as u32,
-                max_bytes: max_bytes.min(read_bytes) as u32,
+                max_bytes: max_bytes.min(READ_BYTES) as u32,
             });
         }
         reads
@@ -244,7 +231,7 @@ impl Merge {
             let buffer = &mut *buffers[number];
             let Some(row) = buffer.rows.front() else { continue };
             let bytes = size(row);
-            let is_too_large = page.bytes + bytes > PAGE_BYTES.min(self.step_bytes) && !page.rows.is_empty();
+            let is_too_large = page.bytes + bytes > PAGE_BYTES && !page.rows.is_empty();
             page.is_full = self.left == 0 || page.rows.len() == page.rows_max || is_too_large;
             if page.is_full {
                 self.position = direction.before(&row.0);
@@ -285,7 +272,6 @@ mod tests {
         deleted: u64,
         /// Slots below this one have moved to group 1.
         moved: u16,
-        step_bytes: usize,
         /// The keys descend with their numbers in a reverse scan.
         direction: Direction,
     }
@@ -305,7 +291,6 @@ mod tests {
             run: 1,
             deleted: 0,
             moved: 0,
-            step_bytes: usize::MAX,
             direction: Direction::Forward,
         }
     }
@@ -353,11 +338,10 @@ mod tests {
             let (mut merge, mut cost, mut keys) =
                 (Merge::new(&KeyRange::default(), self.direction, limit), Cost::default(), Vec::new());
             merge.assign(self.slots());
-            merge.step_bytes = self.step_bytes;
             while !merge.is_finished() {
                 let mut page = Page::new(1_024);
                 merge.fill(&mut page);
-                assert!(page.bytes <= PAGE_BYTES.min(self.step_bytes) && page.rows.len() <= 1_024);
+                assert!(page.bytes <= PAGE_BYTES && page.rows.len() <= 1_024);
                 keys.extend(page.rows.iter().map(|(key, _)| key.clone()));
                 if page.is_full || merge.is_finished() {
                     continue;
@@ -368,7 +352,6 @@ mod tests {
                 }
                 cost.rounds += 1;
                 for read in merge.plan() {
-                    assert!(read.max_bytes as usize <= self.step_bytes);
                     let (rows, next) = self.read(&read);
                     cost.rows += rows.len() as u64;
                     merge.add(read.group, rows, next);
@@ -392,13 +375,6 @@ mod tests {
                 assert!(cost.most_buffered <= 21 * MIB, "{groups} groups: {cost:?}");
                 assert!(cost.rounds <= 400, "{groups} groups: {cost:?}");
             }
-        }
-    }
-
-    #[test]
-    fn a_scan_in_small_steps_returns_each_row_once_while_slots_move() {
-        for (groups, moves) in [(1, 0), (3, 0), (127, 0), (8, 16)] {
-            Keyspace { step_bytes: SMALL_BYTES, ..keyspace(2_000, groups, 1_000) }.scan(u64::MAX, moves);
         }
     }
 

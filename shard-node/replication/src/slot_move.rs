@@ -10,13 +10,14 @@
 //! **Out of scope.** The cluster map decides which slots move. The groups decide what a page contains.
 
 mod batch;
+mod burst;
 mod contract;
 mod driver;
+mod growth;
 mod leaderless;
 mod responses;
 #[cfg(test)]
 mod tests;
-mod throttle;
 mod times;
 
 pub use contract::{CALL_TIMEOUT, Effect, Input, Phase, Progress};

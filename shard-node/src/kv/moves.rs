@@ -22,17 +22,10 @@ use std::time::Duration;
 /// Time between two attempts to repair a group's record of its slots.
 const REPAIR_EVERY: Duration = Duration::from_secs(1);
 
-/// Adds what the driver needs to throttle the move and to compare the times of both groups.
-pub(super) fn move_answer(
-    node: &NodeContext,
-    log: &ReplicatedLog,
-    machine: &StateMachine,
-    now: Mono,
-    state: MoveState,
-) -> Answer {
+/// Adds what the driver needs to size its pages and to compare the times of both groups.
+pub(super) fn move_answer(log: &ReplicatedLog, machine: &StateMachine, now: Mono, state: MoveState) -> Answer {
     Answer::Move(Box::new(MoveAnswer {
         state,
-        write_latency: node.write_latencies.p90(now),
         added: machine.added,
         time: Some(log.replicated_time(now).unwrap_or(machine.time())),
     }))

@@ -256,7 +256,7 @@ impl KeyValueService {
             ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(&node.io.store, key, *slot)?)),
             ReadKind::Pull { id, pull, budget } => {
                 let state = self.machine.pull(&node.io.store, *id, pull, *budget)?;
-                Ok(move_answer(node, &self.log, &self.machine, read.arrived, state))
+                Ok(move_answer(&self.log, &self.machine, read.arrived, state))
             }
             ReadKind::Query(Query::Get { keys, coalesced }) => self.get(node, keys, *coalesced)?,
             ReadKind::Query(Query::Changes(query)) => self.changes(node, query)?,

@@ -143,7 +143,7 @@ impl KeyValueService {
             ApplyOutcome::Several(results) => Ok(Answer::Written(results)),
             ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
             ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
-            ApplyOutcome::Move(state) => Ok(move_answer(node, &self.log, &self.machine, now.mono, *state)),
+            ApplyOutcome::Move(state) => Ok(move_answer(&self.log, &self.machine, now.mono, *state)),
             // This arm is not reached in practice. A blocked command has already been queued for its lock above, or has
             // matched the first arm as overwritten. An entry without a command is never blocked.
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
@@ -200,7 +200,7 @@ impl KeyValueService {
         outcome: Result<Answer, RequestError>,
     ) {
         if matches!(outcome, Ok(Answer::Written(_) | Answer::Transaction(_))) {
-            node.write_latencies.record(now, now.since(write.arrived));
+            node.last_write = Some(now);
         }
         let result = outcome.map(|answer| {
             let mut receipt = self.receipt(node, write.position, write.arrived, now);

@@ -324,7 +324,7 @@ impl LeaderlessService {
                     self.hot_slots.count(now, describe);
                 }
             }
-            _ => node.write_latencies.record(now, now.since(request.arrived)),
+            _ => node.last_write = Some(now),
         }
     }
 

@@ -201,8 +201,7 @@ impl LeaderlessService {
         id: RequestId,
         result: Result<MoveState, RequestError>,
     ) {
-        let write_latency = node.write_latencies.p90(now.mono);
-        let answer = |state| MoveAnswer { state, write_latency, added: self.records.added, time: None };
+        let answer = |state| MoveAnswer { state, added: self.records.added, time: None };
         let result = result.map(|state| self.move_answered(node, now.mono, answer(state)));
         node.reply(id, result);
     }

@@ -1,7 +1,6 @@
 //! Prometheus metrics of the slot moves that this node drives.
 
 use fulcrum_replication::slot_move::Progress;
-use fulcrum_server::metrics::gauge;
 use std::time::Duration;
 
 fulcrum_server::declare_metrics! {
@@ -9,8 +8,6 @@ fulcrum_server::declare_metrics! {
         pause_seconds: Histogram = "How long a batch of moving slots was unavailable, from its seal to its adoption.",
         active: IntGauge = "Slot moves that this node drives.",
         waiting: IntGauge = "Slot moves that make no progress. `fulcrum move list` gives the reason.",
-        rate_limit_bytes: IntGauge =
-            "Bytes per second to which slot moves are throttled to protect clients. 0 if there is no limit.",
         keys_total: IntCounter = "Keys that slot moves have copied.",
         bytes_total: IntCounter = "Bytes that slot moves have copied.",
         slots_total: IntCounter = "Slots that have moved to another group.",
@@ -20,15 +17,14 @@ fulcrum_server::declare_metrics! {
 impl MoveMetrics {
     /// Sets the gauges from the progress of all drivers on this node.
     pub(crate) fn show_drivers<'a>(&self, drivers: impl Iterator<Item = &'a Progress>) {
-        let (mut active, mut waiting, mut rate_limit) = (0, 0, 0_u64);
+        let mut active = 0;
+        let mut waiting = 0;
         for progress in drivers {
             active += 1;
             waiting += i64::from(progress.waiting.is_some());
-            rate_limit = rate_limit.saturating_add(progress.rate_limit.unwrap_or(0));
         }
         self.active.set(active);
         self.waiting.set(waiting);
-        self.rate_limit_bytes.set(gauge(rate_limit));
     }
 
     pub(crate) fn count(&self, keys: u64, bytes: u64, pauses: &[Duration]) {

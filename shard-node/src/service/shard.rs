@@ -318,7 +318,6 @@ fn scale_to_wire((keyspace, scale): (&KeyspaceId, &ScaleProgress)) -> internal::
             move_id: id.0,
             phase: progress.phase.name().to_owned(),
             examined: progress.examined,
-            rate_limit: progress.rate_limit,
             waiting: progress.waiting.clone(),
             waiting_ms: progress.waiting.as_ref().map(|_| micros(progress.waiting_for) / 1000),
         }),

@@ -3,7 +3,11 @@
 use bytes::Bytes;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::key::bytes_of;
-use fulcrum_types::{Answer, Operation, Part, Query, Siblings, TransactionAnswer, TransactionOperation};
+use fulcrum_types::window::{WINDOW_MIN, page_cost};
+use fulcrum_types::{
+    Answer, CutOperation, Level, MoveRequest, MoveStep, Operation, Part, Query, Siblings, TransactionAnswer,
+    TransactionOperation,
+};
 
 /// The work of any request. One key of a get counts 1.
 pub(super) const REQUEST: u64 = 16;
@@ -11,41 +15,106 @@ const WRITE: u64 = 5;
 const SCAN: u64 = 64;
 /// A page without rows has usually skipped as many records as a replica allows.
 const EMPTY_PAGE: u64 = 512;
-const WRITTEN_BYTES: usize = 512;
 const READ_BYTES: usize = 2048;
+/// The work of a write above this amount is bulk work.
+const BULK_ABOVE: u64 = 32;
 
-/// Returns the work of a request without its response, and whether it writes. Returns `None` for requests that
-/// release locks, belong to the cluster's own work, or wait by design.
-pub(super) fn request_cost(operation: &Operation) -> Option<(u64, bool)> {
-    let written = |bytes: usize| WRITE + (bytes / WRITTEN_BYTES) as u64;
-    let of_part = |part: &Part| {
-        let sizes = part.writes.iter().map(|write| write.key.len() + write.mutation.value().map_or(0, Bytes::len));
-        (part.reads.len() + part.conditions.len()) as u64
-            + SCAN * part.ranges.len() as u64
-            + sizes.map(written).sum::<u64>()
-    };
-    let (cost, is_write) = match operation {
-        Operation::Read(read) => match &read.query {
-            Query::Get { keys, .. } => (keys.len() as u64, false),
-            Query::Scan(_) | Query::Current(_) => (SCAN, false),
-            Query::Changes(_) => return None,
-        },
-        Operation::Write(requests) => {
-            let ops = requests.iter().flat_map(|request| &request.ops);
-            (ops.map(bytes_of).map(written).sum(), true)
-        }
-        Operation::Outcome { .. } => (1, false),
-        Operation::Transaction(TransactionOperation::Transact(transact)) => (of_part(&transact.part), true),
-        Operation::Transaction(TransactionOperation::Prepare(prepare)) => (of_part(&prepare.part), true),
-        Operation::Transaction(TransactionOperation::Read { keys, ranges, .. }) => {
-            (keys.len() as u64 + SCAN * ranges.len() as u64, false)
-        }
-        Operation::Transaction(TransactionOperation::Validate { ranges, .. }) if !ranges.is_empty() => {
-            (SCAN * ranges.len() as u64, false)
-        }
-        Operation::Transaction(_) | Operation::Cut(_) | Operation::Move(_) => return None,
-    };
-    Some((REQUEST + cost, is_write))
+/// Selects one of the lanes of a keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Class {
+    /// Requests that release locks, steer the cluster's own work, or wait by design. No limit applies to them.
+    #[default]
+    Control,
+    Requests,
+    Scans,
+    /// The pages of slot moves and backups.
+    Background,
+}
+
+/// What a request waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum Path {
+    #[default]
+    LocalRead,
+    /// A read that may need other replicas.
+    Read,
+    Write,
+}
+
+/// The work of a request.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Work {
+    pub(super) class: Class,
+    pub(super) path: Path,
+    pub(super) cost: u64,
+    /// False for the small steps of transactions. Steps that wait for a lock must not keep its holder out of the window.
+    pub(super) needs_window: bool,
+}
+
+impl Work {
+    /// Estimates the work of a request without its response. Returns `None` for [`Class::Control`].
+    pub(super) fn of(operation: &Operation) -> Option<Self> {
+        let (class, path, cost) = match operation {
+            Operation::Read(read) => {
+                let path = if read.level == Level::Eventual { Path::LocalRead } else { Path::Read };
+                match &read.query {
+                    Query::Get { keys, .. } => (Class::Requests, path, keys.len() as u64),
+                    Query::Scan(_) | Query::Current(_) => (Class::Scans, path, SCAN),
+                    Query::Changes(_) => return None,
+                }
+            }
+            Operation::Write(requests) => {
+                let ops = requests.iter().flat_map(|request| &request.ops);
+                (Class::Requests, Path::Write, ops.map(bytes_of).map(write_cost).sum())
+            }
+            Operation::Outcome { .. } => (Class::Requests, Path::Read, 1),
+            Operation::Transaction(step) => return Self::of_transaction(step),
+            Operation::Cut(CutOperation::Read { max_bytes, .. }) => {
+                (Class::Background, Path::LocalRead, page_cost(*max_bytes as usize))
+            }
+            Operation::Cut(_) => return None,
+            Operation::Move(operation) => match &operation.request {
+                // Sealed slots wait for the pages that follow the copy.
+                MoveRequest::Step(MoveStep::Import { page, copy_start: Some(_), .. }) => {
+                    (Class::Background, Path::Write, page_cost(page.records.len()))
+                }
+                MoveRequest::Step(MoveStep::Purge { budget }) => {
+                    (Class::Background, Path::Write, page_cost(*budget as usize))
+                }
+                _ => return None,
+            },
+        };
+        Some(Self { class, path, cost: REQUEST + cost, needs_window: true })
+    }
+
+    fn of_transaction(step: &TransactionOperation) -> Option<Self> {
+        let (path, cost) = match step {
+            TransactionOperation::Transact(transact) => (Path::Write, part_cost(&transact.part)),
+            TransactionOperation::Prepare(prepare) => (Path::Write, part_cost(&prepare.part)),
+            TransactionOperation::Read { keys, ranges, .. } => {
+                (Path::Read, keys.len() as u64 + SCAN * ranges.len() as u64)
+            }
+            TransactionOperation::Validate { ranges, .. } if !ranges.is_empty() => {
+                (Path::Read, SCAN * ranges.len() as u64)
+            }
+            _ => return None,
+        };
+        Some(Self { class: Class::Requests, path, cost: REQUEST + cost, needs_window: cost > WINDOW_MIN / 2 })
+    }
+
+    pub(super) fn bulk(&self) -> u64 {
+        if self.path == Path::Write { self.cost.saturating_sub(BULK_ABOVE) } else { 0 }
+    }
+}
+
+fn write_cost(bytes: usize) -> u64 {
+    WRITE + page_cost(bytes)
+}
+
+fn part_cost(part: &Part) -> u64 {
+    let sizes = part.writes.iter().map(|write| write.key.len() + write.mutation.value().map_or(0, Bytes::len));
+    let checks = (part.reads.len() + part.conditions.len()) as u64 + SCAN * part.ranges.len() as u64;
+    checks + sizes.map(write_cost).sum::<u64>()
 }
 
 /// The work that a response adds to its request.

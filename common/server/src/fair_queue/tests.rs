@@ -3,15 +3,12 @@
 use super::*;
 use bytes::Bytes;
 use fulcrum_types::{KeyRange, Level, Mutation, Query, ReadRequest, ScanQuery, WriteOp, WriteRequest};
+use std::collections::BTreeMap;
 
 const FLOOD: KeyspaceId = KeyspaceId(1);
 const QUIET: KeyspaceId = KeyspaceId(2);
 const DEADLINE: Duration = Duration::from_secs(10);
-const TICK: Duration = Duration::from_micros(100);
-/// Time of a request outside the server.
-const TRAVEL: Duration = Duration::from_millis(1);
-/// The server's time for one unit of work.
-const UNIT: Duration = Duration::from_micros(3);
+const TICK: Duration = Duration::from_micros(500);
 
 fn puts(count: usize, bytes: usize) -> Operation {
     let op = WriteOp::new("key", Mutation::put(vec![0; bytes]));
@@ -35,65 +32,133 @@ fn floods() -> [(Operation, u64); 6] {
     ]
 }
 
-#[derive(Default)]
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// A server that works in arrival order, behind a link.
+#[derive(Clone, Copy, Debug)]
+struct Server {
+    /// The time for one unit of work.
+    unit: Duration,
+    round_trip: Duration,
+    /// Each request takes up to this much longer, at random.
+    jitter: Duration,
+}
+
+const NEAR: Server =
+    Server { unit: Duration::from_micros(1), round_trip: Duration::from_millis(1), jitter: Duration::ZERO };
+
+/// What a request of the quiet keyspace waits for.
+#[derive(Clone, Copy, PartialEq)]
+enum Quiet {
+    Absent,
+    /// It waits behind the flood.
+    Queues,
+    /// It overtakes the flood, as a read overtakes writes that wait for a disk.
+    Overtakes,
+    /// It takes up to 90 ms, whatever the flood does.
+    Erratic,
+}
+
+#[derive(Debug)]
 struct Measured {
-    /// Of the quiet keyspace.
-    median: Duration,
+    /// The longest time that a request of the quiet keyspace has queued.
+    worst_delay: Duration,
     /// The part of the server's time that the flood got.
     flood_share: f64,
+    /// The requests that wait for the window at the end.
+    held: usize,
 }
 
-/// Runs 32 flooding clients for 4 s. A quiet client sends a put every 20 ms after the first 0.5 s, so the queue has
-/// never seen its latency without the flood. Measures the last 2 s.
-fn simulate(flood: Option<&(Operation, u64)>, has_quiet: bool, is_fair: bool) -> Measured {
-    let (mut queue, probe) = (FairQueue::default(), puts(1, 100));
-    let mut running: VecDeque<(Mono, Ticket, u64, u64)> = VecDeque::new();
-    let (mut idle, mut busy_until, mut latencies, mut work) = (32, Mono(0), Vec::new(), 0);
-    for tick in 0..40_000 {
+/// Runs a flood whose backlog would take 100 ms, and 10 puts per second in another keyspace. Measures from 3 s to 6 s.
+fn simulate(server: Server, (operation, response): &(Operation, u64), quiet: Quiet) -> Measured {
+    let service = server.unit * (Work::of(operation).unwrap().cost + response) as u32;
+    let mut idle_clients = (server.round_trip + ms(100)).div_duration_f64(service) as usize;
+    let mut queue = FairQueue::default();
+    let mut running = BTreeMap::new();
+    let mut busy_until = Mono(0);
+    let mut started = 0_u32;
+    let mut measured = Measured { worst_delay: Duration::ZERO, flood_share: 0.0, held: 0 };
+    for tick in 0..12_000 {
         let now = Mono(0) + TICK * tick;
-        while let Some((_, ticket, response, total)) = running.pop_front_if(|(done, ..)| *done <= now) {
-            queue.complete(now, &ticket, Some(response));
-            idle += usize::from(ticket.keyspace == Some(FLOOD));
-            match ticket.keyspace {
-                _ if tick < 20_000 => {}
-                Some(FLOOD) => work += total,
-                _ => latencies.push(now.since(ticket.arrived)),
+        while running.first_key_value().is_some_and(|((done, _), _)| *done <= now) {
+            let (_, ticket): (_, Ticket) = running.pop_first().unwrap();
+            queue.complete(now, &ticket, Some(Response { cost: *response, node: None }));
+            idle_clients += usize::from(ticket.keyspace == FLOOD);
+        }
+
+        if quiet != Quiet::Absent && tick % 200 == 0 {
+            enqueue(&mut queue, now, QUIET, &puts(1, 100));
+        }
+        while tick >= 1_000 && idle_clients > 0 {
+            enqueue(&mut queue, now, FLOOD, operation);
+            idle_clients -= 1;
+        }
+
+        while let Some((ticket, ())) = queue.pop(now) {
+            started += 1;
+            let random = f64::from(started.wrapping_mul(2_654_435_761)) / f64::from(u32::MAX);
+            let is_flood = ticket.keyspace == FLOOD;
+            busy_until = busy_until.max(now) + service * u32::from(is_flood);
+            let served = match quiet {
+                Quiet::Overtakes if !is_flood => now,
+                Quiet::Erratic if !is_flood => now + ms(90).mul_f64(random),
+                _ => busy_until,
+            };
+            running.insert((served + server.round_trip + server.jitter.mul_f64(random), started), ticket);
+            if tick >= 6_000 && is_flood {
+                measured.flood_share += service.as_secs_f64() / 3.0;
+            } else if tick >= 6_000 {
+                measured.worst_delay = measured.worst_delay.max(served.since(ticket.arrived));
             }
         }
-        let flooding = (0..std::mem::take(&mut idle)).filter_map(|_| flood.map(|(op, cost)| (FLOOD, op, *cost)));
-        let probing = (has_quiet && tick >= 5_000 && tick % 200 == 0).then_some((QUIET, &probe, 0));
-        for (keyspace, operation, response) in flooding.chain(probing) {
-            let ticket = queue.arrive(now, keyspace, operation);
-            let total = cost::request_cost(operation).unwrap().0 + response;
-            queue.push(&ticket, if is_fair { DEADLINE } else { Duration::ZERO }, (ticket, response, total));
-        }
-        while let Some((ticket, response, total)) = queue.pop(now) {
-            busy_until = busy_until.max(now) + UNIT * total as u32;
-            running.push_back((busy_until + TRAVEL, ticket, response, total));
-        }
     }
-    latencies.sort_unstable();
-    Measured {
-        median: latencies.get(latencies.len() / 2).copied().unwrap_or_default(),
-        flood_share: (UNIT * work as u32).as_secs_f64() / 2.0,
+    Measured { held: queue.queued(), ..measured }
+}
+
+fn enqueue(queue: &mut FairQueue<()>, now: Mono, keyspace: KeyspaceId, operation: &Operation) {
+    let ticket = queue.arrive(now, keyspace, operation);
+    queue.push(&ticket, DEADLINE, ());
+}
+
+fn assert_both_are_served(server: Server, flood: &(Operation, u64)) {
+    let alone = simulate(server, flood, Quiet::Absent);
+    let shared = simulate(server, flood, Quiet::Queues);
+    let case = format!("{server:?}, {:?}: {shared:?}", Work::of(&flood.0));
+    assert!(shared.worst_delay <= ms(20), "{case}");
+    assert!(shared.flood_share > 0.95 * alone.flood_share, "{case}");
+}
+
+#[test]
+fn a_flood_keeps_its_rate_and_delays_another_keyspace_by_at_most_20_ms_at_any_distance() {
+    for round_trip in [1, 60, 150].map(ms) {
+        floods().iter().for_each(|flood| assert_both_are_served(Server { round_trip, ..NEAR }, flood));
     }
 }
 
 #[test]
-fn a_flood_raises_the_median_latency_of_another_keyspace_at_most_3_times() {
-    let calm = simulate(None, true, true).median;
-    for (number, flood) in floods().iter().enumerate() {
-        let (unpaced, paced) = (simulate(Some(flood), true, false), simulate(Some(flood), true, true));
-        assert!(unpaced.median > 10 * calm, "flood {number} is too weak: {:?}", unpaced.median);
-        assert!(paced.median <= 3 * calm, "flood {number}: {:?} instead of {calm:?}", paced.median);
-        assert!(paced.flood_share > 0.2, "flood {number} got {}", paced.flood_share);
+fn a_flood_fills_a_server_that_is_32_times_as_fast() {
+    let large_get = (read(Query::get(vec![Bytes::new(); 4096])), 0);
+    for round_trip in [1, 150].map(ms) {
+        assert_both_are_served(Server { unit: NEAR.unit / 32, round_trip, ..NEAR }, &large_get);
     }
 }
 
 #[test]
-fn a_lone_keyspace_gets_the_whole_server() {
-    for flood in &floods() {
-        assert!(simulate(Some(flood), false, true).flood_share > 0.98);
+fn neither_jitter_nor_a_keyspace_that_is_slow_by_itself_starves_a_flood() {
+    let far = Server { round_trip: ms(80), jitter: ms(30), ..NEAR };
+    for server in [NEAR, far] {
+        let measured = simulate(server, &floods()[3], Quiet::Erratic);
+        assert!(measured.flood_share > 0.9, "{server:?}: {measured:?}");
+    }
+}
+
+#[test]
+fn a_flood_that_delays_no_other_request_does_not_wait() {
+    for quiet in [Quiet::Absent, Quiet::Overtakes] {
+        let measured = simulate(NEAR, &floods()[3], quiet);
+        assert!(measured.held == 0 && measured.flood_share > 0.98, "{measured:?}");
     }
 }
 
@@ -106,25 +171,40 @@ fn keyspaces_take_turns_by_work_and_keep_their_order() {
             queue.push(&ticket, DEADLINE, (keyspace, number));
         }
     }
-    let first: Vec<_> = (0..50).filter_map(|_| queue.pop(Mono(0))).collect();
+    let first: Vec<_> = (0..50).filter_map(|_| queue.pop(Mono(0))).map(|(_, item)| item).collect();
     let of = |keyspace| Vec::from_iter(first.iter().filter(|item| item.0 == keyspace).map(|item| item.1));
     assert_eq!((of(FLOOD), of(QUIET)), (Vec::from_iter(0..6), Vec::from_iter(0..44)));
 }
 
-#[test]
-fn pacing_ends_at_half_of_the_deadline_and_when_the_other_keyspace_is_idle() {
-    let (mut queue, at) = (FairQueue::default(), |ms| Mono(0) + Duration::from_millis(ms));
-    for ms in [0, 1] {
-        queue.arrive(at(ms), QUIET, &puts(1, 0));
+/// Returns a queue in which the quiet keyspace is in use.
+fn shared_queue<T>() -> FairQueue<T> {
+    let mut queue = FairQueue::default();
+    for time in [0, 1] {
+        queue.arrive(Mono(0) + ms(time), QUIET, &puts(1, 0));
     }
-    // At the lowest rate, each request takes more than 1 s.
-    let large = puts(20, 1 << 20);
-    for (number, deadline) in [DEADLINE, Duration::from_millis(200), DEADLINE].into_iter().enumerate() {
-        let ticket = queue.arrive(at(20), FLOOD, &large);
+    queue
+}
+
+#[test]
+fn a_request_waits_for_a_window_until_half_of_its_deadline_or_until_the_window_stalls() {
+    let mut queue = shared_queue();
+    for (number, deadline) in [DEADLINE, ms(100), DEADLINE].into_iter().enumerate() {
+        let ticket = queue.arrive(Mono(0) + ms(20), FLOOD, &puts(1000, 0));
         queue.push(&ticket, deadline, number);
     }
-    let popped = [20, 119, 120, 990, 1_010].map(|ms| queue.pop(at(ms)));
+    let popped = [20, 69, 70, 169, 170].map(|time| queue.pop(Mono(0) + ms(time)).map(|(_, number)| number));
     assert_eq!(popped, [Some(0), None, Some(1), None, Some(2)]);
+}
+
+#[test]
+fn the_requests_of_a_keyspace_overtake_its_own_scans() {
+    let mut queue = shared_queue();
+    let now = Mono(0) + ms(20);
+    let (scan, _) = &floods()[5];
+    (0..100).for_each(|_| enqueue(&mut queue, now, QUIET, scan));
+    while queue.pop(now).is_some() {}
+    let mut put = queue.arrive(now, QUIET, &puts(1, 0));
+    assert!(queue.queued() > 0 && queue.start(&mut put));
 }
 
 #[test]
@@ -139,37 +219,10 @@ fn a_flood_cannot_take_the_last_places() {
 fn a_lone_keyspace_starts_a_limited_number_of_bulk_writes() {
     let mut queue = FairQueue::default();
     for _ in 0..100 {
-        let ticket = queue.arrive(Mono(0), FLOOD, &puts(1000, 0));
-        queue.push(&ticket, DEADLINE, ticket);
+        enqueue(&mut queue, Mono(0), FLOOD, &puts(1000, 0));
     }
     let started: Vec<_> = std::iter::from_fn(|| queue.pop(Mono(0))).collect();
     assert_eq!(started.len(), 21);
-    queue.complete(Mono(0), &started[0], Some(0));
+    queue.complete(Mono(0), &started[0].0, Some(Response::default()));
     assert_eq!(std::iter::from_fn(|| queue.pop(Mono(0))).count(), 1);
-}
-
-#[test]
-fn a_baseline_that_began_behind_a_backlog_falls_to_the_usual_latency() {
-    let (mut pace, mut baseline, mut now) = (Pace::default(), Baseline::default(), Mono(0));
-    let mut interval_after = |responses, latency_ms, has_flood| {
-        for _ in 0..responses {
-            now = now + Duration::from_millis(10);
-            pace.is_limiting = true;
-            pace.observe(now, &mut baseline, Duration::from_millis(latency_ms), has_flood);
-        }
-        pace.interval(1_000)
-    };
-    interval_after(20, 100, false);
-    let harmless = interval_after(20, 1, true);
-    assert!(interval_after(3, 10, true) > harmless, "the flood keeps its rate");
-}
-
-#[test]
-fn a_keyspace_shares_the_server_while_another_one_sends_requests() {
-    let (mut queue, at) = (FairQueue::<()>::default(), |ms| Mono(0) + Duration::from_millis(ms));
-    for ms in [0, 500] {
-        queue.arrive(at(ms), QUIET, &puts(1, 0));
-    }
-    let shared = [(600, QUIET), (600, FLOOD), (1_500, FLOOD)].map(|(ms, keyspace)| queue.is_shared(at(ms), keyspace));
-    assert_eq!(shared, [false, true, false]);
 }

@@ -9,7 +9,7 @@ const FEW_KEYS: u32 = 1_000;
 const PASSES_MAX: u32 = 8;
 /// The size of a page doubles after this many pages of a batch, so that a pass overtakes the new retry outcomes.
 const PAGES_PER_DOUBLING: u32 = 2;
-/// After this many pages of one pass, its pages grow beyond `Settings::page_bytes`, up to the source's own limit. Even a
+/// After this many pages of one pass, its pages grow beyond `Settings::burst_bytes`, up to the source's own limit. Even a
 /// sealed pass must overtake the retry outcomes that clients add in other slots.
 const LONG_PASS_PAGES: u32 = 64;
 
@@ -88,11 +88,11 @@ impl Batch {
         start.map_or(Version(u64::MAX), |(settled, _)| settled)
     }
 
-    /// The budget of the next page, if the throttle allows `allowed`. It exceeds `most` only in a long pass.
-    pub(crate) fn budget(&self, allowed: u32, most: u32) -> u32 {
+    /// The budget of the next page, if the first one has `first`. It exceeds `most` only in a long pass.
+    pub(crate) fn budget(&self, first: u32, most: u32) -> u32 {
         let factor = 2_u32.saturating_pow(self.pages / PAGES_PER_DOUBLING);
         let beyond = 2_u32.saturating_pow(self.pass.pages.saturating_sub(LONG_PASS_PAGES) / PAGES_PER_DOUBLING);
-        allowed.saturating_mul(factor).min(most).saturating_mul(beyond)
+        first.saturating_mul(factor).min(most).saturating_mul(beyond)
     }
 
     /// Records that the destination has stored a page. Returns the pass if this was its last page.

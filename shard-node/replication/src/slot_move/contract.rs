@@ -10,7 +10,7 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a move has one such value at a time")]
 pub enum Input {
-    /// The first input, and the result of [`Effect::Sleep`].
+    /// The first input, and the result of [`Effect::Send`] and [`Effect::Sleep`].
     Wake,
     /// The result of [`Effect::Call`].
     Answered(Result<MoveAnswer, RequestError>),
@@ -23,10 +23,17 @@ pub enum Input {
 
 /// The next action of a driver. The caller runs it and passes the result to the next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a move has one such value at a time")]
 pub enum Effect {
     /// Send a request to a group of the keyspace. Follow redirects and retry for at most [`CALL_TIMEOUT`].
     Call {
+        /// The source or the destination.
+        to: GroupId,
+        /// The request.
+        operation: MoveOperation,
+    },
+    /// Like [`Effect::Call`], but continue at once and ignore the response. A request that is lost or overtaken only
+    /// costs time.
+    Send {
         /// The source or the destination.
         to: GroupId,
         /// The request.
@@ -80,8 +87,6 @@ pub struct Progress {
     pub bytes: u64,
     /// Number of the source's keys that the copy has examined, including those of slots that stay.
     pub examined: u64,
-    /// The throttle's current limit, in bytes per second. `None` while no client writes.
-    pub rate_limit: Option<u64>,
     /// Why the move makes no progress. `None` while it does.
     pub waiting: Option<String>,
     /// For how long the move has made no progress, whatever the reasons were.

@@ -1,13 +1,14 @@
 //! What a driver knows, and how it derives its next action from that.
 
 use crate::slot_move::batch::{Batch, Stage};
+use crate::slot_move::burst::{Burst, BurstStep, PulledPage};
 use crate::slot_move::contract::{Effect, Input, Phase, Progress};
-use crate::slot_move::throttle::{Throttle, WINDOW};
+use crate::slot_move::growth::Growth;
 use crate::slot_move::times::Reading;
 use bytes::Bytes;
 use fulcrum_types::{
-    Adoption, Epoch, GroupId, Index, LogPosition, Mono, MoveAssignment, MoveChange, MoveOperation, MovePage,
-    MoveRequest, MoveStep, Pull, Seal, Slot, SlotSet,
+    Adoption, Epoch, GroupId, Index, LogPosition, Mono, MoveAssignment, MoveChange, MoveOperation, MoveRequest,
+    MoveStep, Pull, Seal, Slot, SlotSet,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,15 +18,15 @@ use std::time::Duration;
 pub struct Settings {
     /// Maximum number of slots that are sealed together.
     pub batch_slots: usize,
-    /// Approximate maximum size of a page, in bytes. Only long passes and very fast inserts exceed it.
-    pub page_bytes: u32,
-    /// The throttle never goes below this rate, in bytes per second, so that every move finishes.
-    pub min_rate: u64,
+    /// Approximate maximum size of the pages in flight, in bytes. Only long passes and very fast inserts exceed it.
+    pub burst_bytes: u32,
+    /// The copy and the purge divide `burst_bytes` into this many pages. At least 1.
+    pub burst_pages: u32,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { batch_slots: 16, page_bytes: 2 << 20, min_rate: 512 << 10 }
+        Self { batch_slots: 16, burst_bytes: 4 << 20, burst_pages: 16 }
     }
 }
 
@@ -41,15 +42,6 @@ pub(crate) struct Source {
 pub(crate) struct Destination {
     pub(crate) copy_start: Option<Bytes>,
     pub(crate) imported: Index,
-}
-
-/// A page that was read and is not imported yet.
-#[derive(Debug)]
-pub(crate) struct PulledPage {
-    pub(crate) page: MovePage,
-    pub(crate) copy_start: Option<Bytes>,
-    /// Whether no failover can lose the state from which it was read.
-    pub(crate) is_confirmed: bool,
 }
 
 /// Drives one slot move. See the documentation of the crate.
@@ -85,10 +77,10 @@ pub struct Driver {
     pub(crate) ended: BTreeSet<GroupId>,
     /// The groups that must delete keys before the move can continue.
     pub(crate) purging: BTreeSet<GroupId>,
+    /// Number of steps of the current purge.
+    pub(crate) purge_steps: u32,
 
-    pub(crate) pulled: Option<PulledPage>,
-    /// When the driver began to read the current page.
-    pub(crate) page_began: Mono,
+    pub(crate) burst: Burst,
     /// The source's epoch at the last page.
     pub(crate) epoch: Epoch,
     pub(crate) batch: Option<Batch>,
@@ -99,8 +91,7 @@ pub struct Driver {
     /// The destination has all retry outcomes and transaction markers up to this index of the source.
     pub(crate) markers_after: Index,
 
-    pub(crate) throttle: Throttle,
-    has_baseline: bool,
+    pub(crate) growth: Growth,
     /// The round of the last seal, and when the driver sent the request that made it.
     pub(crate) sealed_since: Option<(u64, Mono)>,
     pub(crate) pauses: Vec<Duration>,
@@ -131,15 +122,14 @@ impl Driver {
             has_time_jumped: false,
             ended: BTreeSet::new(),
             purging: BTreeSet::new(),
-            pulled: None,
-            page_began: Mono::default(),
+            purge_steps: 0,
+            burst: Burst::default(),
             epoch: Epoch::ZERO,
             batch: None,
             next_slot: Slot(0),
             batch_slots: settings.batch_slots,
             markers_after: Index::ZERO,
-            throttle: Throttle::new(settings.min_rate),
-            has_baseline: false,
+            growth: Growth::default(),
             sealed_since: None,
             pauses: Vec::new(),
             progress: Progress::default(),
@@ -185,7 +175,6 @@ impl Driver {
             Duration::ZERO => self.next_action(now),
             rest => Effect::Sleep(rest),
         };
-        self.progress.rate_limit = self.throttle.limit();
         self.waiting_since = (self.progress.waiting.as_ref()).map(|_| self.waiting_since.unwrap_or(began));
         self.progress.waiting_for = now.since(self.waiting_since.unwrap_or(now));
         self.pending = Some((effect.clone(), now));
@@ -201,7 +190,7 @@ impl Driver {
         let is_over = |batch: &mut Batch| batch.stage != Stage::CatchingUp || !batch.slots.is_subset(&remaining);
         let is_sealed = |batch: &Batch| batch.is_sealed_by(&newer.record, self.id);
         if !self.batch.as_ref().is_some_and(is_sealed) && self.batch.take_if(is_over).is_some() {
-            self.pulled = None;
+            self.burst.clear();
         }
         self.assignment = newer;
     }
@@ -220,7 +209,7 @@ impl Driver {
         if let Some(effect) = self.settle().filter(|_| !self.is_broken) {
             return effect;
         }
-        if let Some(effect) = self.clean(now, is_over) {
+        if let Some(effect) = self.clean(is_over) {
             return effect;
         }
         if self.has_time_jumped {
@@ -262,7 +251,7 @@ impl Driver {
     }
 
     /// Ends the move in both groups if it is over, and deletes the keys that a group does not own.
-    fn clean(&mut self, now: Mono, is_over: bool) -> Option<Effect> {
+    fn clean(&mut self, is_over: bool) -> Option<Effect> {
         let MoveAssignment { record, source_slots, destination_slots, .. } = &self.assignment;
         if is_over {
             self.progress.phase = Phase::Cleaning;
@@ -272,9 +261,11 @@ impl Driver {
             }
         }
         if let Some(group) = self.purging.first() {
-            self.page_began = now;
-            let budget = self.throttle.budget_with_credit(self.settings.page_bytes);
-            return Some(self.call(*group, MoveStep::Purge { budget }));
+            // The driver awaits the first step, which ends a small purge, and then the last step of each burst.
+            let is_awaited = self.purge_steps.is_multiple_of(self.settings.burst_pages);
+            self.purge_steps = self.purge_steps.wrapping_add(1);
+            let step = MoveStep::Purge { budget: self.page_budget() };
+            return Some(if is_awaited { self.call(*group, step) } else { self.send(*group, step) });
         }
         is_over.then(|| self.store(MoveChange::Finish))
     }
@@ -287,36 +278,30 @@ impl Driver {
             let begun = self.source.map(|source| source.begun).unwrap_or_default();
             return self.call(to, MoveStep::Open { owned, moving, begun });
         };
-        if !std::mem::replace(&mut self.has_baseline, true) && self.throttle.limit().is_some() {
-            // The reported latencies may include the effect of the previous move. Wait, and ask both groups again.
-            (self.source, self.destination) = (None, None);
-            self.throttle = Throttle::new(self.settings.min_rate);
-            return Effect::Sleep(WINDOW);
-        }
-        match &self.pulled {
-            Some(PulledPage { page, is_confirmed: false, .. }) => {
-                self.call(from, MoveStep::Confirm { read_at: page.read_at })
-            }
-            Some(PulledPage { page, copy_start, .. }) => {
-                let (page, copy_start, after) = (page.clone(), copy_start.clone(), destination.imported);
-                self.call(to, MoveStep::Import { page, copy_start, after })
-            }
-            None => {
-                self.page_began = now;
-                let Some(start) = destination.copy_start else {
-                    return self.advance_batch(now);
-                };
+        let after = destination.imported;
+        let import = |PulledPage { page, copy_start }| MoveStep::Import { page, copy_start, after };
+        match self.burst.next_step(&self.settings).or(destination.copy_start.map(BurstStep::Pull)) {
+            Some(BurstStep::Pull(start)) => {
                 self.progress.phase = Phase::Copying;
-                self.pull(Pull::Copy { start }, self.throttle.budget_with_credit(self.settings.page_bytes))
+                self.pull(Pull::Copy { start }, self.page_budget())
             }
+            Some(BurstStep::Confirm(read_at)) => self.call(from, MoveStep::Confirm { read_at }),
+            Some(BurstStep::Send(page)) => self.send(to, import(page)),
+            Some(BurstStep::Finish(page)) => self.call(to, import(page)),
+            None => self.advance_batch(now),
         }
+    }
+
+    /// The cost that a page of the copy or the purge may have.
+    fn page_budget(&self) -> u32 {
+        self.growth.budget(self.settings.burst_bytes) / self.settings.burst_pages
     }
 
     fn advance_batch(&mut self, now: Mono) -> Effect {
         self.progress.phase = Phase::Switching;
         let mut batch = self.batch.take().unwrap_or_else(|| self.next_batch());
         batch.renew_seal(now);
-        let most = self.settings.page_bytes;
+        let most = self.settings.burst_bytes;
         let (from, round, slots) = (self.assignment.record.from, self.assignment.record.round, batch.slots);
         let changes = Pull::Changes {
             slots,
@@ -326,7 +311,7 @@ impl Driver {
             resume: batch.pass.resume.clone(),
         };
         let effect = match batch.stage {
-            Stage::CatchingUp => self.pull(changes, batch.budget(self.throttle.budget(most), most)),
+            Stage::CatchingUp => self.pull(changes, batch.budget(most / self.settings.burst_pages, most)),
             Stage::Sealing { .. } if self.must_seal_in_map(&batch) => {
                 batch.sealed_in_map = Some(now);
                 self.store(MoveChange::Seal(Box::new(slots)))
@@ -360,6 +345,11 @@ impl Driver {
 
     pub(crate) fn call(&self, to: GroupId, step: MoveStep) -> Effect {
         self.request(to, MoveRequest::Step(step))
+    }
+
+    fn send(&self, to: GroupId, step: MoveStep) -> Effect {
+        let operation = MoveOperation { id: self.assignment.record.id, request: MoveRequest::Step(step) };
+        Effect::Send { to, operation }
     }
 
     fn pull(&self, pull: Pull, budget: u32) -> Effect {

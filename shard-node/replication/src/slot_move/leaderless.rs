@@ -21,11 +21,10 @@ impl Settings {
     /// Returns the default settings for a move.
     #[must_use]
     pub fn for_move(assignment: &MoveAssignment) -> Self {
-        let mut settings = Self::default();
         if assignment.is_leaderless {
-            (settings.page_bytes, settings.batch_slots) = (LEADERLESS_PAGE_BYTES, LEADERLESS_BATCH_SLOTS);
+            return Self { batch_slots: LEADERLESS_BATCH_SLOTS, burst_bytes: LEADERLESS_PAGE_BYTES, burst_pages: 1 };
         }
-        settings
+        Self::default()
     }
 }
 

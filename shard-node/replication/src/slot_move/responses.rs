@@ -1,7 +1,8 @@
 //! What a driver learns from the responses of the groups and the metadata store.
 
 use crate::slot_move::batch::{Pass, Stage};
-use crate::slot_move::driver::{Destination, Driver, PulledPage, Source};
+use crate::slot_move::burst::PulledPage;
+use crate::slot_move::driver::{Destination, Driver, Source};
 use crate::slot_move::times::{Reading, TOLERANCE};
 use fulcrum_types::{
     GroupId, Index, Mono, MoveAnswer, MoveAssignment, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime,
@@ -18,8 +19,6 @@ const LOCK_WAIT: Duration = Duration::from_secs(1);
 /// Before a seal, the metadata store must have responded within this time. Slots that were sealed while the store is
 /// down would be unavailable until it returns.
 const STORE_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Pause after a batch while clients write. Each decision makes all processes load a new cluster map.
-const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
 impl Driver {
     pub(crate) fn on_stored(&mut self, now: Mono, assignment: MoveAssignment) {
@@ -42,7 +41,8 @@ impl Driver {
     /// round, so this needs no metadata store.
     fn abandon_batch(&mut self, reason: String) {
         self.spent_round = Some(self.assignment.record.round);
-        (self.batch, self.pulled) = (None, None);
+        self.batch = None;
+        self.burst.clear();
         self.progress.waiting = Some(reason);
     }
 
@@ -58,9 +58,9 @@ impl Driver {
             Ok(answer) => answer,
             Err(error) => return self.on_error(group, &error),
         };
-        self.throttle.observe(group, answer.write_latency);
-        if matches!(request, MoveRequest::Pull { .. } | MoveRequest::Step(MoveStep::Purge { .. })) {
-            self.throttle.observe_added(group, answer.added);
+        let begins_burst = matches!(request, MoveRequest::Pull { .. }) && self.burst.is_empty();
+        if begins_burst || matches!(request, MoveRequest::Step(MoveStep::Purge { .. })) {
+            self.growth.observe(group, answer.added);
         }
         let reading = answer.time.map(|time| Reading { time, sent, received: now });
         if let Some(reading) = reading.filter(|_| group == self.assignment.record.to) {
@@ -82,7 +82,7 @@ impl Driver {
                 self.on_source(now, sent, &step, seal);
             }
             (MoveRequest::Step(step), state @ MoveState::Destination { .. }) => self.on_destination(now, &step, state),
-            (request, state) => self.on_inactive(now, group, &request, &state),
+            (request, state) => self.on_inactive(group, &request, &state),
         }
     }
 
@@ -90,7 +90,7 @@ impl Driver {
         let reason = format!("a request to group {group} failed: {}", error.why());
         if matches!(error, RequestError::HistoryLost { .. }) {
             // A failover lost writes that the page may contain.
-            self.pulled = None;
+            self.burst.clear();
         }
         match self.batch.as_ref().map(|batch| batch.stage) {
             Some(Stage::Sealing { .. } | Stage::Sealed(_) | Stage::Closing(_)) => self.abandon_batch(reason),
@@ -99,21 +99,19 @@ impl Driver {
     }
 
     /// Handles the response of a group in which the move is not active.
-    fn on_inactive(&mut self, now: Mono, group: GroupId, request: &MoveRequest, state: &MoveState) {
+    fn on_inactive(&mut self, group: GroupId, request: &MoveRequest, state: &MoveState) {
         let is_purging = *state == MoveState::Purging;
         if is_purging {
             self.purging.insert(group)
         } else {
+            self.purge_steps = 0;
             self.purging.remove(&group)
         };
         match request {
             MoveRequest::Step(MoveStep::End { .. }) => {
                 self.ended.insert(group);
             }
-            MoveRequest::Step(MoveStep::Purge { budget }) => {
-                self.progress.waiting = None;
-                self.rest = self.throttle.pause_after(now, self.page_began, *budget);
-            }
+            MoveRequest::Step(MoveStep::Purge { .. }) => self.progress.waiting = None,
             MoveRequest::Step(MoveStep::Begin { .. } | MoveStep::Open { .. }) if is_purging => {}
             // The group has ended or lost the move. If the move is not over, it cannot continue.
             _ => self.is_broken = true,
@@ -122,7 +120,7 @@ impl Driver {
 
     fn on_source(&mut self, now: Mono, sent: Mono, step: &MoveStep, seal: Option<Seal>) {
         match step {
-            MoveStep::Confirm { .. } => self.pulled.iter_mut().for_each(|pulled| pulled.is_confirmed = true),
+            MoveStep::Confirm { .. } => self.burst.confirm(),
             MoveStep::Seal { round, slots } => {
                 let own = seal.filter(|seal| (seal.round, seal.slots) == (*round, *slots));
                 self.on_seal(now, sent, own);
@@ -139,7 +137,6 @@ impl Driver {
                 self.source_round = self.source_round.max(released);
                 self.batch_slots = self.settings.batch_slots;
                 self.progress.waiting = None;
-                self.rest = self.throttle.limit().map_or(Duration::ZERO, |_| BATCH_PAUSE);
             }
             _ => {}
         }
@@ -172,12 +169,15 @@ impl Driver {
         self.is_broken |= self.destination.as_ref().is_some_and(|known| page.read_at.index < known.imported);
         let has_failed_over = std::mem::replace(&mut self.epoch, page.read_at.epoch) != page.read_at.epoch;
         let copy_start = match pull {
+            Pull::Copy { .. } if has_failed_over && !self.burst.is_empty() => return self.burst.clear(),
             Pull::Copy { start } => Some(start),
             Pull::Changes { .. } if has_failed_over => return self.restart_catch_up(),
             Pull::Changes { .. } => None,
         };
-        let is_confirmed = !self.assignment.may_lose_writes;
-        self.pulled = Some(PulledPage { page, copy_start, is_confirmed });
+        self.burst.push(PulledPage { page, copy_start });
+        if !self.assignment.may_lose_writes {
+            self.burst.confirm();
+        }
     }
 
     /// Reads all changes again. After a forced start, the source reuses indexes and versions that the driver has passed.
@@ -194,12 +194,12 @@ impl Driver {
         };
         self.is_broken |= self.source.is_some_and(|source| source.begun != begun);
         self.is_broken |= self.destination.as_ref().is_some_and(|known| imported < known.imported);
-        self.destination = Some(Destination { copy_start, imported });
+        self.destination = Some(Destination { copy_start: copy_start.clone(), imported });
         match step {
-            MoveStep::Import { page, copy_start, .. } => {
-                self.pulled = None;
-                if stored {
-                    self.on_imported(now, page, copy_start.is_some(), time);
+            MoveStep::Import { page, copy_start: page_start, .. } => {
+                self.burst.finish(copy_start.as_ref(), &mut self.progress);
+                if stored && page_start.is_none() {
+                    self.on_imported(now, page, time);
                 }
             }
             MoveStep::Seal { .. } => {
@@ -218,16 +218,10 @@ impl Driver {
         }
     }
 
-    /// Handles a page that the destination has stored at its replicated time `time`.
-    fn on_imported(&mut self, now: Mono, page: &MovePage, is_copy: bool, time: ReplicatedTime) {
+    /// Handles a page of changes that the destination has stored at its replicated time `time`.
+    fn on_imported(&mut self, now: Mono, page: &MovePage, time: ReplicatedTime) {
         self.progress.keys += u64::from(page.keys);
         self.progress.bytes += page.records.len() as u64;
-        if is_copy {
-            self.progress.examined += u64::from(page.examined);
-            self.progress.waiting = None;
-            self.rest = self.throttle.pause_after(now, self.page_began, page.cost);
-            return;
-        }
         let Some(batch) = &mut self.batch else { return };
         let Some(pass) = batch.imported(page) else { return };
         self.markers_after = pass.through;

@@ -2,22 +2,26 @@
 
 use super::*;
 use crate::slot_move::batch::{Batch, Stage};
+use bytes::Bytes;
 use fulcrum_types::{
-    Adoption, GroupId, LogPosition, Mono, MoveAnswer, MoveAssignment, MoveChange, MoveId, MovePage, MoveRequest,
-    MoveState, MoveStep, ReplicatedTime, RequestError, Seal, Slot, SlotMove, SlotSet,
+    Adoption, Epoch, GroupId, LogPosition, Mono, MoveAnswer, MoveAssignment, MoveChange, MoveId, MovePage, MoveRequest,
+    MoveState, MoveStep, Pull, ReplicatedTime, RequestError, Seal, Slot, SlotMove, SlotSet,
 };
 use std::time::Duration;
 
 const SOURCE: GroupId = GroupId(1);
 
-/// Two groups without keys, and the record of a move of two slots.
+/// Two groups, and the record of a move of two slots.
 struct World {
     driver: Driver,
     now: Mono,
     next: Effect,
     assignment: MoveAssignment,
     owned: SlotSet,
-    is_copied: bool,
+    /// The copy has this many pages. The length of a page's start is its number.
+    pages: usize,
+    copy_start: Option<Bytes>,
+    epoch: Epoch,
     is_locked: bool,
     is_swept: bool,
     destination_lag_ms: u64,
@@ -45,7 +49,9 @@ impl World {
             next: Effect::Sleep(Duration::ZERO),
             assignment,
             owned: SlotSet::ALL,
-            is_copied: false,
+            pages: 1,
+            copy_start: Some(Bytes::new()),
+            epoch: Epoch::ZERO,
             is_locked: false,
             is_swept: false,
             destination_lag_ms: 0,
@@ -60,6 +66,7 @@ impl World {
             Effect::Store { change: MoveChange::Cancel, .. } => "CANCEL",
             Effect::Store { change: MoveChange::Finish, .. } => "FINISH",
             Effect::Store { change: MoveChange::Seal(_), .. } => "SEAL",
+            Effect::Send { .. } => "send",
             Effect::Sleep(_) => "",
             Effect::Done => "done",
         }
@@ -88,10 +95,13 @@ impl World {
                 let state = self.answer(to, operation.request);
                 Input::Answered(Ok(MoveAnswer {
                     state,
-                    write_latency: None,
                     added: 0,
                     time: Some(ReplicatedTime(10_000 - if to == SOURCE { 0 } else { self.destination_lag_ms })),
                 }))
+            }
+            Effect::Send { to, operation } => {
+                self.answer(to, operation.request);
+                Input::Wake
             }
             Effect::Store { round, change } => self.change(round, change),
             Effect::Sleep(pause) => {
@@ -123,13 +133,20 @@ impl World {
         let (begun, time) = (LogPosition::default(), ReplicatedTime(10_000));
         let (mut seal, mut adoption) = (None, None);
         match request {
+            MoveRequest::Pull { pull: Pull::Copy { start }, .. } => {
+                let next = (start.len() + 1 < self.pages).then(|| vec![0; start.len() + 1].into());
+                let read_at = LogPosition { epoch: self.epoch, ..begun };
+                return MoveState::Page(MovePage { next, read_at, keys: 1, ..MovePage::default() });
+            }
             MoveRequest::Pull { .. } => return MoveState::Page(MovePage::default()),
             MoveRequest::Step(MoveStep::End { .. }) if group == SOURCE => return MoveState::Purging,
             MoveRequest::Step(MoveStep::End { .. } | MoveStep::Purge { .. }) => return MoveState::Ended,
             MoveRequest::Step(MoveStep::Seal { round, slots }) if !self.is_locked => {
                 seal = Some(Seal { round, slots, time, ..Seal::default() });
             }
-            MoveRequest::Step(MoveStep::Import { .. }) => self.is_copied = true,
+            MoveRequest::Step(MoveStep::Import { page, copy_start, .. }) if copy_start == self.copy_start => {
+                self.copy_start = page.next
+            }
             MoveRequest::Step(MoveStep::Adopt { .. }) => adoption = Some(Adoption::default()),
             MoveRequest::Step(MoveStep::Release { slots, .. }) => self.owned = self.owned - slots,
             MoveRequest::Step(_) => {}
@@ -139,7 +156,7 @@ impl World {
             _ => MoveState::Destination {
                 begun,
                 time: ReplicatedTime(time.0 - self.destination_lag_ms),
-                copy_start: (!self.is_copied).then(Default::default),
+                copy_start: self.copy_start.clone(),
                 imported: Default::default(),
                 stored: true,
                 adoption,
@@ -165,6 +182,31 @@ fn in_async_every_page_is_confirmed_before_its_import() {
     assert_eq!(world.run_until("import"), "pull confirm");
     world.run_until("seal");
     assert_eq!(world.run_until("DECIDE"), "seal pull confirm import");
+}
+
+#[test]
+fn the_copy_awaits_only_the_last_page_and_continues_at_a_page_that_was_lost() {
+    let mut world = World { pages: 4, ..World::new(false) };
+    world.run_until("send");
+    world.run_until("pull");
+    world.run_until("send");
+    world.give(Input::Wake);
+    assert_eq!(world.run_until("seal"), "pull send pull import pull send pull send pull import pull import");
+    assert_eq!(world.driver.progress().keys, 4);
+}
+
+#[test]
+fn in_async_one_confirmation_covers_the_pages_of_one_epoch() {
+    let mut world = World { pages: 3, ..World::new(true) };
+    world.run_until("pull");
+    let first_page = world.run();
+    world.give(first_page);
+    world.epoch = Epoch(2);
+    assert_eq!(world.run_until("send"), "pull confirm");
+    let Effect::Send { operation, .. } = &world.next else { unreachable!() };
+    let MoveRequest::Step(MoveStep::Import { page, .. }) = &operation.request else { unreachable!() };
+    assert_eq!(page.read_at.epoch, Epoch(2), "the page from before the failover is discarded");
+    assert_eq!(world.run_until("pull"), "send import");
 }
 
 #[test]
@@ -243,12 +285,7 @@ fn a_move_starts_again_if_the_time_of_its_destination_jumps() {
 fn a_move_is_cancelled_if_a_group_has_lost_it() {
     let mut world = World::new(false);
     world.run_until("import");
-    world.give(Input::Answered(Ok(MoveAnswer {
-        state: MoveState::NotBegun,
-        write_latency: None,
-        added: 0,
-        time: None,
-    })));
+    world.give(Input::Answered(Ok(MoveAnswer { state: MoveState::NotBegun, added: 0, time: None })));
     assert_eq!(world.run_until("done"), "CANCEL end purge FINISH");
 }
 

@@ -23,7 +23,7 @@ fn plan(mode: Mode) -> Plan {
     plan.safety = 301 * MS;
     let moves = plan.moves.as_mut().unwrap();
     (moves.first_scale, moves.operate_every, moves.groups_max) = (300 * MS, None, 2);
-    (moves.settings.batch_slots, moves.settings.page_bytes) = (300, 1_000);
+    (moves.settings.batch_slots, moves.settings.burst_bytes) = (300, 1_000);
     (moves.duplicate_ppm, moves.map_delay_max) = (0, 10 * MS);
     plan
 }

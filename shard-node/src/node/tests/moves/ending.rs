@@ -66,10 +66,10 @@ impl Scene {
 }
 
 #[test]
-fn a_scale_ends_under_appends_that_exceed_its_rate() {
+fn a_scale_ends_under_appends() {
     for mode in [Mode::Raft, Mode::Leaderless] {
         let mut scene = Scene::of(mode);
-        (scene.world.settings.min_rate, scene.world.settings.page_bytes) = (4_000, 8_000);
+        scene.world.settings.burst_bytes = 8_000;
         scene.scale(2);
         scene.finish_under_load(2, |number| format!("event/{number:09}"));
     }
@@ -79,7 +79,7 @@ fn a_scale_ends_under_appends_that_exceed_its_rate() {
 fn a_scale_ends_while_one_slot_is_overwritten_faster_than_pages_are_copied() {
     for mode in [Mode::Raft, Mode::Leaderless] {
         let mut scene = Scene::of(mode);
-        scene.world.settings.page_bytes = 1_000;
+        scene.world.settings.burst_bytes = 1_000;
         scene.world.settings.batch_slots = 512;
         let tag = scene.begin_move();
         scene.finish_under_load(1, |number| format!("{{{tag}}}{}", number % 100));

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 pub(super) const NODES: u64 = 4;
 /// Small pages and few batches, so that a short run has several of each.
-const SETTINGS: Settings = Settings { batch_slots: 300, page_bytes: 300, min_rate: 1 << 20 };
+const SETTINGS: Settings = Settings { batch_slots: 300, burst_bytes: 300, burst_pages: 1 };
 
 /// A driver and the effect that it waits for.
 struct RunningDriver {
@@ -321,6 +321,7 @@ impl World {
         let waited = Duration::from_millis(self.ms - running.since_ms);
         match &running.effect {
             Effect::Done => None,
+            Effect::Send { .. } => unreachable!("each burst has one page"),
             Effect::Sleep(time) => (waited >= *time).then_some(Input::Wake),
             Effect::Store { round, change } => {
                 let is_down = self.ms < self.store_returns_ms;

@@ -163,7 +163,7 @@ impl Drivers {
 }
 
 impl RunningDriver {
-    /// Returns the name of the next effect. A sleep has no name.
+    /// Returns the name of the next effect. Effects without a response have no name.
     fn name_of(&self, effect: &Effect) -> Option<&'static str> {
         let (to, request) = match effect {
             Effect::Call { to, operation } => (*to, &operation.request),
@@ -176,7 +176,7 @@ impl RunningDriver {
                     MoveChange::Finish => "finish",
                 });
             }
-            Effect::Sleep(_) | Effect::Done => return None,
+            Effect::Send { .. } | Effect::Sleep(_) | Effect::Done => return None,
         };
         let (is_sealed, at_source) = (self.is_sealed, to == self.source.group);
         Some(match request {
@@ -341,6 +341,12 @@ impl World {
                 }
                 let span = CALL_TIMEOUT.as_nanos() as Time;
                 self.ask_group(Owner::Driver(number, from), to, Operation::Move(operation), span);
+            }
+            Effect::Send { to, operation } => {
+                let operation = Operation::Move(Box::new(operation));
+                let span = CALL_TIMEOUT.as_nanos() as Time;
+                self.ask_group(Owner::Driver(NO_DRIVER, from), Participant::new(keyspace, to), operation, span);
+                self.plan_move_event(self.now, MoveEvent::Input(number, Box::new(Input::Wake)));
             }
             Effect::Store { round, change } => {
                 let request = StoreRequest { keyspace, id, round, change, answer: None };

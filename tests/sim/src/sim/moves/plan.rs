@@ -89,7 +89,7 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
 /// Makes batches and pages larger, because each of them costs several round trips.
 fn in_zones(mut drawn: MovePlan, profile: Profile) -> MovePlan {
     drawn.settings.batch_slots = drawn.settings.batch_slots.max(300);
-    drawn.settings.page_bytes = drawn.settings.page_bytes.max(100_000);
+    drawn.settings.burst_bytes = drawn.settings.burst_bytes.max(100_000);
     drawn.operate_every = drawn.operate_every.map(|every| every * 10);
     if profile == Profile::Calm {
         drawn.duplicate_ppm = 0;
@@ -106,13 +106,13 @@ fn chosen(plan: &Plan, rng: &mut Rng) -> MovePlan {
         groups_max: rng.one_of(&[2, 2, 3]),
         cancels: rng.one_of(&[0, 0, 5, 20]),
         settings: Settings {
-            min_rate: 4 << 20,
+            burst_pages: 3,
             batch_slots: if rng.percent(3) {
                 Settings::default().batch_slots
             } else {
                 rng.one_of(&[100, 300, 300, 1_024])
             },
-            page_bytes: rng.one_of(&[100, 1_000, 1_000, 100_000]),
+            burst_bytes: rng.one_of(&[100, 1_000, 1_000, 100_000]),
         },
         map_delay_max: rng.one_of(&[5, 100, 600]) * MS,
         fault_ppm: match plan.profile {

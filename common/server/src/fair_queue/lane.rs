@@ -1,0 +1,209 @@
+//! The queue, the load and the window for one class of work of one keyspace.
+
+use super::cost::{Class, Path, REQUEST};
+use super::target::Target;
+use super::{Response, Ticket};
+use foldhash::fast::RandomState;
+use fulcrum_types::window::{Baseline, WINDOW_MIN, Window};
+use fulcrum_types::{Mono, NodeId};
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+/// The work of one turn.
+const QUANTUM: i64 = 256;
+/// A lane floods if it has this many times the load of the lightest lane in use.
+const FLOOD_RATIO: u64 = 4;
+/// A lane is in use for this long after a request, if the previous request was at most this much earlier.
+const IN_USE_FOR: Duration = Duration::from_secs(1);
+/// The queue forgets a lane after this time without requests.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// Bulk writes wait while a lane has started this much bulk work. It equals 20,000 writes, or 50 MiB.
+const BULK_MAX: u64 = 100_000;
+
+struct Queued<T> {
+    item: T,
+    ticket: Ticket,
+    /// The request starts at this time at the latest.
+    due: Mono,
+}
+
+/// Requests with equal keys take about equally long when they do not queue.
+#[derive(PartialEq, Eq, Hash)]
+struct BaselineKey {
+    path: Path,
+    node: Option<NodeId>,
+    /// The order of magnitude of the work.
+    size: u32,
+}
+
+pub(super) struct Lane<T> {
+    class: Class,
+    queue: VecDeque<Queued<T>>,
+    /// The work that is left of the current turn.
+    deficit: i64,
+    /// The work of the unanswered requests, including the queued ones.
+    unanswered: u64,
+    /// The bulk work of the requests in flight.
+    bulk: u64,
+    /// The highest `unanswered` in the current and in the previous period.
+    peaks: [u64; 2],
+    last_arrival: Option<Mono>,
+    in_use_until: Mono,
+    /// Moving average of the work that the response adds to a read.
+    response_cost: u64,
+    /// Whether the window applies.
+    is_limited: bool,
+    window: Window,
+    baselines: HashMap<BaselineKey, Baseline, RandomState>,
+}
+
+impl<T> Lane<T> {
+    pub(super) fn new(class: Class) -> Self {
+        Self {
+            class,
+            queue: VecDeque::new(),
+            deficit: 0,
+            unanswered: 0,
+            bulk: 0,
+            peaks: [0; 2],
+            last_arrival: None,
+            in_use_until: Mono(0),
+            response_cost: 0,
+            is_limited: false,
+            window: Window::default(),
+            baselines: HashMap::default(),
+        }
+    }
+
+    pub(super) fn queued(&self) -> usize {
+        self.queue.len()
+    }
+
+    pub(super) fn unanswered(&self) -> u64 {
+        self.unanswered
+    }
+
+    pub(super) fn is_limited(&self) -> bool {
+        self.is_limited
+    }
+
+    fn load(&self) -> u64 {
+        self.peaks[0].max(self.peaks[1]).max(REQUEST)
+    }
+
+    /// The load of the lane, if clients use it.
+    pub(super) fn client_load(&self, now: Mono) -> Option<u64> {
+        let is_of_clients = matches!(self.class, Class::Requests | Class::Scans);
+        (is_of_clients && now < self.in_use_until).then(|| self.load())
+    }
+
+    /// Decides whether the window applies. `lightest` is the lowest load of the other lanes in use.
+    pub(super) fn classify(&mut self, lightest: Option<u64>) {
+        let floods = lightest.is_some_and(|other| self.load() >= FLOOD_RATIO * other);
+        let is_limited = self.load() > WINDOW_MIN && (floods || self.class == Class::Background);
+        if is_limited && !self.is_limited {
+            self.window.cover_in_flight();
+        }
+        self.is_limited = is_limited;
+    }
+
+    /// Begins the next period of the load. Returns whether the queue still needs the lane.
+    pub(super) fn begin_period(&mut self, now: Mono, has_skipped_period: bool) -> bool {
+        self.peaks = [self.unanswered, if has_skipped_period { 0 } else { self.peaks[0] }];
+        let is_recent = self.last_arrival.is_some_and(|last| now.since(last) < FORGET_AFTER);
+        is_recent || self.unanswered > 0 || !self.queue.is_empty()
+    }
+
+    /// Counts a request as unanswered. Adds the expected work of its response to the ticket.
+    pub(super) fn arrive(&mut self, ticket: &mut Ticket) {
+        let now = ticket.arrived;
+        if ticket.work.path != Path::Write {
+            ticket.work.cost += self.response_cost;
+        }
+        self.unanswered += ticket.cost();
+        self.peaks[0] = self.peaks[0].max(self.unanswered);
+        if self.last_arrival.replace(now).is_some_and(|last| now.since(last) <= IN_USE_FOR) {
+            self.in_use_until = now + IN_USE_FOR;
+        }
+    }
+
+    /// When the limits of the lane allow this request, unless another one ends earlier.
+    pub(super) fn allows_at(&self, ticket: &Ticket) -> Mono {
+        if ticket.work.bulk() > 0 && self.bulk >= BULK_MAX {
+            return Mono(u64::MAX);
+        }
+        if self.is_limited && ticket.work.needs_window { self.window.opens_at() } else { Mono(0) }
+    }
+
+    /// When the first queued request may start.
+    pub(super) fn starts_at(&self) -> Option<Mono> {
+        self.queue.front().map(|first| first.due.min(self.allows_at(&first.ticket)))
+    }
+
+    pub(super) fn start(&mut self, now: Mono, ticket: &mut Ticket) {
+        let cost = if ticket.work.needs_window { ticket.cost() } else { 0 };
+        self.bulk += ticket.work.bulk();
+        ticket.admitted = Some(self.window.admit(now, cost));
+    }
+
+    pub(super) fn push(&mut self, ticket: Ticket, due: Mono, item: T) {
+        if self.queue.is_empty() {
+            self.deficit = QUANTUM;
+        }
+        self.queue.push_back(Queued { item, ticket, due });
+    }
+
+    /// Starts the first queued request. Returns `None` if the turn of the lane is over.
+    pub(super) fn pop(&mut self, now: Mono) -> Option<(Ticket, T)> {
+        if self.deficit <= 0 {
+            self.deficit += QUANTUM;
+            return None;
+        }
+        let Queued { item, mut ticket, .. } = self.queue.pop_front()?;
+        self.deficit -= ticket.cost().max(REQUEST) as i64;
+        self.start(now, &mut ticket);
+        Some((ticket, item))
+    }
+
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        self.queue.retain(|queued| keep(&queued.item));
+    }
+
+    pub(super) fn release(&mut self, now: Mono, ticket: &Ticket) {
+        self.unanswered -= ticket.cost();
+        if let Some(admitted) = ticket.admitted {
+            self.bulk -= ticket.work.bulk();
+            self.window.release(now, admitted);
+        }
+    }
+
+    /// Learns from a response. `target` is `None` while no lane is limited.
+    pub(super) fn learn(&mut self, now: Mono, ticket: &Ticket, response: Response, target: Option<&mut Target>) {
+        if ticket.work.path != Path::Write {
+            self.response_cost = (3 * self.response_cost + response.cost) / 4;
+        }
+        let is_light = self.load() <= WINDOW_MIN;
+        let size = (1 + ticket.cost() / WINDOW_MIN).ilog2();
+        let key = BaselineKey { path: ticket.work.path, node: response.node, size };
+        let baseline = self.baselines.entry(key).or_default();
+        if self.is_limited {
+            if ticket.work.needs_window
+                && let Some((admitted, target)) = ticket.admitted.zip(target)
+            {
+                let delay = self.window.adapt(now, admitted, baseline, target.delay());
+                target.observe_flood(delay);
+            }
+            return;
+        }
+
+        // Beside a flood the baseline only falls. It would otherwise absorb the harm of the flood.
+        let latency = now.since(ticket.arrived);
+        let is_unloaded = (is_light && target.is_none()) || baseline.exceeds(latency);
+        let usual = baseline.observe(now, latency, is_unloaded);
+        if let Some(target) = target
+            && self.client_load(now).is_some()
+        {
+            target.observe(now, latency.saturating_sub(usual));
+        }
+    }
+}

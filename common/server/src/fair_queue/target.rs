@@ -1,0 +1,61 @@
+//! Chooses how long a queue the floods may build, from the delay that they cause for other requests.
+//!
+//! Long queues make large batches, which cost less. A flood that delays no other request therefore gets any queue.
+
+use fulcrum_types::Mono;
+use fulcrum_types::window::TARGET_DELAY;
+use std::time::Duration;
+
+/// The shortest queue that keeps the bottleneck busy. No delay of other requests can therefore starve a flood.
+const TARGET_MIN: Duration = Duration::from_millis(4);
+const TARGET_MAX: Duration = Duration::from_secs(1);
+/// The target rises while the other requests queue for less than this.
+const HARMLESS: Duration = Duration::from_millis(5);
+/// The target falls when one of them queues for more than this.
+const HARMFUL: Duration = Duration::from_millis(12);
+/// Shortest time between two changes.
+const STEP: Duration = Duration::from_millis(80);
+
+/// The queueing delay that the windows of floods aim at.
+pub(super) struct Target {
+    delay: Duration,
+    /// The longest delay of another request since the last change.
+    worst: Duration,
+    next_step: Mono,
+    /// Whether the target has held a flood back since the last change. Otherwise it must not rise.
+    is_limiting: bool,
+}
+
+impl Default for Target {
+    fn default() -> Self {
+        Self { delay: TARGET_DELAY, worst: Duration::ZERO, next_step: Mono(0), is_limiting: false }
+    }
+}
+
+impl Target {
+    pub(super) fn delay(&self) -> Duration {
+        self.delay
+    }
+
+    /// Takes the queueing delay of a flood.
+    pub(super) fn observe_flood(&mut self, delay: Duration) {
+        self.is_limiting |= delay >= self.delay * 3 / 4;
+    }
+
+    /// Takes the queueing delay of a request that belongs to no flood.
+    pub(super) fn observe(&mut self, now: Mono, delay: Duration) {
+        self.worst = self.worst.max(delay);
+        if now < self.next_step {
+            return;
+        }
+        self.next_step = now + STEP;
+
+        let worst = std::mem::take(&mut self.worst);
+        let is_limiting = std::mem::take(&mut self.is_limiting);
+        if worst > HARMFUL {
+            self.delay = TARGET_MIN.max(self.delay / 2);
+        } else if worst < HARMLESS && is_limiting {
+            self.delay = TARGET_MAX.min(self.delay * 5 / 4);
+        }
+    }
+}

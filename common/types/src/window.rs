@@ -1,0 +1,184 @@
+//! A congestion window that keeps the queue at the bottleneck short, but never empty.
+//!
+//! The window compares the latency of its own work with the latency without load. The difference is the queueing delay.
+//! The window grows while that delay is below a target, and shrinks above it (LEDBAT, RFC 6817). Some work therefore
+//! always waits at the slowest core, disk or link, whatever their speed and distance are.
+
+use crate::Mono;
+use std::time::Duration;
+
+/// The queueing delay that background work aims at. A new flood starts with it too.
+pub const TARGET_DELAY: Duration = Duration::from_millis(8);
+/// The smallest window. It equals 24 single puts, 100 puts in a batch, or 256 KiB.
+pub const WINDOW_MIN: u64 = 512;
+/// A new window admits about 200 single puts, or 2 MiB.
+const WINDOW_INITIAL: u64 = 4_096;
+/// A full window doubles after this time without a response, in addition to two usual latencies. Requests to one
+/// unavailable group would otherwise block those to all other groups.
+const STALL: Duration = Duration::from_millis(100);
+/// A baseline remembers the lowest latency of the current and the previous period.
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// The work to store a page of this many bytes.
+#[must_use]
+pub fn page_cost(bytes: usize) -> u64 {
+    (bytes / 512) as u64
+}
+
+/// The latency of one kind of work when it does not queue.
+#[derive(Clone, Debug, Default)]
+pub struct Baseline {
+    usual: Option<Duration>,
+    lowest: [Duration; 2],
+    next_period: Mono,
+}
+
+impl Baseline {
+    /// Records a latency, and returns the usual one. `is_unloaded` says that no backlog can have delayed the work.
+    ///
+    /// The usual latency is an average, so that the jitter of a link or a disk does not count as queueing. It is at most
+    /// twice the lowest latency, so that it does not absorb the backlog of another process.
+    pub fn observe(&mut self, now: Mono, latency: Duration, is_unloaded: bool) -> Duration {
+        if now >= self.next_period {
+            self.next_period = now + PERIOD;
+            self.lowest = [latency, self.usual.map_or(latency, |_| self.lowest[0])];
+        }
+        self.lowest[0] = self.lowest[0].min(latency);
+        let ceiling = 2 * self.lowest[0].min(self.lowest[1]);
+
+        let mut usual = self.usual.unwrap_or(latency);
+        if is_unloaded {
+            usual = (3 * usual + latency.min(ceiling)) / 4;
+        }
+        *self.usual.insert(usual.min(ceiling))
+    }
+
+    /// Whether the usual latency is higher than this one.
+    #[must_use]
+    pub fn exceeds(&self, latency: Duration) -> bool {
+        self.usual.is_some_and(|usual| usual > latency)
+    }
+}
+
+/// Work that a [`Window`] has admitted.
+#[derive(Clone, Copy, Debug)]
+pub struct Admitted {
+    at: Mono,
+    cost: u64,
+    /// The work that was in flight before.
+    ahead: u64,
+}
+
+/// Speeds the growth of a window up while the queue at the bottleneck runs empty in each round trip.
+#[derive(Clone, Debug, Default)]
+struct Probe {
+    round_began: Mono,
+    was_empty: bool,
+    /// The gain is 1, halved this many times.
+    halvings: u32,
+}
+
+impl Probe {
+    const HALVINGS_MAX: u32 = 6;
+
+    fn observe(&mut self, now: Mono, started: Mono, is_empty: bool) {
+        self.was_empty |= is_empty;
+        if started >= self.round_began {
+            let halvings = if self.was_empty { self.halvings.saturating_sub(1) } else { Self::HALVINGS_MAX };
+            *self = Self { round_began: now, was_empty: false, halvings };
+        }
+    }
+
+    /// The part by which the window may grow in one round trip.
+    fn gain(&self) -> f64 {
+        1.0 / f64::from(1 << self.halvings)
+    }
+}
+
+/// Limits the work in flight. One key of a get counts 1, one write 5, and each KiB of written data 2.
+#[derive(Clone, Debug)]
+pub struct Window {
+    size: u64,
+    in_flight: u64,
+    /// The usual latency of the last response.
+    usual: Duration,
+    /// When work last started or ended.
+    advanced_at: Mono,
+    /// When the window was last full. An unused window must not grow.
+    full_at: Option<Mono>,
+    probe: Probe,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self { size: WINDOW_INITIAL, in_flight: 0, usual: Duration::ZERO, advanced_at: Mono(0), full_at: None, probe: Probe::default() }
+    }
+}
+
+impl Window {
+    /// A window for work that many replicas can begin at once.
+    #[must_use]
+    pub fn small() -> Self {
+        Self { size: 2 * WINDOW_MIN, ..Self::default() }
+    }
+
+    /// Whether more work may start.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.in_flight < self.size
+    }
+
+    /// When more work may start, unless other work ends earlier.
+    #[must_use]
+    pub fn opens_at(&self) -> Mono {
+        if self.has_room() { Mono(0) } else { self.advanced_at + STALL + 2 * self.usual }
+    }
+
+    /// Counts work as in flight, even if the window is full.
+    pub fn admit(&mut self, now: Mono, cost: u64) -> Admitted {
+        let ahead = self.in_flight;
+        if ahead >= self.size && now >= self.opens_at() {
+            self.size = 2 * ahead;
+        }
+        self.in_flight += cost;
+        self.advanced_at = now;
+        if self.in_flight >= self.size {
+            self.full_at = Some(now);
+        }
+        Admitted { at: now, cost, ahead }
+    }
+
+    /// Ends work, whatever its outcome was.
+    pub fn release(&mut self, now: Mono, work: Admitted) {
+        self.in_flight -= work.cost;
+        self.advanced_at = now;
+    }
+
+    /// Learns from work that has just succeeded, and returns its queueing delay. In one round trip, the window at most
+    /// doubles or halves.
+    pub fn adapt(&mut self, now: Mono, work: Admitted, baseline: &mut Baseline, target: Duration) -> Duration {
+        let latency = now.since(work.at);
+        self.usual = baseline.observe(now, latency, work.ahead < WINDOW_MIN);
+        let allowed = self.usual + target;
+        let delay = latency.saturating_sub(self.usual);
+        self.probe.observe(now, work.at, delay < target / 8);
+
+        // By Little's law, the excess part of the latency equals the excess part of the window. The window corrects half
+        // of it, because the effect shows only one round trip later.
+        let correction = latency.abs_diff(allowed).div_duration_f64(latency.max(allowed)) / 2.0;
+        if latency > allowed {
+            let share = work.cost as f64 / self.size.max(work.ahead + work.cost) as f64;
+            let decrease = self.size as f64 * share * correction;
+            self.size = WINDOW_MIN.max(self.size - decrease.ceil() as u64);
+        } else if self.full_at.is_some_and(|at| at >= work.at) {
+            let room = 1.0 - delay.div_duration_f64(target);
+            self.size += (work.cost as f64 * correction.max(self.probe.gain() * room)).ceil() as u64;
+        }
+        delay
+    }
+
+    /// Makes the window as large as the work in flight, so that a new limit starts from the current rate.
+    pub fn cover_in_flight(&mut self) {
+        self.size = self.size.max(self.in_flight);
+    }
+}
