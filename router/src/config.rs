@@ -13,8 +13,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-const MIB: u64 = 1024 * 1024;
-
 /// The default of [`RouterConfig::latency_goal`].
 pub(crate) const DEFAULT_LATENCY_GOAL: Duration = Duration::from_millis(100);
 

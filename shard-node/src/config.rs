@@ -3,7 +3,6 @@
 //! A node runs only one event loop, on one thread, because several loops would compete for the lock of the node's
 //! journal (its write-ahead log). To use more cores, run more nodes.
 
-use crate::context::NodeSettings;
 use crate::inbox::Bounds;
 use crate::memory::{MEMORY_MIN, MemoryShares, default_memory};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};

@@ -7,7 +7,6 @@ pub use settings::NodeSettings;
 
 use crate::event::{Observation, Output, RequestId};
 use crate::log::{LogLoad, NodeIo};
-use crate::rebuild_pace::RebuildPace;
 use crate::storage::{Fullness, Store};
 use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::limits::LARGE_BYTES;
@@ -62,7 +61,6 @@ pub(crate) struct NodeContext {
 
 impl NodeContext {
     pub(crate) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
-        let rebuilds = RebuildPace::new(settings.rebuild_rate);
         Self {
             io: NodeIo {
                 node: settings.node,
@@ -70,7 +68,6 @@ impl NodeContext {
                 transfer_bytes: settings.cache_bytes / 4,
                 replicas: 0,
                 logs: LogLoad::default(),
-                rebuilds,
                 out: Vec::new(),
             },
             cache_share: settings.cache_bytes,

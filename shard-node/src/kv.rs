@@ -50,7 +50,6 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::StateMachine;
 use crate::log::{LogEvent, ReplicaFault, ReplicatedLog};
-use crate::rebuild_pace::Part;
 use crate::storage::{BatchId, Fetch, Fullness};
 use cuts::Cuts;
 use expiry_tick::ExpiryTicker;
@@ -187,16 +186,9 @@ impl KeyValueService {
         from: NodeId,
         message: Message,
     ) -> Result<(), ReplicaFault> {
-        let (keyspace, is_backlogged, io) = (self.keyspace.id, self.is_backlogged(node), &mut node.io);
-        match &message.body {
+        if matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty()) && self.is_backlogged(node) {
             // The primary sends the entries again.
-            Body::Append { entries, .. } if !entries.is_empty() && is_backlogged => return Ok(()),
-            Body::Append { entries, .. } if !entries.is_empty() => io.rebuilds.note_use(now.mono, keyspace),
-            Body::Snapshot { chunk, .. } => {
-                let part = Part { keyspace, group: self.id, peer: from, bytes: chunk.data.len() };
-                io.rebuilds.count(now.mono, &part, &mut io.out);
-            }
-            _ => {}
+            return Ok(());
         }
         self.log.receive(now, from, message);
         self.drain(node, now)?;
@@ -236,7 +228,7 @@ impl KeyValueService {
     /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
-        if self.log.has_committed() || self.log.has_due_part(&node.io, now.mono) {
+        if self.log.has_committed() || self.log.has_due_part(&node.io) {
             self.drain(node, now)?;
         }
         self.log.end_iteration();
@@ -252,7 +244,7 @@ impl KeyValueService {
         self.evaluate_due(node)?;
         Ok(self.reads.is_evaluated()
             || (self.log.has_committed() && !self.awaits_records())
-            || self.log.has_due_part(&node.io, now.mono)
+            || self.log.has_due_part(&node.io)
             || self.has_due_read()
             || self.writes.is_queued()
             || self.watches.is_behind(self.applied().index))

@@ -20,7 +20,6 @@ use crate::context::NodeContext;
 use crate::event::{Observation, Output, RequestId};
 use crate::kv::{Forgotten, HotSlots, Tick};
 use crate::log::{ReplicaFault, durability};
-use crate::rebuild_pace::Part;
 use crate::storage::{BatchId, Durability, Fullness, GroupStore, OpenedGroup};
 use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
@@ -248,8 +247,7 @@ impl LeaderlessService {
     fn step(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
         let mut effects = std::mem::take(&mut self.effects);
         let fullness = node.io.store.fullness();
-        let is_paused = fullness == Fullness::Full || node.io.rebuilds.is_paused(now.mono, self.id);
-        self.core.pause_transfers(is_paused, fullness == Fullness::Exhausted);
+        self.core.pause_transfers(fullness == Fullness::Full, fullness == Fullness::Exhausted);
         self.with_core(node, |core, store| core.step(now, input, store, &mut effects))?;
         for effect in effects.drain(..) {
             match effect {
@@ -259,10 +257,6 @@ impl LeaderlessService {
                 Effect::Admit => self.admit_self(node),
                 Effect::Leave(version) => self.remove_self(node, version),
                 Effect::BeginTimeline { version, epoch, in_sync } => self.begin_timeline(node, version, epoch, in_sync),
-                Effect::Transferred { peer, bytes } => {
-                    let part = Part { keyspace: self.keyspace.id, group: self.id, peer, bytes };
-                    node.io.rebuilds.count(now.mono, &part, &mut node.io.out);
-                }
                 Effect::Discarded => node.observe(Observation::DataDiscarded { group: self.id }),
             }
         }
@@ -333,7 +327,6 @@ impl LeaderlessService {
 fn options(node: &NodeContext, group: GroupId, keyspace: &Keyspace, is_disk_unchecked: bool) -> Options {
     let mut options = node.settings.leaderless_options(group, keyspace);
     options.wait_after_restart |= is_disk_unchecked;
-    options.page_bytes =
-        options.page_bytes.min(node.io.page_bytes(node.io.replicas)).min(node.io.rebuilds.part_bytes(group));
+    options.page_bytes = options.page_bytes.min(node.io.page_bytes(node.io.replicas));
     options
 }

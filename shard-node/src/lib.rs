@@ -36,7 +36,6 @@ mod log;
 mod memory;
 mod metrics;
 mod placement;
-mod rebuild_pace;
 mod runtime;
 mod service;
 mod slot_moves;

@@ -30,7 +30,7 @@ use fulcrum_replication::{
     Answered, Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadId, ReadWanted, Replica, Restored,
 };
 use fulcrum_types::{
-    BootId, DataId, Entry, Fsync, GroupId, Index, KeyspaceId, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
+    BootId, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
 };
 use history::History;
 use pending_writes::PendingWrites;
@@ -78,7 +78,6 @@ pub(crate) enum LogEvent {
 
 /// Parameters for opening a log, in addition to the data on disk.
 pub(crate) struct LogStart {
-    pub(crate) keyspace: KeyspaceId,
     pub(crate) boot: BootId,
     /// The data id of the replica. It is a new id if acknowledged entries may be missing (rule "data id").
     pub(crate) data: DataId,
@@ -150,7 +149,7 @@ impl ReplicatedLog {
         });
         Self {
             id: storage.group(),
-            transfers: Transfers::new(start.keyspace, storage.group()),
+            transfers: Transfers::new(storage.group()),
             last_status: CoreStatus::of(&core.status(now), start.initial_mode),
             core,
             store: storage,
@@ -230,7 +229,7 @@ impl ReplicatedLog {
                 return Ok(Some(LogEvent::Committed));
             }
             let input = match self.inputs.pop_front() {
-                None => self.transfers.next_input(io, &*self.core, &self.store, now.mono)?,
+                None => self.transfers.next_input(io, &*self.core, &self.store)?,
                 queued => queued,
             };
             let Some(input) = input else {
@@ -259,8 +258,8 @@ impl ReplicatedLog {
     }
 
     /// Whether data for a lagging peer has waited, and [`ReplicatedLog::next_event`] would send it now.
-    pub(crate) fn has_due_part(&self, io: &NodeIo, now: Mono) -> bool {
-        self.transfers.is_due(io, &*self.core, now)
+    pub(crate) fn has_due_part(&self, io: &NodeIo) -> bool {
+        self.transfers.is_due(io, &*self.core)
     }
 
     /// Ends an iteration of the event loop. Each one reads only a few pages for lagging peers.

@@ -251,7 +251,6 @@ impl Node {
         self.dismiss_retained();
         self.tick_damage(now);
         self.tick_full_disk(now.mono);
-        self.context.io.rebuilds.forget_ended(now.mono);
         self.tend_disk_version(now.mono);
         if now.mono >= self.next_sync {
             self.next_sync = now.mono + self.context.settings.sync_interval;
@@ -267,7 +266,6 @@ impl Node {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
             Body::Damaged => return self.note_damaged_peer(now.mono, group, from),
             Body::Intact => return self.note_intact_peer(now.mono, group),
-            Body::Pause(pause) => return self.context.io.rebuilds.pause(now.mono, group, pause),
             Body::DiskFull => return self.note_full_peer(now.mono, from),
             _ => {}
         }
@@ -286,7 +284,6 @@ impl Node {
 
     fn request(&mut self, now: Now, id: RequestId, request: GroupRequest, fetch: Fetch) {
         let group = request.group;
-        self.context.io.rebuilds.note_use(now.mono, request.keyspace);
         let error = match self.context.admit(&request) {
             Err(error) => error,
             Ok(()) if self.is_isolated(group) && self.replicas.contains_key(&group) => {

@@ -11,8 +11,8 @@ use std::time::Duration;
 pub const TARGET_DELAY: Duration = Duration::from_millis(8);
 /// The smallest window. It equals 24 single puts, 100 puts in a batch, or 256 KiB.
 pub const WINDOW_MIN: u64 = 512;
-/// A new window admits about 200 single puts, or 2 MiB.
-const WINDOW_INITIAL: u64 = 4_096;
+/// A new window admits 48 single puts, or 512 KiB. More would delay other requests before the first response.
+const WINDOW_INITIAL: u64 = 2 * WINDOW_MIN;
 /// A full window doubles after this time without a response, in addition to two usual latencies. Requests to one
 /// unavailable group would otherwise block those to all other groups.
 const STALL: Duration = Duration::from_millis(100);
@@ -111,17 +111,18 @@ pub struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        Self { size: WINDOW_INITIAL, in_flight: 0, usual: Duration::ZERO, advanced_at: Mono(0), full_at: None, probe: Probe::default() }
+        Self {
+            size: WINDOW_INITIAL,
+            in_flight: 0,
+            usual: Duration::ZERO,
+            advanced_at: Mono(0),
+            full_at: None,
+            probe: Probe::default(),
+        }
     }
 }
 
 impl Window {
-    /// A window for work that many replicas can begin at once.
-    #[must_use]
-    pub fn small() -> Self {
-        Self { size: 2 * WINDOW_MIN, ..Self::default() }
-    }
-
     /// Whether more work may start.
     #[must_use]
     pub fn has_room(&self) -> bool {

@@ -100,7 +100,6 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::TakeOver { last, .. } => at(Kind::TakeOver, *last),
         Body::Damaged => content(Kind::Heartbeat, "damaged"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
-        Body::Pause(_) => content(Kind::Heartbeat, "pause"),
         Body::DiskFull => content(Kind::Heartbeat, "disk full"),
         Body::MoveProbe(_) => content(Kind::Move, "confirm"),
         _ => content(Kind::Other, ""),

@@ -107,7 +107,6 @@ impl Tracker {
                     | Body::DiskFull
                     | Body::Damaged
                     | Body::Intact
-                    | Body::Pause(_)
             );
         let is_rejected = !is_exempt && message.header.epoch < epoch;
         if let (Pairing::Awaits(number), false) = (pairing, is_rejected) {

@@ -23,8 +23,6 @@ pub struct NodeSettings {
     pub log_bytes: Option<usize>,
     /// Above this many bytes in all logs, the replicas evict the entries that only lagging peers need.
     pub log_bytes_max: usize,
-    /// Limit for the data that rebuilds send and receive while another keyspace is in use, in bytes per second.
-    pub rebuild_rate: u64,
     /// Maximum number of waiting watch polls per group. The group rejects further polls with `Overloaded`.
     pub watches_a_group: usize,
     /// How many polls of one group may search the log in one iteration of the event loop.
@@ -72,7 +70,6 @@ impl NodeSettings {
             sync_interval: Duration::from_secs(1),
             log_bytes: None,
             log_bytes_max: usize::MAX,
-            rebuild_rate: 16 * 1024 * 1024,
             watches_a_group: 1_024,
             watch_steps_per_iteration: 8,
             watch_log_bytes: 32 * 1024 * 1024,

@@ -1,7 +1,6 @@
 //! Node resources that the replicas share, and the faults that stop a replica.
 
 use crate::event::{Observation, Output};
-use crate::rebuild_pace::RebuildPace;
 use crate::storage::{SNAPSHOT_PART_BYTES, StorageError, Store};
 use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
@@ -20,7 +19,6 @@ pub(crate) struct NodeIo {
     pub(crate) replicas: usize,
     /// The load of all active logs at the last tick.
     pub(crate) logs: LogLoad,
-    pub(crate) rebuilds: RebuildPace,
     /// Outputs for the node's environment, in order.
     pub(crate) out: Vec<Output>,
 }

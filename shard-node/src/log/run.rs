@@ -50,9 +50,9 @@ impl ReplicatedLog {
                     self.transfers.end_readers();
                 }
             }
-            Effect::ReadEntries { to, first, is_urgent } => self.transfers.want_entries(to, first, is_urgent),
+            Effect::ReadEntries { to, first } => self.transfers.want_entries(to, first),
             Effect::SnapshotWanted { to, transfer } => self.transfers.begin(io, &self.store, to, transfer),
-            Effect::SnapshotNext { to, transfer, is_urgent, .. } => self.transfers.want_part(to, transfer, is_urgent),
+            Effect::SnapshotNext { to, transfer, .. } => self.transfers.want_part(to, transfer),
             Effect::SnapshotDone { to, transfer } => self.transfers.end(io, to, transfer),
             Effect::SnapshotStage { transfer, chunk } => {
                 self.store.stage_snapshot(&mut io.store, transfer, &chunk)?;
@@ -118,9 +118,7 @@ impl ReplicatedLog {
             LogChange::Compact { .. } | LogChange::EmptyEpoch { .. } | LogChange::EpochNeverLed { .. } => {}
             LogChange::Append(entries) => {
                 self.history.append(entries);
-                let bytes = entries.iter().map(Entry::size).sum();
-                self.transfers.note_appended(bytes);
-                self.unapplied_bytes += bytes;
+                self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
                 self.unapplied.extend(entries.iter().cloned());
             }
             LogChange::Truncate { from } => {

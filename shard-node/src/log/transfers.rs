@@ -1,25 +1,21 @@
 //! What this replica reads from its disk for lagging peers: parts of snapshots, and evicted entries.
 //!
 //! A snapshot contains the state at the sender's applied index at the start of the transfer. The core asks for one page
-//! at a time. A page waits while the disk reads its records, and while the node [pauses](crate::rebuild_pace) the group.
+//! at a time. A page waits while the disk reads its records.
 //! It also waits while the unconfirmed pages of its transfer fill their share of the node's memory.
 
 use super::{NodeIo, ReplicaFault};
 use crate::event::Observation;
-use crate::rebuild_pace::{PART_BYTES, Part};
 use crate::storage::{Fetch, GroupStore, SnapshotSource, StorageError};
 use fulcrum_replication::{Input, Replica, TransferId};
-use fulcrum_types::{Entry, GroupId, Index, KeyspaceId, Mono, NodeId};
+use fulcrum_types::{Entry, GroupId, Index, NodeId};
 use std::collections::BTreeMap;
 
-/// Limit for [`LogReader::credit`], in bytes.
-const CREDIT_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of pages that a replica reads in one iteration of the event loop.
 const PAGES_PER_ITERATION: usize = 4;
 
 /// The transfers of one replica.
 pub(super) struct Transfers {
-    keyspace: KeyspaceId,
     group: GroupId,
     snapshots: BTreeMap<(NodeId, TransferId), Snapshot>,
     readers: BTreeMap<NodeId, LogReader>,
@@ -33,7 +29,6 @@ struct Snapshot {
     source: SnapshotSource,
     /// Number of parts that the core has asked for, and has not received yet.
     wanted: u64,
-    is_urgent: bool,
 }
 
 /// Reads evicted entries for one peer.
@@ -41,29 +36,26 @@ struct Snapshot {
 struct LogReader {
     /// The first entry that the core waits for.
     wanted: Option<Index>,
-    is_urgent: bool,
-    /// The growth of the log, in bytes. That much ignores the rate, so that the peer catches up under any load.
-    credit: usize,
     fetch: Fetch,
 }
 
 impl Transfers {
-    pub(super) fn new(keyspace: KeyspaceId, group: GroupId) -> Self {
-        Self { keyspace, group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), is_counted: false, pages: 0 }
+    pub(super) fn new(group: GroupId) -> Self {
+        Self { group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), is_counted: false, pages: 0 }
     }
 
-    /// Begins a snapshot. Its first part ignores pauses.
+    /// Begins a snapshot.
     pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
         let source = SnapshotSource::new(&io.store, self.group, store.generation());
-        self.snapshots.insert((to, transfer), Snapshot { source, wanted: 1, is_urgent: true });
+        self.snapshots.insert((to, transfer), Snapshot { source, wanted: 1 });
         self.is_counted = false;
         io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
     }
 
     /// Records that the core asks for another part.
-    pub(super) fn want_part(&mut self, to: NodeId, transfer: TransferId, is_urgent: bool) {
+    pub(super) fn want_part(&mut self, to: NodeId, transfer: TransferId) {
         if let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) {
-            (snapshot.wanted, snapshot.is_urgent) = (snapshot.wanted + 1, is_urgent);
+            snapshot.wanted += 1;
         }
     }
 
@@ -79,21 +71,17 @@ impl Transfers {
     }
 
     /// Records that the core asks for evicted entries.
-    pub(super) fn want_entries(&mut self, to: NodeId, first: Index, is_urgent: bool) {
+    pub(super) fn want_entries(&mut self, to: NodeId, first: Index) {
         if !self.readers.contains_key(&to) {
             self.is_counted = false;
         }
         let reader = self.readers.entry(to).or_default();
-        (reader.wanted, reader.is_urgent) = (Some(first), is_urgent);
+        reader.wanted = Some(first);
     }
 
     /// Records that no entry is evicted any more.
     pub(super) fn end_readers(&mut self) {
         self.readers.clear();
-    }
-
-    pub(super) fn note_appended(&mut self, bytes: usize) {
-        self.readers.values_mut().for_each(|reader| reader.credit = CREDIT_MAX.min(reader.credit + bytes));
     }
 
     pub(super) fn note_tick(&mut self) {
@@ -119,19 +107,19 @@ impl Transfers {
         self.pages < PAGES_PER_ITERATION && core.unconfirmed_bytes(to) <= limit && io.may_send_to(to)
     }
 
-    fn due_reader(&self, io: &NodeIo, core: &dyn Replica, now: Mono) -> Option<NodeId> {
-        let due = self.readers.iter().filter(|(_, reader)| reader.is_due(io.rebuilds.is_paused(now, self.group)));
+    fn due_reader(&self, io: &NodeIo, core: &dyn Replica) -> Option<NodeId> {
+        let due = self.readers.iter().filter(|(_, reader)| reader.is_due());
         due.map(|(to, _)| *to).find(|to| self.has_room(io, core, *to))
     }
 
-    fn due_snapshot(&self, io: &NodeIo, core: &dyn Replica, now: Mono) -> Option<(NodeId, TransferId)> {
-        let due = self.snapshots.iter().filter(|(_, snapshot)| snapshot.is_due(io.rebuilds.is_paused(now, self.group)));
+    fn due_snapshot(&self, io: &NodeIo, core: &dyn Replica) -> Option<(NodeId, TransferId)> {
+        let due = self.snapshots.iter().filter(|(_, snapshot)| snapshot.is_due());
         due.map(|(key, _)| *key).find(|(to, _)| self.has_room(io, core, *to))
     }
 
     /// Whether [`Self::next_input`] has work.
-    pub(super) fn is_due(&self, io: &NodeIo, core: &dyn Replica, now: Mono) -> bool {
-        self.due_reader(io, core, now).is_some() || self.due_snapshot(io, core, now).is_some()
+    pub(super) fn is_due(&self, io: &NodeIo, core: &dyn Replica) -> bool {
+        self.due_reader(io, core).is_some() || self.due_snapshot(io, core).is_some()
     }
 
     /// Returns a page for the core, if one may be sent now.
@@ -140,12 +128,11 @@ impl Transfers {
         io: &mut NodeIo,
         core: &dyn Replica,
         store: &GroupStore,
-        now: Mono,
     ) -> Result<Option<Input>, ReplicaFault> {
-        let page = if let Some(to) = self.due_reader(io, core, now) {
-            self.next_entries(io, store, now, to)
-        } else if let Some((to, transfer)) = self.due_snapshot(io, core, now) {
-            self.next_part(io, now, to, transfer)
+        let page = if let Some(to) = self.due_reader(io, core) {
+            self.next_entries(io, store, to)
+        } else if let Some((to, transfer)) = self.due_snapshot(io, core) {
+            self.next_part(io, to, transfer)
         } else {
             return Ok(None);
         };
@@ -157,20 +144,13 @@ impl Transfers {
         }
     }
 
-    fn next_entries(
-        &mut self,
-        io: &mut NodeIo,
-        store: &GroupStore,
-        now: Mono,
-        to: NodeId,
-    ) -> Result<Option<Input>, StorageError> {
+    fn next_entries(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId) -> Result<Option<Input>, StorageError> {
         let page_bytes = self.page_bytes(io);
         let Some(reader) = self.readers.get_mut(&to) else {
             return Ok(None);
         };
-        let limit = if reader.is_urgent { usize::MAX } else { io.rebuilds.part_bytes(self.group).max(reader.credit) };
         let (first, mut entries) = (reader.wanted.unwrap_or_default(), Vec::new());
-        let read = reader.fetch.attempt(|| store.read_kept(&io.store, first, page_bytes.min(limit), &mut entries));
+        let read = reader.fetch.attempt(|| store.read_kept(&io.store, first, page_bytes, &mut entries));
         if read.is_none() && entries.is_empty() {
             return Ok(None);
         }
@@ -178,51 +158,39 @@ impl Transfers {
         reader.fetch.forget_earlier();
         read.transpose()?;
         let bytes: usize = entries.iter().map(Entry::size).sum();
-        let paid = bytes.min(reader.credit);
-        reader.credit -= paid;
-        self.count(io, now, to, bytes, paid);
+        self.count(io, to, bytes);
         Ok(Some(Input::Entries { to, entries }))
     }
 
-    fn next_part(
-        &mut self,
-        io: &mut NodeIo,
-        now: Mono,
-        to: NodeId,
-        transfer: TransferId,
-    ) -> Result<Option<Input>, StorageError> {
+    fn next_part(&mut self, io: &mut NodeIo, to: NodeId, transfer: TransferId) -> Result<Option<Input>, StorageError> {
         let page_bytes = self.page_bytes(io);
         let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) else {
             return Ok(None);
         };
         snapshot.wanted -= 1;
-        let limit = if snapshot.is_urgent { usize::MAX } else { io.rebuilds.part_bytes(self.group) };
-        snapshot.source.part_bytes = page_bytes.min(limit);
+        snapshot.source.part_bytes = page_bytes;
         let Some(chunk) = snapshot.source.next_part()? else {
             return Ok(None);
         };
-        self.count(io, now, to, chunk.data.len(), 0);
+        self.count(io, to, chunk.data.len());
         Ok(Some(Input::SnapshotPart { to, transfer, chunk }))
     }
 
-    /// Counts a page, of which `credit` bytes ignore the rate.
-    fn count(&self, io: &mut NodeIo, now: Mono, peer: NodeId, bytes: usize, credit: usize) {
+    /// Counts a page as unconfirmed.
+    fn count(&self, io: &mut NodeIo, peer: NodeId, bytes: usize) {
         // One large record exceeds any size limit, so it must count before the next tick measures the memory.
         *io.logs.unconfirmed.entry(peer).or_default() += bytes.saturating_sub(self.page_bytes(io));
-        let bytes = bytes - credit;
-        io.rebuilds.count(now, &Part { keyspace: self.keyspace, group: self.group, peer, bytes }, &mut io.out);
     }
 }
 
 impl Snapshot {
-    fn is_due(&self, is_paused: bool) -> bool {
-        self.wanted > 0 && !self.source.is_reading() && (self.is_urgent || !is_paused)
+    fn is_due(&self) -> bool {
+        self.wanted > 0 && !self.source.is_reading()
     }
 }
 
 impl LogReader {
-    fn is_due(&self, is_paused: bool) -> bool {
-        let has_credit = self.credit >= PART_BYTES;
-        self.wanted.is_some() && !self.fetch.is_pending() && (self.is_urgent || has_credit || !is_paused)
+    fn is_due(&self) -> bool {
+        self.wanted.is_some() && !self.fetch.is_pending()
     }
 }

@@ -110,7 +110,6 @@ impl Opener<'_> {
         let data = self.data_id(node, group, &opened, &keyspace);
         let options = node.settings.options(group, &keyspace);
         let start = LogStart {
-            keyspace: keyspace.id,
             boot: node.boot,
             data,
             reverted: self.reverted,

@@ -296,8 +296,6 @@ pub enum Effect {
         to: NodeId,
         /// The first entry to pass.
         first: Index,
-        /// See [`Effect::SnapshotNext`].
-        is_urgent: bool,
     },
     /// Take a snapshot for a learner, at the applied index. The runner passes chunk 0 with
     /// [`super::Input::SnapshotPart`]. It passes each later chunk only after [`Effect::SnapshotNext`].
@@ -315,8 +313,6 @@ pub enum Effect {
         transfer: TransferId,
         /// Number of the chunk to pass. Each transfer asks for its chunks in order.
         number: u64,
-        /// Whether the group cannot wait. Otherwise the runner may delay the chunk in favour of other work.
-        is_urgent: bool,
     },
     /// Release the snapshot. The transfer has ended or is no longer needed.
     SnapshotDone {

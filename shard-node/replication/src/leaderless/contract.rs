@@ -264,14 +264,6 @@ pub enum Effect {
     },
     /// The replica has discarded its data, because the group has continued without that data. The runner reports it.
     Discarded,
-    /// The replica has sent or received a page of a repair or of a full copy. The runner may
-    /// [pause](super::Core::pause_transfers) the next one.
-    Transferred {
-        /// The other side.
-        peer: NodeId,
-        /// Size of the page.
-        bytes: usize,
-    },
 }
 
 /// A response, with the facts for its receipt.

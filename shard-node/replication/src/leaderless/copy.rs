@@ -7,7 +7,7 @@
 //! Any peer with that floor has all writes below it. If the source falls silent, such a peer supplies the other objects.
 
 use super::codec::{mix, mix_bytes};
-use super::contract::{Effect, Fault, Table};
+use super::contract::{Fault, Table};
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Fetch, Header, Page};
 use super::records::{Records, decode_stored};
@@ -205,7 +205,6 @@ impl Core {
         let body = Body::Fetched(page).encode();
         if fetch.is_repair {
             self.counts.repair_bytes += body.len() as u64;
-            step.effects.push(Effect::Transferred { peer: from, bytes: body.len() });
         }
         self.peer(from).post(body);
         Ok(())
@@ -220,7 +219,6 @@ impl Core {
     ) -> Result<(), Fault> {
         self.peer(from).answered();
         if self.transfer.as_ref().is_some_and(|transfer| transfer.is_answered_by(from, page.id)) {
-            step.effects.push(Effect::Transferred { peer: from, bytes: page.objects.bytes() });
             return self.on_copied(step, from, header, page);
         }
         self.on_scrubbed(step, from, header, page)?;

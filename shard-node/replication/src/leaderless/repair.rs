@@ -5,7 +5,7 @@
 //! report are already on their way, so the replica waits briefly before it pulls, and it pulls from one peer at a time.
 
 use super::clock::Clock;
-use super::contract::{Effect, Fault, Table};
+use super::contract::{Fault, Table};
 use super::copy::Transfer;
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Header, Listed, Objects, Probe, Report, listed_size};
@@ -225,7 +225,6 @@ impl Core {
         let objects = self.objects(entries);
         let body = Body::Pulled { id, objects }.encode();
         self.counts.repair_bytes += body.len() as u64;
-        step.effects.push(Effect::Transferred { peer: from, bytes: body.len() });
         self.peer(from).post(body);
         Ok(())
     }
@@ -254,7 +253,6 @@ impl Core {
         id: u64,
         objects: &Objects,
     ) -> Result<(), Fault> {
-        step.effects.push(Effect::Transferred { peer: from, bytes: objects.bytes() });
         if self.transfer.take_if(|transfer| transfer.is_answered_by(from, id)).is_none() {
             // A large page can miss the timeout in every attempt.
             return if objects.bytes() > LARGE_PAGE_BYTES {

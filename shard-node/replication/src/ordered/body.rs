@@ -225,7 +225,4 @@ pub enum Body {
     Damaged,
     /// Answers [`Body::Damaged`]: the sender has read all data of its replica. The runner handles this message.
     Intact,
-    /// The sender's node is busy, so the next part of the group's rebuild should wait this long. The runner handles this
-    /// message.
-    Pause(std::time::Duration),
 }

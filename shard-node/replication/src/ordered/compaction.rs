@@ -95,7 +95,9 @@ impl OrderedReplica {
         }
         let needs_log = |p: &&PeerProgress| {
             let is_alive = now.since(p.heard) <= self.options.silent_after;
-            is_alive && p.next > self.log.stored_after() && self.may_keep(p.persisted, self.catch_up_log_bytes(p.transfers))
+            is_alive
+                && p.next > self.log.stored_after()
+                && self.may_keep(p.persisted, self.catch_up_log_bytes(p.transfers))
         };
         let peers = primary.peers.values().filter(needs_log);
         peers.fold(own.min(self.commit), |held, peer| held.min(peer.persisted))

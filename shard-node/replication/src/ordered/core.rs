@@ -227,8 +227,7 @@ impl OrderedReplica {
             | Body::MoveProbe(_)
             | Body::DiskFull
             | Body::Damaged
-            | Body::Intact
-            | Body::Pause(_) => {}
+            | Body::Intact => {}
         }
     }
 

@@ -3,7 +3,7 @@
 use super::pace::Pace;
 use super::round_trip::RoundTrip;
 use super::snapshot::Outgoing;
-use super::window::Window;
+use super::window::TransferWindow;
 use crate::contract::Options;
 use fulcrum_types::{BootId, ConfigVersion, DataId, Index, Member, Mono, NodeId};
 use std::collections::VecDeque;
@@ -47,7 +47,9 @@ pub(super) struct PeerProgress {
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
     /// The messages with evicted entries among those in flight.
-    pub(super) evicted: Window,
+    pub(super) evicted: TransferWindow,
+    /// The fewest entries by which such a message has lagged behind the log, since the last probe.
+    pub(super) least_lag: u64,
     /// The index that the snapshot covers which the peer still receives from a former primary.
     pub(super) awaited_snapshot: Option<Index>,
     /// Send time, on this node's clock, of the newest heartbeat that the peer acknowledged with a promise not to take
@@ -103,7 +105,8 @@ impl PeerProgress {
             last_append: (now, Index::ZERO),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            evicted: Window::default(),
+            evicted: TransferWindow::default(),
+            least_lag: u64::MAX,
             awaited_snapshot: None,
             heartbeat_ack: None,
             lease_until: None,
@@ -257,6 +260,7 @@ impl PeerProgress {
         self.flow = Flow::Probe { asked: None };
         self.in_flight.clear();
         self.in_flight_bytes = 0;
-        self.evicted = Window::default();
+        self.evicted = TransferWindow::default();
+        self.least_lag = u64::MAX;
     }
 }

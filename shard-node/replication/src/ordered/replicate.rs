@@ -55,10 +55,15 @@ impl OrderedReplica {
         if !self.log.holds(last) || !self.may_send_heartbeats(now.mono) {
             return;
         }
+        let writes_wait = self.awaits_catch_up(now.mono);
+        let lag = self.log.last().index.0 - last.index.0;
         self.each_peer(now, effects, |sender, peer, effects| {
             if peer.node == to && peer.next == first.index && matches!(peer.flow, Flow::Stream) {
                 let bytes = entries.iter().map(Entry::size).sum();
                 peer.sent(last.index, bytes);
+                // A peer that loses ground to the writes would never catch up.
+                peer.evicted.set_urgent(writes_wait || lag > peer.least_lag);
+                peer.least_lag = peer.least_lag.min(lag);
                 peer.evicted.add(now.mono, last.index.0, bytes);
                 peer.reads_evicted = true;
                 sender.append(peer, first.index.prev(), std::mem::take(&mut entries), effects);
@@ -78,7 +83,6 @@ impl OrderedReplica {
         let held = self.held_by_all(now.mono);
         let needed_after = self.needed_after(now.mono, held);
         let round_trip = self.longest_round_trip(now.mono);
-        let is_urgent = self.log.evicted_after().is_some() && self.awaits_catch_up(now.mono);
         let Some(mut primary) = self.primary.take() else { return };
         if unleased {
             primary.release_promises(now.mono);
@@ -92,7 +96,6 @@ impl OrderedReplica {
             unleased,
             held,
             needed_after,
-            is_urgent,
             round_trip,
         };
         for peer in primary.peers.values_mut() {
@@ -246,8 +249,6 @@ struct Sender<'a> {
     unleased: bool,
     held: Index,
     needed_after: Index,
-    /// Whether writes wait for evicted entries to reach a peer.
-    is_urgent: bool,
     round_trip: Duration,
 }
 
@@ -290,7 +291,7 @@ impl Sender<'_> {
                 return;
             }
             if peer.next <= log.compacted().index {
-                let read = Effect::ReadEntries { to: peer.node, first: peer.next, is_urgent: self.is_urgent };
+                let read = Effect::ReadEntries { to: peer.node, first: peer.next };
                 return effects.extend(peer.evicted.has_room().then_some(read));
             }
             let previous = peer.next.prev();

@@ -1,14 +1,12 @@
-//! Flow control for snapshots and evicted entries.
-//!
-//! The window is [`QUEUED_BYTES`] plus what the peer confirms within the shortest round trip, as in FAST TCP. It thus
-//! grows with the distance, but not with the queue of a slow link or disk. Other groups wait in the same queue.
+//! Flow control for snapshots and evicted entries, with the scheduler's [window](fulcrum_types::window).
 
 use fulcrum_types::Mono;
+use fulcrum_types::window::{Admitted, Baseline, TARGET_DELAY, Window, page_cost};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The smallest window.
-const QUEUED_BYTES: usize = 512 * 1024;
+/// The queueing delay that an urgent transfer aims at. It takes capacity from clients, but lets heartbeats arrive in time.
+const URGENT_DELAY: Duration = Duration::from_millis(64);
 /// The largest window. The stream between two nodes carries no more per round trip.
 const WINDOW_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A smaller message counts with this size, so that the window also limits the number of messages.
@@ -16,46 +14,49 @@ const MESSAGE_BYTES_MIN: usize = 1024;
 
 /// The messages of one transfer that the peer has not confirmed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Window {
+pub(super) struct TransferWindow {
     messages: VecDeque<SentMessage>,
     bytes: usize,
-    shortest_round_trip: Option<Duration>,
-    bytes_per_round_trip: usize,
+    window: Window,
+    baseline: Baseline,
+    is_urgent: bool,
 }
 
 #[derive(Clone, Debug)]
 struct SentMessage {
     number: u64,
     bytes: usize,
-    at: Mono,
-    /// Size of all unconfirmed messages at that time, including this one.
-    in_flight: usize,
+    admitted: Admitted,
 }
 
-impl Window {
+impl TransferWindow {
+    /// Whether another message may follow.
     pub(super) fn has_room(&self) -> bool {
-        self.bytes < WINDOW_BYTES_MAX.min(QUEUED_BYTES + self.bytes_per_round_trip)
+        self.bytes < WINDOW_BYTES_MAX && self.window.has_room()
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
+    pub(super) fn set_urgent(&mut self, is_urgent: bool) {
+        self.is_urgent = is_urgent;
+    }
+
     /// Records a message. Numbers must ascend.
     pub(super) fn add(&mut self, now: Mono, number: u64, bytes: usize) {
         let bytes = bytes.max(MESSAGE_BYTES_MIN);
         self.bytes += bytes;
-        self.messages.push_back(SentMessage { number, bytes, at: now, in_flight: self.bytes });
+        let admitted = self.window.admit(now, page_cost(bytes));
+        self.messages.push_back(SentMessage { number, bytes, admitted });
     }
 
     /// Records that the peer has all messages before `next`.
     pub(super) fn confirm(&mut self, now: Mono, next: u64) {
+        let target = if self.is_urgent { URGENT_DELAY } else { TARGET_DELAY };
         while let Some(message) = self.messages.pop_front_if(|message| message.number < next) {
-            let took = now.since(message.at);
-            let shortest = self.shortest_round_trip.unwrap_or(took).min(took);
-            self.shortest_round_trip = Some(shortest);
-            let per_round_trip = message.in_flight as u128 * shortest.as_micros() / took.as_micros().max(1);
-            self.bytes_per_round_trip = per_round_trip as usize;
+            self.window.release(now, message.admitted);
+            self.window.adapt(now, message.admitted, &mut self.baseline, target);
             self.bytes -= message.bytes;
         }
     }
@@ -66,8 +67,9 @@ mod tests {
     use super::*;
 
     /// The bytes in flight after 2,000 messages, on a link with a round trip of 100 ms and this rate in bytes per second.
-    fn settled(message_bytes: usize, rate: u32) -> usize {
-        let mut window = Window::default();
+    fn settled(message_bytes: usize, rate: u32, is_urgent: bool) -> usize {
+        let mut window = TransferWindow::default();
+        window.set_urgent(is_urgent);
         let mut confirmations = VecDeque::new();
         let mut now = Mono(0);
         let mut link_free = now;
@@ -86,12 +88,14 @@ mod tests {
 
     #[test]
     fn a_fast_link_gets_the_largest_window_with_any_size_of_messages() {
-        assert_eq!([16 << 10, 256 << 10].map(|bytes| settled(bytes, 100 << 20)), [WINDOW_BYTES_MAX; 2]);
+        assert_eq!([16 << 10, 256 << 10].map(|bytes| settled(bytes, 100 << 20, false)), [WINDOW_BYTES_MAX; 2]);
     }
 
     #[test]
-    fn a_slow_link_gets_a_short_queue() {
-        let bytes = settled(16 << 10, 2 << 20);
-        assert!((700 << 10..800 << 10).contains(&bytes), "{bytes}");
+    fn a_slow_link_stays_busy_with_a_short_queue_unless_the_transfer_is_urgent() {
+        let rate = 10 << 20;
+        let in_flight_ms = |is_urgent| settled(16 << 10, rate, is_urgent) * 1_000 / rate as usize;
+        assert!((100..135).contains(&in_flight_ms(false)), "{}", in_flight_ms(false));
+        assert!((150..200).contains(&in_flight_ms(true)), "{}", in_flight_ms(true));
     }
 }

@@ -30,7 +30,7 @@ fn part(bench: &mut Bench, effect: Effect) -> Option<SnapshotChunk> {
 }
 
 fn next(number: u64) -> Effect {
-    Effect::SnapshotNext { to: TO, transfer: TRANSFER, number, is_urgent: false }
+    Effect::SnapshotNext { to: TO, transfer: TRANSFER, number }
 }
 
 fn all_parts(bench: &mut Bench) -> Vec<SnapshotChunk> {

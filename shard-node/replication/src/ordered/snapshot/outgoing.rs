@@ -3,7 +3,7 @@
 use crate::contract::{Effect, SnapshotChunk, TransferId};
 use crate::ordered::body::Body;
 use crate::ordered::core::Envelope;
-use crate::ordered::window::Window;
+use crate::ordered::window::TransferWindow;
 use fulcrum_types::{Index, Mono, NodeId};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(in crate::ordered) struct Outgoing {
     /// Whether the sender has repeated its chunks since the last progress or timeout. Each chunk after a lost one
     /// reports the same gap.
     has_repeated: bool,
-    window: Window,
+    window: TransferWindow,
     last_sent: Mono,
     last_progress: Mono,
 }
@@ -52,7 +52,7 @@ impl Outgoing {
             unconfirmed: VecDeque::new(),
             next: 0,
             has_repeated: false,
-            window: Window::default(),
+            window: TransferWindow::default(),
             last_sent: now,
             last_progress: now,
         }
@@ -124,9 +124,10 @@ impl Outgoing {
 
     /// Asks the runner for another chunk, if the window has room.
     pub(super) fn ask(&mut self, is_urgent: bool, effects: &mut Vec<Effect>) {
+        self.window.set_urgent(is_urgent);
         if self.end.is_none() && !self.has_asked && self.window.has_room() {
             let number = self.supplied();
-            effects.push(Effect::SnapshotNext { to: self.to, transfer: self.transfer, number, is_urgent });
+            effects.push(Effect::SnapshotNext { to: self.to, transfer: self.transfer, number });
             self.has_asked = true;
         }
     }

@@ -244,7 +244,7 @@ impl World {
                 self.disk_writes += 1;
             }
             Effect::Reply { id, result } => assert!(self.replies.insert(id, result).is_none(), "two replies"),
-            Effect::Discarded | Effect::Transferred { .. } => {}
+            Effect::Discarded => {}
             Effect::Admit | Effect::BeginTimeline { .. } | Effect::Leave(_)
                 if self.cuts.contains(&(from, NodeId(0))) => {}
             Effect::Leave(version) if version == self.configuration.version => self.remove_replica(from),

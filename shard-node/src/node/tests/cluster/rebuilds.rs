@@ -1,14 +1,11 @@
-//! The speed and the memory of rebuilds.
+//! The memory and the disk space of rebuilds.
 
 use super::*;
-use crate::rebuild_pace::RebuildPace;
 use crate::storage::{Fullness, Reader, Space};
 
 const ORDERED: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 const VALUE_BYTES: usize = 32 * 1024;
 const KEYS: usize = 256;
-/// At this rate, the rebuild of all keys takes 8 s.
-const RATE: u64 = 1 << 20;
 const LOG_BYTES: usize = 64 * 1024;
 
 /// A group with one replica that has lost its disk.
@@ -44,7 +41,7 @@ impl Rebuild {
 
     fn limit_nodes(&mut self) {
         for context in self.world.nodes.values_mut().map(|node| &mut node.context) {
-            context.io.rebuilds = RebuildPace::new(RATE);
+            context.io.transfer_bytes = VALUE_BYTES;
             (context.settings.log_bytes, context.settings.log_bytes_max) = (Some(LOG_BYTES), 2 * LOG_BYTES);
         }
     }
@@ -54,21 +51,23 @@ impl Rebuild {
         self.world.ask(self.writer, write(vec![op])).unwrap();
     }
 
-    /// Starts the learner, and calls `each` every 100 ms until its data is complete. Another keyspace is in use on the
-    /// nodes that are `busy`. Returns the duration in milliseconds.
-    fn run(&mut self, busy: impl Fn(NodeId) -> bool, mut each: impl FnMut(&mut Self)) -> u64 {
-        self.world.isolated = Some(self.learner);
+    /// Starts the learner, and calls `each` every 100 ms until its data is complete. One value arrives every 40 ms.
+    /// Returns the duration in milliseconds.
+    fn run(&mut self, mut each: impl FnMut(&mut Self)) -> u64 {
+        self.world.wire = Some(Vec::new());
         self.world.start(self.learner);
-        self.world.isolated = None;
         self.limit_nodes();
         for ms in (0..30_000).step_by(100) {
-            let now = at(self.world.ms).mono;
-            let nodes = self.world.nodes.iter_mut().filter(|(id, _)| busy(**id));
-            nodes.for_each(|(_, node)| node.context.io.rebuilds.note_use(now, KeyspaceId(99)));
+            let wire = self.world.wire.take();
             each(self);
-            self.world.pass(100);
+            self.world.wire = wire;
+            for _ in 0..5 {
+                self.world.inbox.extend(self.world.wire.replace(Vec::new()).unwrap());
+                self.world.pass(20);
+            }
             let status = self.world.nodes[&self.learner].group_statuses(at(self.world.ms)).next().unwrap();
             if status.size.keys == KEYS as u64 {
+                self.world.inbox.extend(self.world.wire.take().unwrap());
                 return ms;
             }
         }
@@ -77,38 +76,20 @@ impl Rebuild {
 }
 
 #[test]
-fn a_rebuild_keeps_its_rate_while_another_keyspace_is_in_use_on_either_side() {
-    for mode in ORDERED.into_iter().chain([Mode::Leaderless]) {
-        for (senders, receiver, expected) in
-            [(false, false, 0..3_000), (true, false, 4_000..12_000), (false, true, 4_000..12_000)]
-        {
-            let mut rebuild = Rebuild::new(mode);
-            let learner = rebuild.learner;
-            let ms = rebuild.run(|node| if node == learner { receiver } else { senders }, |_| {});
-            assert!(expected.contains(&ms), "{mode}, senders {senders}, receiver {receiver}: {ms} ms");
-        }
-    }
-}
-
-#[test]
-fn a_rebuild_ignores_its_rate_if_writes_wait_for_it() {
-    let mut rebuild = Rebuild::new(Mode::Sync);
-    rebuild.world.kill(NodeId(rebuild.learner.0 % 3 + 1));
-    let ms = rebuild.run(|_| true, |_| {});
-    assert!(ms < 3_000, "{ms} ms");
-}
-
-#[test]
 fn the_writes_during_a_rebuild_wait_on_disk_and_need_no_second_snapshot() {
     for mode in ORDERED {
         let (mut rebuild, mut written) = (Rebuild::new(mode), 0);
         let load = |rebuild: &mut Rebuild| {
+            // Before the snapshot, a write would deliver all of it without a delay.
+            if rebuild.snapshots() == 0 {
+                return;
+            }
             rebuild.write(written);
             written += 1;
             let in_memory = rebuild.world.nodes[&rebuild.writer].context.io.logs.bytes;
             assert!(in_memory <= 3 * LOG_BYTES, "{mode}: {in_memory} bytes after {written} writes");
         };
-        rebuild.run(|_| true, load);
+        rebuild.run(load);
         assert!(written * VALUE_BYTES > 20 * LOG_BYTES, "{mode}: {written} writes");
         rebuild.world.pass(3_000);
         let world = &rebuild.world;
@@ -157,7 +138,7 @@ fn a_slow_disk_at_the_learner_slows_the_snapshot_down() {
         let staged = rebuild.world.nodes[&learner].context.io.store.pending_bytes();
         assert!(staged < 2 << 20, "{staged} bytes wait for the journal");
     };
-    assert!(rebuild.run(|_| true, stall) > 6_000);
+    assert!(rebuild.run(stall) > 6_000);
 }
 
 #[test]
@@ -175,14 +156,14 @@ fn a_rebuild_waits_while_the_disk_of_the_learner_is_full() {
             let stored: usize = disk.dump(Space::State).iter().map(|(_, value)| value.len()).sum();
             assert!(!is_full || stored < 3 << 20, "{mode}: {stored} bytes");
         };
-        assert!(rebuild.run(|_| true, fill) > 10_000, "{mode}");
+        assert!(rebuild.run(fill) > 10_000, "{mode}");
     }
 }
 
 #[test]
 fn a_killed_primary_catches_up_without_a_snapshot() {
     let mut rebuild = Rebuild::with_intact_disk(Mode::Sync);
-    rebuild.run(|_| false, |_| {});
+    rebuild.run(|_| {});
     rebuild.world.until_in_sync(3);
     let killed = rebuild.writer;
     rebuild.world.kill(killed);
